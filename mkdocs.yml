@@ -99,11 +99,24 @@ nav:
           - reference/errors.md
       - reference/drift.md
       - reference/files.md
+      - reference/followed-sources.md
+      - reference/followed-columns.md
+      - reference/serving.md
+      - reference/versioned-tables.md
+      - reference/client-memory.md
+      - reference/pipeline-steps.md
+      - reference/ssh-hosts.md
+      - reference/script-limits.md
       - reference/script-state.md
       - reference/script-checks.md
       - reference/events.md
       - reference/metrics.md
       - reference/glossary.md
+  - Development:
+      - development/testing.md
+      - development/simulation.md
+      - development/kernels.md
+      - development/releases.md
 
 validation:
   omitted_files: warn

@@ -18,17 +18,21 @@ import numpy as np
 
 import paramserver
 
-ACTORS, EPISODES, MAX_STEPS = 3, 32, 500  # an actor plays its episodes side by side
+ACTORS = 3  # the processes that play episodes
+EPISODES = 32  # the episodes that an actor plays side by side
+MAX_STEPS = 500  # the length at which an episode is cut off
 SOLVED = 475  # the mean length of an episode at which training ends
 MAX_LAG = 4  # episodes of a policy that is more versions behind are discarded
-STEP_SIZE, DISCOUNT = 0.3, 0.99
+STEP_SIZE = 0.3
+DISCOUNT = 0.99
 STATE_SCALE = np.array([2.4, 2.0, 0.2, 1.0])
 
 
 def simulate(states, go_right):
     """Advance carts, [episodes, 4], by 20 ms (Barto, Sutton and Anderson 1983)."""
     _, speed, angle, spin = states.T
-    sin, cos = np.sin(angle), np.cos(angle)
+    sin = np.sin(angle)
+    cos = np.cos(angle)
     push = (np.where(go_right, 10, -10) + 0.05 * spin**2 * sin) / 1.1
     angular = (9.8 * sin - cos * push) / (0.5 * (4 / 3 - 0.1 * cos**2 / 1.1))
     linear = push - 0.05 * angular * cos / 1.1
@@ -43,7 +47,8 @@ def policy(weights, observations):
 def play(weights, random):
     """Return the observations, actions and rewards of some episodes, each [steps, episodes, ...]."""
     states = random.uniform(-0.05, 0.05, (EPISODES, 4))
-    upright, steps = np.ones(EPISODES, bool), []
+    upright = np.ones(EPISODES, bool)
+    steps = []
     while upright.any() and len(steps) < MAX_STEPS:
         observations = states / STATE_SCALE
         actions = random.random(EPISODES) < policy(weights, observations)

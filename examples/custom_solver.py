@@ -34,7 +34,8 @@ async def main(address):
     rows = np.loadtxt(
         resources.files("nodes.builtin.data") / "bundled/digits.csv.gz", delimiter=","
     )
-    x, y = rows[:, :64] / 16, rows[:, 64].astype(int)
+    x = rows[:, :64] / 16
+    y = rows[:, 64].astype(int)
     async with paramserver.connect(address) as client:
         zeros = {"w": np.zeros((64, 10)), "b": np.zeros(10)}
         table = await client.create_table("digits", zeros, exist_ok=True)
@@ -42,7 +43,8 @@ async def main(address):
             await vectors.put("g0", gradients(await table.pull(), x[:1437], y[:1437]))
             step = 1.0
             for number in range(STEPS):
-                previous, current = f"g{number}", f"g{number + 1}"
+                previous = f"g{number}"
+                current = f"g{number + 1}"
                 await vectors.compute({"weights": {"weights": 1.0, previous: -step}})
                 await vectors.put(current, gradients(await table.pull(), x[:1437], y[:1437]))
                 dots = [(previous, previous), (previous, current)]

@@ -50,7 +50,8 @@ def main():
     rows = np.loadtxt(
         resources.files("nodes.builtin.data") / "bundled/digits.csv.gz", delimiter=","
     )
-    x, y = np.float32(rows[:, :64] / 16), rows[:, 64].astype(np.int32)
+    x = np.float32(rows[:, :64] / 16)
+    y = rows[:, 64].astype(np.int32)
     keys = jax.random.split(jax.random.key(0))
     params = {"hidden": dense(keys[0], 64, 64), "output": dense(keys[1], 64, 10)}
 

@@ -17,7 +17,8 @@ import numpy as np
 
 import paramserver
 
-STEPS, BATCH = 400, 64
+STEPS = 400
+BATCH = 64
 
 
 def gradients(weights, x, y):
@@ -34,7 +35,8 @@ def main(address):
     rows = np.loadtxt(
         resources.files("nodes.builtin.data") / "bundled/digits.csv.gz", delimiter=","
     )
-    x, y = rows[:, :64] / 16, rows[:, 64].astype(int)
+    x = rows[:, :64] / 16
+    y = rows[:, 64].astype(int)
     random = np.random.default_rng()  # each process samples its own minibatches
     with paramserver.connect_sync(address) as client:
         table = client.create_table(

@@ -15,8 +15,10 @@ import paramserver.torch
 
 # Generated clicks: a user likes an item if their hidden vectors agree. Ids are random, like hashes.
 torch.manual_seed(0)
-user_ids, item_ids = torch.randint(1 << 62, (600,)), torch.randint(1 << 62, (300,))
-user, item = torch.randint(600, (60_000,)), torch.randint(300, (60_000,))
+user_ids = torch.randint(1 << 62, (600,))
+item_ids = torch.randint(1 << 62, (300,))
+user = torch.randint(600, (60_000,))
+item = torch.randint(300, (60_000,))
 clicked = ((torch.randn(600, 4)[user] * torch.randn(300, 4)[item]).sum(1) > 0).float()
 clicks = TensorDataset(user_ids[user], item_ids[item], clicked)
 loader = DataLoader(TensorDataset(*clicks[:55_000]), batch_size=1000, shuffle=True)

@@ -7,7 +7,7 @@ There are two kinds of workers, whose packages do not import each other.
 - `builtin` trains the models that a recipe describes, with this project's own kernels.
 - `frameworks` trains a user's PyTorch or JAX script.
 - `run` has what both kinds share: a run's settings, and starting or joining a cluster. Start reading at
-  `run.session`.
+  `run.driver.session`.
 - `cli` has the subcommands that need any of these packages, such as `paramserver train`.
 - `errors` has the exceptions for invalid data and models.
 
@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
+    from nodes.builtin.api.library import Runner, TrainResult, evaluate, train
     from nodes.builtin.data.pipeline.config import Step
-    from nodes.builtin.driver.library import Runner, TrainResult, evaluate, train
     from nodes.builtin.inference.trained import TrainedModel, load
     from nodes.builtin.interop.library import export_onnx, import_keras
     from nodes.builtin.models.api import Graph, Layer, Sequential

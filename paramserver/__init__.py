@@ -8,8 +8,9 @@ This package is the parameter server, and the part of training that knows no mod
 compute gradients are in `nodes`. Each subpackage below may import only those that follow it.
 
 - `cli`: the command framework, and the commands that operate a cluster.
-- `peer`: one process of a cluster, and the launchers that start such processes. Start reading at
-  `peer.peer`, which assembles all other parts.
+- `daemon`: keeps a run over SSH going on its hosts while the user's machine is away.
+- `launch`: starts and supervises peers, on this machine, over SSH or on a cluster manager.
+- `peer`: one process of a cluster. Start reading at `peer.peer`, which assembles the parts below.
 - `monitor`: status, health, progress, diagnostics and the cost model.
 - `training`: the driver and the workers of a run.
 - `checkpoint`: checkpoints of runs and of tables, and the storage that holds them.

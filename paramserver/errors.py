@@ -19,6 +19,7 @@
     │   ├── WrongCluster
     │   ├── StorageFailed
     │   │   └── StorageFull
+    │   ├── Overloaded
     │   └── OutOfMemory
     ├── TryAgain                       exit 75  transient failure: start again
     │   ├── Evicted
@@ -200,6 +201,10 @@ class StorageFailed(NotReady):
 
 class StorageFull(StorageFailed):
     """A disk or a quota has no room left, so that deleting files may help."""
+
+
+class Overloaded(NotReady):
+    """A shard holds too many unread replies to serve a pull. Clients retry for some minutes."""
 
 
 class OutOfMemory(NotReady):

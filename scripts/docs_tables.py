@@ -18,7 +18,8 @@ def on_page_markdown(markdown: str, **_: object) -> str:
 
 
 def _keys(directive: re.Match[str]) -> str:
-    prefix, model = directive[1] or "", resolve_name(directive[2])
+    prefix = directive[1] or ""
+    model = resolve_name(directive[2])
     introduction, _, attributes = (inspect.getdoc(model) or "").partition("\nAttributes:\n")
     attributes = re.split(r"\n(?=\S)", attributes)[0]  # up to the next section
     described = dict(re.findall(r"^    (\w+): (.*(?:\n {8}.*)*)", attributes, re.MULTILINE))

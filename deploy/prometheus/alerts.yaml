@@ -116,6 +116,22 @@ groups:
           summary: A follow run cannot read its files or commit a version.
           description: "`paramserver status` shows the error."
 
+      - alert: ParamserverRewrittenInput
+        expr: max by (job) (paramserver_health_problems{kind="rewritten_input"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Rows that a follow run has learned were replaced, updated or deleted.
+          description: "`paramserver status` names the file or the table's version."
+
+      - alert: ParamserverAnomalousInput
+        expr: max by (job) (paramserver_health_problems{kind="anomalous_input"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: A follow run has files with unusual labels or scores.
+          description: "`paramserver runs review` says why, and accepts or excludes them."
+
       - alert: ParamserverBadInput
         expr: max by (job) (paramserver_health_problems{kind="bad_input"}) > 0
         for: 10m
@@ -123,6 +139,14 @@ groups:
         annotations:
           summary: A follow run has quarantined files.
           description: "`paramserver status` names the last one."
+
+      - alert: ParamserverUnusedInput
+        expr: max by (job) (paramserver_health_problems{kind="unused_input"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: A follow run cannot use a part of its files.
+          description: "`paramserver status` names the columns."
 
       - alert: ParamserverLoneHost
         expr: max by (job) (paramserver_health_problems{kind="lone_host"}) > 0

@@ -64,6 +64,10 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="checkpoint_failed", peer=""}'
         values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="rewritten_input", peer=""}'
+        values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="anomalous_input", peer=""}'
+        values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="bad_input", peer=""}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="follow_stalled", peer=""}'
@@ -73,6 +77,8 @@ tests:
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="shard_full", peer="b"}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="slow_link", peer="b"}'
+        values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="unused_input", peer=""}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="lone_host", peer=""}'
         values: 0x19 1x20
@@ -105,6 +111,22 @@ tests:
             exp_annotations:
               summary: "A follow run cannot read its files or commit a version."
               description: "`paramserver status` shows the error."
+      - { eval_time: 29m, alertname: ParamserverRewrittenInput }
+      - eval_time: 30m
+        alertname: ParamserverRewrittenInput
+        exp_alerts:
+          - exp_labels: { job: lab, severity: warning }
+            exp_annotations:
+              summary: "Rows that a follow run has learned were replaced, updated or deleted."
+              description: "`paramserver status` names the file or the table's version."
+      - { eval_time: 20m, alertname: ParamserverAnomalousInput }
+      - eval_time: 21m
+        alertname: ParamserverAnomalousInput
+        exp_alerts:
+          - exp_labels: { job: lab, severity: warning }
+            exp_annotations:
+              summary: "A follow run has files with unusual labels or scores."
+              description: "`paramserver runs review` says why, and accepts or excludes them."
       - { eval_time: 29m, alertname: ParamserverBadInput }
       - eval_time: 30m
         alertname: ParamserverBadInput
@@ -113,6 +135,14 @@ tests:
             exp_annotations:
               summary: "A follow run has quarantined files."
               description: "`paramserver status` names the last one."
+      - { eval_time: 29m, alertname: ParamserverUnusedInput }
+      - eval_time: 30m
+        alertname: ParamserverUnusedInput
+        exp_alerts:
+          - exp_labels: { job: lab, severity: warning }
+            exp_annotations:
+              summary: "A follow run cannot use a part of its files."
+              description: "`paramserver status` names the columns."
       - { eval_time: 29m, alertname: ParamserverLoneHost }
       - eval_time: 30m
         alertname: ParamserverLoneHost

@@ -11,6 +11,6 @@ This package computes on the arrays of one device. It knows nothing of layers an
 - `factory` opens an engine on the device that the user's settings select.
 - `optimizer` applies optimizer updates to arrays in host memory, and `codec` compresses such arrays.
 - `measure` times a device's kernels, and `verify` compares their results with the references.
-- `operating_system` holds everything that is specific to Linux, for all three packages.
+- `operating_system` holds everything in this package that is specific to Linux.
 - `errors` has the exceptions.
 """

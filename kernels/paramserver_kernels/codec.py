@@ -9,7 +9,7 @@ import numpy as np
 
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.errors import DeviceError, NotFinite
-from paramserver_kernels.ops.codecs import Codec, CodecName, Launcher, decode, encode
+from paramserver_kernels.ops.codecs import Codec, CodecName, KernelRunner, decode, encode
 
 __all__ = ["REFERENCE", "Codec", "CodecName", "CodecRunner"]
 
@@ -39,8 +39,8 @@ class CodecRunner:
     def __init__(self, info: DeviceInfo | None = None) -> None:
         self._info = None if info is None or info.type == "numpy" else info
         self._lock = threading.Lock()
-        self._device: Launcher | None = None
-        self._launchers: dict[CodecName, Launcher | None] = {}
+        self._device: KernelRunner | None = None
+        self._launchers: dict[CodecName, KernelRunner | None] = {}
 
     def encode(
         self,
@@ -69,7 +69,7 @@ class CodecRunner:
             decode(launch, codec, payload, out, base=base)
 
     @contextmanager
-    def _launcher(self, name: CodecName, size: int) -> Iterator[Launcher | None]:
+    def _launcher(self, name: CodecName, size: int) -> Iterator[KernelRunner | None]:
         if self._info is None or size < MIN_KERNEL_SIZE:
             yield None
             return
@@ -78,7 +78,7 @@ class CodecRunner:
                 self._launchers[name] = self._prepare(self._info, name)
             yield self._launchers[name]
 
-    def _prepare(self, info: DeviceInfo, name: CodecName) -> Launcher | None:
+    def _prepare(self, info: DeviceInfo, name: CodecName) -> KernelRunner | None:
         # Imported here, so that hosts without pyopencl can run the reference.
         from paramserver_kernels.opencl.operations import HostOperations
 
@@ -93,16 +93,18 @@ class CodecRunner:
         return None
 
 
-def encode_sample(launch: Launcher | None, name: CodecName) -> list[bytes]:
+def encode_sample(launch: KernelRunner | None, name: CodecName) -> list[bytes]:
     """Encode and decode fixed test values, and return the bytes of the results.
 
     The values range from denormal to huge. The caller compares a device's results with those of the
     NumPy reference, which a `launch` of None selects.
     """
-    codec, size = Codec(name, 0.25), 4096 + 13
+    codec = Codec(name, 0.25)
+    size = 4096 + 13
     noise = np.random.default_rng(7).standard_normal((2, size))
     values, base = (noise * np.logspace(-42, 36, size)).astype(np.float32)
-    payload, out = np.empty(codec.layout(size).words, np.uint32), np.empty_like(base)
+    payload = np.empty(codec.layout(size).words, np.uint32)
+    out = np.empty_like(base)
     residual = base.copy()
     encode(launch, codec, values, payload, residual=residual)
     pushed = payload.copy()

@@ -13,7 +13,7 @@ import numpy as np
 
 from paramserver_kernels.engine.arrays import Array, GemmLayout
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.ops import activations, attention, layer_norm, losses, reductions
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 
@@ -75,14 +75,18 @@ def measure_layers(engine: Engine) -> Iterator[Measurement]:
         return Measurement(family, case, amount * 1e-9 / seconds, unit)
 
     x, y = (_random_array(engine, (16, 64, 32, 32), seed) for seed in (1, 2))
-    weights, window = _random_array(engine, (64, 64, 3, 3), 3), Window((3, 3), padding=(1, 1))
+    weights = _random_array(engine, (64, 64, 3, 3), 3)
+    window = SlidingWindow((3, 3), padding=(1, 1))
     for case, *call in (
         ("forward", engine.convolve, x, weights, y),
         ("backward data", engine.convolve_backward_data, y, weights, x),
         ("backward filter", engine.convolve_backward_filter, x, y, weights),
     ):
         yield rate("conv 3x3", case, 2 * x.size * 64 * 9, "GFLOP/s", *call, window)
-    batch, steps, heads, width = 16, 128, 4, 256
+    batch = 16
+    steps = 128
+    heads = 4
+    width = 256
     qkv, grad_qkv = (_random_array(engine, (batch, steps, 3 * width), seed) for seed in (1, 2))
     out = engine.empty((batch, steps, width))
     arrays = qkv, out, engine.empty((attention.attention_saved_size(batch, steps, heads),))
@@ -92,7 +96,8 @@ def measure_layers(engine: Engine) -> Iterator[Measurement]:
     yield rate("attention", "forward", flops, "GFLOP/s", forward, *arrays)
     yield rate("attention", "backward", 2 * flops, "GFLOP/s", backward, out, *arrays, grad_qkv)
     x, y = (array.view(0, (4096, width)) for array in (x, y))
-    gain, moments = weights.view(0, (width,)), engine.empty((2, 4096))
+    gain = weights.view(0, (width,))
+    moments = engine.empty((2, 4096))
     normalize = layer_norm.layer_norm, engine, x, gain, gain, y, moments
     yield rate("rows", "layer_norm", 8 * x.size, "GB/s", *normalize)
     yield rate("rows", "softmax", 8 * x.size, "GB/s", activations.softmax, engine, x, y)
@@ -125,7 +130,8 @@ def _random_array(engine: Engine, shape: tuple[int, ...], seed: int) -> Array:
 
 
 def _launches(engine: Engine) -> Iterator[Measurement]:
-    scalar, out = _random_array(engine, (1, 1), 1), engine.empty((1,))
+    scalar = _random_array(engine, (1, 1), 1)
+    out = engine.empty((1,))
 
     def run() -> None:
         reductions.column_sum(engine, scalar, out)
@@ -151,8 +157,10 @@ def _matmuls(engine: Engine) -> Iterator[Measurement]:
 
 
 def _elementwise(engine: Engine) -> Iterator[Measurement]:
-    rows, columns = 1024, 1024
-    a, out = _random_array(engine, (rows, columns), 1), engine.empty((columns,))
+    rows = 1024
+    columns = 1024
+    a = _random_array(engine, (rows, columns), 1)
+    out = engine.empty((columns,))
     host = np.zeros((rows, columns), np.float32)
     gigabytes = rows * columns * 4e-9
     cases: dict[str, Callable[[], None]] = {
@@ -165,9 +173,11 @@ def _elementwise(engine: Engine) -> Iterator[Measurement]:
 
 
 def _losses(engine: Engine) -> Iterator[Measurement]:
-    rows, columns = 4096, 10
+    rows = 4096
+    columns = 10
     output, targets = (_random_array(engine, (rows, columns), seed) for seed in (1, 2))
-    grad_output, stats = engine.empty((rows, columns)), engine.empty((2,))
+    grad_output = engine.empty((rows, columns))
+    stats = engine.empty((2,))
     labels = engine.empty((rows,), np.int32)
     engine.upload(labels, np.arange(rows, dtype=np.int32) % columns)
     matrix = rows * columns * 4e-9

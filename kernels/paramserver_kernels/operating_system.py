@@ -1,48 +1,24 @@
-"""Everything that is specific to Linux, and what other POSIX systems, such as macOS, do instead.
+"""What the OpenCL devices need from Linux, and what other POSIX systems, such as macOS, do instead.
 
-No other module may use what only Linux has; `tests/unit/test_architecture.py` checks that. This module
-is in the lowest package because all three packages need it, and it imports only the standard library.
-Its fallbacks are tested on Linux, with those features hidden. They have not been run on macOS.
+The other packages use `paramserver.operating_system`, whose rules also apply to this module.
 """
 
 import contextlib
-import ctypes
-import fcntl
-import glob
-import mmap
 import os
-import platform
-import resource
 import signal
-import socket
-import socketserver
-import stat
-import struct
-import subprocess
 import sys
-import threading
-import time
 from collections.abc import Collection, Iterator
-from itertools import takewhile
 from pathlib import Path
 
 IS_LINUX = sys.platform == "linux"
 
 
-def _read(path: str | Path) -> str:
+def read_system_file(path: str | Path) -> str:
     """Return the text of one of the kernel's files, or "" if this system lacks it."""
     try:
         return Path(path).read_text(encoding="utf-8", errors="surrogateescape")
     except OSError:
         return ""
-
-
-# Processors
-
-NVIDIA_SMI = ("nvidia-smi", "/usr/lib/wsl/lib/nvidia-smi")  # in WSL 2, it is not always on PATH
-NVIDIA_SMI_TIMEOUT = 20.0
-INTEL_INTEGRATED_GPU = "0000:00:02.0"
-"""The PCI address of the graphics in Intel's processors, which is too slow to get a worker."""
 
 
 def allowed_cores() -> set[int]:
@@ -64,116 +40,13 @@ def thread_ids() -> set[int]:
     return {int(path.name) for path in Path("/proc/self/task").glob("*")}
 
 
-def lower_thread_priority(niceness: int) -> None:
-    """Add ``niceness`` to the calling thread's nice value on Linux.
-
-    Elsewhere the call does nothing, because it would affect the whole process.
-    """
-    if IS_LINUX:
-        thread = threading.get_native_id()
-        with contextlib.suppress(OSError):
-            current = os.getpriority(os.PRIO_PROCESS, thread)
-            os.setpriority(os.PRIO_PROCESS, thread, current + niceness)
-
-
 def cpu_flags() -> set[str]:
     """Return the x86 features that all CPUs have and that Linux has enabled; elsewhere none."""
-    lines = {line for line in _read("/proc/cpuinfo").splitlines() if line.startswith("flags")}
+    lines = {
+        line for line in read_system_file("/proc/cpuinfo").splitlines() if line.startswith("flags")
+    }
     flags = [set(line.partition(":")[2].split()) for line in lines]
     return set.intersection(*flags) if flags else set()
-
-
-def apple_chip() -> str:
-    """Return the name of a Mac's processor, such as "Apple M2 Pro", or "" on another machine."""
-    if platform.system() != "Darwin":
-        return ""
-    command = ["/usr/sbin/sysctl", "-n", "machdep.cpu.brand_string"]
-    try:
-        return subprocess.check_output(command, text=True, timeout=10).strip()
-    except (OSError, subprocess.SubprocessError):
-        return f"the chip of {platform.node()}"  # which must not pass for another Mac's
-
-
-def gpu_counts() -> dict[str, int]:
-    """Return the numbers of "amd", "nvidia" and "intel" GPUs that Linux's drivers list."""
-
-    def values(pattern: str) -> list[str]:
-        return [text for file in Path("/sys/class").glob(pattern) if (text := _read(file).strip())]
-
-    intel = [
-        device
-        for device in Path("/sys/class").glob("drm/renderD*/device")
-        if _read(device / "vendor").strip() == "0x8086"
-    ]
-    return {
-        # To ROCm, a CPU is a node with the ID 0.
-        "amd": sum(gpu != "0" for gpu in values("kfd/kfd/topology/nodes/*/gpu_id")),
-        "nvidia": _count_nvidia_gpus(),
-        "intel": sum(device.resolve().name != INTEL_INTEGRATED_GPU for device in intel),
-    }
-
-
-def find_gpus() -> tuple[str, list[str] | None]:
-    """Return the environment variable that selects this machine's GPUs, and the GPUs' IDs in it.
-
-    An example is ``("CUDA_VISIBLE_DEVICES", ["0", "1"])``. The IDs are None if they are unknown.
-
-    The operating system is asked for the GPUs, because the driver imports no framework.
-    """
-    gpus = gpu_counts()
-    counts = {
-        "HIP_VISIBLE_DEVICES": gpus["amd"],  # ROCm also reads the next variable, but prefers this
-        "CUDA_VISIBLE_DEVICES": gpus["nvidia"],
-        "ZE_AFFINITY_MASK": gpus["intel"],
-    }
-    if "ROCR_VISIBLE_DEVICES" in os.environ and not gpus["nvidia"]:  # Slurm sets it for any vendor
-        counts["HIP_VISIBLE_DEVICES"] = len(_visible_gpus("ROCR_VISIBLE_DEVICES"))  # HIP renumbers
-    for variable in filter(os.environ.__contains__, counts):
-        return variable, _visible_gpus(variable)
-    variable = max(sorted(counts), key=counts.__getitem__)  # not a lone integrated GPU
-    return variable, list(map(str, range(counts[variable]))) or None
-
-
-def _visible_gpus(variable: str) -> list[str]:
-    """Return the IDs in a variable. As in CUDA, an invalid one also hides all that follow it."""
-    names = os.environ[variable].replace(" ", "").split(",")
-    return list(takewhile(lambda name: name[:1].isdigit() or name[:4] in ("GPU-", "MIG-"), names))
-
-
-def _count_nvidia_gpus() -> int:
-    """Ask NVIDIA's tool, because WSL 2 has no device files. Without the tool, count those files."""
-    for program in NVIDIA_SMI:
-        with contextlib.suppress(OSError, subprocess.SubprocessError):
-            listing = subprocess.check_output(
-                [program, "--list-gpus"], stderr=subprocess.DEVNULL, timeout=NVIDIA_SMI_TIMEOUT
-            )
-            return sum(line.startswith(b"GPU ") for line in listing.splitlines())
-    return len(list(Path("/dev").glob("nvidia[0-9]*")))
-
-
-# Processes
-
-PR_SET_PDEATHSIG = 1  # from Linux's prctl.h
-PARENT_POLL_INTERVAL = 0.2
-"""Seconds between a process's checks of its parent, on systems without a parent-death signal."""
-
-
-def die_with_parent() -> None:
-    """Have this process killed when its parent exits.
-
-    Linux kills it, even while it is stopped, as soon as the *thread* that created it exits. Elsewhere a
-    thread watches the parent process, so a stopped process dies only when it continues.
-    """
-    if IS_LINUX:
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
-        return
-
-    def watch(parent: int) -> None:
-        while os.getppid() == parent:
-            time.sleep(PARENT_POLL_INTERVAL)
-        os.kill(os.getpid(), signal.SIGKILL)
-
-    threading.Thread(target=watch, args=[os.getppid()], name="parent", daemon=True).start()
 
 
 def kill_group(group: int) -> None:
@@ -183,326 +56,14 @@ def kill_group(group: int) -> None:
         os.killpg(group, signal.SIGKILL)
 
 
-def kill_marked(variable: str, value: str) -> None:
-    """Kill every process that was started with ``variable=value`` in its environment; Linux only."""
-    if not IS_LINUX:
-        return
-    for name in os.listdir("/proc"):
-        if name.isdecimal() and f"{variable}={value}" in _read(f"/proc/{name}/environ").split("\0"):
-            with contextlib.suppress(OSError):
-                os.kill(int(name), signal.SIGKILL)
-
-
-def child_processes() -> set[int]:
-    """Return the IDs of this process's children."""
-    if not IS_LINUX:
-        import psutil  # a dependency only on other systems
-
-        return {child.pid for child in psutil.Process().children()}
-    parent = [str(os.getpid())]
-    return {
-        int(file.parent.name)
-        for file in Path("/proc").glob("[0-9]*/stat")
-        if _read(file).rpartition(")")[2].split()[1:2] == parent
-    }
-
-
-def files_being_written() -> set[str]:
-    """Return the real paths of the files that this user's processes have open for writing.
-
-    Other systems than Linux do not tell the mode, so there the result has all open files.
-    """
-    if not IS_LINUX:
-        import psutil  # a dependency only on other systems
-
-        processes = psutil.process_iter(["open_files"])
-        return {file.path for process in processes for file in process.info["open_files"] or ()}
-    paths = set()
-    for link in glob.iglob("/proc/[0-9]*/fd/*"):
-        with contextlib.suppress(OSError):
-            if os.lstat(link).st_mode & stat.S_IWUSR:
-                paths.add(os.readlink(link))
-    return paths
-
-
-def boot_id() -> str | None:
-    """Return a text that changes whenever this machine starts; only Linux has one."""
-    return _read("/proc/sys/kernel/random/boot_id").strip() or None
-
-
 def mapped_files() -> Iterator[tuple[range, Path]]:
     """Yield the addresses and the path of each file that this process maps; only Linux lists them."""
-    for line in _read("/proc/self/maps").splitlines():
+    for line in read_system_file("/proc/self/maps").splitlines():
         bounds, *_, path = line.split(maxsplit=5)
         if path.startswith("/"):
             yield range(*(int(bound, 16) for bound in bounds.split("-"))), Path(path)
 
 
-# Memory
-
-CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
-"""The files that hold a container's memory limit in cgroup v2 and in cgroup v1."""
-MAP_UNRESERVED = getattr(mmap, "MAP_NORESERVE", 0x4000) if IS_LINUX else 0
-"""The flag without which Linux refuses a copy-on-write mapping that exceeds its memory.
-
-Python 3.13 names it.
-"""
-
-
 def physical_memory() -> int:
     """Return the machine's memory in bytes."""
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-
-
-def memory_limit() -> int:
-    """Return the memory in bytes of the machine, or that of this process's container if it is less."""
-    limits = [_read(path).strip() for path in CGROUP_LIMITS]  # absent, "max" or a number
-    return min([physical_memory(), *(int(limit) for limit in limits if limit.isdecimal())])
-
-
-def peak_memory() -> int:
-    """Return the most bytes that this process has had in physical memory."""
-    unit = 1024 if IS_LINUX else 1
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
-
-
-def limit_memory_growth(size: int) -> None:
-    """Let this process's address space grow by at most ``size`` bytes. macOS enforces no such limit.
-
-    Raises:
-        ValueError: A lower limit is in force.
-    """
-    if pages := _read("/proc/self/statm").split():
-        limit = int(pages[0]) * mmap.PAGESIZE + size
-        resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
-
-
-def volunteer_for_oom_killer() -> None:
-    """Ask Linux to kill this process before others if the memory runs out."""
-    with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("1000")
-
-
-def prefer_huge_pages(memory: mmap.mmap) -> None:
-    """Ask for transparent huge pages, which only Linux has."""
-    if hasattr(mmap, "MADV_HUGEPAGE"):
-        with contextlib.suppress(OSError):
-            memory.madvise(mmap.MADV_HUGEPAGE)
-
-
-# Shared memory. Call these functions only if `HAS_MEMFD` is true.
-
-# conda-forge builds Python for old versions of Linux, so it lacks os.memfd_create and these constants
-# even where the system has them. Their values are the same on every architecture.
-MFD_CLOEXEC, MFD_ALLOW_SEALING = 1, 2
-F_ADD_SEALS, F_GET_SEALS = 1033, 1034
-F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1, 2, 4
-SEALS = F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL
-
-_LIBC = ctypes.CDLL(None, use_errno=True)
-HAS_MEMFD = IS_LINUX and hasattr(_LIBC, "memfd_create")
-"""False on systems other than Linux, and with a glibc older than 2.27."""
-
-
-def _empty_memfd(name: str) -> int:
-    """Return the descriptor of a new, unsealed file in memory, or raise OSError."""
-    descriptor: int = _LIBC.memfd_create(os.fsencode(name), MFD_CLOEXEC | MFD_ALLOW_SEALING)
-    if descriptor < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
-    return descriptor
-
-
-def create_memfd(name: str, size: int) -> tuple[int, mmap.mmap]:
-    """Return the descriptor and the mapping of a new file in memory, or raise OSError.
-
-    The file is sealed, so that nobody can shrink it while another process is reading.
-    """
-    descriptor = _empty_memfd(name)
-    try:
-        os.ftruncate(descriptor, size)
-        fcntl.fcntl(descriptor, F_ADD_SEALS, SEALS)
-        return descriptor, mmap.mmap(descriptor, size)
-    except BaseException:
-        os.close(descriptor)
-        raise
-
-
-@contextlib.contextmanager
-def open_memfd(process: int, descriptor: int) -> Iterator[int]:
-    """Yield a descriptor of our own for a file that another process got from `create_memfd`.
-
-    Raises:
-        OSError: The file cannot be opened.
-        ValueError: It is not sealed.
-    """
-    opened = os.open(f"/proc/{process}/fd/{descriptor}", os.O_RDWR | os.O_CLOEXEC)
-    try:
-        if fcntl.fcntl(opened, F_GET_SEALS) & SEALS != SEALS:
-            raise ValueError(f"file {descriptor} of process {process} is not sealed")
-        yield opened
-    finally:
-        os.close(opened)
-
-
-def allocate_pages(descriptor: int, start: int, length: int) -> None:
-    """Allocate the memory for a range of a memfd's bytes, or raise OSError."""
-    os.posix_fallocate(descriptor, start, length)
-
-
-def free_pages(memory: mmap.mmap, start: int, length: int) -> None:
-    """Give the memory of a range of a mapped memfd's bytes back to the system."""
-    memory.madvise(mmap.MADV_REMOVE, start, length)
-
-
-# Files
-
-
-def read_ahead(descriptor: int) -> None:
-    """Ask Linux to start reading a whole file into the page cache."""
-    if hasattr(os, "posix_fadvise"):
-        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_WILLNEED)
-
-
-def sync_to_disk(descriptor: int) -> None:
-    """Make a file or a directory survive a power failure, or raise OSError."""
-    os.fsync(descriptor)
-    # Unlike Linux, macOS leaves the data in the drive's cache, from which it is written in any order.
-    if hasattr(fcntl, "F_FULLFSYNC"):
-        with contextlib.suppress(OSError):  # network file systems lack the command
-            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
-
-
-SOCKET_DIRECTORY = "/tmp"
-"""Where `publish` puts its sockets. TMPDIR could exceed macOS's limit of 104 bytes for their paths."""
-READ_TIMEOUT = 5.0
-"""Seconds that `read_published` waits for a socket."""
-
-
-@contextlib.contextmanager
-def publish(name: str, content: bytes) -> Iterator[str]:
-    """Offer ``content`` to this user's processes, and yield the path to pass to `read_published`.
-
-    The content never reaches a disk, and disappears with this process. On Linux, it is in a memfd,
-    which only the same user and root may open. Elsewhere a thread serves it on a private Unix socket.
-    """
-    if HAS_MEMFD:
-        with open(_empty_memfd(name), "wb", buffering=0) as file:
-            file.write(content)
-            yield f"/proc/{os.getpid()}/fd/{file.fileno()}"
-        return
-    path = f"{SOCKET_DIRECTORY}/{name}-{os.urandom(8).hex()}"
-
-    class Handler(socketserver.BaseRequestHandler):
-        def handle(self) -> None:
-            with contextlib.suppress(OSError):  # the reader has given up
-                self.request.sendall(content)
-
-    with contextlib.ExitStack() as stack:
-        server = socketserver.UnixStreamServer(path, Handler, bind_and_activate=False)
-        stack.enter_context(server).server_bind()
-        stack.callback(Path(path).unlink, missing_ok=True)
-        os.chmod(path, 0o600)  # nobody can connect before the socket listens
-        server.request_queue_size = socket.SOMAXCONN
-        server.server_activate()
-        threading.Thread(target=server.serve_forever, args=[0.1], name=name, daemon=True).start()
-        stack.callback(server.shutdown)
-        yield path
-
-
-def read_published(name: str, path: str) -> bytes:
-    """Return what a process offers with `publish`.
-
-    Raises:
-        PermissionError: The process belongs to another user.
-        TimeoutError: It is stopped.
-        OSError: It has exited.
-    """
-    if path.startswith("/proc/"):
-        if not os.readlink(path).startswith(f"/memfd:{name}"):  # another process has got its ID
-            raise FileNotFoundError(f"{path} is not {name}")
-        return Path(path).read_bytes()
-    status = os.lstat(path)
-    if status.st_uid != os.geteuid():  # anybody can take the name once it is free
-        raise PermissionError(f"{path} belongs to user {status.st_uid}")
-    with socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(READ_TIMEOUT)
-        try:
-            connection.connect(path)
-        except ConnectionRefusedError:  # a killed process has left its socket behind
-            if Path(path).is_socket():
-                os.unlink(path)
-            raise
-        with connection.makefile("rb") as reply:
-            return reply.read()
-
-
-# Sockets
-
-MAX_ABSTRACT_NAME_LENGTH = 107
-"""The longest address of a Unix socket on Linux, in bytes."""
-KEEPALIVE_OPTIONS = (
-    "TCP_KEEPIDLE" if IS_LINUX else "TCP_KEEPALIVE",
-    "TCP_KEEPINTVL",
-    "TCP_KEEPCNT",
-)
-"""The names of TCP's options for the idle time, and for the interval and the number of the probes."""
-
-
-def abstract_address(name: str) -> bytes | None:
-    """Return the address of a Unix socket in Linux's abstract namespace, or None if it has none."""
-    address = b"\0" + name.encode()
-    return address if IS_LINUX and len(address) <= MAX_ABSTRACT_NAME_LENGTH else None
-
-
-def peer_credentials(connected: socket.socket) -> tuple[int, int]:
-    """Return the process ID and the user ID of the other end of an abstract socket.
-
-    The process ID is 0 if that end is in another PID namespace.
-    """
-    credentials = connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-    process, user, _ = struct.unpack("3i", credentials)
-    return process, user
-
-
-def bindable_interfaces() -> list[str]:
-    """Return the names that `bind_to_interface` accepts, which are none except on Linux."""
-    with contextlib.suppress(OSError):  # a sandbox may forbid the listing
-        return [name for _, name in socket.if_nameindex() if IS_LINUX]
-    return []
-
-
-def bind_to_interface(sock: socket.socket, interface: str) -> None:
-    """Make a socket use only one network interface, or raise OSError."""
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
-
-
-def interface_bytes() -> dict[str, tuple[int, int]]:
-    """Return the bytes that each network interface but loopback has received and sent, by its name."""
-    if not IS_LINUX:
-        import psutil  # a dependency only on other systems
-
-        counters = psutil.net_io_counters(pernic=True).items()
-        totals = {name: (one.bytes_recv, one.bytes_sent) for name, one in counters}
-    else:
-        rows = [line.replace(":", " ").split() for line in _read("/proc/net/dev").splitlines()[2:]]
-        totals = {row[0]: (int(row[1]), int(row[9])) for row in rows}
-    return {name: total for name, total in totals.items() if name not in ("lo", "lo0")}
-
-
-def set_receive_low_watermark(sock: socket.socket, size: int) -> None:
-    """Ask Linux to report a TCP socket as readable only once ``size`` bytes wait, or it has closed."""
-    if IS_LINUX:
-        with contextlib.suppress(OSError):  # the socket is closed, or a sandbox lacks the option
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
-
-
-def keep_alive(connection: socket.socket, idle: int, interval: int, probes: int) -> None:
-    """Make a TCP connection fail after ``idle`` silent seconds and ``probes`` unanswered probes.
-
-    The probes are ``interval`` seconds apart.
-    """
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in zip(KEEPALIVE_OPTIONS, (idle, interval, probes), strict=True):
-        if hasattr(socket, name):
-            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -96,10 +96,10 @@ class OptimizerRunner:
         The batch consists of `count` updates that have `total` elements in all. NumPy is used if there
         is no kernel, or if the batch is small and NumPy gives the same results as the kernel.
         """
-        return self._kernel is None or (
-            total < REFERENCE_THRESHOLDS[self._states] * (1 + count)
-            and self.reference_matches_kernel
-        )
+        if self._kernel is None:
+            return True
+        is_small = total < REFERENCE_THRESHOLDS[self._states] * (1 + count)
+        return is_small and self.reference_matches_kernel
 
     def apply(self, updates: Sequence[Update]) -> bool:
         """Apply updates atomically (all or none) and block until they are done.
@@ -123,27 +123,20 @@ class OptimizerRunner:
             HostOutOfMemory: The state cannot be backed up; nothing was modified.
             NotFinite: A result is NaN or infinite. All state is restored; each `out` is undefined.
         """
-        total, safe, check_due = 0, self._safe_constants, self._has_weight_decay
+        total = 0
+        safe = self._safe_constants
+        check_due = self._has_weight_decay
         for update in updates:
-            size = update.weights.size
-            for array in (update.weights, update.out, update.gradient, *update.state):
-                if (  # inlined: a call to `_check` would slow down small updates
-                    array.size != size
-                    or array.dtype is not _FLOAT32
-                    or not array.flags.c_contiguous
-                ):
-                    self._check(update)
-            has_extras = update.addend is not None or update.old_state
-            if len(update.state) != self._states or update.step < 1 or has_extras:
-                self._check(update)
-            total += size
+            self._check(update)
+            total += update.weights.size
             safe = (
                 safe
                 and update.bounded
                 and update.rate <= MAX_SAFE_FACTOR
                 and -MAX_SAFE_FACTOR <= update.scale <= MAX_SAFE_FACTOR
             )
-            check_due = check_due or update.step % BOUND_CHECK_INTERVAL == 0 or update.step == 1
+            if update.step == 1 or update.step % BOUND_CHECK_INTERVAL == 0:
+                check_due = True
         backup = _copy_state(updates) if self._states and not safe else []
         kernel = None if self.uses_reference(total, len(updates)) else self._kernel
         if kernel is None:
@@ -157,7 +150,8 @@ class OptimizerRunner:
             finite = bounded or _all_outputs(is_finite, updates)
         else:
             largest = kernel.apply(updates, self._engine.wait)
-            bounded, finite = largest < BOUND_BITS, largest < INFINITY_BITS
+            bounded = largest < BOUND_BITS
+            finite = largest < INFINITY_BITS
         if not finite:
             states = [array for update in updates for array in update.state]
             for array, before in zip(states, backup, strict=False):  # no backup if `safe`
@@ -167,7 +161,8 @@ class OptimizerRunner:
 
     def _check(self, update: Update) -> None:
         """Raise KernelError if an update has invalid arrays or an invalid step number."""
-        size, state = update.weights.size, update.state
+        size = update.weights.size
+        state = update.state
         if len(state) != self._states or len(update.old_state) not in (0, self._states):
             raise KernelError(
                 f"optimizer {self.spec.name} needs {self._states} state arrays, got {len(state)}"
@@ -196,11 +191,13 @@ class OptimizerRunner:
             return np.where(np.arange(size) % 4 == 0, normal * spread, normal).astype(np.float32)
 
         count = state_count(self.spec.name)
-        weights, equal = random_values(), True
+        weights = random_values()
+        equal = True
         by_kernel = (weights.copy(), *(np.zeros(size, np.float32) for _ in range(count)))
         by_reference = (weights.copy(), *(np.zeros(size, np.float32) for _ in range(count)))
         for step in (1, 2, 3):
-            gradient, addend = random_values(), random_values() if step == 2 else None
+            gradient = random_values()
+            addend = random_values() if step == 2 else None
             updates = [
                 Update(
                     arrays[0], arrays[0], arrays[1:], gradient, 1 / 96, 0.01, step, addend=addend
@@ -212,7 +209,8 @@ class OptimizerRunner:
             for a, b in zip(by_kernel, by_reference, strict=True):
                 # NaN payloads may differ.
                 same = (a.view(np.uint32) == b.view(np.uint32)) | (np.isnan(a) & np.isnan(b))
-                equal = equal and bool(same.all())
+                if not same.all():
+                    equal = False
         return equal
 
 

@@ -17,7 +17,7 @@ from paramserver_kernels.engine.arrays import Array, GemmLayout
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.optimizer import OPTIMIZERS, OptimizerSpec, state_count
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.ops import (
     activations,
     attention,
@@ -45,9 +45,14 @@ from paramserver_kernels.reference.engine import NumpyEngine
 TOLERANCE = 1e-4
 """The largest error that a check allows, relative to the largest magnitude in the reference's array."""
 
-ROWS, COLUMNS, INNER = 70, 33, 130
-BATCH, STEPS = 5, 9
-MATRIX, ROW, IMAGES = (ROWS, COLUMNS), (COLUMNS,), (BATCH, 6, 13, 11)
+ROWS = 70
+COLUMNS = 33
+INNER = 130
+BATCH = 5
+STEPS = 9
+MATRIX = (ROWS, COLUMNS)
+ROW = (COLUMNS,)
+IMAGES = (BATCH, 6, 13, 11)
 MATMUL_SHAPES = {
     "": (ROWS, COLUMNS, INNER),
     ", deep": (STEPS, COLUMNS, 530),
@@ -55,21 +60,24 @@ MATMUL_SHAPES = {
     ", large": (710, 650, 19),
 }
 """(M, N, K) by the suffix of the check's name. A GPU has another kernel for each of these shapes."""
-WINDOW, POSITIONS = Window((3, 3), (2, 2), (1, 1)), (7, 6)
-RNG, LABELS = random.rng_state(7, 11, 13), np.arange(ROWS, dtype=np.int32) % COLUMNS
+WINDOW = SlidingWindow((3, 3), (2, 2), (1, 1))
+POSITIONS = (7, 6)
+RNG = random.rng_state(7, 11, 13)
+LABELS = np.arange(ROWS, dtype=np.int32) % COLUMNS
 PROBABILITIES = np.random.default_rng(7).dirichlet(np.ones(COLUMNS), ROWS).astype(np.float32)
 
 
 def relative_error(
     got: np.ndarray, expected: np.ndarray, floor: float = 0.0, *, order: float = 2
 ) -> float:
-    """Return the norm of ``got - expected``, divided by that of `expected` or by a larger `floor`.
+    """Return ``norm(got - expected) / max(norm(expected), floor)``.
 
     `order` selects the norm, as in `numpy.linalg.norm`. Elements for which the reference is NaN or
     infinite are ignored. Any other such element in `got` makes the error infinite.
     """
     finite = np.isfinite(expected)
-    got, expected = got[finite].astype(np.float64), expected[finite].astype(np.float64)
+    got = got[finite].astype(np.float64)
+    expected = expected[finite].astype(np.float64)
     if not np.isfinite(got).all():
         return math.inf
     if not expected.size:  # before version 2.3, NumPy has no maximum norm of an empty array
@@ -103,10 +111,11 @@ class _Case:
         self._arrays: list[Array] = []
 
     def array(self, values: tuple[int, ...] | np.ndarray) -> Array:
-        """Return an array with the given values, or with normally distributed ones of a shape."""
+        """Upload `values` to a new device array. If `values` is a shape, the array is random."""
         if isinstance(values, tuple):
             values = self._rng.standard_normal(values, np.float32) / 2
-        self._arrays.append(array := self.engine.empty(values.shape, values.dtype.type))
+        array = self.engine.empty(values.shape, values.dtype.type)
+        self._arrays.append(array)
         self.engine.upload(array, values)
         self.engine.wait()
         return array
@@ -119,7 +128,7 @@ class _Case:
         return self.engine.empty(shape)
 
     def call(self, function: Callable[..., object], *arguments: Any, **options: Any) -> None:
-        """Call an operation with an `array` in place of each shape and each NumPy array."""
+        """Call an operation, after converting its shape and NumPy arguments to device arrays."""
 
         def convert(one: Any) -> Any:
             if isinstance(one, list):
@@ -140,7 +149,10 @@ Check = Callable[[_Case], None]
 
 
 def _call(function: Callable[..., object], *arguments: Any, **options: Any) -> dict[str, Check]:
-    """Return the check that calls one operation, by that operation's name; see `_Case.call`."""
+    """Return an entry of `CHECKS` that calls one operation, and is named after it.
+
+    `_Case.call` describes the arguments.
+    """
     return {function.__name__: lambda case: case.call(function, *arguments, **options)}
 
 
@@ -153,9 +165,12 @@ def _matmul(layout: GemmLayout, shape: tuple[int, int, int], case: _Case) -> Non
 
 
 def _convolution(channels: int, case: _Case) -> None:
-    window, filters, engine = Window((3, 3), padding=(1, 1)), 2 * channels, case.engine
+    window = SlidingWindow((3, 3), padding=(1, 1))
+    filters = 2 * channels
+    engine = case.engine
     shapes = (BATCH, channels, 13, 11), (filters, channels, 3, 3), (BATCH, filters, 13, 11)
-    (x, weights, out), (grad_x, grad_weights, grad_out) = case.arrays(*shapes), case.arrays(*shapes)
+    x, weights, out = case.arrays(*shapes)
+    grad_x, grad_weights, grad_out = case.arrays(*shapes)
     engine.convolve(x, weights, out, window, Epilogue(case.array((filters,)), "relu"))
     engine.convolve_backward_data(grad_out, weights, grad_x, window)
     grad_bias = case.array((filters,))
@@ -163,7 +178,8 @@ def _convolution(channels: int, case: _Case) -> None:
 
 
 def _grouped_convolution(case: _Case) -> None:
-    weights, out = (4, 3, 3, 3), (BATCH, 4, *POSITIONS)
+    weights = (4, 3, 3, 3)
+    out = (BATCH, 4, *POSITIONS)
     case.call(grouped_convolution.grouped_convolve, IMAGES, weights, (4,), out, WINDOW)
     case.call(grouped_convolution.grouped_convolve_backward_data, out, weights, IMAGES, WINDOW)
     case.call(grouped_convolution.grouped_convolve_backward_filter, IMAGES, out, weights, WINDOW)
@@ -185,7 +201,8 @@ def _loss(loss: losses.Loss, case: _Case) -> None:
 
 
 def _batch_norm(shape: tuple[int, ...], case: _Case) -> None:
-    channels, work = shape[1:2], case.scratch(2, *shape[:2])
+    channels = shape[1:2]
+    work = case.scratch(2, *shape[:2])
     x, gain, moments = case.arrays(shape, channels, (2, *channels))
     running = PROBABILITIES[:2, : shape[1]].copy()
     case.call(batch_norm.batch_norm, x, gain, channels, shape, moments, work)
@@ -213,7 +230,8 @@ def _attention(case: _Case) -> None:
 def _lstm(units: int, case: _Case) -> None:
     shapes = (COLUMNS, 4 * units), (units, 4 * units), (4 * units,)
     weights, gradients = (lstm.LstmWeights(*case.arrays(*shapes)) for _ in range(2))
-    x, out = case.array((BATCH, STEPS, COLUMNS)), (BATCH, STEPS, units)
+    x = case.array((BATCH, STEPS, COLUMNS))
+    out = (BATCH, STEPS, units)
     saved = case.scratch(lstm.lstm_saved_size(BATCH, STEPS, units))
     work = case.scratch(lstm.lstm_workspace_size(BATCH, units))
     case.call(lstm.lstm, weights, x, out, saved, work)
@@ -222,9 +240,11 @@ def _lstm(units: int, case: _Case) -> None:
 
 
 def _recurrent(cell: recurrent.Cell, case: _Case) -> None:
-    units, x = 7, (BATCH, STEPS, COLUMNS)
+    units = 7
+    x = (BATCH, STEPS, COLUMNS)
     weights, gradients = (case.arrays(*cell.weight_shapes(COLUMNS, units)) for _ in range(2))
-    saved, out = case.scratch(cell.saved_size(*x, units)), (BATCH, STEPS, units)
+    saved = case.scratch(cell.saved_size(*x, units))
+    out = (BATCH, STEPS, units)
     work = case.scratch(recurrent.recurrent_workspace_size(BATCH, STEPS, units))
     case.call(recurrent.recurrent, cell, weights, x, out, saved, work)
     backward = partial(recurrent.recurrent_gradient, grad_input=case.array(x))
@@ -232,9 +252,12 @@ def _recurrent(cell: recurrent.Cell, case: _Case) -> None:
 
 
 def _sparse(case: _Case) -> None:
-    indptr, used = np.array([0, 3, 3, 30, 31, ROWS], np.int32), np.array([COLUMNS], np.int32)
+    indptr = np.array([0, 3, 3, 30, 31, ROWS], np.int32)
+    used = np.array([COLUMNS], np.int32)
     bags = sparse.Bags(*case.arrays(indptr, LABELS, (ROWS,), used))
-    spec, out, vectors = sparse.BagSpec(2, 3), (BATCH, 2), (BATCH, STEPS, 2, 3)
+    spec = sparse.BagSpec(2, 3)
+    out = (BATCH, 2)
+    vectors = (BATCH, STEPS, 2, 3)
     table, sums = case.arrays((COLUMNS, spec.columns), (BATCH, 6))
     case.call(sparse.embedding_bag, spec, bags, table, out, bias=case.array((2,)), sums=sums)
     gradients = {"grad_bias": case.array((2,)), "sums": sums}
@@ -266,8 +289,10 @@ def _codec(name: CodecName, case: _Case) -> None:
         case.array(np.frombuffer(content, np.uint8).astype(np.float32))
 
 
-_SILU, _VIEW = nonlinearities.Nonlinearity("silu"), strided.View((COLUMNS, ROWS), (1, COLUMNS))
-_IDS, _BITS = LABELS.astype(np.float32), (PROBABILITIES > 1 / COLUMNS).astype(np.float32)
+_SILU = nonlinearities.Nonlinearity("silu")
+_VIEW = strided.View((COLUMNS, ROWS), (1, COLUMNS))
+_IDS = LABELS.astype(np.float32)
+_BITS = (PROBABILITIES > 1 / COLUMNS).astype(np.float32)
 _LOSSES = [one for one in vars(losses).values() if isinstance(one, losses.Loss)]
 
 BASIC_CHECKS = (

@@ -7,7 +7,7 @@ The kernels themselves are in `paramserver_kernels`. PyTorch and JAX scripts are
 - `data` reads and preprocesses datasets.
 - `models` builds a graph of layers, runs its forward and backward passes, and writes model files.
 - `worker` computes gradients, local steps and evaluations on a worker's device.
-- `driver` submits a recipe as a run, and implements the Python function `train`.
+- `driver` submits a recipe as a run, and `api` has the Python functions that do so, such as `train`.
 - `solvers` has the full-batch methods, such as L-BFGS.
 - `inference` predicts with a trained model, evaluates it, and serves it over HTTP.
 - `search` runs hyperparameter searches.

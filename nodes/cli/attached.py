@@ -79,7 +79,7 @@ class Attached:
         self._result.raise_if_failed()
 
     def replay(self, state: RunState, directory: Path) -> None:
-        """Like `follow`, for a run whose complete download is in ``directory``."""
+        """Show the output and the result of a finished run from its download in ``directory``."""
         run_loop(self._output.show_downloaded(directory))
         self._adopt(read_result(state, directory))
         self._result.raise_if_failed()

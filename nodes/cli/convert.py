@@ -46,7 +46,8 @@ def import_model(
         raise UserError("--input-shape: expected numbers with commas, such as 224,224,3") from None
     names = [name.strip() for name in class_names.split(",")] if class_names else []
     trained = import_keras(model, output, input_shapes=shapes, class_names=names)
-    schema, size = trained.schema, trained.model.size
+    schema = trained.schema
+    size = trained.model.size
     nouns = ("class", "classes") if schema.task == "classification" else ("value",)
     recipe = str(output / RECIPE_FILE)
     lines = [

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paramserver.cli import Command, Group, add_version_option, run_app
+from paramserver.cli import Command, CommandGroup, add_version_option, run_app
 
 RUNS = {
     "list": Command("nodes.cli.runs.listing:list_runs", "List your runs, or those of a cluster."),
@@ -15,6 +15,7 @@ RUNS = {
     "remove-host": Command("nodes.cli.runs.hosts:remove", "Take a machine out of a run over SSH."),
     "versions": Command("nodes.cli.runs.versions:versions", "List the versions of a follow run."),
     "rollback": Command("nodes.cli.runs.versions:rollback", "Return a follow run to a version."),
+    "review": Command("nodes.cli.runs.versions:review", "Accept or exclude held files."),
     "export": Command("nodes.cli.runs.files:export", "Write the model of a checkpoint."),
     "download": Command("nodes.cli.runs.files:download", "Copy a detached run to this machine."),
     "upload": Command("nodes.cli.runs.files:upload", "Copy a run to an object store."),
@@ -31,14 +32,14 @@ STORAGE = {
         "paramserver.cli.storage:rollback", "Give up a damaged checkpoint of a table."
     ),
 }
-COMMANDS: dict[str, dict[str, Command | Group]] = {
+COMMANDS: dict[str, dict[str, Command | CommandGroup]] = {
     "Train": {
         "train": Command("nodes.cli.train:train", "Train a model, or resume a run."),
         "run": Command(
             "nodes.cli.run:run", "Train with a PyTorch or JAX script.", takes_script=True
         ),
         "search": Command("nodes.cli.search:search", "Search for the best hyperparameters."),
-        "runs": Group(
+        "runs": CommandGroup(
             "List, follow, control, copy and delete runs.", {"Commands": RUNS}, default="list"
         ),
     },
@@ -69,20 +70,20 @@ COMMANDS: dict[str, dict[str, Command | Group]] = {
             "paramserver.cli.status:status", "Show the cluster's health, peers and runs."
         ),
         "tables": Command("paramserver.cli.tables:tables", "List or drop parameter tables."),
-        "storage": Group("Manage the storage of checkpoints.", {"Commands": STORAGE}),
+        "storage": CommandGroup("Manage the storage of checkpoints.", {"Commands": STORAGE}),
         "credential": Command(
             "paramserver.cli.credential:credential", "Issue a credential for readers or writers."
         ),
         "drain": Command("paramserver.cli.drain:drain", "Empty a peer, so that it can be stopped."),
     },
     "Diagnose": {
-        "config": Group("Validate or print a configuration.", {"Commands": CONFIG}),
+        "config": CommandGroup("Validate or print a configuration.", {"Commands": CONFIG}),
         "doctor": Command(
             "paramserver.cli.doctor:doctor", "Check this machine, or its links to a cluster."
         ),
     },
 }
-PARAMSERVER = Group(
+PARAMSERVER = CommandGroup(
     "Train neural networks on one machine or on a cluster.\n\n"
     "To train a small example in a few seconds, run `paramserver train digits`.",
     COMMANDS,

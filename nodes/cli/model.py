@@ -209,7 +209,8 @@ def _lines(
     """
     buffer = io.StringIO()
     writer = csv.writer(buffer, lineterminator="\n")
-    names, multilabel = trained.class_names, trained.schema.task == "multilabel"
+    names = trained.class_names
+    multilabel = trained.schema.task == "multilabel"
     if trained.schema.target_names:
         head = list(trained.schema.target_names)
     elif names:
@@ -219,7 +220,8 @@ def _lines(
     else:
         head = [f"y_{target}" for target in range(trained.schema.outputs)]
     writer.writerow(["file", *head] if files else head)
-    paths, digits = iter(files), ".9g" if trained.dtype == np.float32 else ""
+    paths = iter(files)
+    digits = ".9g" if trained.dtype == np.float32 else ""
     for batch in batches:
         for row in batch.tolist():
             cells = [next(paths)] if files else []
@@ -310,7 +312,8 @@ def serve(
     if follow:
         if version is not None:
             raise UserError("--follow serves the newest version: leave out --version or --follow")
-        output, service = parse_path(model), PredictionService(None)
+        output = parse_path(model)
+        service = PredictionService(None)
         _check_followable(output)
         with open_device(device) as (engine, _):
             what = f"the versions of {output} as they appear"

@@ -13,8 +13,8 @@ from nodes.builtin import parse_labels
 from nodes.run import PEER_KEYS, RunSettings, expand_ranges, read_variables
 from paramserver.cli import Join, Json, Secret, Sets, ZooKeeper, check_single_cluster, panel_option
 from paramserver.errors import UserError
+from paramserver.launch import MANAGERS
 from paramserver.monitor import ProgressMode
-from paramserver.peer import MANAGERS
 
 RecipeArgument = Annotated[
     str | None,
@@ -41,7 +41,7 @@ DEVICE_HELP = "auto, all (a peer per GPU), cpu, gpu, numpy, or a device index or
 
 
 peer_option = partial(panel_option, "Peers to start")
-"""Returns an option for the peers that a command starts; see `panel_option`."""
+"""Creates an option that ``--help`` lists under "Peers to start"; see `panel_option`."""
 
 
 Device = Annotated[str | None, peer_option(DEVICE_HELP)]

@@ -25,11 +25,11 @@ from paramserver.training import RunDirectory
 
 if TYPE_CHECKING:
     from nodes.cli.train import Foreground
-    from nodes.run import Receiver, RunInputs, RunSettings, Session
+    from nodes.run import ProjectWriter, RunInputs, RunSettings, Session
 
 
-def open_receiver(record: RunRecord) -> Receiver | None:
-    """Return what writes a script's returned files into the project, if the run returns any."""
+def open_receiver(record: RunRecord) -> ProjectWriter | None:
+    """Return the `ProjectWriter` for the files of a run's script, or None if it returns none."""
     if not record.project.exists():
         return None
     from nodes.frameworks import FileReceiver  # slow to import
@@ -43,10 +43,10 @@ def open_receiver(record: RunRecord) -> Receiver | None:
 
 
 def rejoin(command: Foreground, directory: Path, *, auto: bool, detach: bool) -> bool:
-    """Follow the run in ``directory`` if its hosts still have it, and return whether they did.
+    """Attach to the run in ``directory`` if it is still on its SSH hosts, and return True if it was.
 
-    Raises:
-        UserError: They do, and the command lacks ``--resume auto``. It would start a second run.
+    That requires ``--resume auto``. Without it the command would start a second run, so this function
+    raises `UserError`.
     """
     marker = read_marker(directory)
     for record in find_records(marker.run) if marker is not None else ():
@@ -79,7 +79,7 @@ def rejoin(command: Foreground, directory: Path, *, auto: bool, detach: bool) ->
 
 
 async def _discard_submission(record: RunRecord) -> None:
-    """Delete what a command has left that was killed before it had handed its run over."""
+    """Delete the remains of a run whose command was killed while it was submitting the run."""
     with contextlib.suppress(DirectoryInUse), RunDirectory(record.read().directory, resuming=True):
         if record.read().is_submitting:
             async with SshRun.connect(record) as run:

@@ -120,9 +120,13 @@ def train(
             **given.flags(),
             **options.data_flags(data, label),
         }
-        output, resume, sets = given.output, given.resume, given.set_ or ()
+        output = given.output
+        resume = given.resume
+        sets = given.set_ or ()
         auto = resume == AUTO
-        if (recipe is None) == (resume is None or auto):
+        needs_recipe = resume is None or auto
+        has_recipe = recipe is not None
+        if has_recipe != needs_recipe:
             raise UserError(
                 "pass either a RECIPE or --resume with a run directory; --resume auto needs a RECIPE"
             )
@@ -223,16 +227,18 @@ class Foreground:
         Raises:
             UserError: The run finished with a script that had another hash than ``script_hash``.
         """
-        if (saved := finished_result(session.directory, session.location, settings)) is not None:
-            if (saved.settings or {}).get("script_hash") != script_hash:
-                raise UserError(
-                    f"script: it was edited after the run in {session.location} had finished: "
-                    "choose another --output, or pass that run to --resume"
-                )
-            echo(f"run {saved.run} has already finished")
-            for field in fields(saved):
-                setattr(self.result, field.name, getattr(saved, field.name))
-        return saved is not None
+        saved = finished_result(session.directory, session.location, settings)
+        if saved is None:
+            return False
+        if (saved.settings or {}).get("script_hash") != script_hash:
+            raise UserError(
+                f"script: it was edited after the run in {session.location} had finished: "
+                "choose another --output, or pass that run to --resume"
+            )
+        echo(f"run {saved.run} has already finished")
+        for field in fields(saved):
+            setattr(self.result, field.name, getattr(saved, field.name))
+        return True
 
     def run(self, session: Session[Any], prepare: Callable[[], None], *, linger: float) -> None:
         """Call ``prepare``, and then train with ``session``, stopping gracefully on a signal.
@@ -350,60 +356,86 @@ def _print_result(result: Result) -> None:
     if result.metrics and result.version is None:  # a version has printed its own score
         print(f"test {format_test_summary(result)}")
     if "baseline" in result.metrics:
-        print(
-            ": ".join(describe_baseline(result.metrics)), *format_warnings(result.metrics), sep="\n"
-        )
-    if result.validation is not None and result.validation["best"] is not None:
-        best = result.validation["best"]
-        kept = (
-            read_validation(Path(result.output) / BEST_FILE) if result.output is not None else None
-        )
-        where = ""
-        if result.restored_epoch == 0:
-            where = "; no epoch improved on model.weights, so the model has those weights"
-        elif result.restored_epoch is not None:
-            where = f"; the model has the weights of epoch {result.restored_epoch}"
-        elif kept is not None:
-            stale = kept["epoch"] != best["epoch"]  # the disk was full or the driver was down
-            where = f" ({BEST_FILE} is from epoch {kept['epoch']})" if stale else f" ({BEST_FILE})"
-        loss = f"{best['metrics']['loss']:.4f}"
-        print(f"best validation: loss {loss} after epoch {best['epoch']}{where}")
+        baseline = ": ".join(describe_baseline(result.metrics))
+        print(baseline, *format_warnings(result.metrics), sep="\n")
+    _print_best_validation(result)
     if result.stopped_because is not None and result.status == "done":
         print(result.stopped_because)
-    if result.steps:
-        loss = f", training loss {result.loss:.4f}" if result.loss is not None else ""
-        if result.objective is not None:
-            loss = f", objective {result.objective:.8g}"
-        when = f"after {pluralize(result.epochs, 'epoch')},"
-        if result.version is not None:
-            when = f"at version {result.version}, after"
-        print(f"{result.status} {when} {pluralize(result.steps, 'step')}{loss}")
-        workers = count_contributors(result)
-        where = f" on {pluralize(workers, 'worker')}" if workers else ""
-        if workers and result.spares:
-            where += f" + {pluralize(len(result.spares), 'spare')}"
-        device = f" ({result.device})" if result.device is not None else ""
-        print(
-            f"{result.seconds:.1f} s of training, "
-            f"{format_rate(result.samples_per_second)} examples/s"
-            f"{where}{device}"
-        )
-    else:
-        print(f"{result.status} before the first step")
+    _print_training(result)
+    _print_files(result)
+    _print_caveats(result)
+    for line in summarize_speed(result):
+        print(escape_controls(line))
+
+
+def _print_best_validation(result: Result) -> None:
+    """Print the best validation loss, if there is one, and which file has that epoch's weights."""
+    if result.validation is None or result.validation["best"] is None:
+        return
+    best = result.validation["best"]
+    kept = None
     if result.output is not None:
-        earlier = Path(result.output) / MODEL_FILE
-        if result.model_file is not None:
-            print(f"model: {result.model_file}")
-            if result.rows:
-                print(
-                    "rows:", ", ".join(f"{n:,} in layer {name}" for name, n in result.rows.items())
-                )
-        elif earlier.exists():
-            print(f"no new model; {earlier} is from an earlier attempt")
-        else:
-            print(f"no model; output: {result.output}")
-        if result.resume is not None:
-            print(f"resume with: {result.resume}")
+        kept = read_validation(Path(result.output) / BEST_FILE)
+    if result.restored_epoch == 0:
+        where = "; no epoch improved on model.weights, so the model has those weights"
+    elif result.restored_epoch is not None:
+        where = f"; the model has the weights of epoch {result.restored_epoch}"
+    elif kept is None:
+        where = ""
+    elif kept["epoch"] != best["epoch"]:  # the disk was full or the driver was down
+        where = f" ({BEST_FILE} is from epoch {kept['epoch']})"
+    else:
+        where = f" ({BEST_FILE})"
+    loss = f"{best['metrics']['loss']:.4f}"
+    print(f"best validation: loss {loss} after epoch {best['epoch']}{where}")
+
+
+def _print_training(result: Result) -> None:
+    """Print how far the run has trained, how fast, and on how many workers."""
+    if not result.steps:
+        print(f"{result.status} before the first step")
+        return
+    loss = ""
+    if result.objective is not None:
+        loss = f", objective {result.objective:.8g}"
+    elif result.loss is not None:
+        loss = f", training loss {result.loss:.4f}"
+    when = f"after {pluralize(result.epochs, 'epoch')},"
+    if result.version is not None:
+        when = f"at version {result.version}, after"
+    print(f"{result.status} {when} {pluralize(result.steps, 'step')}{loss}")
+
+    workers = count_contributors(result)
+    where = ""
+    if workers:
+        where = f" on {pluralize(workers, 'worker')}"
+        if result.spares:
+            where += f" + {pluralize(len(result.spares), 'spare')}"
+    if result.device is not None:
+        where += f" ({result.device})"
+    rate = format_rate(result.samples_per_second)
+    print(f"{result.seconds:.1f} s of training, {rate} examples/s{where}")
+
+
+def _print_files(result: Result) -> None:
+    """Print where the run's model is, and the command that resumes the run."""
+    if result.output is None:
+        return
+    earlier = Path(result.output) / MODEL_FILE
+    if result.model_file is not None:
+        print(f"model: {result.model_file}")
+        if result.rows:
+            print("rows:", ", ".join(f"{n:,} in layer {name}" for name, n in result.rows.items()))
+    elif earlier.exists():
+        print(f"no new model; {earlier} is from an earlier attempt")
+    else:
+        print(f"no model; output: {result.output}")
+    if result.resume is not None:
+        print(f"resume with: {result.resume}")
+
+
+def _print_caveats(result: Result) -> None:
+    """Print why the run's files or weights may differ from those of an undisturbed, exact run."""
     if result.main_gaps:
         print(describe_gaps(result.main_gaps))
     if result.interrupted_files:
@@ -416,5 +448,3 @@ def _print_result(result: Result) -> None:
         print(escape_controls(f"this run is not bit-identical to others: {reasons}"))
     if result.approximation is not None:
         print(result.approximation)
-    for line in summarize_speed(result):
-        print(escape_controls(line))

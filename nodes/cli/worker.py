@@ -13,7 +13,7 @@ from paramserver.base import TERMINATION_SIGNALS, echo, name_on_host, new_identi
 from paramserver.cli import Lifeline, PeerOptions, cluster_option, exit_by_signal, start_logging
 from paramserver.config import PeerConfig, read_secret, to_options, without_sets
 from paramserver.errors import UserError
-from paramserver.peer import die_with_launcher, report_startup_progress, run_together
+from paramserver.launch import die_with_launcher, report_startup_progress, run_together
 
 if TYPE_CHECKING:
     from paramserver_kernels.engine.device_info import DeviceInfo
@@ -58,7 +58,9 @@ def worker(
             f"--roles {roles}: must be worker or shard,worker; for a shard, use `paramserver start`"
         )
     config = options.load({"device.select": device})
-    join, name, launched = options.join, options.name, options.launched
+    join = options.join
+    name = options.name
+    launched = options.launched
     if script and not launched and script[0] != "-m" and not os.path.isfile(script[0]):
         hint = "a cluster's address goes after --join"
         if script[0].isalpha():  # such as `node train`
@@ -82,7 +84,8 @@ def worker(
         command = ScriptCommand.parse(script)
         if not launched:
             command.require_file()
-        restarter, launcher_options = Restarter(), (options.lifeline, options.bootstrap)
+        restarter = Restarter()
+        launcher_options = (options.lifeline, options.bootstrap)
         membership = find_membership(config, restarter, name, join, run, *launcher_options)
         project = WorkerProject(snapshot, copy)
         if project.copy is not None and not restarter.has_restarted:
@@ -139,7 +142,8 @@ def worker_commands(
         config: The shared configuration. Its fixed ports are the first of consecutive ones.
         common: The options that all workers share.
     """
-    commands, ports = {}, {"cluster.port": config.cluster.port, "status.port": config.status.port}
+    commands = {}
+    ports = {"cluster.port": config.cluster.port, "status.port": config.status.port}
     for i, info in enumerate(devices):
         name = f"{prefix}-{info.type}{i}"
         own: dict[str, object] = {
@@ -157,7 +161,7 @@ def worker_commands(
 
 
 def _run_workers(commands: Mapping[str, Sequence[str]]) -> NoReturn:
-    """Run workers as child processes, and exit as the first one that fails does."""
+    """Run workers as child processes. If one fails, exit with its exit code or termination signal."""
     code = run_loop(run_together("paramserver", commands))
     if -code in TERMINATION_SIGNALS:
         exit_by_signal(signal.Signals(-code))

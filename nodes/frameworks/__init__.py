@@ -1,7 +1,7 @@
 """Trains a user's PyTorch or JAX script on several workers.
 
 Every worker executes the whole script, with its own optimizer, and the shards add the gradients. The
-protocol for that is in `paramserver.training.replica`.
+protocol for that is in `paramserver.training.member`.
 
 - `loop` has the loops over epochs, steps and microbatches that a script uses. Start reading there.
 - `torch` and `jax` adapt those loops to each framework. Only these two subpackages import a framework,

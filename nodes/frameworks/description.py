@@ -39,7 +39,7 @@ class Digest(FrozenModel):
     hash: Name
 
 
-class Identity(FrozenModel):
+class ScriptIdentity(FrozenModel):
     """Hashes of a worker's code and arguments, which the driver compares with those of the run.
 
     They do not depend on where the machine keeps the files.
@@ -54,7 +54,7 @@ class Identity(FrozenModel):
     arguments: list[Digest] = Field(default_factory=list)
     versions: dict[Name, Name] = Field(default_factory=dict)
 
-    def differences(self, expected: Identity) -> list[str]:
+    def differences(self, expected: ScriptIdentity) -> list[str]:
         """Describe how the code and the arguments differ from the run's, each with its remedy.
 
         A module that only one side has imported does not count, because imports may be conditional.
@@ -110,7 +110,7 @@ class Description(FrozenModel):
         default_factory=dict, max_length=MAX_SPARSE_TABLES
     )
     row_slices: Annotated[int, Field(gt=0, le=MAX_SLICES)] = ROW_SLICES
-    identity: Identity = Identity()
+    identity: ScriptIdentity = ScriptIdentity()
 
     def sparse_tables(self, seed: int) -> dict[str, RowsSpec]:
         """Return the specifications of the sparse tables, each with a seed of its own.

@@ -209,7 +209,7 @@ class Group(Protocol):
     def require_main_setup(self) -> None:
         """Report that the script has read `is_main` in its set-up. It may be repeated.
 
-        From now on, the main worker's successor is a process that starts the script as the main worker.
+        From now on, the role can pass only to a process that starts the script as the main worker.
         """
 
     def note_main_code(self, *, has_variables: bool = False) -> None:
@@ -228,11 +228,14 @@ class Group(Protocol):
         The run is then complete only once a main worker has executed the script's end.
         """
 
-    def request_meetings(self) -> None:
-        """Make `meets` true from the next collective on, unless the run prefers speed."""
+    def request_step_barriers(self) -> None:
+        """Ask that the workers wait for the main worker after each step; see `has_step_barriers`.
+
+        The request applies from the next collective on, unless the run's settings turn that wait off.
+        """
 
     @property
-    def meets(self) -> bool:
+    def has_step_barriers(self) -> bool:
         """True if the workers should make a collective at the end of this step. All agree on it."""
 
     @property
@@ -241,10 +244,12 @@ class Group(Protocol):
 
     @property
     def gives_up_main(self) -> bool:
-        """True if that switch is to move the main role away from this worker."""
+        """True if the pending `switch` will make another worker the main one instead of this one."""
 
     def switch(self) -> None:
-        """Let the spares leave, and start their scripts again. The main role may move here.
+        """Change the workers in use: those that become spares leave, and restart their scripts.
+
+        Another worker may become the main one during the call.
 
         Call this just before a boundary that a step follows, with the main worker's variables shared.
         """
@@ -253,9 +258,10 @@ class Group(Protocol):
         """Wait until the driver has the closed files of the main worker, if this is that worker."""
 
     def offer_files(self) -> bool:
-        """Return the closed files at a barrier, and say whether the workers must call `fetch_files`.
+        """Upload the main worker's closed files at a barrier.
 
-        Before `join`, the call only makes that method share the files of the main worker's set-up.
+        The result is True if the other workers must call `fetch_files` to get them. Before `join`,
+        the call only asks `join` to share the files of the main worker's set-up.
         """
 
     def fetch_files(self, timeout: float | None) -> bool:
@@ -337,12 +343,14 @@ class Group(Protocol):
 class LocalGroup:
     """The `Group` of a script that has no other workers. Nothing is saved or reported."""
 
-    is_main, microbatches, initial_microbatches = True, 1, 1
+    is_main = True
+    microbatches = 1
+    initial_microbatches = 1
     name = "this process"
     members: Sequence[str] = (name,)
     merged: Sequence[int] = ()
     settings: Any = None
-    meets = False
+    has_step_barriers = False
     must_switch = False
     gives_up_main = False
     joining: Joining | None = None
@@ -393,11 +401,25 @@ class LocalGroup:
     def _ignore(self, *arguments: Any, **options: Any) -> None:
         pass
 
-    join = arrive = confirm = require_main_setup = boundary = at_exit = _ignore
-    note_main_code = note_variables_shared = request_meetings = return_files = _ignore
-    require_main_at_end = switch = _ignore
-    report_step = report_epoch = report_metrics = report_length = _ignore
-    report_cursor = report_seeking = report_inexact = _ignore
+    join = _ignore
+    arrive = _ignore
+    confirm = _ignore
+    require_main_setup = _ignore
+    boundary = _ignore
+    at_exit = _ignore
+    note_main_code = _ignore
+    note_variables_shared = _ignore
+    request_step_barriers = _ignore
+    return_files = _ignore
+    require_main_at_end = _ignore
+    switch = _ignore
+    report_step = _ignore
+    report_epoch = _ignore
+    report_metrics = _ignore
+    report_length = _ignore
+    report_cursor = _ignore
+    report_seeking = _ignore
+    report_inexact = _ignore
 
 
 class _LocalCollective:

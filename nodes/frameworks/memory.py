@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from nodes.frameworks.messages import SizeLimit
 from paramserver.errors import ParamserverError
-from paramserver_kernels.operating_system import memory_limit, peak_memory
+from paramserver.operating_system import memory_limit, peak_memory
 
 SAVE_MEMORY = "use a smaller or quantized model, LoRA, an 8-bit optimizer or a larger device"
 """The advice where smaller microbatches would not help."""
@@ -30,7 +30,7 @@ _ALLOCATION_FAILURE = re.compile(
 
 
 class Shortage(NamedTuple):
-    """The ``message`` about a lack of memory, and the ``limit`` with which to try again, if any."""
+    """An out-of-memory error's ``message``, and the size ``limit`` for a retry, if there is one."""
 
     message: str
     limit: SizeLimit | None = None

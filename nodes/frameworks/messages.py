@@ -19,7 +19,7 @@ MAX_LINE_CHARS = 1 << 16
 MAX_TRACEBACK_CHARS = 1 << 15
 MAX_DESCRIPTION_BYTES = 4 << 20
 MAX_HOLDERS = 3
-"""The most workers from which a joiner tries to fetch a state."""
+"""The most workers from which a newcomer tries to fetch a state."""
 SETUP = -1
 """The `Line.step` of what a script prints until it has reached the place at which it joins the run."""
 
@@ -152,7 +152,7 @@ class ReportScript(RequestMessage[ScriptDirective]):
         status: The incomplete last lines, such as progress bars.
         end: How the script has ended, if it has.
         last: True if the worker is about to exit.
-        speaks: True if the user is to see its output: it is the main worker, or there is none.
+        shows_output: True if the user is to see its output: it is the main worker, or there is none.
         rejection: Set if the script may have failed only because it joined a run in progress. It says
             whether the worker tries again at the start of an epoch, or exits.
         claims_main: True if its script asks, before it joins, whether it will be the main worker.
@@ -168,7 +168,7 @@ class ReportScript(RequestMessage[ScriptDirective]):
     status: Text = ""
     end: ScriptEnd | None = None
     last: bool = False
-    speaks: bool = False
+    shows_output: bool = False
     rejection: Rejection | None = None
     claims_main: bool = False
     has_started: bool = False
@@ -188,7 +188,7 @@ class StateInfo(NamedTuple):
     step: Count
 
 
-class Holder(NamedTuple):
+class StateHolder(NamedTuple):
     """A worker that has a state or is fetching it, and the ``host:port`` at which it listens."""
 
     name: Name
@@ -223,7 +223,7 @@ class RegisterState(RequestMessage[StateStatus]):
     attempt: Count
     state: StateInfo
     key: StateKey | None
-    source: Holder
+    source: StateHolder
 
 
 @message(7102)
@@ -277,20 +277,20 @@ class StateLocation:
     """
 
     state: StateInfo | None = None
-    holders: Annotated[list[Holder], Field(max_length=MAX_HOLDERS)] = []  # noqa: RUF012
+    holders: Annotated[list[StateHolder], Field(max_length=MAX_HOLDERS)] = []  # noqa: RUF012
     is_pending: bool = False
 
 
 @message(7107)
 class FindState(RequestMessage[StateLocation]):
-    """Ask the driver where a state is, which ``joiner`` will also serve to those that ask later.
+    """Ask the driver where a state is, which ``newcomer`` will also serve to those that ask later.
 
     `StateStore.fetch` describes ``key``.
     """
 
     attempt: Count
     key: StateKey | None
-    joiner: Holder
+    newcomer: StateHolder
 
 
 @message(7108)

@@ -62,7 +62,7 @@ class ScriptConfig(RunSettings):
             each worker takes steps by itself, and the workers merge their changes in rounds.
         seed: Seeds the global generators of Python, NumPy and PyTorch before the script starts, and
             the random numbers of each microbatch.
-        wait_for_main: Whether the workers wait for the main worker, and for its successor if it is
+        wait_for_main: Whether the workers wait for the main worker, and for its replacement if it is
             lost. With `false`, they train on and skip the code under `is_main`, at most until the last
             step of their loop. The result names those steps.
         warn_only: The checks that only warn, instead of refusing the script or turning a worker away:

@@ -29,8 +29,9 @@ def export_script_model(checkpoint: Checkpoint, path: Path) -> None:
         NotReady: The checkpoint cannot be read, or the file cannot be written.
     """
     with tempfile.TemporaryDirectory(prefix=".checkpoint-", dir=path.parent) as folder:
+        state = Path(folder, STATE_FILE)
         try:
-            checkpoint.fetch(STATE_FILE, state := Path(folder, STATE_FILE))
+            checkpoint.fetch(STATE_FILE, state)
         except BadCheckpoint as error:
             raise checkpoint.with_advice(error) from None
         if checkpoint.spec.table is not None:
@@ -45,7 +46,7 @@ def export_script_model(checkpoint: Checkpoint, path: Path) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ScriptTask:
-    """The task of a run that executes a script. It implements `paramserver.training.ReplicaTask`.
+    """The task of a run that executes a script. It implements `paramserver.training.MemberTask`.
 
     Attributes:
         description: The description that the first worker sent.
@@ -70,7 +71,9 @@ class ScriptTask:
 
         The run learns the numbers of examples, steps and epochs only from the workers' reports.
         """
-        script, settings, resumed = self.description, self.settings, self.resumed
+        script = self.description
+        settings = self.settings
+        resumed = self.resumed
         fixed = settings.train.microbatches or script.microbatches
         if resumed is not None and not resumed.elastic_microbatches:
             fixed = resumed.microbatches
@@ -120,5 +123,5 @@ class ScriptTask:
         return parse_table_spec("model", table)
 
     def export_model(self, state: Path, path: Path) -> None:
-        """Write the model file of a saved state; see `ReplicaTask.export_model`."""
+        """Write the model file of a saved state; see `MemberTask.export_model`."""
         export_model(state, path, has_rows=bool(self.description.rows))

@@ -199,7 +199,8 @@ class Cache:
         The caller must hold that dataset. Write errors are ignored, because a missing record only means
         that the source is prepared again.
         """
-        link, path = self.directory / "sources" / key, self.path(digest) / f"{key}.json"
+        link = self.directory / "sources" / key
+        path = self.path(digest) / f"{key}.json"
         with contextlib.suppress(OSError):
             write_atomic(path, record)
             link.parent.mkdir(exist_ok=True)
@@ -212,14 +213,17 @@ class Cache:
         Returns:
             False if the datasets that are in use leave no room.
         """
-        stamp, now, excess = self.directory / "trimmed", time.time(), 0
+        stamp = self.directory / "trimmed"
+        now = time.time()
+        excess = 0
         with contextlib.suppress(OSError):
             recent = 0 <= now - stamp.stat().st_mtime < TRIM_INTERVAL
             if recent and needed < min(TRIM_BYTES, self.limit >> 10):
                 return True
         with contextlib.suppress(OSError):
             entries = sorted(self._entries())
-            used, free = sum(size for *_, size in entries), shutil.disk_usage(self.directory).free
+            used = sum(size for *_, size in entries)
+            free = shutil.disk_usage(self.directory).free
             excess = needed + max(used - self.limit, MIN_FREE_BYTES - free)
             for last_use, path, size in entries:
                 if (excess > 0 or not last_use) and _evict(path):
@@ -255,7 +259,8 @@ class Reservation:
 
     def __init__(self, cache: Cache) -> None:
         self._cache = cache
-        self._added = self._room = 0
+        self._added = 0
+        self._room = 0
         self._fits = True
 
     def add(self, size: int) -> bool:

@@ -33,7 +33,8 @@ def expand_ranges(flags: Mapping[str, object]) -> dict[str, object]:
     """
     expanded = dict(flags)
     for option in ("peers", "workers"):
-        if isinstance(text := flags.get(PEER_KEYS[option]), str):
+        text = flags.get(PEER_KEYS[option])
+        if isinstance(text, str):
             if (match := re.fullmatch(r"(-?\d{1,9})(?::(\d{1,9}))?", text)) is None:
                 raise UserError(
                     f"--{option} {text}: expected a number or a range, such as 4 or 2:8"
@@ -72,7 +73,8 @@ def non_default_keys(name: str, section: Section) -> dict[str, object]:
     """Return the values in the section ``name`` that differ from their defaults, by dotted key."""
     found: dict[str, object] = {}
     for key, value in section.model_dump(mode="json", exclude_defaults=True).items():
-        if isinstance(inner := getattr(section, key), Section):
+        inner = getattr(section, key)
+        if isinstance(inner, Section):
             found |= non_default_keys(f"{name}.{key}", inner)
         else:
             found[f"{name}.{key}"] = value
@@ -99,9 +101,11 @@ def resume_options(settings: RunSettings, join: str | None = None) -> tuple[str,
 
     These are the settings that are not restored from a checkpoint.
     """
-    cluster, launch = settings.cluster, non_default_keys("launch", settings.launch)
+    cluster = settings.cluster
+    launch = non_default_keys("launch", settings.launch)
     values: dict[str, object] = {"--join": join, AUTH_FILE: cluster.zookeeper.auth_file}
-    if (size := settings.launch.memory) and not size % (1 << 20):
+    size = settings.launch.memory
+    if size and size % (1 << 20) == 0:
         launch["launch.memory"] = f"{size >> 20}M" if size % (1 << 30) else f"{size >> 30}G"
     values |= {f"--{key}": launch.pop(f"launch.{key}", None) for key in ("on", "gpus", "memory")}
     values["--env"] = launch.pop("launch.env", None)

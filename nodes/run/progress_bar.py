@@ -18,7 +18,7 @@ LINE_INTERVAL = 10.0
 BAR_WIDTH = 20
 
 
-class Progress:
+class ProgressMeter:
     """A context manager that draws a progress bar on a terminal, or else prints occasional lines.
 
     Args:
@@ -28,9 +28,12 @@ class Progress:
     """
 
     def __init__(self, stage: str, total: int | None = None, unit: str = "rows") -> None:
-        self._stage, self._total, self._unit = stage, total, unit
+        self._stage = stage
+        self._total = total
+        self._unit = unit
         self._done = 0
-        self._started = self._written_at = time.monotonic()
+        self._started = time.monotonic()
+        self._written_at = self._started
         self._due = self._started + DELAY
 
     def __enter__(self) -> Self:
@@ -50,7 +53,8 @@ class Progress:
         if now < self._due or not self._done:
             return
         self._due = now + REDRAW_INTERVAL
-        text, bar = f"{self._done:,} {self._unit}", ""
+        text = f"{self._done:,} {self._unit}"
+        bar = ""
         if self._total:
             share = min(self._done / self._total, 1.0)
             left = (now - self._started) * (1 - share) / share
@@ -68,8 +72,9 @@ def show_transfer(stage: str) -> Iterator[Callable[[int], None]]:
 
     The function may be called on other threads.
     """
-    context, done = copy_context(), 0
-    progress = Progress(stage, None, "MB")
+    context = copy_context()
+    done = 0
+    progress = ProgressMeter(stage, None, "MB")
 
     def advance(size: int) -> None:
         nonlocal done

@@ -63,7 +63,8 @@ class CheckpointConfig(Section):
             the run can fall back if the newest is damaged.
         keep_versions: With `--follow`, the number of most recent versions to retain.
         keep_days: With `--follow`, the last version of this many earlier days (UTC) is retained too,
-            so that a bad day can be undone however many files it had. Only days with a version count.
+            as are those before the latest bursts of files, so that a bad day can be undone however many
+            files it had. Only days with a version count.
         upload_timeout: With an output in an object store, the seconds without progress after which
             the final upload is given up. The files then stay on the driver's disk.
     """
@@ -128,8 +129,12 @@ class DilocoConfig(Section):
 
     def build_optimizer(self) -> Optimizer:
         """Return DiLoCo's outer optimizer, with which the shards apply the workers' mean update."""
-        schedule, n = [], 0
-        while self.momentum_warmup and (limit := n / (n + 3)) < self.momentum:
+        schedule = []
+        n = 0
+        while self.momentum_warmup:
+            limit = n / (n + 3)
+            if limit >= self.momentum:
+                break
             schedule.append((n, round(limit, 3)))
             n += 1 + n // 3  # a short list, because the cluster map contains it
         momentum = (*schedule, (n, self.momentum)) if schedule else self.momentum
@@ -181,7 +186,7 @@ class RunSettings(Section):
     LOCATION_KEYS: ClassVar[str] = r"(cluster|launch|device|status|tracking)\."
     """Matches the keys that say where a run trains. A resumed run may change them without notice."""
     MUTABLE_KEYS: ClassVar[str] = r"(checkpoint|diloco)\.|train\.max_restarts$"
-    """Matches the other keys that a resumed run may change; see `nodes.run.resume`."""
+    """Matches the other keys that a resumed run may change; see `nodes.run.driver.resume`."""
 
     mode: Mode = "gradient"
     train: RunTrainConfig = Field(default_factory=RunTrainConfig)
@@ -196,8 +201,10 @@ class RunSettings(Section):
     @model_validator(mode="before")
     @classmethod
     def _default_local_steps(cls, values: Any) -> Any:
-        is_diloco = isinstance(values, dict) and values.get("mode") == "diloco"
-        if is_diloco and isinstance(train := values.get("train", {}), dict):
+        if not isinstance(values, dict) or values.get("mode") != "diloco":
+            return values
+        train = values.get("train", {})
+        if isinstance(train, dict):
             return {**values, "train": {"local_steps": DEFAULT_DILOCO_STEPS, **train}}
         return values
 
@@ -224,12 +231,14 @@ class RunSettings(Section):
 
     def with_absolute_paths(self) -> Self:
         """Return the settings with absolute paths, because a run may resume in another directory."""
-        cluster, files = self.cluster, ("ca_file", "cert_file", "key_file")
+        cluster = self.cluster
+        files = ("ca_file", "cert_file", "key_file")
         update: dict[str, object] = {
             "zookeeper": make_absolute(cluster.zookeeper, ("auth_file", *files)),
             "tls": make_absolute(cluster.tls, files),
         }
-        if (shared := cluster.shared_cache) and not shared.startswith("~") and ":/" not in shared:
+        shared = cluster.shared_cache
+        if shared and not shared.startswith("~") and ":/" not in shared:
             update["shared_cache"] = str(Path(shared).absolute())
         sections = {
             "cluster": make_absolute(cluster, ["secret_file"]).model_copy(update=update),
@@ -245,8 +254,9 @@ _AnySection = TypeVar("_AnySection", bound=Section)
 
 def make_absolute(section: _AnySection, keys: Iterable[str]) -> _AnySection:
     """Return a section in which the paths under ``keys`` are absolute, if they are set."""
-    paths = {key: path.absolute() for key in keys if (path := getattr(section, key)) is not None}
-    return section.model_copy(update=paths)
+    paths = {key: getattr(section, key) for key in keys}
+    absolute = {key: path.absolute() for key, path in paths.items() if path is not None}
+    return section.model_copy(update=absolute)
 
 
 def check_protected_keys(loaded: LoadedConfig[Any], name: str) -> None:

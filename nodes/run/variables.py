@@ -16,7 +16,7 @@ from pathlib import Path
 from paramserver.base import echo, join_first
 from paramserver.config import LaunchConfig
 from paramserver.errors import UserError
-from paramserver.peer import LaunchJob
+from paramserver.launch import LaunchJob
 
 _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 _given: dict[str, str] = {}

@@ -1,7 +1,7 @@
 """Small building blocks that every other package may import.
 
-These modules import nothing from the project but `paramserver.errors` and each other. They contain no
-protocol and no configuration key. Each stands alone; `timing` is the one to read first.
+These modules import only `paramserver.errors`, `paramserver.operating_system` and each other. They
+contain no protocol and no configuration key. Each stands alone; `timing` is the one to read first.
 
     timing            the timeouts and intervals of all protocols, and how they relate
     clock             a clock that leaves out the pauses of this process
@@ -11,7 +11,7 @@ protocol and no configuration key. Each stands alone; `timing` is the one to rea
     hosts             DNS lookups and TCP connections
     files             atomic writes, and reads that cannot hang on special files
     formats           the versions of stored formats, and the refusal of newer ones
-    lakehouse         recognizes the files of Delta, Hudi and Iceberg tables
+    lakehouse         recognizes Delta, Hudi and Iceberg tables, and reads the log of a Spark stream
     arrays, spans     aligned float32 arrays; half-open ranges of indices
     histogram         a histogram of integers in bounded memory
     wording           formatting of text for users, and output to stderr
@@ -57,7 +57,14 @@ if TYPE_CHECKING:
         stable_name,
     )
     from paramserver.base.json_documents import encode_json
-    from paramserver.base.lakehouse import refuse_lakehouse_files
+    from paramserver.base.lakehouse import (
+        LOG_FOLDERS,
+        committed_files,
+        find_tables,
+        parse_spark_batch,
+        spark_batches,
+        table_refusal,
+    )
     from paramserver.base.line_writer import LineWriter, nonblocking_echo
     from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
     from paramserver.base.package_names import (

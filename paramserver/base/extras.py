@@ -22,7 +22,8 @@ def import_optional(module: str, purpose: str, extra: str) -> Any:
     try:
         return importlib.import_module(module)
     except ImportError:
-        package = {"PIL": "Pillow"}.get(root := module.partition(".")[0], root)
+        root = module.partition(".")[0]
+        package = {"PIL": "Pillow"}.get(root, root)
         raise NotReady(
             f'{purpose} requires {package}: pip install ".[{extra}]" in your clone of paramserver'
         ) from None

@@ -13,7 +13,7 @@ from pathlib import Path
 from blake3 import blake3
 
 from paramserver.errors import NotReady
-from paramserver_kernels.operating_system import sync_to_disk
+from paramserver.operating_system import sync_to_disk
 
 _SPECIAL_FILES = {
     stat.S_IFIFO: "a pipe",

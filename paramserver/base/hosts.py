@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from aiohappyeyeballs import start_connection
 
-from paramserver_kernels.operating_system import bind_to_interface, bindable_interfaces
+from paramserver.operating_system import bind_to_interface, bindable_interfaces
 
 HAPPY_EYEBALLS_DELAY = 0.25
 """Seconds before a host's next address is tried in parallel (RFC 8305)."""

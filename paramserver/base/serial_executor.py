@@ -63,9 +63,10 @@ class SerialExecutor(Executor):
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """End the thread after its calls; see `concurrent.futures.Executor.shutdown`."""
         self._is_shut_down = True
-        with contextlib.suppress(Empty):
-            while cancel_futures and (call := self._calls.get_nowait()) is not None:
-                call[0].cancel()
+        if cancel_futures:
+            with contextlib.suppress(Empty):
+                while (call := self._calls.get_nowait()) is not None:
+                    call[0].cancel()
         self._calls.put(None)
         if wait and self._thread is not None:
             self._thread.join()
@@ -73,7 +74,10 @@ class SerialExecutor(Executor):
 
 @atexit.register
 def _join_threads() -> None:
-    """Finish all calls, because the interpreter may crash if it ends during a call into a driver."""
+    """Wait for the calls of all executors to finish before the interpreter exits.
+
+    The interpreter may crash if it exits while a thread is inside a device driver.
+    """
     for executor in [*_EXECUTORS]:
         executor.shutdown(wait=False)
     for thread in [*_THREADS]:

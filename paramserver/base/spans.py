@@ -18,7 +18,8 @@ class Span:
 
     def edges(self, parts: int) -> list[int]:
         """Return the ``parts + 1`` boundaries of the spans that `split` returns."""
-        start, length = self.start, len(self)
+        start = self.start
+        length = len(self)
         return [start + length * part // parts for part in range(parts + 1)]
 
     def split(self, parts: int) -> tuple[Span, ...]:

@@ -58,10 +58,10 @@ at least `cluster.timeout`.
 
 # BSP reports
 
-MIN_REPORT_INTERVAL, MAX_REPORTS_PER_SECOND = 0.2, 250
-"""The shortest time in seconds between two reports of a BSP worker, and the most reports per second
-that all workers together may send. With many workers, the second limit lengthens the interval.
-"""
+MIN_REPORT_INTERVAL = 0.2
+"""The shortest time in seconds between two reports of a BSP worker."""
+MAX_REPORTS_PER_SECOND = 250
+"""The most reports per second from all workers together. With many workers, each reports less often."""
 
 
 def report_interval(workers: int) -> float:
@@ -97,12 +97,18 @@ SESSION_TIMEOUT = 4.0
 """Default `cluster.session_timeout` in seconds, unless `SESSION_TIMEOUT_FRACTION` caps it."""
 SESSION_TIMEOUT_FRACTION = 0.4
 """Upper bound of the default session timeout, as a fraction of `cluster.timeout`."""
-VALIDITY_FRACTION, ENSEMBLE_VALIDITY_FRACTION = 2 / 3, 1 / 2
-"""Fraction of the session timeout for which a reply proves that the session is alive. It is
-shorter with a ZooKeeper ensemble, whose leader may learn of a keep-alive up to T/4 late.
+VALIDITY_FRACTION = 2 / 3
+"""Fraction of the session timeout for which a reply proves that the session is alive."""
+ENSEMBLE_VALIDITY_FRACTION = 1 / 2
+"""The `VALIDITY_FRACTION` for a session with a ZooKeeper ensemble.
+
+It is lower because the ensemble's leader may learn of a keep-alive up to a quarter of the session
+timeout late.
 """
-KEEPALIVE_FRACTION, ENSEMBLE_KEEPALIVE_FRACTION = 1 / 3, 1 / 6
+KEEPALIVE_FRACTION = 1 / 3
 """Interval between session keep-alives, as a fraction of the session timeout."""
+ENSEMBLE_KEEPALIVE_FRACTION = 1 / 6
+"""Interval between keep-alives to a ZooKeeper ensemble, as a fraction of the session timeout."""
 STORE_REPLY_TIMEOUT_FRACTION = 2 / 3
 """Request timeout of the coordination store, as a fraction of the session timeout."""
 STORE_CONNECT_TIMEOUT_FRACTION = 1 / 3
@@ -128,13 +134,18 @@ fraction of `cluster.recovery_timeout`.
 
 # Failure detection
 
-SUSPECT_AFTER_REFUSED, SUSPECT_LEADER_AFTER_REFUSED = 0.5, 0.1
-"""Seconds of refused connections after which a member, or the leader, is suspected dead. The leader's
-time is shorter because no chain is repaired without a leader, and because a leader that was wrongly
+SUSPECT_AFTER_REFUSED = 0.5
+"""Seconds of refused connections after which a member is suspected dead."""
+SUSPECT_LEADER_AFTER_REFUSED = 0.1
+"""Seconds of refused connections after which the leader is suspected dead.
+
+This time is short because no chain is repaired without a leader, and because a leader that was wrongly
 suspected simply joins the election again.
 """
-FAILURE_TIMEOUT, MIN_FAILURE_TIMEOUT = 2.0, 1.0
-"""The default and the minimum of `cluster.failure_timeout` in seconds. The minimum is two probes."""
+FAILURE_TIMEOUT = 2.0
+"""The default `cluster.failure_timeout` in seconds."""
+MIN_FAILURE_TIMEOUT = 1.0
+"""The lowest allowed `cluster.failure_timeout` in seconds, which is the time of two probes."""
 PROBE_INTERVAL = 0.5
 """Seconds between the leader's probes of a member, after which a probe counts as missed. It does not
 grow with `cluster.failure_timeout`, because the repair after a crash waits for the survivors' replies.
@@ -189,9 +200,13 @@ MAX_MAP_LAG = 0.5
 
 # Exponential backoff
 
-MIN_RETRY_DELAY, MAX_RETRY_DELAY = 0.05, 1.0
-"""Initial and maximum seconds between attempts of a request to a peer."""
-MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY = 0.05, 2.0
-"""Initial and maximum seconds between attempts to reach the coordinator, with full jitter."""
+MIN_RETRY_DELAY = 0.05
+"""Seconds before the first retry of a request to a peer."""
+MAX_RETRY_DELAY = 1.0
+"""Maximum seconds between attempts of a request to a peer."""
+MIN_RECONNECT_DELAY = 0.05
+"""The initial backoff in seconds, before jitter, between attempts to reach the coordinator."""
+MAX_RECONNECT_DELAY = 2.0
+"""The longest backoff in seconds, before jitter, between attempts to reach the coordinator."""
 STORE_RETRY_DELAY = 0.1
 """Seconds before retrying a store read that failed although the session is connected."""

@@ -36,7 +36,10 @@ class Backoff:
     def __init__(
         self, first: float = MIN_RETRY_DELAY, limit: float = MAX_RETRY_DELAY, factor: float = 2
     ) -> None:
-        self.delay, self._first, self._limit, self._factor = first, first, limit, factor
+        self.delay = first
+        self._first = first
+        self._limit = limit
+        self._factor = factor
 
     def reset(self) -> None:
         """Go back to the first delay, because an attempt has succeeded."""
@@ -44,7 +47,8 @@ class Backoff:
 
     def next(self) -> float:
         """Return the seconds to wait now, and lengthen the following delay."""
-        delay, self.delay = self.delay, min(self._factor * self.delay, self._limit)
+        delay = self.delay
+        self.delay = min(self._factor * self.delay, self._limit)
         return delay
 
     async def sleep(self) -> None:
@@ -139,7 +143,8 @@ async def gather_or_cancel(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
         return [await coroutine for coroutine in coroutines]
     loop = asyncio.get_running_loop()
     tasks: list[asyncio.Task[T]] = [*map(loop.create_task, coroutines)]
-    ended, running = loop.create_future(), len(tasks)
+    ended = loop.create_future()
+    running = len(tasks)
 
     def on_done(task: asyncio.Task[T]) -> None:
         nonlocal running

@@ -126,7 +126,9 @@ def echo(text: str) -> None:
     """
     for old, new in _replacements.get():
         text = text.replace(old, new)
-    sink, record, text = _sink.get(), _record.get(), escape_controls(text)
+    sink = _sink.get()
+    record = _record.get()
+    text = escape_controls(text)
     if record is not None:
         record.append(text)
     if _muted.get():

@@ -67,10 +67,11 @@ if TYPE_CHECKING:
     )
     from paramserver.checkpoint.service import CheckpointService
     from paramserver.checkpoint.storage.bucket import STREAM_BYTES, Bucket, ObjectInfo
+    from paramserver.checkpoint.storage.credentials import delta_options
     from paramserver.checkpoint.storage.directory import (
         Directory,
         LocalDirectory,
-        View,
+        Subdirectory,
         open_directory,
         sync_folder,
     )

@@ -13,7 +13,7 @@ from paramserver.checkpoint.storage.directory import Directory
 from paramserver.checkpoint.tables.catalog import table_log
 from paramserver.cluster import TableStorage
 from paramserver.errors import BadMessage, OutOfMemory, StorageFailed
-from paramserver_kernels.operating_system import lower_thread_priority
+from paramserver.operating_system import lower_thread_priority
 
 T = TypeVar("T")
 
@@ -80,7 +80,8 @@ class StorageCalls:
             StorageFailed: The storage is full or unreachable, or did not respond in time.
             OutOfMemory: A slice does not fit in memory.
         """
-        loop, timeout = asyncio.get_running_loop(), self._timeout + size // MIN_BYTES_PER_SECOND
+        loop = asyncio.get_running_loop()
+        timeout = self._timeout + size // MIN_BYTES_PER_SECOND
         location = self._storage.location if self._storage else "the directory of the checkpoints"
         try:
             async with self._slots, asyncio.timeout(timeout):

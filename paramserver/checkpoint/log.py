@@ -130,7 +130,8 @@ def _version_numbers(keys: Iterable[str], listing: LogListing) -> dict[int, LogP
     for folder in sorted({key.partition("/")[0] for key in keys}):
         position, name = parse_position(folder)
         is_unfinished = position == listing.next or position in listing.seals
-        if position is not None and not is_unfinished and (match := _VERSION.search(name)):
+        match = _VERSION.search(name)
+        if position is not None and not is_unfinished and match:
             numbers[int(match[1])] = position
     return numbers
 
@@ -155,13 +156,17 @@ class CheckpointLog:
         def having(suffix: str, min_size: int = 0) -> set[LogPosition]:
             return {at for at, rest, size in found if at and rest == suffix and size >= min_size}
 
-        acknowledged, following = having(".ack"), LogPosition(0, 0)
+        acknowledged = having(".ack")
         checkpoints = having(".json", 1) | acknowledged
-        if (last := max(having(".json") | acknowledged, default=None)) is not None:
+        last = max(having(".json") | acknowledged, default=None)
+        if last is None:
+            following = LogPosition(0, 0)
+        elif last in checkpoints:
+            following = LogPosition(last.segment, last.number + 1)
+        else:  # a seal has ended the segment
             following = LogPosition(last.segment + 1, 0)
-            if last in checkpoints:
-                following = LogPosition(last.segment, last.number + 1)
-        newest_first, dropped = sorted(checkpoints, reverse=True), _TOMBSTONE in sizes
+        newest_first = sorted(checkpoints, reverse=True)
+        dropped = _TOMBSTONE in sizes
         lineage = sorted(checkpoints - having(".superseded"), reverse=True)
         seals = having(".json") - checkpoints
         return LogListing(
@@ -181,8 +186,13 @@ class CheckpointLog:
         folder is now reported, because it may have been committed.
         """
         # The folders are listed first, so that those of a live writer are never ahead of the log.
-        keys, listing = self.directory.list(""), self.listing()
-        folders = {key.partition("/")[0]: at for key in keys if (at := _own_position(key))}
+        keys = self.directory.list("")
+        listing = self.listing()
+        folders = {}
+        for key in keys:
+            position = _own_position(key)
+            if position is not None:
+                folders[key.partition("/")[0]] = position
         folders.pop("log", None)
         if not listing.checkpoints and {*folders.values()} - {*listing.seals, listing.next}:
             return sorted(folders)
@@ -206,11 +216,13 @@ class CheckpointLog:
             Rejected: The table was dropped.
         """
         conflicts = 0
-        while (listing := self.listing()).next.segment < segment and not listing.dropped:
+        listing = self.listing()
+        while listing.next.segment < segment and not listing.dropped:
             if not self.directory.create(f"log/{listing.next}.json", b""):
                 conflicts += 1
             if conflicts > MAX_SEAL_CONFLICTS:
                 raise NotReady(f"cannot take over {self.location}: another process keeps writing")
+            listing = self.listing()
         self._check_writable(listing, segment)
         return listing
 
@@ -226,7 +238,8 @@ class CheckpointLog:
         elif manifest.sizes.items() <= sizes.items():
             last, _ = parse_position(manifest.folder)
             assert last is not None
-            self._delete(key for key in sizes if (_own_position(key) or last) > last)
+            positions = {key: _own_position(key) for key in sizes}
+            self._delete(key for key, at in positions.items() if at is not None and at > last)
             self.directory.write(f"log/{last}.json", encode_manifest(manifest))
             self.directory.create(f"log/{last}.ack", b"")
         self.directory.create(f"log/{LogPosition(segment - 1, 0)}.json", b"")
@@ -242,8 +255,11 @@ class CheckpointLog:
             skip its checkpoint if the manifest has the same content.
         """
         listing = self.open(segment)
-        newest = listing.checkpoints[0] if listing.checkpoints else None
-        if newest is None or (manifest := self._read_if_intact(newest)) is None:
+        if not listing.checkpoints:
+            return listing.next, None
+        newest = listing.checkpoints[0]
+        manifest = self._read_if_intact(newest)
+        if manifest is None:
             return listing.next, None
         if newest.segment == segment and manifest.owner != owner:
             raise self._fenced()  # two writers have started this segment at the same moment
@@ -276,8 +292,10 @@ class CheckpointLog:
             NotReady: Another writer has already taken this position.
             Fenced, Rejected: See `open`.
         """
-        key, content = f"log/{position}.json", encode_manifest(manifest)
-        is_complete, listing = self._is_complete(manifest), self.listing()
+        key = f"log/{position}.json"
+        content = encode_manifest(manifest)
+        is_complete = self._is_complete(manifest)
+        listing = self.listing()
         if not is_complete or listing.next != position:
             winner = self._read_if_intact(position) if position in listing.checkpoints else None
             if winner is None or winner.folder != manifest.folder:  # as in two uploads of one run
@@ -333,7 +351,8 @@ class CheckpointLog:
         Raises:
             BadCheckpoint: The file is missing or corrupt.
         """
-        key, hasher = f"{folder}/{name}", blake3()
+        key = f"{folder}/{name}"
+        hasher = blake3()
         for offset in range(0, digest.size + 1, READ_BYTES):  # one byte more reveals a longer file
             piece = self.directory.read(key, min(READ_BYTES, digest.size + 1 - offset), offset)
             if piece is None:
@@ -366,7 +385,8 @@ class CheckpointLog:
 
     def _is_complete(self, manifest: Manifest) -> bool:
         """Return True if each file that a checkpoint has written has the size in its manifest."""
-        sizes, own = self.directory.list(manifest.folder), f"{manifest.folder}/"
+        sizes = self.directory.list(manifest.folder)
+        own = f"{manifest.folder}/"
         expected = manifest.sizes.items()
         return all(sizes.get(key) == size for key, size in expected if key.startswith(own))
 
@@ -382,17 +402,22 @@ class CheckpointLog:
         return max(numbers, default=0)
 
     def _summarize(self, positions: Iterable[LogPosition]) -> dict[LogPosition, Summary]:
-        """Return the intact manifests at ``positions``. Those of the last call are not parsed again."""
-        found, summaries = {}, {}
+        """Return a summary of each intact manifest at ``positions``.
+
+        The summaries are cached until the next call, so that an unchanged manifest is parsed only once.
+        """
+        found = {}
+        summaries = {}
         for position in positions:
             key = f"log/{position}.json"
             content = self.directory.read(key, MAX_MANIFEST_BYTES) or b""
             digest = blake3(content).digest()
             with contextlib.suppress(BadCheckpoint):
-                summary = self._summaries.get(digest) or Summary.of(
-                    decode_manifest(content, f"{self.location}/{key}")
-                )
-                found[position] = summaries[digest] = summary
+                summary = self._summaries.get(digest)
+                if summary is None:
+                    summary = Summary.of(decode_manifest(content, f"{self.location}/{key}"))
+                found[position] = summary
+                summaries[digest] = summary
         self._summaries = summaries
         return found
 
@@ -418,14 +443,16 @@ class CheckpointLog:
         Returns:
             The last checkpoint that counts and shares no file with the newest, if the newest counts.
         """
-        listing, sizes = self.listing(), self.directory.list("")
+        listing = self.listing()
+        sizes = self.directory.list("")
         summaries = self._summarize(listing.lineage)
         counted = {
             position: summary
             for position, summary in summaries.items()
             if position not in listing.damaged and summary.sizes.items() <= sizes.items()
         }
-        positions, intact = [*counted], [*counted.values()]
+        positions = [*counted]
+        intact = [*counted.values()]
         if positions[:1] != listing.checkpoints[:1]:
             return None
         oldest = positions[keep - 1] if len(positions) >= keep else LogPosition(0, 0)
@@ -437,7 +464,10 @@ class CheckpointLog:
         highest = numbers[max(numbers)] if numbers else None
 
         def is_garbage(key: str) -> bool:
-            if key in needed or (position := _own_position(key)) is None:
+            if key in needed:
+                return False
+            position = _own_position(key)
+            if position is None:
                 return False
             if position >= listing.next:
                 return False

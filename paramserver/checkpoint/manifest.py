@@ -20,13 +20,13 @@ from pydantic import (
 
 from paramserver.base import StoredFormat
 from paramserver.checkpoint.messages import FileName, StoredSlice
-from paramserver.cluster.messages import Folder
+from paramserver.cluster.messages import CleanShutdown, Folder
 from paramserver.config import FrozenModel, StoredRunSpec, TableSpec
 from paramserver.errors import BadCheckpoint
 from paramserver.rpc import Count, Seconds
 from paramserver.scheduler import SavedProgress, StoredProgress, read_progress
 
-FORMAT = StoredFormat("paramserver-checkpoint", version=12, oldest=12)
+FORMAT = StoredFormat("paramserver-checkpoint", version=13, oldest=13)
 """The format of a checkpoint.
 
 Its version covers the manifest and every file that it lists, because the manifest is always read first.
@@ -55,7 +55,10 @@ class SavedRun(FrozenModel):
     @field_validator("progress", mode="plain")
     @classmethod
     def _read_progress(cls, state: Any, info: ValidationInfo) -> Any:
-        """Validate a stored state as that of the run ``spec``, unless that is invalid itself."""
+        """Parse the scheduler's saved state, and check that it fits the field ``spec``.
+
+        The check is skipped if ``spec`` has failed its own validation.
+        """
         if isinstance(state, SavedProgress) or "spec" not in info.data:
             return state
         try:
@@ -109,6 +112,8 @@ class Manifest(FrozenModel):
             `paramserver.checkpoint.runs.chains`.
         parent: The folder of the previous checkpoint, if every slice has an increment since that one.
         version: Its record, if the checkpoint is a version.
+        shutdowns: If a versioned table was saved for a shutdown, its latest clean shutdowns in a row,
+            with this one last. They tell its clients that they can go on after the restart.
     """
 
     table: Annotated[str, Field(min_length=1, max_length=200)]
@@ -123,6 +128,7 @@ class Manifest(FrozenModel):
     chain: tuple[Folder, ...] = ()
     parent: Folder | None = None
     version: Version | None = None
+    shutdowns: tuple[CleanShutdown, ...] = ()
 
     @model_validator(mode="after")
     def _check(self) -> Self:

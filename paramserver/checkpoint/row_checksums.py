@@ -39,7 +39,8 @@ def dense_checksum(metadata: Mapping[str, str]) -> int | None:
 
 def page_checksums(block: RowBlock) -> npt.NDArray[np.uint64]:
     """Return the checksum of each page in ``block``, which must start at a page boundary."""
-    (keys, weights), size = block, page_rows(block.values.shape[1])
+    keys, weights = block
+    size = page_rows(block.values.shape[1])
     digest = xxhash.xxh3_64_intdigest
     pages = (slice(start, start + size) for start in range(0, len(keys), size))
     return np.array([digest(weights[p].data, digest(keys[p].data)) for p in pages], np.uint64)

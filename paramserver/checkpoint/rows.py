@@ -71,7 +71,9 @@ class RowWriter:
     """Writes a sparse table with ``rows`` rows into a model file, one block of any size at a time."""
 
     def __init__(self, writer: TensorWriter, table: str, rows: int, dim: int) -> None:
-        self._writer, self._table, self._left = writer, table, rows
+        self._writer = writer
+        self._table = table
+        self._left = rows
         self._partial_page = RowBlock.empty(dim)
         dense = np.array([dense_checksum(writer.metadata) or 0], np.uint64)
         writer.append(checksums_tensor(table), dense)
@@ -134,9 +136,12 @@ class MappedRows:
     """
 
     def __init__(self, file: TensorFile, name: str, *, writable: bool) -> None:
-        keys_name, values_name = keys_tensor(name), weights_tensor(name)
-        keys, weights = file.tensors.get(keys_name), file.tensors.get(values_name)
-        self._path, self.name = file.path, name
+        keys_name = keys_tensor(name)
+        values_name = weights_tensor(name)
+        keys = file.tensors.get(keys_name)
+        weights = file.tensors.get(values_name)
+        self._path = file.path
+        self.name = name
         if weights is None or len(weights.shape) != 2 or not weights.shape[1]:
             raise self._corrupt("its weights are missing, or are not a matrix")
         rows, self.dim = weights.shape
@@ -201,7 +206,8 @@ class MappedRows:
             yield self.read(start, min(start + count, len(self)))
 
     def _verify(self, file: TensorFile) -> None:
-        name, last = checksums_tensor(self.name), np.empty(0, np.uint64)
+        name = checksums_tensor(self.name)
+        last = np.empty(0, np.uint64)
         checksums = file.read(name) if name in file.tensors else None
         position = 1
         if checksums is not None and dense_checksum(file.metadata) not in (None, int(checksums[0])):
@@ -209,7 +215,8 @@ class MappedRows:
                 "it belongs to another model; was the file only partly overwritten?"
             )
         for block in self.blocks():
-            keys, last = np.concatenate((last, block.keys)), block.keys[-1:]
+            keys = np.concatenate((last, block.keys))
+            last = block.keys[-1:]
             if not (keys[1:] > keys[:-1]).all():
                 raise self._corrupt("its keys do not ascend")
             if not np.isfinite(block.values).all():

@@ -20,7 +20,7 @@ from paramserver.errors import InvalidDocument, ParamserverError
 log = logging.getLogger(__name__)
 
 FILE = "map.json"
-FORMAT = StoredFormat("paramserver-map", version=3, oldest=3)
+FORMAT = StoredFormat("paramserver-map", version=4, oldest=3)
 MAX_BYTES = 1 << 20
 
 
@@ -66,7 +66,9 @@ async def keep_map_saved(
         write: Saves a map. It is called again if it raises `ParamserverError`.
         identity: If set, only maps that have all tables of the storage with this ID are saved.
     """
-    cluster_map, saved, failing = view.map, None, False
+    cluster_map = view.map
+    saved = None
+    failing = False
     while True:
         await view.changes.until(lambda: view.map is not cluster_map, POLL_INTERVAL)  # noqa: B023
         cluster_map = view.map
@@ -76,7 +78,8 @@ async def keep_map_saved(
             continue
         try:
             await write(cluster_map)
-            saved, failing = state, False
+            saved = state
+            failing = False
         except ParamserverError as error:
             level = logging.DEBUG if failing else logging.WARNING
             failing = True

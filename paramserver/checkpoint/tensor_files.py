@@ -26,11 +26,11 @@ from pydantic import BaseModel, Field, TypeAdapter, ValidationError
 
 from paramserver.base import regular_file_size
 from paramserver.errors import BadCheckpoint, NotReady
-from paramserver_kernels.operating_system import MAP_UNRESERVED
+from paramserver.operating_system import MAP_UNRESERVED
 
 COPY_BYTES = 4 << 20
 MAX_HEADER_BYTES = 100_000_000
-"""The limit that the format sets."""
+"""The largest header that the safetensors format allows."""
 MAX_RESIDENT_BYTES = 32 << 20
 """The size of the largest `TensorCopy` that is in memory. A larger one is in a temporary file."""
 DTYPES: dict[str, np.dtype[Any]] = {
@@ -52,7 +52,10 @@ class TensorInfo(NamedTuple):
 
 
 class _Entry(BaseModel):
-    """A tensor in a header. The first number in the name of its type is the bits of an element."""
+    """The description of one tensor in the header of a safetensors file.
+
+    The first number in ``dtype``, as in "F32", is the number of bits per element.
+    """
 
     dtype: Annotated[str, Field(pattern=r"^(BOOL|[A-Z]{1,2}[1-9][0-9]?(_[A-Z0-9]{1,10})?)$")]
     shape: Annotated[tuple[_Size, ...], Field(max_length=32)]
@@ -64,7 +67,8 @@ class _Entry(BaseModel):
         return math.prod(self.shape) * (int(width[0]) if width else 8)
 
 
-_ENTRIES, _TEXTS = TypeAdapter(dict[str, _Entry]), TypeAdapter(dict[str, str])
+_ENTRIES = TypeAdapter(dict[str, _Entry])
+_TEXTS = TypeAdapter(dict[str, str])
 
 
 class TensorFile:
@@ -102,7 +106,8 @@ class TensorFile:
             raise ValueError("it has no complete header")
         header = json.loads(self._read(8, start).tobytes().decode())
         texts = header.pop(METADATA, None) if isinstance(header, dict) else None
-        metadata, entries = _TEXTS.validate_python(texts or {}), _ENTRIES.validate_python(header)
+        metadata = _TEXTS.validate_python(texts or {})
+        entries = _ENTRIES.validate_python(header)
         end = 0
         for name, entry in sorted(entries.items(), key=lambda item: item[1].data_offsets):
             first, last = entry.data_offsets
@@ -150,7 +155,8 @@ class TensorFile:
         return self.read_bytes(name).view(DTYPES[dtype]).reshape(shape)
 
     def _read(self, start: int, stop: int) -> npt.NDArray[np.uint8]:
-        content, done = np.empty(stop - start, np.uint8), 0
+        content = np.empty(stop - start, np.uint8)
+        done = 0
         with self._reading():
             while done < len(content):
                 piece = content[done : done + COPY_BYTES].data

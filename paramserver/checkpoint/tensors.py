@@ -39,7 +39,8 @@ def _encode_header(
     header: dict[str, object] = {METADATA: dict(metadata)} if metadata else {}
     end = 0
     for name, size in sizes.items():
-        header[name] = {**tensors[name]._asdict(), "data_offsets": (end, end := end + size)}
+        header[name] = {**tensors[name]._asdict(), "data_offsets": (end, end + size)}
+        end += size
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-(8 + len(text)) % HEADER_ALIGNMENT)
     return len(text).to_bytes(8, "little") + text
@@ -126,7 +127,10 @@ def stream_safetensors(
 
 
 def _aligned(sizes: Mapping[str, int]) -> dict[str, int]:
-    """Put sizes that are multiples of 8 first, then those of 4, since the format has no padding."""
+    """Order the tensors in ``sizes`` so that each starts at an aligned offset.
+
+    The format allows no padding, so sizes that are multiples of 8 come first, then multiples of 4.
+    """
     return dict(sorted(sizes.items(), key=lambda item: (-math.gcd(item[1], 8), item[0])))
 
 
@@ -138,7 +142,8 @@ class TensorWriter:
     """
 
     def __init__(self, file: BufferedWriter, spans: Spans, metadata: Mapping[str, str]) -> None:
-        self._file, self.metadata = file, metadata
+        self._file = file
+        self.metadata = metadata
         self._left = dict(spans)
 
     def append(self, name: str, piece: npt.NDArray[Any]) -> None:

@@ -64,7 +64,7 @@ class Command(NamedTuple):
         return typer.main.get_command(app)
 
 
-class Group(NamedTuple):
+class CommandGroup(NamedTuple):
     """An executable, or a command that has subcommands.
 
     Attributes:
@@ -74,11 +74,11 @@ class Group(NamedTuple):
     """
 
     summary: str
-    sections: Mapping[str, Mapping[str, Command | Group]]
+    sections: Mapping[str, Mapping[str, Command | CommandGroup]]
     default: str | None = None
 
     @property
-    def commands(self) -> dict[str, Command | Group]:
+    def commands(self) -> dict[str, Command | CommandGroup]:
         """The subcommands of all sections, by name."""
         return {name: one for section in self.sections.values() for name, one in section.items()}
 
@@ -149,7 +149,7 @@ class _Group(TyperGroup):
     Its help lists placeholder commands, which have only a name and a summary.
     """
 
-    def __init__(self, name: str, group: Group) -> None:
+    def __init__(self, name: str, group: CommandGroup) -> None:
         self._group = group
         super().__init__(
             name=name,
@@ -175,12 +175,13 @@ class _Group(TyperGroup):
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Return the subcommand's name, the loaded subcommand, and its arguments."""
-        name, commands = args[0], self._group.commands
+        name = args[0]
+        commands = self._group.commands
         if name not in commands:
             nested = [
                 f" (did you mean {word} {name}?)"
                 for word, one in commands.items()
-                if isinstance(one, Group) and name in one.commands
+                if isinstance(one, CommandGroup) and name in one.commands
             ]
             hint = nested[0] if nested else did_you_mean(name, [*commands])
             ctx.fail(f"unknown command {name!r}{hint}")
@@ -223,7 +224,8 @@ def _expand_option_groups(function: Callable[..., None]) -> Callable[..., None]:
     parameters: list[inspect.Parameter] = []
     groups = {}
     for parameter in inspect.signature(function, eval_str=True).parameters.values():
-        if isinstance(kind := parameter.annotation, type) and dataclasses.is_dataclass(kind):
+        kind = parameter.annotation
+        if isinstance(kind, type) and dataclasses.is_dataclass(kind):
             groups[parameter.name] = kind
             parameters += inspect.signature(kind, eval_str=True).parameters.values()
         else:

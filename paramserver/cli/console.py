@@ -122,7 +122,8 @@ def _escape(
 
 def _usage_text(error: BaseException) -> str:
     """Format a usage error as one line, with a suggested fix."""
-    context, kind = getattr(error, "ctx", None), type(error).__name__
+    context = getattr(error, "ctx", None)
+    kind = type(error).__name__
     text: str = error.format_message() if hasattr(error, "format_message") else str(error)
     text = " ".join(text.partition(", unable to parse")[0].split()).rstrip(".")
     text = text.replace("Input should be", "must be")

@@ -63,7 +63,8 @@ def doctor(
     from paramserver.monitor import check_cluster
 
     target = resolve_cluster(options)
-    cluster, flags = target.cluster, listener_flags(listen, None, None, None)
+    cluster = target.cluster
+    flags = listener_flags(listen, None, None, None)
     if listen is not None:
         cluster = cluster.model_copy(
             update={key: flags[f"cluster.{key}"] for key in ("host", "port")}

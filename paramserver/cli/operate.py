@@ -13,7 +13,7 @@ from paramserver.base import echo, run_loop
 from paramserver.cli.options import ClusterOptions
 from paramserver.config import ClusterConfig, ClusterSecret, TlsConfig, read_secret
 from paramserver.errors import NotReady, Rejected, RequestFailed, Unsupported, UserError
-from paramserver.peer import find_local_run
+from paramserver.launch import find_local_run
 
 if TYPE_CHECKING:
     from paramserver.client import Operator

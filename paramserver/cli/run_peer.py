@@ -26,17 +26,15 @@ from paramserver.config import (
     tunneled_host,
 )
 from paramserver.errors import NotReady
-from paramserver.monitor import log_cluster_events, page_url
-from paramserver.peer import (
+from paramserver.launch import (
     LOOPBACK,
     BootstrapInfo,
-    Peer,
     read_bootstrap_info,
     run_driver_process,
-    watch_coordinator,
-    watch_driver,
     watch_lifeline,
 )
+from paramserver.monitor import log_cluster_events, page_url
+from paramserver.peer import Peer, watch_coordinator, watch_driver
 from paramserver.rpc import is_local
 from paramserver.training import CopyStore, DriverHost, Role
 from paramserver_kernels.device.cache import user_directory
@@ -72,17 +70,22 @@ def run_in_foreground(
     Raises:
         TryAgain: The coordinator is unreachable and no run is active.
     """
-    join, lifeline, bootstrap = options.join, options.lifeline, options.bootstrap
+    join = options.join
+    lifeline = options.lifeline
+    bootstrap = options.bootstrap
     info = read_bootstrap_info(lifeline) if lifeline is not None else None
     info = BootstrapInfo.read(bootstrap) if bootstrap is not None else info
     monitor = watch_coordinator if join is not None else None
     if info is not None:
-        join, secret, monitor = info.join, info.secret, None
+        join = info.join
+        secret = info.secret
+        monitor = None
         # A launched cluster has its own secret, whatever this machine's environment says.
         cluster = config.cluster.model_copy(update={"tls": TlsConfig()})
         config = config.model_copy(update={"cluster": cluster})
         if info.remote:
-            config, monitor = listening_toward(config, info.join), watch_driver
+            config = listening_toward(config, info.join)
+            monitor = watch_driver
         if info.tunneled:
             config = behind_tunnel(config)
     peer = Peer(
@@ -170,7 +173,8 @@ async def _serve(
     The peer stops on a signal, when its launcher closes the ``lifeline`` pipe, or when ``monitor``
     raises an error.
     """
-    stop, startup = asyncio.Event(), asyncio.timeout(None)
+    stop = asyncio.Event()
+    startup = asyncio.timeout(None)
     starting = True
 
     def leave(reason: str) -> None:

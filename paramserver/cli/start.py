@@ -27,7 +27,7 @@ from paramserver.config import (
     to_options,
 )
 from paramserver.errors import UserError
-from paramserver.peer import die_with_launcher
+from paramserver.launch import die_with_launcher
 
 
 def start(
@@ -63,7 +63,8 @@ def start(
             "hosts it) or --zookeeper HOST:PORT (cluster.zookeeper.address)"
         )
     invitation = None
-    if join is None and (path := cluster.secret_file) and path == default_secret_file(cluster.name):
+    path = cluster.secret_file
+    if join is None and path and path == default_secret_file(cluster.name):
         invitation = Invitation(cluster, path, embedded=embedded)
     with invitation or contextlib.nullcontext():
         secret = read_secret(without_zookeeper(config) if embedded else config, join)
@@ -93,7 +94,8 @@ class Invitation:
     """
 
     def __init__(self, cluster: ClusterConfig, path: Path, *, embedded: bool) -> None:
-        self._cluster, self._path = cluster, path
+        self._cluster = cluster
+        self._path = path
         self._zookeeper = None if embedded else cluster.zookeeper.address
         self._created = self._shown = False
 
@@ -107,7 +109,8 @@ class Invitation:
     def show(self, address: str) -> None:
         """Print the commands that join the peer at ``address``, and never the secret itself."""
         self._shown = True
-        cluster, host = self._cluster, split_address(address)[0]
+        cluster = self._cluster
+        host = split_address(address)[0]
         where = {"--zookeeper": self._zookeeper} if self._zookeeper else {"--join": address}
         name = cluster.name if cluster.name != ClusterConfig().name else None
         options = to_options({**where, "cluster.name": name})

@@ -44,7 +44,8 @@ def status(
         members = await list_members(target.cluster, target.join, target.secret)
         async with connect_operator(target, members) as client:
             host = await client.name_at(target.join) if target.join is not None else None
-            cluster_map, health = await client.cluster_map(), await client.health()
+            cluster_map = await client.cluster_map()
+            health = await client.health()
             document = describe_cluster(target.cluster.name, cluster_map, members, health)
             runs = document["runs"]
             if target.run is not None and cluster_map.queued(target.run) is None:
@@ -66,4 +67,5 @@ async def _add_state(client: Operator, run: ListedRun) -> None:
     try:
         run["state"] = await client.state(run["name"])
     except RequestFailed as error:
-        run["state"], run["error"] = None, str(error)
+        run["state"] = None
+        run["error"] = str(error)

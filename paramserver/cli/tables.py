@@ -55,6 +55,8 @@ def tables(
         print_result({"dropped": names}, [], json_=json_)
 
     # The question is asked outside the event loop, where Ctrl-C can interrupt it.
-    if names and (durable := run_operator(target, find_durable)):
-        confirm_deletion(f"the weights and checkpoints of {', '.join(durable)}", yes=yes)
+    if names:
+        durable = run_operator(target, find_durable)
+        if durable:
+            confirm_deletion(f"the weights and checkpoints of {', '.join(durable)}", yes=yes)
     run_operator(target, drop if names else show)

@@ -14,6 +14,7 @@ does, using this package). Start reading at `connect`, and then read `table` and
     versions          makes a pull of a BSP table return one step from all slices
     rows              pulls and scans rows, and lays out the rows of a push
     parquet           writes rows to a Parquet file, and reads them from such files
+    packing           converts between values and the bytes of a versioned table
     publishing        publishes the versions of a versioned table, waits for them, and pulls them
     checkpoints       requests a table's checkpoint, and waits for a restore
     operator          administrative requests, such as stopping a run or draining a peer

@@ -50,12 +50,17 @@ async def request_checkpoint(
         RequestFailed, NotReady: A shard did not respond.
         UnknownTable: The table was dropped or rolled back.
     """
-    name, timeout = router.table, router.timeout
-    ticket, retry, failures = None, None, 0
-    router.poller.start(operation := object())
+    name = router.table
+    timeout = router.timeout
+    ticket = None
+    retry = None
+    failures = 0
+    operation = object()
+    router.poller.start(operation)
     try:
         while not is_done():
-            entry, groups = router.entry, router.groups()
+            entry = router.entry
+            groups = router.groups()
             if entry.storage is None:
                 raise UserError(
                     f"cannot checkpoint table {name!r}: only tables that clients create on shards "
@@ -69,7 +74,8 @@ async def request_checkpoint(
             except StorageFailed:
                 raise
             except (RequestFailed, NotReady, Moved, UnknownTable, WrongAttempt) as error:
-                ticket, failures = None, failures + 1
+                ticket = None
+                failures = failures + 1
                 retry = retry or RetryState(router.source, Deadline(retry_for))
                 if await retry.backoff() or failures < MAX_TRIES or is_done():
                     continue
@@ -92,8 +98,12 @@ async def wait_until_loaded(router: Router) -> None:
         RequestFailed, NotReady: A primary did not respond, or loaded nothing, in time.
         UnknownTable: The table was dropped or rolled back.
     """
-    name, timeout = router.table, router.timeout
-    deadline, fewest, furthest, backoff = Deadline(timeout), math.inf, 0, Backoff(factor=1.2)
+    name = router.table
+    timeout = router.timeout
+    deadline = Deadline(timeout)
+    fewest = math.inf
+    furthest = 0
+    backoff = Backoff(factor=1.2)
     while True:
         replies = await router.send_to_all(
             lambda call: call.request(CountUnloaded(name, call.group.refs))
@@ -102,7 +112,8 @@ async def wait_until_loaded(router: Router) -> None:
             return
         progress = sum(reply.progress for reply in replies)
         if unloaded < fewest or progress != furthest:
-            fewest, furthest = min(fewest, unloaded), progress
+            fewest = min(fewest, unloaded)
+            furthest = progress
             deadline.restart()
         elif deadline.remaining <= 0:
             raise NotReady(

@@ -13,13 +13,14 @@ import numpy as np
 
 from paramserver.base import MAX_MAP_LAG, PeerId, new_identity, to_scalar
 from paramserver.client.checkpoints import wait_until_loaded
-from paramserver.client.publishing import VersionWriter
+from paramserver.client.packing import pack, packed_fields, unpack
+from paramserver.client.publishing import VersionWriter, await_version
 from paramserver.client.results import PulledTable
 from paramserver.client.retry import retry_until
 from paramserver.client.routing import Router, find_table
 from paramserver.client.sparse import SparseTableClient, sparse_table_spec
 from paramserver.client.table import TableClient
-from paramserver.client.values import check_path, concatenate, flatten, split_value, unflatten
+from paramserver.client.values import check_path, concatenate, split_value, unflatten
 from paramserver.cluster import ClusterMap, RemoteMap, TableEntry, last_change
 from paramserver.cluster.messages import AwaitRestore, CreateTable, DropTable, TablesChanged
 from paramserver.config import (
@@ -83,7 +84,7 @@ class Client:
         """Return the number of elements in each table, by name. A sparse table is listed with 0."""
         await self.cluster_map()
         await self._wait_for_restore()
-        return {name: entry.spec.size for name, entry in self._maps.view.map.tables.items()}
+        return {name: entry.spec.elements for name, entry in self._maps.view.map.tables.items()}
 
     async def open_table(self, name: str) -> TableClient:
         """Open an existing table. If the cluster is restoring it from a checkpoint, wait for that.
@@ -100,14 +101,14 @@ class Client:
             UserError: It is a sparse table.
         """
         table = await self._open_any(name)
-        if not table.size:
+        if not table.router.entry.spec.size:
             raise UserError(f"table {name!r} is sparse: call open_sparse_table()")
         return table
 
     async def open_sparse_table(self, name: str) -> SparseTableClient:
         """Open an existing sparse table. Apart from the kind of table, it works like `open_table`."""
         table = await self._open_any(name)
-        if table.size:
+        if table.router.entry.spec.size:
             raise UserError(f"table {name!r} is not sparse: call open_table()")
         return SparseTableClient(table)
 
@@ -149,7 +150,7 @@ class Client:
                 synchronous (BSP): each update uses the mean gradient of this many
                 `TableClient.push_microbatch` calls.
             versioned: If True, the table takes no gradients. A writer sets its weights with
-                `TableClient.publish`, and ``initial`` is version 0.
+                `TableClient.publish`, and ``initial`` is version 0, which fixes the dtypes.
             min_slice_bytes: The minimum size of a slice, by default 500 kB or more. Smaller slices
                 spread a small table over more shards.
             exist_ok: Open the table if it exists with the same shapes and settings, so
@@ -177,7 +178,7 @@ class Client:
             ```
         """
         check_table_name(name)
-        shapes, arrays = split_value(name, initial)
+        shapes, arrays = split_value(name, initial, exact=versioned)
         fields: dict[str, object] = {
             "size": sum(array.size for array in arrays.values()),
             "shapes": shapes,
@@ -191,8 +192,11 @@ class Client:
             if optimizer is not None or microbatches is not None:
                 raise UserError(f"versioned table {name!r} takes no optimizer and no microbatches")
             fields |= {"consistency": "bsp", "combine": "publish"}
-        spec = parse_table_spec(name, fields)
-        value = unflatten(spec, concatenate(name, arrays, spec))
+            spec = parse_table_spec(name, fields | packed_fields(name, shapes, arrays))
+            value = unpack(spec, pack(name, initial, spec))
+        else:
+            spec = parse_table_spec(name, fields)
+            value = unflatten(spec, concatenate(name, arrays, spec))
         return await self._create_or_roll_back(name, spec, value, exist_ok=exist_ok)
 
     async def create_sparse_table(
@@ -292,11 +296,14 @@ class Client:
         if entry.creation != message.creation:
             # Give the creator half of the remaining time, then fill the slices that are still empty.
             with contextlib.suppress(DeadlineExceeded):
-                buffer = PulledTable(entry.spec)
-                if await table.pull_into(buffer, step=None, timeout=(deadline - now()) / 2):
+                wait = (deadline - now()) / 2
+                if entry.spec.is_versioned:
+                    if await await_version(table.router, 0, wait) is not None:
+                        return table
+                elif await table.pull_into(PulledTable(entry.spec), step=None, timeout=wait):
                     return table
         if entry.spec.is_versioned:
-            await VersionWriter(table.router).initialize(flatten(table.name, initial, entry.spec))
+            await VersionWriter().initialize(table.router, pack(table.name, initial, entry.spec))
         else:
             await table.initialize(initial, timeout=deadline - now())
         return table
@@ -444,7 +451,8 @@ async def connect(
             raise UserError(
                 f"invalid address {peer!r:.80}: write host:port, such as 127.0.0.1:7000"
             )
-    if not isinstance(timeout := to_scalar(timeout), int | float) or not 0 < timeout <= MAX_TIMEOUT:
+    timeout = to_scalar(timeout)
+    if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_TIMEOUT:
         raise UserError(
             f"timeout must be a positive number of seconds up to {MAX_TIMEOUT:,}, not {timeout!r:.50}"
         )

@@ -56,7 +56,8 @@ class Operator(Client):
             NotReady: No run is in progress, or the selected run is not in progress.
             UserError: Several runs are in progress, and none is selected.
         """
-        cluster_map, name = self._maps.view.map, self.selected
+        cluster_map = self._maps.view.map
+        name = self.selected
         names = ", ".join(cluster_map.runs)
         if name is None and len(cluster_map.runs) > 1:
             raise UserError(f"several runs are in progress; name one of them: {names}")
@@ -125,7 +126,8 @@ class Operator(Client):
                     f"the driver of run {run} is not responding, so it cannot write a checkpoint: "
                     "check the process that started the run"
                 )
-            if (now := loop.time()) - reported >= PROGRESS_INTERVAL:
+            now = loop.time()
+            if now - reported >= PROGRESS_INTERVAL:
                 reported = now
                 report(
                     f"waiting for the checkpoint: {now - start:.0f} s so far; run {run} is in phase "
@@ -202,11 +204,14 @@ class Operator(Client):
 
         now = asyncio.get_running_loop().time
         first = status = await retry_until(self._maps, self._deadline(), attempt)
-        least, progressed, next_report = _items_left(first), now(), now()
+        least = _items_left(first)
+        progressed = now()
+        next_report = now()
         received: dict[str, int] = {}
         while _items_left(status):
             if await self._have_received(status.receivers, received) or _items_left(status) < least:
-                least, progressed = min(least, _items_left(status)), now()
+                least = min(least, _items_left(status))
+                progressed = now()
             if now() - progressed > patience:
                 raise NotReady(
                     f"draining {peer.name} made no progress for {patience:g} s, and it still has "

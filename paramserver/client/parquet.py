@@ -22,9 +22,9 @@ import pyarrow.parquet as pq
 from paramserver.base import (
     Floats,
     SerialExecutor,
+    committed_files,
     join_first,
     open_atomic,
-    refuse_lakehouse_files,
     regular_file_size,
 )
 from paramserver.config import KEY_BYTES, Ids
@@ -56,7 +56,8 @@ async def _thread_for(generator: Generator[Any, Any]) -> AsyncIterator[SerialExe
 
 async def write_batches(path: Path, dim: int, batches: AsyncIterator[Batch]) -> int:
     """Write batches to a file, and count their rows; see `SparseTableClient.export_parquet`."""
-    writer, rows = _writer(path, dim), 0
+    writer = _writer(path, dim)
+    rows = 0
     async with _thread_for(writer) as thread:
         await thread.submit(next, writer)
         async for batch in batches:
@@ -67,7 +68,10 @@ async def write_batches(path: Path, dim: int, batches: AsyncIterator[Batch]) -> 
 
 
 def _writer(path: Path, dim: int) -> Generator[None, Batch | None]:
-    """Write each batch that is sent. None completes the file, and closing earlier discards it."""
+    """Return a generator that writes each batch passed to its ``send`` to a Parquet file.
+
+    Sending None completes the file. Closing the generator before that discards the file.
+    """
     if not os.path.isdir(path.parent) or not os.access(path.parent, os.W_OK):
         raise UserError(f"cannot export to {path}: {path.parent} is not a writable local directory")
     if os.path.exists(path) and not os.path.isfile(path):
@@ -87,7 +91,7 @@ def _writer(path: Path, dim: int) -> Generator[None, Batch | None]:
 
 
 @dataclass(frozen=True, slots=True)
-class RowSource:
+class ParquetRows:
     """The rows in a Parquet file or a directory of them; see `SparseTableClient.import_parquet`."""
 
     path: Path
@@ -97,7 +101,8 @@ class RowSource:
 
     async def check(self) -> int:
         """Read all rows, and return the number of batches. Raise `UserError` if a row is invalid."""
-        batches, count = self._batches(), 0
+        batches = self._batches()
+        count = 0
         async with _thread_for(batches) as thread:
             while await thread.submit(next, batches, None) is not None:
                 count += 1
@@ -105,7 +110,8 @@ class RowSource:
 
     async def read_into(self, consume: Callable[[Ids, Floats], Awaitable[None]]) -> int:
         """Await ``consume`` for each batch in turn, and return the number of rows."""
-        batches, rows = self._batches(), 0
+        batches = self._batches()
+        rows = 0
         async with _thread_for(batches) as thread:
             while (batch := await thread.submit(next, batches, None)) is not None:
                 await consume(*batch)
@@ -118,7 +124,7 @@ class RowSource:
             if not (files := [*_data_files(self.path)]):
                 raise ValueError("the directory has no data files")
             if self.path.is_dir():
-                refuse_lakehouse_files(files)
+                files = committed_files(files)
             for file in files:
                 yield from self._read(file)
         except (OSError, ValueError, pa.ArrowException) as error:
@@ -127,7 +133,8 @@ class RowSource:
 
     def _read(self, file: Path) -> Iterator[Batch]:
         regular_file_size(file)  # refuses a pipe, which would block
-        size, first = max(BATCH_BYTES // (KEY_BYTES + 4 * self.dim), 1), 0
+        size = max(BATCH_BYTES // (KEY_BYTES + 4 * self.dim), 1)
+        first = 0
         with pq.ParquetFile(
             file, buffer_size=READ_BUFFER_BYTES, pre_buffer=False, page_checksum_verification=True
         ) as reader:
@@ -150,7 +157,8 @@ class RowSource:
             if schema.names.count(name) != 1:
                 names = join_first([*map(repr, schema.names)], MAX_LISTED_COLUMNS)
                 raise ValueError(f"it needs one column {name!r}, but has {names}: pass {option}")
-        ids, weights = schema.field(self.id_column).type, schema.field(self.weights_column).type
+        ids = schema.field(self.id_column).type
+        weights = schema.field(self.weights_column).type
         if not pa.types.is_integer(ids):
             raise ValueError(f"column {self.id_column!r} must have integers, not {ids}")
         is_list = isinstance(weights, pa.ListType | pa.LargeListType | pa.FixedSizeListType)
@@ -163,14 +171,17 @@ class RowSource:
         """Convert the rows from number ``first`` on, or raise ValueError for an invalid row."""
 
         def refuse(invalid: npt.ArrayLike, problem: str) -> None:
-            if len(rows := np.flatnonzero(np.asarray(invalid))):
+            rows = np.flatnonzero(np.asarray(invalid))
+            if len(rows):
                 raise ValueError(f"row {first + rows[0]}, counted from 0, has {problem}")
 
-        ids, lists = batch[self.id_column], batch[self.weights_column]
+        ids = batch[self.id_column]
+        lists = batch[self.weights_column]
         refuse(ids.is_null(), f"a null in column {self.id_column!r}")
         refuse(lists.is_null(), f"a null in column {self.weights_column!r}")
         lengths = np.asarray(lists.value_lengths())
-        if (wrong := lengths != self.dim).any():
+        wrong = lengths != self.dim
+        if wrong.any():
             refuse(wrong, f"{lengths[wrong][0]} weights, but the table's dim is {self.dim}")
         with np.errstate(over="ignore", invalid="ignore"):  # pyarrow converts a null to NaN
             weights = np.asarray(lists.flatten()).astype(np.float32, copy=False)

@@ -15,7 +15,7 @@ from paramserver.client.routing import GroupCall
 from paramserver.client.rows import RowPayload
 from paramserver.client.window import PushWindow
 from paramserver.errors import DeadlineExceeded, ShardFull, StaleSequence
-from paramserver.shard import Encoded
+from paramserver.shard import EncodedGradient
 from paramserver.shard.messages import (
     AwaitRound,
     JoinRound,
@@ -40,7 +40,7 @@ class NumberedPush:
     me: PeerId
     window: PushWindow
     sequence: int
-    values: Floats | Encoded
+    values: Floats | EncodedGradient
     versions: Sequence[int]
     scale: float
     learning_rate: float | None
@@ -70,7 +70,8 @@ class NumberedPush:
         cannot have been applied, it is repeated with a new ticket. The slices of the whole group share
         one ticket, because a retry may divide them differently. It never merges groups.
         """
-        group, tickets = call.group, self._tickets
+        group = call.group
+        tickets = self._tickets
         if not (is_retry := whole[0] in tickets):
             tickets.update(dict.fromkeys(whole, self.window.ticket))
         if is_retry:
@@ -106,7 +107,7 @@ class NumberedPush:
     def _message(self, call: GroupCall, ticket: int, rows: tuple[int, ...]) -> Push | JoinRound:
         header = call.router.table, *self.me, self.sequence, self.window.acknowledged_below
         slices = [PushedSlice(*ref, self.versions[ref.slice]) for ref in call.group.refs]
-        encoded = isinstance(self.values, Encoded)
+        encoded = isinstance(self.values, EncodedGradient)
         if self.rules is not None:
             return JoinRound(*header, slices, self.rules(), ticket, encoded)
         return Push(
@@ -115,7 +116,8 @@ class NumberedPush:
 
     async def _await_round(self, call: GroupCall, rules: Callable[[], RoundRules]) -> None:
         """Poll a primary until it has committed the DiLoCo round that this push has joined."""
-        router, committed = call.router, False
+        router = call.router
+        committed = False
         header = router.table, *self.me, self.sequence, self.window.acknowledged_below
         while not committed:
             poll = AwaitRound(*header, call.group.refs, rules())

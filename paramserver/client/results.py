@@ -49,7 +49,7 @@ class PublishedVersion(NamedTuple):
 
     Attributes:
         number: 0 for the table's initial weights, and one more for each version published since.
-        weights: New float32 arrays, with the structure and shapes that the table was created with.
+        weights: New NumPy arrays, with the structure, dtypes and bits that were published.
     """
 
     number: int

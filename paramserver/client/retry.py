@@ -12,6 +12,8 @@ from paramserver.errors import NotReady, ParamserverError, RequestFailed, Unknow
 
 T = TypeVar("T")
 
+MAX_REFUSALS = 1000
+"""How often an overloaded shard may extend a request's deadline, which takes over ten minutes."""
 SCHEDULER_UNAVAILABLE = (RequestFailed, NotReady, UnknownTable, Unsupported)
 """The errors that mean a run's scheduler is unreachable or failing over to another peer."""
 
@@ -56,6 +58,7 @@ class RetryState:
         self._backoff: Backoff | None = None  # until an attempt fails
         self._progressed = False
         self._failed_transfers = 0
+        self._refusals = 0
 
     @property
     def remaining(self) -> float:
@@ -80,6 +83,15 @@ class RetryState:
         self._record(size)
         self._progressed = True
         if self._failed_transfers < MAX_FAILED_TRANSFERS:
+            self.deadline.restart()
+
+    def on_overloaded(self) -> None:
+        """Restart the deadline, because the shard is busy sending other replies, and has not failed."""
+        self._progressed = False  # any progress was that of the replies ahead of the refusal
+        self._refusals += 1
+        if self._refusals <= MAX_REFUSALS:
+            if self.deadline.frozen:  # it limits the wait for a step, which has arrived
+                self.deadline = Deadline(self.deadline.timeout)
             self.deadline.restart()
 
     async def backoff(self) -> bool:

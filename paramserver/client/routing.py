@@ -19,6 +19,7 @@ from paramserver.errors import (
     DeadlineExceeded,
     Moved,
     NotReady,
+    Overloaded,
     RequestFailed,
     RolledBack,
     UnknownTable,
@@ -26,7 +27,7 @@ from paramserver.errors import (
     WrongAttempt,
 )
 from paramserver.rpc import ConnectionPool, RequestMessage
-from paramserver.shard import Encoded
+from paramserver.shard import EncodedGradient
 from paramserver.shard.messages import SliceRef
 
 T = TypeVar("T")
@@ -47,9 +48,12 @@ class SliceGroup:
     """
 
     def __init__(self, entry: TableEntry, member: Member, indices: Sequence[int]) -> None:
-        self.entry, self.member, self.indices = entry, member, tuple(indices)
+        self.entry = entry
+        self.member = member
+        self.indices = tuple(indices)
         bounds = entry.spec.bounds
-        self.start, self.stop = bounds[indices[0]], bounds[indices[-1] + 1]
+        self.start = bounds[indices[0]]
+        self.stop = bounds[indices[-1] + 1]
         self.refs = [SliceRef(index, entry.chain_versions[index]) for index in indices]
 
 
@@ -61,7 +65,8 @@ def group_slices(
     Each group gets one request, which carries ``arrays`` float32 arrays of the group's size. A group
     is ended before these would exceed `MAX_BODY_BYTES`.
     """
-    bounds, chains = entry.spec.bounds, entry.chains
+    bounds = entry.spec.bounds
+    chains = entry.chains
     runs: list[list[int]] = []
     for index in slices:
         if (
@@ -109,9 +114,9 @@ class GroupCall:
     group: SliceGroup
     retry: RetryState
 
-    def part(self, array: Floats | Encoded) -> memoryview:
+    def part(self, array: Floats | EncodedGradient) -> memoryview:
         """Return the group's range of ``array``, float32 [table size], as bytes and without a copy."""
-        if isinstance(array, Encoded):
+        if isinstance(array, EncodedGradient):
             return array.of(self.group.indices)
         return array[self.group.start : self.group.stop].data.cast("B")
 
@@ -166,8 +171,11 @@ class Router:
     def __init__(
         self, pool: ConnectionPool, source: MapSource, table: str, attempt: int, *, timeout: float
     ) -> None:
-        self.pool, self.source, self.timeout = pool, source, timeout
-        self.table, self.attempt = table, attempt
+        self.pool = pool
+        self.source = source
+        self.timeout = timeout
+        self.table = table
+        self.attempt = attempt
         self.poller = MapPoller(source)
         self.transferred = 0
         entry = source.view.map.tables.get(table)
@@ -193,7 +201,8 @@ class Router:
             entry = find_table(cluster_map, self.table)
             if entry.attempt != self.attempt:
                 raise UnknownTable(f"table {self.table!r} was dropped and recreated: open it again")
-            self._known, self._groups = (cluster_map, entry), {}
+            self._known = (cluster_map, entry)
+            self._groups = {}
         return self._known[1]
 
     def _raise_if_rolled_back(self, cluster_map: ClusterMap) -> None:
@@ -207,9 +216,9 @@ class Router:
             )
         if entry and entry.storage and entry.storage.folder == self._stored.folder:
             moment = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(entry.storage.checkpointed))
-            checkpoint = (
-                f"its checkpoint of {moment}" if entry.storage.restoring else "a checkpoint"
-            )
+            checkpoint = "a checkpoint"
+            if entry.storage.restoring:
+                checkpoint = f"its checkpoint of {moment}"
             raise RolledBack(
                 f"table {self.table!r} was rolled back to {checkpoint}, because the cluster "
                 "restarted or lost all replicas of a slice: open it again"
@@ -226,7 +235,8 @@ class Router:
         entry = self.entry
         some = sorted(slices) if slices is not None and len(slices) < entry.slices else None
         key = (arrays,) if some is None else (arrays, len(some), *some)
-        if (groups := self._groups.get(key)) is None:
+        groups = self._groups.get(key)
+        if groups is None:
             indices = range(entry.slices) if some is None else some
             groups = group_slices(entry, self.source.view.map.members, indices, arrays)
             if some is None or (len(groups) == 1 and len(self._groups) < 4 * entry.slices):
@@ -240,9 +250,9 @@ class Router:
             NotReady: No such cluster map arrived within the timeout.
             UnknownTable: The table was dropped.
         """
-        if self.entry.chain_version < chain_version and not await self.source.wait_for_newer(
-            chain_version - 1, self.timeout
-        ):
+        if self.entry.chain_version >= chain_version:
+            return
+        if not await self.source.wait_for_newer(chain_version - 1, self.timeout):
             raise NotReady(
                 f"the cluster map with the new primaries of table {self.table!r} has not arrived yet"
             )
@@ -255,16 +265,14 @@ class Router:
         ``is_outdated`` is called with the table's entry in the current map and in each new one. Once it
         returns True, ``work`` is canceled and the result is None.
         """
-        view, scope = self.source.view, asyncio.timeout(None)
+        view = self.source.view
+        scope = asyncio.timeout(None)
 
         def check() -> None:
             entry = view.map.tables.get(self.table)
-            if (
-                entry
-                and entry.attempt == self.attempt
-                and scope.when() is None
-                and is_outdated(entry)
-            ):
+            if entry is None or entry.attempt != self.attempt:
+                return
+            if scope.when() is None and is_outdated(entry):
                 scope.reschedule(asyncio.get_running_loop().time())
 
         unsubscribe = view.changes.subscribe(check)
@@ -305,7 +313,8 @@ class Router:
             UnknownTable: The table was dropped.
             RequestFailed, NotReady: A group got no reply in time; the message names its peer.
         """
-        deadline, groups = deadline or Deadline(self.timeout), self.groups(slices, arrays)
+        deadline = deadline or Deadline(self.timeout)
+        groups = self.groups(slices, arrays)
         self.poller.start(deadline)
         try:
             return await self._deliver(send, deadline, groups, arrays)
@@ -326,7 +335,8 @@ class Router:
         if len(groups) != 1:
             tasks = [self._deliver(send, deadline, [group], arrays) for group in groups]
             return [result for results in await gather_or_cancel(tasks) for result in results]
-        group, retry = groups[0], RetryState(self.source, deadline, self.record_progress)
+        group = groups[0]
+        retry = RetryState(self.source, deadline, self.record_progress)
         while True:
             try:
                 return [await send(GroupCall(self, group, retry))]
@@ -337,7 +347,9 @@ class Router:
                         f"that the cluster map assigns to it: {rejection}; it may have been "
                         "restarted, or be waiting for the new map: see `paramserver status`"
                     ) from None
-            except (RequestFailed, NotReady):
+            except (RequestFailed, NotReady) as error:
+                if isinstance(error, Overloaded):
+                    retry.on_overloaded()
                 if not await retry.backoff():
                     raise
             groups = self.groups(group.indices, arrays)

@@ -66,7 +66,8 @@ async def pull_rows(
         RequestFailed, NotReady: A primary did not respond, or did not reach ``step``, in time.
         ShardFull, StepNotOpen: Raised only if ``in_step`` is True; see `PullRows`.
     """
-    table, spec = router.table, router.entry.spec
+    table = router.table
+    spec = router.entry.spec
     dims = [rows.dim for _, rows in spec.sparse_tables]
     offsets = [slice_offsets(own, spec.slices) for own in keys]
     weights = [np.empty((len(own), dim), np.float32) for own, dim in zip(keys, dims, strict=True)]
@@ -127,7 +128,9 @@ class RowCursor:
     """
 
     def __init__(self, router: Router, store: int, step: int | None) -> None:
-        self._router, self._store, self._step = router, store, step
+        self._router = router
+        self._store = store
+        self._step = step
         self._slices = router.entry.slices
         _, self._spec = router.entry.spec.sparse_tables[store]
         self._slice = self._start = 0
@@ -146,7 +149,8 @@ class RowCursor:
             self._start = self._read = self._stored = 0
             self.done = self._slice == self._slices
         else:
-            self._start, self._stored = reply.next, reply.stored
+            self._start = reply.next
+            self._stored = reply.stored
             self._read += reply.count
         return page.part(0, reply.count), reply.version
 
@@ -182,7 +186,8 @@ class RowPayload:
 
         The group is halved until each part has at most `MAX_REQUEST_BYTES` of rows, or only one slice.
         """
-        indices, middle = group.indices, len(group.indices) // 2
+        indices = group.indices
+        middle = len(group.indices) // 2
         size = sum([b.part(at[indices[0]], at[indices[-1] + 1]).nbytes for b, at in self._rows])
         if not middle or size <= MAX_REQUEST_BYTES:
             return [group]
@@ -195,7 +200,8 @@ class RowPayload:
 
         The result is the number of rows in each sparse table, and the buffers for the request's body.
         """
-        first, last = group.indices[0], group.indices[-1]
+        first = group.indices[0]
+        last = group.indices[-1]
         parts = [block.part(offsets[first], offsets[last + 1]) for block, offsets in self._rows]
         buffers = [buffer for part in parts if len(part.keys) for buffer in part.buffers()]
         return tuple([len(part.keys) for part in parts]), buffers

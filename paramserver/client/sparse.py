@@ -51,7 +51,8 @@ def sparse_table_spec(
         UserError: A value is invalid; the message names the argument.
     """
     rows = {key: value for key, value in rows.items() if value is not None}
-    if isinstance(optimizer := rows.get("optimizer"), Optimizer):
+    optimizer = rows.get("optimizer")
+    if isinstance(optimizer, Optimizer):
         raise UserError(
             f"table {name!r}: a sparse table takes a {SparseOptimizer.__name__}, not an Optimizer"
         )
@@ -378,8 +379,9 @@ class SparseTableClient:
         from paramserver.client import parquet  # importing pyarrow is slow
 
         self._require_no_steps()
-        source = parquet.RowSource(check_path("path", path), self.dim, id_column, weights_column)
-        batches, expire_after = await source.check(), self.spec.expire_after
+        source = parquet.ParquetRows(check_path("path", path), self.dim, id_column, weights_column)
+        batches = await source.check()
+        expire_after = self.spec.expire_after
         if expire_after is not None and batches > expire_after:
             raise UserError(
                 f"importing {path} takes {batches} updates, so its first rows would expire meanwhile: "
@@ -403,7 +405,8 @@ class SparseTableClient:
 
     def _flatten(self, ids: object, rows: object, noun: str) -> tuple[Ids, Floats]:
         """Return ids as int64 [n], and their rows as float32 [n, dim]; errors call these ``noun``."""
-        array, values = as_ids(self.name, ids), as_array(self.name, "", rows)
+        array = as_ids(self.name, ids)
+        values = as_array(self.name, "", rows)
         if values.shape != (*array.shape, self.dim) and (array.size or values.size):
             raise UserError(
                 f"table {self.name!r} expects {noun} of shape {[*array.shape, self.dim]} for ids of "

@@ -17,12 +17,12 @@ from typing import NamedTuple
 
 from paramserver.base import LONG_POLL_FRACTION, Floats, PeerId, Span, gather_or_cancel
 from paramserver.client.results import PulledTable, PushResult
-from paramserver.client.routing import GroupCall, Router
+from paramserver.client.routing import GroupCall, Router, SliceGroup
 from paramserver.client.rows import RowPayload
 from paramserver.cluster import Member, TableEntry
 from paramserver.config import BATCH_BYTES, ITEMSIZE, Rows, global_norm
 from paramserver.errors import DeadlineExceeded, NotStaged, ParamserverError
-from paramserver.shard import Encoded
+from paramserver.shard import EncodedGradient
 from paramserver.shard.messages import PushSums, PushSumsReply, SliceRef, SliceVersion, Subtree
 from paramserver.shard.replication.messages import PullBackup
 from paramserver_kernels.engine.magnitude import BOUND
@@ -94,7 +94,7 @@ class PartialSum(NamedTuple):
     values: Floats
     weight: float | None = None
     rows: Rows = ()
-    encoded: Encoded | None = None
+    encoded: EncodedGradient | None = None
     norm: float | None = None
 
 
@@ -155,13 +155,17 @@ class StepPush:
         rows_checked: bool = False,
         remote: Remote | None = None,
     ) -> None:
-        self._router, self._step, self._remote = router, step, remote
-        table, entry = router.table, router.entry
+        self._router = router
+        self._step = step
+        self._remote = remote
+        table = router.table
+        entry = router.entry
         self._into = into if entry.spec.combine != "solver" else None
         self._subtrees: list[Subtree] = []
-        self._values: list[Floats | Encoded] = []
+        self._values: list[Floats | EncodedGradient] = []
         self._rows: list[RowPayload] = []
-        bound, self._encoded = 0.0, False
+        bound = 0.0
+        self._encoded = False
         for one in sorted(sums, key=lambda one: one.microbatches.start):
             span = one.microbatches
             self._subtrees.append(Subtree(span.start, span.stop, one.examples, one.weight))
@@ -183,7 +187,8 @@ class StepPush:
             bound=float(bound) if 0 <= bound < BOUND else None,
         )
         self._wait = LONG_POLL_FRACTION * router.timeout
-        self._clips = self._measure = entry.spec.optimizer.clip_norm is not None
+        self._clips = entry.spec.optimizer.clip_norm is not None
+        self._measure = self._clips
         self._norm: float | None = None  # of the step's gradient, once all squares have arrived
         self._bounded = False
         self._open: set[int] = set()
@@ -210,7 +215,8 @@ class StepPush:
             try:
                 if len(self._squares) == 1:  # after its only reply, the push waits for nobody
                     return await sending
-                if outcome := await self._router.unless(self._is_outdated, sending):
+                outcome = await self._router.unless(self._is_outdated, sending)
+                if outcome:
                     return outcome
             except _ReplyOutdated:
                 pass
@@ -227,19 +233,24 @@ class StepPush:
         return self.result.duplicate and len(self._unanswered) < len(self._squares)
 
     def _is_outdated(self, entry: TableEntry) -> bool:
-        """Return True if another worker may be waiting for these sums at a new primary."""
+        """Return True if a slice's chain has changed since its primary sent an early reply.
+
+        The sums must then be sent again, because another worker may wait for them at the new primary.
+        """
         return any(entry.chain_versions[i] != known for i, known in self._provisional.items())
 
     async def _send_once(self) -> StepOutcome:
         self._open = set(range(len(self._squares)))
-        self._measure, self._norm = self._clips, None
+        self._measure = self._clips
+        self._norm = None
         self._committed.clear()
         if self._into is not None:
             self._into.steps.fill(-1)  # a failure may leave any slice partly overwritten
         await self._round()
         held = self._held
         if self._open:
-            self._measure, self._norm = False, global_norm(self._squares)
+            self._measure = False
+            self._norm = global_norm(self._squares)
             await self._round()
             held += self._held
         committed = min(self._committed)
@@ -249,9 +260,10 @@ class StepPush:
 
     def _round(self) -> Awaitable[object]:
         """Send the request to every slice whose step is still open, and wait for the replies."""
-        router, remote = self._router, self._remote
+        router = self._router
+        remote = self._remote
         if remote is None:
-            arrays = len(self._values) or 1
+            arrays = max(len(self._values), 1)
             return router.send_to_all(self._send_group, slices=self._open, arrays=arrays)
         window = asyncio.Semaphore(MAX_OPEN_SLICES)
         staging = [task for task in remote.overlapped.staged.values() if not task.done()]
@@ -270,9 +282,10 @@ class StepPush:
     def _batches(self, remote: Remote) -> list[list[int]]:
         """Divide the open slices into lists that share a request, in ascending order.
 
-        A table that is cut for many hosts has small slices, but its requests should follow the hosts.
-        So adjacent slices share one if they have the same primary, and return from the same replica.
-        A shard keeps staged and compressed sums slice by slice, so those have requests of their own.
+        A table that is spread over many hosts has small slices, and a request for each would be
+        expensive. Adjacent slices therefore share a request if they have the same primary, and if their
+        weights come back from the same replica. Staged and compressed sums need a request per slice,
+        because a shard stores them slice by slice.
         """
         entry = self._router.entry
         most = BATCH_BYTES // (ITEMSIZE * entry.spec.bounds[1])
@@ -284,7 +297,7 @@ class StepPush:
             route = None
             if most > 1 and index not in remote.overlapped.staged:
                 route = (entry.chains[index][0], self._near_backup(index, remote))
-            continues = route and route == last_route and batches[-1][-1] == index - 1
+            continues = route is not None and route == last_route and batches[-1][-1] == index - 1
             if not continues or len(batches[-1]) == most:
                 batches.append([])
             batches[-1].append(index)
@@ -304,7 +317,10 @@ class StepPush:
 
         With global-norm clipping, polling also ends when the primary returns its sums of squares.
         """
-        group, retry, remote, held = call.group, call.retry, self._remote, 0.0
+        group = call.group
+        retry = call.retry
+        remote = self._remote
+        held = 0.0
         while True:
             if remote is None:
                 reply = await self._request(call, self._into)
@@ -316,7 +332,8 @@ class StepPush:
             if not self._bounded:
                 retry.restart()
             elif retry.deadline.remaining <= 0:
-                table, first = self._router.table, self._subtrees[0].start
+                table = self._router.table
+                first = self._subtrees[0].start
                 raise DeadlineExceeded(
                     f"step {self._step} of table {table!r} is still missing microbatches "
                     f"after {self._router.timeout:g} s: push microbatch {first} again"
@@ -325,19 +342,25 @@ class StepPush:
         self._held = held
         if reply.committed <= self._step:
             self._provisional.update(group.refs)
-            if (newest := self._router.entry) is not group.entry and self._is_outdated(newest):
+            newest = self._router.entry
+            if newest is not group.entry and self._is_outdated(newest):
                 raise _ReplyOutdated  # the new map has overtaken the reply
         for index, square in zip(group.indices, reply.squares, strict=False):
             self._squares[index] = square
         if reply.closed:
-            self._open.difference_update(group.indices)
-            self._committed.append(reply.committed)
-            if self._into is not None and reply.versions:
-                self._into.record_versions(group.indices, reply.versions)
-                if remote is not None:
-                    for index, version in zip(group.indices, reply.versions, strict=True):
-                        is_next = version.step == self._step + 1
-                        remote.overlapped.on_weights(index if is_next else None)
+            self._record_closed(group, reply)
+
+    def _record_closed(self, group: SliceGroup, reply: PushSumsReply) -> None:
+        """Record that a group's slices have closed the step, and announce the weights that arrived."""
+        self._open.difference_update(group.indices)
+        self._committed.append(reply.committed)
+        if self._into is None or not reply.versions:
+            return
+        self._into.record_versions(group.indices, reply.versions)
+        if self._remote is not None:
+            for index, version in zip(group.indices, reply.versions, strict=True):
+                is_next = version.step == self._step + 1
+                self._remote.overlapped.on_weights(index if is_next else None)
 
     async def _request(
         self, call: GroupCall, into: PulledTable | None, staged: int = 0, handed: int = 0
@@ -346,7 +369,9 @@ class StepPush:
 
         `PushSums` describes the tokens ``staged`` and ``handed``.
         """
-        refs, timeout, wait = call.group.refs, self._router.timeout, self._wait
+        refs = call.group.refs
+        timeout = self._router.timeout
+        wait = self._wait
         create = partial(self._message, slices=refs, measure=self._measure, norm=self._norm)
         subtrees: list[Subtree] = []
         body: list[memoryview] = []
@@ -359,7 +384,8 @@ class StepPush:
                 await call.request(create(some, wait=0.0), their_body, timeout=timeout)
         if self._bounded:
             remaining = call.retry.remaining
-            timeout, wait = min(timeout, remaining + wait), min(wait, remaining)
+            timeout = min(timeout, remaining + wait)
+            wait = min(wait, remaining)
         message = create(
             subtrees, wait=wait, return_weights=bool(into), staged=staged, handed=handed
         )
@@ -368,7 +394,8 @@ class StepPush:
             reply = await call.request(message, body, into=views, timeout=timeout)
         except (ParamserverError, asyncio.CancelledError):
             # Even `Moved` may come from a primary that has applied the step and sent it to its backup.
-            self._unanswered.update(call.group.indices if subtrees else ())
+            if subtrees:
+                self._unanswered.update(call.group.indices)
             raise
         if subtrees:
             self._delivered.update(refs)
@@ -378,8 +405,10 @@ class StepPush:
 
     def _portions(self, call: GroupCall) -> list[tuple[list[Subtree], list[memoryview]]]:
         """Return the subtrees and the body of each request for a group; see `MAX_SUMS_BYTES`."""
-        subtrees, dense = [*self._subtrees], [*map(call.part, self._values)]
-        rows, row_bytes = [], 0
+        subtrees = [*self._subtrees]
+        dense = [*map(call.part, self._values)]
+        rows = []
+        row_bytes = 0
         for index, payload in enumerate(self._rows):
             counts, buffers = payload.of(call.group)
             subtrees[index] = subtrees[index]._replace(rows=counts)
@@ -389,7 +418,7 @@ class StepPush:
         count = max(MAX_SUMS_BYTES // max(size, 1), 1)
         return [
             (subtrees[at : at + count], [*chain(dense[at : at + count], *rows[at : at + count])])
-            for at in range(0, len(dense) or 1, count)
+            for at in range(0, max(len(dense), 1), count)
         ]
 
     async def _request_remotely(self, call: GroupCall, remote: Remote) -> PushSumsReply:
@@ -403,9 +432,14 @@ class StepPush:
         members = self._router.source.view.map.members
         backups = [members[member] for member in self._router.entry.chains[ref.slice][1:]]
         near = self._near_backup(ref.slice, remote)
-        backup = near if self._into is not None and ref not in self._unhelpful else None
-        into = None if backup is not None or (self._encoded and not is_near) else self._into
-        staged = handed = 0
+        backup = None
+        into = self._into
+        if into is not None and ref not in self._unhelpful:
+            backup = near
+        if backup is not None or (self._encoded and not is_near):
+            into = None  # the primary is not asked for the weights
+        staged = 0
+        handed = 0
         if ref not in self._delivered and ref.slice in remote.overlapped.staged:
             staged = await remote.overlapped.staged.pop(ref.slice)
         elif ref not in self._delivered and self._encoded and near and near is backups[0]:
@@ -419,7 +453,8 @@ class StepPush:
             reply = await self._request(call, into)
         if backup is None or not reply.closed:
             return reply
-        if versions := await self._pull_backup(call, backup):
+        versions = await self._pull_backup(call, backup)
+        if versions:
             return replace(reply, versions=versions)
         if reply.committed > self._step:
             self._unhelpful.add(ref)

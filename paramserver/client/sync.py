@@ -63,7 +63,8 @@ class _ClientThread:
         return self._connected.result()
 
     async def _serve(self) -> None:
-        self._main, self._loop = asyncio.current_task(), asyncio.get_running_loop()
+        self._main = asyncio.current_task()
+        self._loop = asyncio.get_running_loop()
         try:
             if self._closing:  # closed before the event loop started
                 raise asyncio.CancelledError
@@ -161,7 +162,8 @@ class _SyncHandle(Generic[Handle]):
     """The base class of the blocking handles to dense tables and to sparse tables."""
 
     def __init__(self, client: SyncClient, table: Handle) -> None:
-        self._client, self.name = client, table.name
+        self._client = client
+        self.name = table.name
         self._table: Handle = table
 
     def __repr__(self) -> str:
@@ -230,7 +232,7 @@ class SyncTable(_SyncHandle[TableClient]):
 
         See `TableClient.publish` for the guarantees and errors.
         """
-        return self._client.call(self._table.publish(_to_host(self.name, weights)))
+        return self._client.call(self._table.publish(_to_host(self.name, weights, exact=True)))
 
     def pull_version(self) -> PublishedVersion:
         """Pull the newest version of a versioned table; see `TableClient.pull_version`."""
@@ -320,7 +322,8 @@ class SyncSparseTable(_SyncHandle[SparseTableClient]):
 
     def __init__(self, client: SyncClient, table: SparseTableClient) -> None:
         super().__init__(client, table)
-        self.dim, self.spec = table.dim, table.spec
+        self.dim = table.dim
+        self.spec = table.spec
 
     def __repr__(self) -> str:
         return f"<SyncSparseTable {self.name!r}, dim={self.dim}>"
@@ -489,7 +492,7 @@ class SyncClient:
             NotReady: The cluster has no shard, or had no leader within the timeout.
             TableExists: The table exists and ``exist_ok`` is false, or its specification differs.
         """
-        on_host = _to_host(name, initial)
+        on_host = _to_host(name, initial, exact=versioned)
         creation = self._client.create_table(
             name,
             on_host,
@@ -549,13 +552,13 @@ class SyncClient:
         self.call(self._client.drop_table(name))
 
 
-def _to_host(table: str, value: object) -> object:
+def _to_host(table: str, value: object, *, exact: bool = False) -> object:
     """Convert the tensors in ``value`` to NumPy arrays in host memory.
 
     This must run in the caller's thread, because that thread's GPU stream may still be computing
     them.
     """
-    return assemble(*split_value(table, value))
+    return assemble(*split_value(table, value, exact=exact))
 
 
 def connect_sync(

@@ -11,11 +11,12 @@ import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, TypeVar
 
 from paramserver.base import Floats, PeerId, Span
 from paramserver.client.checkpoints import request_checkpoint
-from paramserver.client.publishing import VersionWriter, read_version
+from paramserver.client.packing import pack
+from paramserver.client.publishing import VersionWriter, after_clean_restart, read_version
 from paramserver.client.pushes import NumberedPush
 from paramserver.client.results import PublishedVersion, PulledTable, PushResult
 from paramserver.client.retry import Deadline
@@ -31,10 +32,11 @@ from paramserver.errors import (
     DeadlineExceeded,
     NotReady,
     RequestFailed,
+    RolledBack,
     ShardFull,
     UserError,
 )
-from paramserver.shard import Encoded
+from paramserver.shard import EncodedGradient
 from paramserver.shard.messages import (
     Initialize,
     Pull,
@@ -43,6 +45,8 @@ from paramserver.shard.messages import (
 )
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 
 class TableClient:
@@ -53,7 +57,8 @@ class TableClient:
     lists and tuples of arrays (see `paramserver.client.values`).
 
     On a cluster with ``cluster.storage``, a table that loses all replicas of a slice goes back to its
-    last `checkpoint`. All calls of its handles then raise `RolledBack`: open the table again.
+    last `checkpoint`. All calls of its handles then raise `RolledBack`: open the table again. The
+    handles of a versioned table outlast a clean restart of the cluster, which loses nothing.
 
     Attributes:
         name: The table's name.
@@ -70,12 +75,17 @@ class TableClient:
     """
 
     def __init__(self, router: Router, me: PeerId) -> None:
-        self.name, self.router, self.me = router.table, router, me
+        self.name = router.table
+        self.router = router
+        self.me = me
         self._window = PushWindow()
         self._pulled: list[int] | None = None
         """The version of each slice at the last `pull`."""
         self._step: int | None = None
         self._last_microbatch: tuple[int, int] | None = None  # with its step
+        self._seen = 0  # the newest version that this handle has published or pulled
+        entry = router.source.view.map.tables.get(self.name)
+        self._versioned_spec = entry.spec if entry and entry.spec.is_versioned else None
 
     def __repr__(self) -> str:
         return f"<TableClient {self.name!r}, {self._window.opened} pushes>"
@@ -87,7 +97,7 @@ class TableClient:
         Raises:
             UnknownTable: The table was dropped.
         """
-        return self._spec.size
+        return self._spec.elements
 
     @property
     def step(self) -> int:
@@ -104,7 +114,7 @@ class TableClient:
 
     @property
     def _spec(self) -> TableSpec:
-        return self.router.entry.spec
+        return self._versioned_spec or self.router.entry.spec
 
     @contextlib.asynccontextmanager
     async def vectors(self) -> AsyncIterator[TableVectors]:
@@ -132,7 +142,7 @@ class TableClient:
             RequestFailed, NotReady: A shard did not respond; the checkpoint may or may not exist.
             RolledBack: The table went back to an earlier checkpoint; open it again.
         """
-        await request_checkpoint(self.router, retry_for=self.router.timeout)
+        await self._across_restarts(partial(request_checkpoint, retry_for=self.router.timeout))
 
     # Pulls
 
@@ -165,9 +175,11 @@ class TableClient:
             self._step, weights = await self.pull_version()
             return weights
         buffer = PulledTable(spec)
-        step = check_integer(step) if step is not None else None
+        if step is not None:
+            step = check_integer(step)
         await read_one_step(self.router, partial(self._read, buffer), step)
-        self._pulled, self._step = buffer.versions.tolist(), int(buffer.steps.min())
+        self._pulled = buffer.versions.tolist()
+        self._step = int(buffer.steps.min())
         return unflatten(spec, buffer.weights)
 
     async def _read(self, buffer: PulledTable, step: int | None) -> list[int]:
@@ -214,6 +226,8 @@ class TableClient:
         Raises:
             RequestFailed: A primary did not respond.
         """
+        if self._versioned_spec is not None:
+            raise UserError(f"table {self.name!r} is versioned: call pull_version()")
         deadline = Deadline(timeout)
         pending = set(range(self.router.entry.slices) if slices is None else slices)
         buffer.not_ready = ""
@@ -268,7 +282,35 @@ class TableClient:
 
     @cached_property
     def _writer(self) -> VersionWriter:
-        return VersionWriter(self.router)
+        return VersionWriter()
+
+    async def _across_restarts(self, call: Callable[[Router], Awaitable[T]]) -> T:
+        """Await ``call``, and repeat it if a versioned table was restored without a loss.
+
+        The whole call starts over with a new router, because a restart discards the parts of an
+        unfinished version. A push cannot be repeated, since the shards forget which ones they have had.
+        """
+        while True:
+            router = self.router
+            try:
+                return await call(router)
+            except RolledBack:
+                if self._versioned_spec is None:
+                    raise
+                restored = await after_clean_restart(router, self._seen)
+                if self.router is router:  # or else a concurrent call has moved on already
+                    if restored is None:
+                        raise
+                    self.router = restored
+
+    async def _read_version(self, minimum: int, timeout: float) -> PublishedVersion | None:
+        deadline = Deadline(timeout)
+        version = await self._across_restarts(
+            lambda router: read_version(router, minimum, deadline.remaining)
+        )
+        if version is not None:
+            self._seen = max(self._seen, version.number)
+        return version
 
     def _require_versioned(self) -> None:
         if not self._spec.is_versioned:
@@ -281,21 +323,24 @@ class TableClient:
         numbering. A call that fails or is interrupted publishes the whole version or nothing.
 
         Args:
-            weights: Arrays with the table's structure and shapes. Readers get float32 values bit for
-                bit; other types are cast to float32. Must not be modified until the call returns.
+            weights: Arrays with the table's structure, shapes and dtypes. Readers get them bit for
+                bit. Must not be modified until the call returns.
 
         Returns:
             The number of the new version.
 
         Raises:
-            UserError: The table is not versioned, or has other shapes. Nothing was sent.
-            NonFinite: The weights contain NaN or infinity. Nothing was sent.
+            UserError: The table is not versioned, or has other shapes or dtypes. Nothing was sent.
+            NonFinite: The weights contain NaN. Nothing was sent.
             Fenced: Another handle has taken the table over, so this one can publish no more.
             RequestFailed, NotReady: The version may or may not be published. It is safe to call again,
                 with any weights.
         """
         self._require_versioned()
-        return await self._writer.publish(flatten(self.name, weights, self._spec))
+        words = pack(self.name, weights, self._spec)
+        number = await self._across_restarts(lambda router: self._writer.publish(router, words))
+        self._seen = max(self._seen, number)
+        return number
 
     async def pull_version(self) -> PublishedVersion:
         """Pull the newest version of a versioned table.
@@ -310,7 +355,8 @@ class TableClient:
             UnknownTable: The table was dropped.
         """
         self._require_versioned()
-        if (version := await read_version(self.router, 0, self.router.timeout)) is None:
+        version = await self._read_version(0, self.router.timeout)
+        if version is None:
             raise DeadlineExceeded(
                 f"after {self.router.timeout:g} s table {self.name!r} has no weights yet: if its "
                 "creator has exited, create it with exist_ok=True"
@@ -337,7 +383,7 @@ class TableClient:
         """
         self._require_versioned()
         seconds = math.inf if timeout is None else check_number("timeout", timeout, 0, math.inf)
-        return await read_version(self.router, check_integer(newer_than, "versions") + 1, seconds)
+        return await self._read_version(check_integer(newer_than, "versions") + 1, seconds)
 
     # Pushes
 
@@ -390,7 +436,7 @@ class TableClient:
 
     async def push_checked(
         self,
-        values: Floats | Encoded,
+        values: Floats | EncodedGradient,
         *,
         scale: float = 1.0,
         learning_rate: float | None = None,
@@ -422,7 +468,8 @@ class TableClient:
             Evicted: This worker was evicted from the run.
             ShardFull: The slices in ``detail["slices"]`` applied nothing; the others did.
         """
-        count, scale = self.router.entry.slices, check_number("scale", scale)
+        count = self.router.entry.slices
+        scale = check_number("scale", scale)
         if learning_rate is not None:
             learning_rate = check_number("learning_rate", learning_rate, 0, MAX_RATE)
         payload = RowPayload(self.name, rows, count) if rows else None
@@ -450,7 +497,8 @@ class TableClient:
             raise
         finally:
             window.close(push.sequence)
-        if refusals := push.refusals:
+        refusals = push.refusals
+        if refusals:
             raise ShardFull(refusals[min(refusals)], slices=sorted(refusals))
         return push.result
 

@@ -3,6 +3,7 @@
 A value is an array, or nested dicts, lists and tuples of arrays (a pytree). An array is anything that
 numpy can convert, including a number, a list of numbers, and a PyTorch or JAX tensor on any device.
 Floats of other widths are rounded to float32; integers and booleans must be exactly representable.
+Versioned tables keep their dtypes instead; see `paramserver.client.packing`.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from paramserver.config import (
     index_path,
     key_path,
 )
-from paramserver.errors import NonFinite, UserError
+from paramserver.errors import NonFinite, Rejected, UserError
 from paramserver.shard.messages import FLOAT32_MAX
 from paramserver_kernels.engine.magnitude import is_finite
 
@@ -46,7 +47,9 @@ Arrays = dict[str, npt.NDArray[Any]]
 """Arrays by their paths; see `paramserver.config.spec.shapes`."""
 
 
-def split_value(table: str, value: object, known: Shapes = None) -> tuple[Shapes, Arrays]:
+def split_value(
+    table: str, value: object, known: Shapes = None, *, exact: bool = False
+) -> tuple[Shapes, Arrays]:
     """Split a value into its structure and its arrays.
 
     Args:
@@ -54,6 +57,7 @@ def split_value(table: str, value: object, known: Shapes = None) -> tuple[Shapes
         value: An array, or nested dicts, lists and tuples of arrays.
         known: The table's shapes, if it exists. They decide whether ``(0.5, 1.0)`` is one array or
             two scalars; by default it is one array.
+        exact: True to keep the dtypes, for a versioned table.
 
     Returns:
         The shapes, and the arrays by their paths.
@@ -62,14 +66,16 @@ def split_value(table: str, value: object, known: Shapes = None) -> tuple[Shapes
         UserError: The value contains something that is not a numeric array.
     """
     arrays: Arrays = {}
-    shapes = _collect(table, arrays, value, "", 0, known)
+    shapes = _collect(table, arrays, value, "", 0, known, exact)
     flat = isinstance(shapes, list) and len(shapes) == 1 and shapes[0] not in SEQUENCE_TAGS
     return (None if flat else shapes), arrays
 
 
 # The recursive functions in this module are not nested. A nested function that calls itself forms a
 # reference cycle with its closure, which keeps the arrays alive until the cycle collector runs.
-def _collect(table: str, arrays: Arrays, value: Any, path: str, depth: int, known: Any) -> Any:
+def _collect(
+    table: str, arrays: Arrays, value: Any, path: str, depth: int, known: Any, exact: bool
+) -> Any:
     """Walk the nested dicts and lists in ``value``, and add each array to ``arrays`` by its path.
 
     ``path`` is the path of ``value`` itself. Returns the same nested structure with shapes in place of
@@ -80,19 +86,23 @@ def _collect(table: str, arrays: Arrays, value: Any, path: str, depth: int, know
     if isinstance(value, Mapping):
         children = known if isinstance(known, dict) else {}
         return {
-            key: _collect(table, arrays, item, key_path(path, key), depth + 1, children.get(key))
+            key: _collect(
+                table, arrays, item, key_path(path, key), depth + 1, children.get(key), exact
+            )
             for key, item in value.items()
         }
     if _is_list(value, known):
         children = dict(enumerate(known[1:])) if isinstance(known, list) else {}
         shapes = (
-            _collect(table, arrays, item, index_path(path, index), depth + 1, children.get(index))
+            _collect(
+                table, arrays, item, index_path(path, index), depth + 1, children.get(index), exact
+            )
             for index, item in enumerate(value)
         )
         return ["tuple" if isinstance(value, tuple) else "list", *shapes]
     if path in arrays:
         raise UserError(f"table {table!r} expects unique paths, but two arrays have {path!r:.80}")
-    arrays[path] = as_array(table, path, value)
+    arrays[path] = as_array(table, path, value, exact=exact)
     return list(arrays[path].shape)
 
 
@@ -120,31 +130,53 @@ def _is_numbers(value: list[object] | tuple[object, ...]) -> bool:
     )
 
 
-def to_numpy(value: object, expects: str) -> npt.NDArray[Any]:
-    """Convert a list, or an array of any library, to NumPy.
+def numpy_dtype(name: str) -> np.dtype[Any]:
+    """Return the dtype with this name. NumPy lacks bfloat16, so that is the one that JAX uses."""
+    if name != "bfloat16":
+        return np.dtype(name)
+    import ml_dtypes
+
+    dtype: np.dtype[Any] = np.dtype(ml_dtypes.bfloat16)
+    return dtype
+
+
+def to_numpy(value: object, expects: str, *, exact: bool = False) -> npt.NDArray[Any]:
+    """Convert a list, or an array of any library, to NumPy; if ``exact``, with the same dtype.
 
     Raises:
         UserError: The conversion failed; the message starts with ``expects``.
     """
     if isinstance(value, np.ma.MaskedArray):
         raise UserError(f"{expects}, not a masked array: fill it first")
-    tensor: Any = getattr(sys.modules.get("torch"), "Tensor", ())
+    torch: Any = sys.modules.get("torch")
+    tensor: Any = getattr(torch, "Tensor", ())
     try:
         if isinstance(value, tensor):
             # numpy has no bfloat16, and rejects tensors that are on a GPU or require grad.
-            value = (value.float() if value.is_floating_point() else value).numpy(force=True)
+            if value.is_floating_point() and not exact:
+                value = value.float().numpy(force=True)
+            elif value.dtype == torch.bfloat16:
+                value = value.view(torch.int16).numpy(force=True).view(numpy_dtype("bfloat16"))
+            else:
+                value = value.numpy(force=True)
         return np.asarray(value)
     except Exception as error:  # each array library raises its own type when conversion fails
         reason = next(iter(str(error).splitlines()), type(error).__name__)
         raise UserError(f"{expects}, not this {type(value).__name__}: {reason:.200}") from error
 
 
-def as_array(table: str, path: str, value: object) -> npt.NDArray[Any]:
+def as_array(table: str, path: str, value: object, *, exact: bool = False) -> npt.NDArray[Any]:
     """Convert the array at ``path`` of a value to NumPy; raise `UserError` unless it is numeric."""
     prefix = f"table {table!r} expects numbers{f' for {path!r:.80}' if path else ''}"
-    if isinstance(value, list | tuple) and not _is_numbers(value):
-        value = [as_array(table, path, item) for item in value]  # numpy rejects lists of tensors
-    array = to_numpy(value, prefix)
+    if isinstance(value, list | tuple) and (exact or not _is_numbers(value)):
+        # NumPy rejects lists of tensors, and would round the integer in [2**60 + 1, 0.5].
+        items = [as_array(table, path, item, exact=exact) for item in value]
+        if exact and len({item.dtype for item in items}) > 1:
+            raise UserError(
+                f"{prefix} of one type in a list: convert it, or each item, to an array"
+            )
+        value = items
+    array = to_numpy(value, prefix, exact=exact)
     is_integer = array.dtype.kind in "biu"
     if not is_integer and "float" not in array.dtype.name:  # also matches JAX's bfloat16
         what = f"{type(value).__name__} of {array.dtype}" if array.ndim else type(value).__name__
@@ -152,6 +184,7 @@ def as_array(table: str, path: str, value: object) -> npt.NDArray[Any]:
         raise UserError(f"{prefix}, not {what}{hint}")
     if (
         is_integer
+        and not exact
         and array.size
         and not -MAX_EXACT_INTEGER <= array.min() <= array.max() <= MAX_EXACT_INTEGER
     ):
@@ -173,7 +206,10 @@ def flatten(table: str, value: object, spec: TableSpec) -> Floats:
     Raises:
         UserError: The structure or shapes differ from the table's.
         NonFinite: The value contains NaN, infinity, or a number that overflows float32.
+        Rejected: The table is versioned.
     """
+    if spec.is_versioned:
+        raise Rejected(f"table {table!r} is versioned: call publish() to change it")
     if type(value) is np.ndarray and value.dtype is _FLOAT32 and value.shape == spec.arrays.get(""):
         flat = value.ravel()
         if is_finite(flat):
@@ -187,8 +223,7 @@ def concatenate(table: str, arrays: Arrays, spec: TableSpec) -> Floats:
 
     The function raises `UserError` if their paths or shapes differ from those in ``spec``.
     """
-    if {path: array.shape for path, array in arrays.items()} != spec.arrays:
-        raise UserError(f"table {table!r} expects {_format_mismatches(arrays, spec.arrays)}")
+    require_shapes(table, arrays, spec)
     with np.errstate(over="ignore"):
         if len(arrays) == 1:
             flat = np.ascontiguousarray(next(iter(arrays.values())), np.float32).reshape(-1)
@@ -203,6 +238,12 @@ def concatenate(table: str, arrays: Arrays, spec: TableSpec) -> Floats:
             "not sent"
         )
     return flat
+
+
+def require_shapes(table: str, arrays: Arrays, spec: TableSpec) -> None:
+    """Raise `UserError` unless the arrays have the table's paths and shapes."""
+    if {path: array.shape for path, array in arrays.items()} != spec.arrays:
+        raise UserError(f"table {table!r} expects {_format_mismatches(arrays, spec.arrays)}")
 
 
 def _format_mismatches(arrays: Arrays, expected: dict[str, Shape]) -> str:
@@ -255,7 +296,8 @@ def check_integer(number: Any, what: str = "step, microbatch and examples") -> i
         UserError: The number is not an integer, is negative, or is too large to be sent.
     """
     with contextlib.suppress(TypeError):
-        if 0 <= (integer := operator.index(number)) <= MAX_COUNT:
+        integer = operator.index(number)
+        if 0 <= integer <= MAX_COUNT:
             return integer
     raise UserError(f"{what} must be integers from 0 to 2**53, not {number!r:.50}")
 

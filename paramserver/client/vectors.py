@@ -24,11 +24,10 @@ from paramserver.shard.vectors.messages import (
     Summand,
 )
 
-WEIGHTS, GRADIENT = "weights", "gradient"
-"""The names of the two predefined vectors.
-
-"weights" is the table's weights. In a solver's run, "gradient" is the last step's summed gradient.
-"""
+WEIGHTS = "weights"
+"""The name of the predefined vector that holds the table's weights."""
+GRADIENT = "gradient"
+"""The name of the predefined vector that holds the last step's summed gradient in a solver's run."""
 
 CLOSE_TIMEOUT = 2.0
 """Seconds that `TableVectors.close` waits for the shards to free the vectors."""
@@ -59,7 +58,9 @@ class TableVectors:
     """
 
     def __init__(self, router: Router) -> None:
-        self._router, self._table, self._owner = router, router.table, 0
+        self._router = router
+        self._table = router.table
+        self._owner = 0
         self._ids = {WEIGHTS: 0, GRADIENT: 1}
         self._last_id = 1
         self._request = 0

@@ -61,12 +61,15 @@ class StepSearch:
         ``steps`` are the steps that the slices hold. If the result is False, `step` is the one to ask
         for next.
         """
-        low, high = min(steps), max(steps)
+        low = min(steps)
+        high = max(steps)
         if self.oldest <= low and (low == high or low < self.step):
-            self.step, self._lead = low, self._lead // 4
+            self.step = low
+            self._lead = self._lead // 4
             return low == high
         if high > self.step:
-            self.step, self._lead = high + self._lead, 2 * self._lead + 1
+            self.step = high + self._lead
+            self._lead = 2 * self._lead + 1
         return False
 
 
@@ -105,7 +108,8 @@ async def read_held_step(
     ``started`` is the event loop time at which the pull began. The slower it is, the longer it holds.
     """
     now = asyncio.get_running_loop().time
-    search, reader = StepSearch(oldest), secrets.token_hex(8)
+    search = StepSearch(oldest)
+    reader = secrets.token_hex(8)
     try:
         for _ in range(MAX_HELD_READS):
             seconds = min(router.timeout + 2 * (now() - started), MAX_HOLD_SECONDS)
@@ -124,14 +128,22 @@ async def read_held_step(
 
 
 async def _hold(router: Router, search: StepSearch, reader: str, seconds: float) -> None:
-    """Make all slices hold ``search.step`` for ``seconds``, and search for at most as long."""
+    """Ask the slices to keep a step readable for ``seconds``, until all of them keep the same one.
+
+    That step is then ``search.step``. If the slices do not agree within ``seconds``, the function
+    raises `DeadlineExceeded`.
+    """
 
     async def send(call: GroupCall) -> list[int]:
         message = HoldStep(router.table, call.group.refs, search.step, reader, seconds)
         return (await call.request(message)).steps
 
     deadline = Deadline(seconds)
-    while not search.on_held(held := [*chain(*await router.send_to_all(send, arrays=0))]):
+    while True:
+        replies = await router.send_to_all(send, arrays=0)
+        held = [*chain(*replies)]
+        if search.on_held(held):
+            return
         if deadline.remaining <= 0:
             raise DeadlineExceeded(
                 f"after {seconds:.0f} s the slices of table {router.table!r} have no step in common, "

@@ -65,13 +65,15 @@ class PushWindow:
         """Record that push ``sequence`` is acknowledged or abandoned, and let waiting pushes start."""
         del self._in_flight[sequence]
         while self._waiting and self._has_room:
-            if not (turn := self._waiting.popleft()).done():
+            turn = self._waiting.popleft()
+            if not turn.done():
                 turn.set_result(self._take())
 
     def fail_waiting(self, cause: ParamserverError) -> None:
         """Fail all pushes that wait, because the shards have stopped acknowledging those in flight."""
         while self._waiting:
-            if not (turn := self._waiting.popleft()).done():
+            turn = self._waiting.popleft()
+            if not turn.done():
                 text = f"the push was not sent, because an earlier one has failed: {cause}"
                 turn.set_exception(DeadlineExceeded(text))
 

@@ -27,8 +27,8 @@ from paramserver.base.exports import lazy_exports
 if TYPE_CHECKING:
     from paramserver.cluster.chain import (
         READ_LEASE_DURATION,
-        Batch,
         CatchUpStatus,
+        ChangeBatch,
         Position,
         Replica,
         ReplicaRole,

@@ -3,7 +3,7 @@
 Implements chain replication (van Renesse and Schneider 2004) over a log of numbered changes:
 updates of a slice, or scheduler commands. The primary appends changes, and each replica forwards
 them to its successor in batches. A change is committed once all downstream replicas have it; only
-then may clients see it. `docs/concepts/replication.md` describes the protocol and every crash point.
+then may clients see it. `docs/concepts/replication.md` describes the protocol.
 
 The caller passes ``now`` in seconds of a monotonic clock.
 """
@@ -81,7 +81,7 @@ class CatchUpStatus(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Batch(Generic[C]):
+class ChangeBatch(Generic[C]):
     """Consecutive changes for the successor, like Raft's AppendEntries.
 
     A batch without changes is a heartbeat: its acknowledgment confirms the chain version.
@@ -124,11 +124,11 @@ class Replica(Generic[C]):
         self._log: deque[C] = deque()  # recent changes that the successor may lack
         self._match_index: int | None = None  # successor's last index; None: needs a snapshot
         self._needs_acks = False  # True if commits wait for the successor
-        self._join_lag = (
-            math.inf
-        )  # the changes that a joining successor lacked after its last batch
-        self._sent_seq = self._requested_seq = self._acked_seq = 0  # batch sequence numbers
-        self._in_flight: tuple[Batch[C], float] | None = None
+        self._join_lag = math.inf  # changes that a joining successor lacked after its last batch
+        self._sent_seq = 0  # sequence number of the last batch sent
+        self._requested_seq = 0  # of the batch whose acknowledgment `request_ack` has asked for
+        self._acked_seq = 0  # of the last batch acknowledged
+        self._in_flight: tuple[ChangeBatch[C], float] | None = None
         self._lease_start = -math.inf
         self._set_position(position)
 
@@ -149,7 +149,8 @@ class Replica(Generic[C]):
             return
         if position.role is ReplicaRole.JOINING:
             self.has_state = False
-            self.last_index = self.commit_index = 0
+            self.last_index = 0
+            self.commit_index = 0
             self._log.clear()
         elif not self.has_state:
             raise Rejected(f"{self!r} has no snapshot and cannot become a {position.role.value}")
@@ -163,7 +164,8 @@ class Replica(Generic[C]):
         uncommitted ones. A joining successor needs a snapshot, and so does a backup during a handoff.
         """
         self.position = position
-        self._in_flight, self._join_lag = None, math.inf
+        self._in_flight = None
+        self._join_lag = math.inf
         self._needs_acks = position.successor is not None and not position.successor_joining
         self._needs_acks |= self._diverged  # which commits nothing, even at the tail
         if self._needs_acks and position.handoff:
@@ -198,7 +200,7 @@ class Replica(Generic[C]):
         self._extend(self.last_index + 1, (change,))
         return self.last_index
 
-    def receive(self, batch: Batch[C]) -> tuple[C, ...] | None:
+    def receive(self, batch: ChangeBatch[C]) -> tuple[C, ...] | None:
         """Accept a batch from the predecessor.
 
         Returns:
@@ -241,7 +243,8 @@ class Replica(Generic[C]):
             self._diverged = False
             self._set_position(self.position)
         self.has_state = True
-        self._match_index = self._in_flight = None
+        self._match_index = None
+        self._in_flight = None
         self._truncate_log(0)
         self._extend(last_index, ())
 
@@ -266,7 +269,7 @@ class Replica(Generic[C]):
             return False
         return self._match_index != self.last_index or self._requested_seq > self._acked_seq
 
-    def next_batch(self, now: float) -> Batch[C] | None:
+    def next_batch(self, now: float) -> ChangeBatch[C] | None:
         """Return the next batch to send, or None unless `has_batch`."""
         if not self.has_batch:
             return None
@@ -274,7 +277,7 @@ class Replica(Generic[C]):
         changes = tuple(self._log) if match_index is not None else ()
         return self._start_batch(match_index, self.last_index, changes, now)
 
-    def next_heartbeat(self, now: float) -> Batch[C] | None:
+    def next_heartbeat(self, now: float) -> ChangeBatch[C] | None:
         """Return a batch without changes, with which the next replica can confirm the chain version.
 
         The result is None if no acknowledgment is needed, if another batch is in flight, or if the
@@ -288,18 +291,22 @@ class Replica(Generic[C]):
 
     def _start_batch(
         self, prev_index: int | None, last_index: int, changes: tuple[C, ...], now: float
-    ) -> Batch[C]:
+    ) -> ChangeBatch[C]:
         self._sent_seq += 1
-        batch = Batch(self.position.chain_version, self._sent_seq, prev_index, last_index, changes)
+        batch = ChangeBatch(
+            self.position.chain_version, self._sent_seq, prev_index, last_index, changes
+        )
         self._in_flight = batch, now
         return batch
 
-    def on_ack(self, batch: Batch[C]) -> None:
+    def on_ack(self, batch: ChangeBatch[C]) -> None:
         """Record that the successor and all replicas after it have acknowledged ``batch``."""
         if self._in_flight is None or self._in_flight[0] is not batch:
             return  # already failed, or from an earlier chain version
-        self._lease_start, self._in_flight = max(self._lease_start, self._in_flight[1]), None
-        self._acked_seq, self._match_index = batch.batch_seq, batch.last_index
+        self._lease_start = max(self._lease_start, self._in_flight[1])
+        self._in_flight = None
+        self._acked_seq = batch.batch_seq
+        self._match_index = batch.last_index
         self._truncate_log(self.last_index - batch.last_index)
         if self._needs_acks:
             self.commit_index = max(self.commit_index, batch.last_index)
@@ -315,10 +322,12 @@ class Replica(Generic[C]):
         snapshot, 100 while those are sent, and then 10 and 1. If a round does not shrink the lag by a
         quarter, the changes come about as fast as the successor takes them, and only waiting helps.
         """
-        lag, before = len(self._log), self._join_lag
-        self._join_lag, self._needs_acks = lag, lag <= MAX_JOIN_LAG or lag > 0.75 * before
+        lag = len(self._log)
+        before = self._join_lag
+        self._join_lag = lag
+        self._needs_acks = lag <= MAX_JOIN_LAG or lag > 0.75 * before
 
-    def on_failure(self, batch: Batch[C]) -> None:
+    def on_failure(self, batch: ChangeBatch[C]) -> None:
         """Record that ``batch`` was not acknowledged; the next batch will resend its changes."""
         if self._in_flight is not None and self._in_flight[0] is batch:
             self._in_flight = None
@@ -346,9 +355,8 @@ class Replica(Generic[C]):
         The leader waits for this replica to report that the successor has caught up.
         """
         position = self.position
-        return position.successor_joining or (
-            position.handoff and position.role is ReplicaRole.PRIMARY
-        )
+        is_new_primary = position.handoff and position.role is ReplicaRole.PRIMARY
+        return position.successor_joining or is_new_primary
 
     @property
     def successor_caught_up(self) -> bool:

@@ -38,7 +38,7 @@ class PartialMap(ClusterMap):
 
 
 def parse_client_map(document: object) -> ClusterMap:
-    """Parse a map that a client has received. That of a newer release may give a `PartialMap`.
+    """Parse a client's cluster map. A map from a newer release may be returned as a `PartialMap`.
 
     Raises:
         VersionMismatch: Even the keys that this release knows are not a valid map.
@@ -54,7 +54,8 @@ def parse_client_map(document: object) -> ClusterMap:
 
 
 def _parse_known_part(document: Any) -> PartialMap:
-    tables, unreadable = {}, {}
+    tables = {}
+    unreadable = {}
     for name, entry in document["tables"].items():
         storage = entry.get("storage") and _known_keys(TableStorage, entry["storage"])
         try:

@@ -191,7 +191,8 @@ class FailureDetector:
         peers was ever reached or is in the map, and this peer does not host the coordinator: then this
         peer is probably the isolated one.
         """
-        silent, watched = self._peers_that_missed(missed), self._watched.keys()
+        silent = self._peers_that_missed(missed)
+        watched = self._watched.keys()
         known = watched & (self._seen_alive | {member.id for member in self.view.map.members})
         if not known and not self.hosts_coordinator:
             known = set(watched)
@@ -331,7 +332,8 @@ class FailureDetector:
     async def _keep_connected(self, peer: PeerId, address: str) -> None:
         """Stay connected to a peer, and suspect it if it is gone for a whole grace period."""
         loop = asyncio.get_running_loop()
-        backoff, since = Backoff(limit=POLL_INTERVAL), None
+        backoff = Backoff(limit=POLL_INTERVAL)
+        since = None
         while True:
             try:
                 connection = await self._connect(peer, address)
@@ -403,7 +405,8 @@ class FailureDetector:
 
         If the removal fails, the next periodic check tries again.
         """
-        coordinator, leader = self.coordinator, self._leader()
+        coordinator = self.coordinator
+        leader = self._leader()
         if peer not in leader and not self.coordinator.election.leads:
             return
         try:

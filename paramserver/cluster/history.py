@@ -25,7 +25,7 @@ import secrets
 
 from paramserver.base import PeerId, join_first
 from paramserver.cluster.map import MAX_ENDED_RUNS, ClusterMap
-from paramserver.cluster.map_entries import Block, RunEntry, TableEntry
+from paramserver.cluster.map_entries import RunEntry, SliceBlock, TableEntry
 from paramserver.cluster.messages import MapVersion
 
 MAX_TIMELINES = 64
@@ -102,7 +102,8 @@ def last_change(cluster_map: ClusterMap, table: str) -> MapVersion:
 
     Pass the result to `ClusterMap.has_seen` to learn whether another map includes that change.
     """
-    entry, run = cluster_map.tables[table], cluster_map.run_of(table)
+    entry = cluster_map.tables[table]
+    run = cluster_map.run_of(table)
     return MapVersion(entry.timeline, max(entry.chain_version, run.chain_version if run else 0))
 
 
@@ -111,16 +112,21 @@ def _unseen(cluster_map: ClusterMap, other: ClusterMap) -> list[str]:
 
     The table of a run does not count if ``other`` has a later attempt, which has replaced it.
     """
-    return [
-        name
-        for name in cluster_map.tables
-        if not other.has_seen(last_change(cluster_map, name))
-        if (run := cluster_map.run_of(name)) is None or other.last_attempt(run.name) <= run.attempt
-    ]
+    names = []
+    for name in cluster_map.tables:
+        if other.has_seen(last_change(cluster_map, name)):
+            continue
+        run = cluster_map.run_of(name)
+        if run is None or other.last_attempt(run.name) <= run.attempt:
+            names.append(name)
+    return names
 
 
 def _held_tables(cluster_map: ClusterMap, me: PeerId) -> list[str]:
-    """Return the tables of which, or of whose run's scheduler, the peer ``me`` is a replica."""
+    """Return the names of the tables of which the peer ``me`` holds a replica.
+
+    A replica of a run's scheduler counts as a replica of the run's table.
+    """
     owners = (c.owner for c in cluster_map.chains if any(one.id == me for one in c.all_members))
     names = (name if kind == "table" else cluster_map.runs[name].tables[0] for kind, name in owners)
     return sorted({*names})
@@ -184,7 +190,8 @@ def refusal(
             f"it belongs to cluster {held.cluster_id}, and its coordinator to cluster "
             f"{stored.cluster_id}; it returns to its own once its coordinator's address leads there"
         )
-    elif has_unseen and (tables := conflicts(held, stored)):
+    elif has_unseen and conflicts(held, stored):
+        tables = conflicts(held, stored)
         reason = (
             f"it and the cluster have diverged copies of table {_listed(tables)}; it rejoins with its "
             "copy if you drop the cluster's, so pull that first if you need it"
@@ -269,7 +276,7 @@ def _renumbered_run(run: RunEntry, index: list[int], revision: int) -> RunEntry:
 
     Its reducers start over, because the two maps may have given one version to different lists.
     """
-    block = _renumbered(Block(0, run.chain, run.chain_version, run.joining), index)
+    block = _renumbered(SliceBlock(0, run.chain, run.chain_version, run.joining), index)
     script = run.script
     if script is not None:
         reducers = tuple(index[i] for i in script.reducers)
@@ -277,7 +284,7 @@ def _renumbered_run(run: RunEntry, index: list[int], revision: int) -> RunEntry:
     return run.model_copy(update={"chain": block.chain, "joining": block.joining, "script": script})
 
 
-def _renumbered(block: Block, index: list[int]) -> Block:
+def _renumbered(block: SliceBlock, index: list[int]) -> SliceBlock:
     """Return a block in which each member's index ``i`` is replaced with ``index[i]``."""
     return block._replace(
         chain=tuple(index[i] for i in block.chain),

@@ -24,13 +24,13 @@ from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.leader.balance import balanced
 from paramserver.cluster.leader.placement import interleave, place
 from paramserver.cluster.map_entries import (
-    Block,
     Chain,
     Member,
     NonNegativeInt64,
     QueuedRun,
     RunEntry,
     ScriptPlacement,
+    SliceBlock,
     TableEntry,
 )
 from paramserver.cluster.messages import MapVersion, RandomId
@@ -95,15 +95,7 @@ class ClusterMap(FrozenModel):
         if len(set(self.members)) < len(self.members):
             raise ValueError("a member is listed twice")
         for name, entry in self.tables.items():
-            slices = entry.spec.slices
-            if entry.slices != slices:
-                raise ValueError(
-                    f"table {name!r:.100} has {slices} slices, but its blocks cover {entry.slices}"
-                )
-            for chain, joining in {(block.chain, block.joining) for block in entry.blocks}:
-                self._check_chain(chain, joining, f"table {name!r:.100}")
-            if not all(map(_is_valid_move, entry.blocks)):
-                raise ValueError(f"table {name!r:.100} has a move that does not match its chain")
+            self._check_table(entry, f"table {name!r:.100}")
         owned = [table for run in self.runs.values() for table in run.tables]
         if len(set(owned)) < len(owned):
             raise ValueError("runs list a table twice")
@@ -116,6 +108,15 @@ class ClusterMap(FrozenModel):
             ):
                 raise ValueError(f"run {name!r:.100} has no table with a matching attempt")
         return self
+
+    def _check_table(self, entry: TableEntry, owner: str) -> None:
+        slices = entry.spec.slices
+        if entry.slices != slices:
+            raise ValueError(f"{owner} has {slices} slices, but its blocks cover {entry.slices}")
+        for chain, joining in {(block.chain, block.joining) for block in entry.blocks}:
+            self._check_chain(chain, joining, owner)
+        if not all(map(_is_valid_move, entry.blocks)):
+            raise ValueError(f"{owner} has a move that does not match its chain")
 
     def _check_placement(self, run: RunEntry, owner: str) -> None:
         if run.script is None:
@@ -150,9 +151,9 @@ class ClusterMap(FrozenModel):
         That is the case if it is that map or descends from it.
         """
         timeline, revision = version
-        return revision <= (
-            self.revision if timeline == self.timeline else self.history.get(timeline, 0)
-        )
+        if timeline == self.timeline:
+            return revision <= self.revision
+        return revision <= self.history.get(timeline, 0)
 
     @property
     def default_run(self) -> RunEntry | None:
@@ -173,7 +174,9 @@ class ClusterMap(FrozenModel):
         alone, and a peer may skip revisions of the map. If it skipped the revision without the old run,
         it would serve that run's weights and progress as those of the new run.
         """
-        return self.runs[name].attempt if name in self.runs else dict(self.ended).get(name, -1)
+        if name in self.runs:
+            return self.runs[name].attempt
+        return dict(self.ended).get(name, -1)
 
     def queued(self, name: str) -> QueuedRun | None:
         """Return a run's entry in the queue, or None if it has none."""
@@ -193,7 +196,9 @@ class ClusterMap(FrozenModel):
         has recreated the table.
         """
         entry = self.tables.get(spec.table_name)
-        return spec.table == (entry.spec if entry is not None else None)
+        if entry is None:
+            return spec.table is None
+        return spec.table == entry.spec
 
     def run_of(self, table: str) -> RunEntry | None:
         """Return the run that a table belongs to, or None for a client's table."""
@@ -224,8 +229,9 @@ class ClusterMap(FrozenModel):
         entry = self.runs.get(run)
         if entry is None or entry.script is None:
             return []
-        shards = [self.members[index] for index in entry.script.reducers]
-        return shards or [*self.scheduler_chain(run).members]
+        if not entry.script.reducers:
+            return [*self.scheduler_chain(run).members]  # the driver
+        return [self.members[index] for index in entry.script.reducers]
 
     @property
     def reducing_shards(self) -> list[Member]:
@@ -289,7 +295,7 @@ class ClusterMap(FrozenModel):
             spec=spec,
             attempt=attempt if attempt is not None else revision % (1 << 32),
             blocks=tuple(
-                Block(slices, tuple(members.index(shards[shard]) for shard in chain), revision)
+                SliceBlock(slices, tuple(members.index(shards[shard]) for shard in chain), revision)
                 for slices, chain in chains
             ),
             creation=creation,
@@ -376,7 +382,8 @@ class ClusterMap(FrozenModel):
         """Return the next revision of the map, from which an active run and its tables are removed."""
         runs = {name: entry for name, entry in self.runs.items() if name != run}
         tables = {name: e for name, e in self.tables.items() if name not in self.runs[run].tables}
-        ended = *(one for one in self.ended if one[0] != run), (run, self.runs[run].attempt)
+        others = [(name, attempt) for name, attempt in self.ended if name != run]
+        ended = (*others, (run, self.runs[run].attempt))
         return self.revised(tables=tables, runs=runs, ended=ended[-MAX_ENDED_RUNS:])
 
     @property
@@ -399,19 +406,29 @@ class ClusterMap(FrozenModel):
             driver = self.scheduler(run)
             assert driver is not None
             return Chain((driver,), None, entry.chain_version, 0, 1, ChainOwner("run", run))
-        block = Block(0, entry.chain, entry.chain_version, entry.joining)
+        block = SliceBlock(0, entry.chain, entry.chain_version, entry.joining)
         return self._chain(block, self.tables[entry.tables[0]].replicas, ChainOwner("run", run))
 
     def chains_of(self, table: str) -> list[Chain]:
         """Return a table's chains in slice order."""
-        entry, owner = self.tables[table], ChainOwner("table", table)
+        entry = self.tables[table]
+        owner = ChainOwner("table", table)
         return [self._chain(block, entry.replicas, owner) for block in entry.blocks]
 
-    def _chain(self, block: Block, replicas: int, owner: ChainOwner) -> Chain:
+    def _chain(self, block: SliceBlock, replicas: int, owner: ChainOwner) -> Chain:
         joining = self.members[block.joining] if block.joining is not None else None
         members = tuple(self.members[i] for i in block.chain)
-        move = tuple(self.members[i] for i in block.target), block.handoff
-        return Chain(members, joining, block.chain_version, block.slices, replicas, owner, *move)
+        target = tuple(self.members[i] for i in block.target)
+        return Chain(
+            members,
+            joining,
+            block.chain_version,
+            block.slices,
+            replicas,
+            owner,
+            target,
+            block.handoff,
+        )
 
     def with_chains(self, change: Callable[[Chain], Chain]) -> ClusterMap:
         """Return the next revision of the map, with the function ``change`` applied to every chain.
@@ -436,9 +453,9 @@ class ClusterMap(FrozenModel):
     def _with_all_chains(self, chains: Sequence[Chain]) -> ClusterMap:
         members = self._members_with([*dict.fromkeys(m for c in chains for m in c.all_members)])
         index = {member: i for i, member in enumerate(members)}
-        blocks: dict[ChainOwner, list[Block]] = {}
+        blocks: dict[ChainOwner, list[SliceBlock]] = {}
         for chain in chains:
-            block = Block(
+            block = SliceBlock(
                 chain.slices,
                 tuple(index[member] for member in chain.members),
                 chain.chain_version,
@@ -463,7 +480,8 @@ class ClusterMap(FrozenModel):
 
     def _least_loaded_first(self, shards: Sequence[Member]) -> list[Member]:
         """Sort shards by the number of elements in all their replicas, then in their primaries."""
-        held, served = Counter[Member](), Counter[Member]()
+        held = Counter[Member]()
+        served = Counter[Member]()
         for name, entry in self.tables.items():
             for chain in self.chains_of(name):
                 elements = entry.spec.size * chain.slices // entry.slices
@@ -490,7 +508,7 @@ class ClusterMap(FrozenModel):
         return members
 
 
-def _is_valid_move(block: Block) -> bool:
+def _is_valid_move(block: SliceBlock) -> bool:
     """Return True if a block's fields for rebalancing are consistent, which validates a map.
 
     A block with a target chain must have a joining replica or a handoff in progress, and the target may
@@ -498,16 +516,17 @@ def _is_valid_move(block: Block) -> bool:
     """
     if block.handoff and len(block.chain) < 2:
         return False
-    return not block.target or (
-        (block.handoff or block.joining is not None)
-        and len({*block.target} & {*block.chain, block.joining}) == len(block.target)
-    )
+    if not block.target:
+        return True
+    is_moving = block.handoff or block.joining is not None
+    replicas = {*block.chain, block.joining}
+    return is_moving and len(replicas.intersection(block.target)) == len(block.target)
 
 
-def _merge_blocks(blocks: Iterable[Block]) -> tuple[Block, ...]:
+def _merge_blocks(blocks: Iterable[SliceBlock]) -> tuple[SliceBlock, ...]:
     """Merge adjacent blocks that have the same chain and chain version."""
     return tuple(
-        Block(sum(block.slices for block in same), *chain)
+        SliceBlock(sum(block.slices for block in same), *chain)
         for chain, same in groupby(blocks, key=lambda block: block[1:])
     )
 

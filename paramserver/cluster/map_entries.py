@@ -13,7 +13,7 @@ from pydantic import (
 )
 
 from paramserver.base import ChainOwner, PeerId
-from paramserver.cluster.messages import RandomId
+from paramserver.cluster.messages import CleanShutdown, RandomId
 from paramserver.config import (
     FOLDER_PATTERN,
     MAX_SAFE_INTEGER,
@@ -108,7 +108,7 @@ class Chain(NamedTuple):
         return self._replace(members=members, joining=joining, target=(), handoff=handoff)
 
 
-class Block(NamedTuple):
+class SliceBlock(NamedTuple):
     """Consecutive slices that share a chain, as stored in the cluster map.
 
     Attributes:
@@ -140,6 +140,7 @@ class TableStorage(FrozenModel):
             first checkpoint, the time of the table's creation.
         restoring: The name of the manifest that is being restored. It is cleared once all slices are
             known to be loaded.
+        shutdowns: Those of the manifest from which the table was restored.
     """
 
     identity: str
@@ -147,6 +148,12 @@ class TableStorage(FrozenModel):
     segment: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
     checkpointed: float
     restoring: str | None = None
+    shutdowns: tuple[CleanShutdown, ...] = ()
+
+    @property
+    def last_writer(self) -> int:
+        """The token of a versioned table's writer before a clean restart, or else 0."""
+        return self.shutdowns[-1].writer if self.shutdowns else 0
 
     def age(self, now: float) -> float:
         """Return the age in seconds of the table's newest checkpoint at the Unix time ``now``."""
@@ -169,7 +176,7 @@ class TableEntry(FrozenModel):
 
     spec: TableSpec
     attempt: Annotated[int, Field(ge=0, lt=1 << 32)]
-    blocks: tuple[Block, ...]
+    blocks: tuple[SliceBlock, ...]
     creation: Annotated[int, Field(ge=0, lt=1 << 32)] = 0
     replicas: Annotated[int, Field(gt=0)] = 1
     storage: TableStorage | None = None
@@ -181,9 +188,9 @@ class TableEntry(FrozenModel):
         return {key: value for key, value in write(self).items() if value is not None}
 
     @field_serializer("blocks")
-    def _write_blocks(self, blocks: tuple[Block, ...]) -> list[tuple[object, ...]]:
+    def _write_blocks(self, blocks: tuple[SliceBlock, ...]) -> list[tuple[object, ...]]:
         """Omit the fields for moves and joining replicas where unused, to keep the map small."""
-        return [block[:3] if block == Block(*block[:3]) else block for block in blocks]
+        return [block[:3] if block == SliceBlock(*block[:3]) else block for block in blocks]
 
     @field_serializer("spec")
     def _write_spec(self, spec: TableSpec) -> dict[str, object]:
@@ -194,7 +201,7 @@ class TableEntry(FrozenModel):
         """
         return spec.model_dump(mode="json", exclude_defaults=True)
 
-    def with_blocks(self, blocks: tuple[Block, ...]) -> TableEntry:
+    def with_blocks(self, blocks: tuple[SliceBlock, ...]) -> TableEntry:
         """Return a copy of this entry whose slices are placed on the chains in ``blocks``.
 
         Use this instead of `model_copy`, which would keep cached properties that describe the old
@@ -243,7 +250,7 @@ class ScriptPlacement(FrozenModel):
 
 
 class RunEntry(FrozenModel):
-    """An active run and its scheduler's chain. The chain fields are the same as in `Block`.
+    """An active run and its scheduler's chain. The chain fields are the same as in `SliceBlock`.
 
     Attributes:
         tables: The names of the tables that are created and dropped with the run. The scheduler's

@@ -205,7 +205,7 @@ class RemoteMap:
             await self._accept(parse_client_map(reply.document))
 
     async def _accept(self, offered: ClusterMap) -> bool:
-        """Replace the cached map with a peer's map if that is right, and return whether it was.
+        """Cache a map that a peer has sent, unless it is outdated; return True if the cache changed.
 
         A map that does not descend from the cached one comes from a coordinator that has lost its
         state, or from another cluster. The client then stays with the shards that hold its tables, for
@@ -253,7 +253,10 @@ class RemoteMap:
         """Like `wait_for_newer`, but wait for a map that meets ``condition``."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        while not condition(self._view.map) and (remaining := deadline - loop.time()) > 0:
+        while not condition(self._view.map):
+            remaining = deadline - loop.time()
+            if remaining <= 0:
+                break
             self.start_refresh()
             task = self._poll_task
             assert task is not None

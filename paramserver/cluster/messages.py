@@ -97,6 +97,9 @@ ProblemKind = Literal[
     "checkpoint_failed",
     "follow_stalled",
     "bad_input",
+    "rewritten_input",
+    "unused_input",
+    "anomalous_input",
     "lone_host",
     "slow_link",
     "replay_mismatch",
@@ -289,6 +292,20 @@ class DrainPeer(RequestMessage[DrainStatus]):
     incarnation: int
 
 
+class CleanShutdown(NamedTuple):
+    """The state in which a versioned table was paused and saved, because its shards were stopping.
+
+    Attributes:
+        attempt: The table's attempt until then.
+        version: The number of its newest version.
+        writer: The fencing token of its last writer.
+    """
+
+    attempt: Count
+    version: Count
+    writer: Annotated[int, Field(ge=0, lt=1 << 63)]
+
+
 class StoredTable(NamedTuple):
     """A table that can be restored.
 
@@ -300,6 +317,7 @@ class StoredTable(NamedTuple):
         time: When that checkpoint was taken, in Unix seconds.
         shards: The number of shards that held the table then.
         spec: A serialized `TableSpec`.
+        shutdowns: Those of the manifest.
     """
 
     name: str
@@ -309,6 +327,7 @@ class StoredTable(NamedTuple):
     time: Seconds
     shards: Count
     spec: dict[str, object]
+    shutdowns: tuple[CleanShutdown, ...] = ()
 
 
 @message(1013)

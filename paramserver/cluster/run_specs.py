@@ -21,7 +21,8 @@ class RunSpecs:
 
         Cache entries of runs that are not in ``documents`` are evicted.
         """
-        previous, self._parsed = self._parsed, {}
+        previous = self._parsed
+        self._parsed = {}
         for name, document in documents.items():
             # A run that is resubmitted under the same name restarts at version 0.
             version = (document.version, document.request)

@@ -95,7 +95,10 @@ class ReplicationSender(Generic[S]):
         monitor: LinkMonitor,
         send_next: Callable[[S], Awaitable[bool | None]],
     ) -> None:
-        self._pool, self._view, self._monitor, self._send_next = pool, view, monitor, send_next
+        self._pool = pool
+        self._view = view
+        self._monitor = monitor
+        self._send_next = send_next
         self._pending: dict[S, None] = {}
         self._active: set[S] = set()
         self._in_flight: dict[asyncio.Task[object], None] = {}

@@ -112,6 +112,7 @@ if TYPE_CHECKING:
         reject_credentials,
     )
     from paramserver.config.spec.clipping import clip_factor, global_norm
+    from paramserver.config.spec.dtypes import PackedArray, find_nan, packed_layout, packed_size
     from paramserver.config.spec.metrics import (
         MAX_METRIC_NAME_CHARS,
         METRIC_LIMIT,
@@ -187,8 +188,10 @@ if TYPE_CHECKING:
         SEQUENCE_TAGS,
         Shape,
         Shapes,
+        check_shapes,
         index_path,
         key_path,
+        shapes_by_path,
     )
     from paramserver.config.spec.slicing import (
         BATCH_BYTES,

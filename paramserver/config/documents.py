@@ -69,7 +69,8 @@ def parse_document(data: bytes, name: str, *, json_text: bool = False) -> dict[s
 
 def _unique(pairs: list[tuple[str, object]]) -> dict[str, object]:
     """Build a JSON object. Like TOML, refuse a repeated key instead of keeping its last value."""
-    if len(found := dict(pairs)) < len(pairs):
+    found = dict(pairs)
+    if len(found) < len(pairs):
         name, _ = Counter(name for name, _ in pairs).most_common(1)[0]
         raise ValueError(f"the key {name!r:.80} is given twice")
     return found

@@ -37,7 +37,8 @@ def format_first_error(error: ValidationError, model: type[BaseModel]) -> str:
 
 def format_error(detail: ErrorDetails, model: type[BaseModel]) -> str:
     """Describe a validation error of ``model`` without its key, such as "must be positive, not 0"."""
-    key, context = error_key(detail), detail.get("ctx", {})
+    key = error_key(detail)
+    context = detail.get("ctx", {})
     given = detail.get("input")
     kind = detail["type"]
     if kind == "extra_forbidden" and not context:
@@ -98,7 +99,8 @@ def _format_unknown_key(key: Key, model: type[BaseModel]) -> str:
 
     A key of the same name in another section is suggested first, then the closest spelling.
     """
-    section, word = section_at(model, key[:-1]), str(key[-1])
+    section = section_at(model, key[:-1])
+    word = str(key[-1])
     here = {name: dotted((*key[:-1], name)) for name in (section.model_fields if section else ())}
     elsewhere = {item.rpartition(".")[2]: item for item in reversed(list_keys(model))}
     if key[:-1]:  # in another section, a loose match such as "parts" for "port" only misleads

@@ -88,7 +88,9 @@ class Keyring:
     def replace(self, secrets: tuple[bytes, ...]) -> None:
         """Switch to ``secrets``, just read from the file, and notify the watchers if they changed."""
         with self._lock:
-            changed, self.secrets, self.problem = secrets != self.secrets, secrets, ""
+            changed = secrets != self.secrets
+            self.secrets = secrets
+            self.problem = ""
             watchers = list(self._watchers.values())
         if changed:
             log.info("this process now %s", describe_secrets(map(fingerprint, secrets)))

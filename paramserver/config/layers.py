@@ -20,7 +20,7 @@ COMMAND_LINE = "command line"
 DEFAULT = "default"
 
 
-class Source(NamedTuple):
+class ValueSource(NamedTuple):
     """Where a configuration value came from.
 
     Attributes:
@@ -43,7 +43,7 @@ class ConfigLayers:
     def __init__(self, model: type[BaseModel]) -> None:
         self._model = model
         self.merged: dict[str, object] = {}
-        self._sources: dict[Key, Source] = {}
+        self._sources: dict[Key, ValueSource] = {}
         self._options: list[tuple[Key, object]] = []
         self.errors: list[str] = []
 
@@ -51,7 +51,7 @@ class ConfigLayers:
         """Start from the values in the configuration file ``name``, which all later layers override."""
         self.merged = json.loads(json.dumps(to_builtin(document), default=str))
         for key, _ in leaves(self.merged):
-            self._sources[key] = Source(name, f"{name}: {dotted(key)}")
+            self._sources[key] = ValueSource(name, f"{name}: {dotted(key)}")
 
     def add_environment(self, environ: Mapping[str, str], aliases: Mapping[str, str]) -> None:
         """Add the environment variables that set a key; see `paramserver.config.loading.load`."""
@@ -63,7 +63,7 @@ class ConfigLayers:
                 if not variable.startswith(PREFIX) or not resembles_field(self._model, parts[0]):
                     continue
             if text:
-                self._put_text(parts, text, Source(f"environment {variable}", variable))
+                self._put_text(parts, text, ValueSource(f"environment {variable}", variable))
 
     def add_text(self, text: str) -> None:
         """Add one ``key=value`` override from the command line."""
@@ -72,13 +72,13 @@ class ConfigLayers:
             self.errors.append(f"--set {text}: write it as key=value, such as train.epochs=3")
             return
         key = key.strip()
-        self._put_text(key.split("."), value.strip(), Source(COMMAND_LINE, f"--set {key}"))
+        self._put_text(key.split("."), value.strip(), ValueSource(COMMAND_LINE, f"--set {key}"))
 
-    def _put_text(self, parts: list[str], text: str, source: Source) -> None:
+    def _put_text(self, parts: list[str], text: str, source: ValueSource) -> None:
         key = split_key(".".join(parts))
         self.put(key, parse_text(text, annotation_at(self._model, key)), source)
 
-    def put(self, key: Key, value: object, source: Source) -> None:
+    def put(self, key: Key, value: object, source: ValueSource) -> None:
         """Set one value, creating its parent sections as needed. List elements must already exist."""
         value = to_builtin(value)
         if source.origin == COMMAND_LINE:
@@ -124,7 +124,7 @@ class ConfigLayers:
             if not _is_same(value, kept) and not (value == {} and isinstance(kept, dict)):
                 yield key, value, kept
 
-    def _element(self, target: list[Any], key: Key, depth: int, source: Source) -> Any:
+    def _element(self, target: list[Any], key: Key, depth: int, source: ValueSource) -> Any:
         part = key[depth]
         if isinstance(part, int) and part < len(target):
             return target[part]
@@ -174,7 +174,7 @@ def given_twice(name: str, first: object, second: object) -> ConfigurationError:
 
 
 def _is_same(one: object, other: object) -> bool:
-    """Compare two values of a key. An option may have as a path what ``--set`` has as a string."""
+    """Return True if two values of a key are equal. A path is equal to the string that spells it."""
     if isinstance(one, PurePath) or isinstance(other, PurePath):
         return PurePath(str(one)) == PurePath(str(other))
     return one is other or one == other
@@ -188,7 +188,8 @@ def merge_flags(flags: Iterable[tuple[str, object]]) -> dict[str, object]:
     """
     merged: dict[str, object] = {}
     for key, given in flags:
-        value, earlier = to_builtin(given), merged.get(key)
+        value = to_builtin(given)
+        earlier = merged.get(key)
         if earlier is None:
             merged[key] = value
         elif value is not None and not _is_same(earlier, value):

@@ -24,7 +24,7 @@ from paramserver.base import describe_repeated, echo
 from paramserver.config.documents import dotted, leaves, split_key
 from paramserver.config.error_messages import error_key, format_error, relevant_errors
 from paramserver.config.fields import accepts_list, annotation_at
-from paramserver.config.layers import COMMAND_LINE, DEFAULT, ConfigLayers, Source, given_twice
+from paramserver.config.layers import COMMAND_LINE, DEFAULT, ConfigLayers, ValueSource, given_twice
 from paramserver.config.secrets import default_secret_file
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import ConfigurationError
@@ -85,7 +85,7 @@ def load(
         layers.add_text(text)
     for key, value in (flags or {}).items():
         if value is not None:
-            layers.put(split_key(key), value, Source(COMMAND_LINE, COMMAND_LINE))
+            layers.put(split_key(key), value, ValueSource(COMMAND_LINE, COMMAND_LINE))
     if layers.errors:
         raise _config_error(layers.errors)
     for path, old, new in layers.replaced_options():
@@ -120,7 +120,9 @@ def _validate(model: type[Model], layers: ConfigLayers, creates_secret: bool) ->
         default = default_secret_file(cluster.get("name", ClusterConfig().name))
         if default is None or not (creates_secret or os.path.exists(default)):
             raise
-    layers.put(("cluster", "secret_file"), str(default), Source(DEFAULT, "cluster.secret_file"))
+    layers.put(
+        ("cluster", "secret_file"), str(default), ValueSource(DEFAULT, "cluster.secret_file")
+    )
     return model.model_validate(layers.merged)
 
 

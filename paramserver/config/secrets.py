@@ -23,7 +23,7 @@ from paramserver.config.keyring import (
 )
 from paramserver.config.sections import PeerConfig, StatusConfig
 from paramserver.errors import ConfigurationError
-from paramserver_kernels.operating_system import sync_to_disk
+from paramserver.operating_system import sync_to_disk
 
 StatusTokens = Callable[[], Sequence[str]]
 

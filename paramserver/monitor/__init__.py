@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from paramserver.monitor.health.monitor import HealthMonitor
     from paramserver.monitor.links.measurement import InterfaceCounters, send_bytes
     from paramserver.monitor.links.meter import LinkMeter
-    from paramserver.monitor.status.connections import HttpServer
+    from paramserver.monitor.status.connections import HttpConnection, HttpServer
     from paramserver.monitor.status.document import (
         ListedRun,
         Status,

@@ -37,7 +37,8 @@ async def report_broken_links(coordinator: Coordinator, dials: DialMonitor, time
         dials: Makes all of this peer's connections, and knows which attempts keep failing.
         timeout: Seconds for each attempt to connect again.
     """
-    members, broken = coordinator.members, set[PeerId]()
+    members = coordinator.members
+    broken = set[PeerId]()
 
     async def is_broken(shard: MemberInfo) -> bool:
         try:
@@ -50,7 +51,8 @@ async def report_broken_links(coordinator: Coordinator, dials: DialMonitor, time
         """Return True if a shard cannot reach this host, so that the way back may be broken too."""
         if not shard.unreachable:
             return False
-        own, missed = members.own_info, map(members.current.get, shard.unreachable)
+        own = members.own_info
+        missed = map(members.current.get, shard.unreachable)
         return own is not None and any(one and one.host == own.host for one in missed)
 
     while True:
@@ -67,7 +69,8 @@ async def report_broken_links(coordinator: Coordinator, dials: DialMonitor, time
         # The first attempts may have failed only because this process was paused.
         results = await asyncio.gather(*map(is_broken, suspects))
         broken = {shard.id for shard in compress(suspects, results)}
-        names, own = tuple(sorted(shard.name for shard in broken)), members.own_info
+        names = tuple(sorted(shard.name for shard in broken))
+        own = members.own_info
         if own is not None and own.unreachable != names:
             with contextlib.suppress(StoreError):  # the membership task repeats the write
                 await members.register(replace(own, unreachable=names))

@@ -99,7 +99,8 @@ class Drain:
 
         The peer is marked as leaving, so that the leader moves its replicas to other shards.
         """
-        name, mine = self.me.name, self.coordinator.members.own_info
+        name = self.me.name
+        mine = self.coordinator.members.own_info
         if mine is None or (request.message.name, request.message.incarnation) != self.me:
             raise NotReady(f"{request.message.name} has restarted or is starting: drain it again")
         chains = self._own_chains()
@@ -169,7 +170,8 @@ class Drain:
 
         The leader assigns a leaving peer nothing new, even if no handoff is possible.
         """
-        mine, can_hand_off = self.coordinator.members.own_info, self._can_hand_off()
+        mine = self.coordinator.members.own_info
+        can_hand_off = self._can_hand_off()
         if mine is None or "shard" not in mine.roles:
             return
         if can_hand_off:
@@ -202,7 +204,8 @@ class Drain:
         ``unreachable`` returns the name of a required party that cannot be reached, if any.
         """
         loop = asyncio.get_running_loop()
-        deadline, last_seen = loop.time() + self.recovery_timeout, loop.time()
+        deadline = loop.time() + self.recovery_timeout
+        last_seen = loop.time()
         while not await self.view.changes.until(condition, POLL_INTERVAL):
             blocker = await unreachable()
             if blocker is None:

@@ -6,7 +6,7 @@ import contextlib
 import resource
 
 from paramserver.errors import NotReady
-from paramserver_kernels.operating_system import memory_limit
+from paramserver.operating_system import memory_limit
 
 SHARD_MEMORY_FRACTION = 0.8
 """The share of the process's memory that a shard offers by default.
@@ -20,11 +20,14 @@ def default_shard_memory() -> int:
     return int(SHARD_MEMORY_FRACTION * memory_limit())
 
 
-AMPLE_OPEN_FILES = 4096
+AMPLE_OPEN_FILES = 8192
 """Enough file descriptors for a peer's inbound connections, outbound connections and files."""
-MIN_OPEN_FILES, OPEN_FILES_PER_PEER = 128, 22
-"""The fewest file descriptors that a peer needs: in all, and for each peer on its machine, with which
-it shares several connections and their shared memory.
+MIN_OPEN_FILES = 128
+"""The fewest file descriptors that a peer needs."""
+OPEN_FILES_PER_PEER = 22
+"""The file descriptors that a peer needs for each peer on its machine.
+
+Two such peers share several connections, and the shared memory of each connection.
 """
 
 

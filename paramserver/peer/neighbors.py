@@ -29,7 +29,8 @@ async def locate_neighbor(
         pool: This peer's connections.
         cluster: This peer's configuration.
     """
-    own, members = coordinator.members.own_info, coordinator.members.current.values()
+    own = coordinator.members.own_info
+    members = coordinator.members.current.values()
     host, _, port = address.rpartition(":")
     claimants = {member.id for member in members if member.address == address}
     if own is None or not claimants:

@@ -81,6 +81,7 @@ from paramserver.monitor import (
     send_fingerprints,
 )
 from paramserver.monitor.doctor.messages import BytesRequest, GetFingerprints
+from paramserver.operating_system import interface_bytes
 from paramserver.peer.broken_links import follow_schedulers_maps, report_broken_links
 from paramserver.peer.drain import Drain
 from paramserver.peer.limits import default_shard_memory, raise_open_file_limit
@@ -106,7 +107,6 @@ from paramserver.scheduler import SchedulerHost
 from paramserver.shard import Applier, Reducer, Replicator, RowMemory, Shard, SliceStore
 from paramserver.training import BlobRelay, Role
 from paramserver_kernels.engine.interface import OptimizerBackend
-from paramserver_kernels.operating_system import interface_bytes
 
 log = logging.getLogger(__name__)
 
@@ -289,7 +289,8 @@ class Peer:
         self.status_tokens: StatusTokens | None = None
         """Lists the tokens that the status page accepts; None if it requires none."""
         if config.status.require_token or not is_loopback(config.status.host):
-            configured, random = read_status_tokens(config.status, secret), secrets.token_hex(16)
+            configured = read_status_tokens(config.status, secret)
+            random = secrets.token_hex(16)
             self.status_tokens = lambda: configured() or [random]
 
     def __repr__(self) -> str:
@@ -356,8 +357,10 @@ class Peer:
 
     async def _listen(self, stack: contextlib.AsyncExitStack) -> None:
         """Start the peer listener and the status server."""
-        cluster, status = self.config.cluster, self.config.status
-        dispatch, budget = self.requests.dispatch, ReceiveBudget()
+        cluster = self.config.cluster
+        status = self.config.status
+        dispatch = self.requests.dispatch
+        budget = ReceiveBudget()
         host = await advertised_host(cluster, self.join)
         bound, self._listener = await self._network.listen(
             cluster.host, cluster.port, dispatch, budget
@@ -404,7 +407,8 @@ class Peer:
 
     async def _read_saved_map(self) -> ClusterMap | None:
         """Return the map that an earlier coordinator has left in the storage or on this disk."""
-        cluster, copies = self.config.cluster, []
+        cluster = self.config.cluster
+        copies = []
         if self._state is not None and cluster.port:
             self._own_state = coordinator_directory(self._state, cluster.name, self.address)
         for directory in filter(None, (self.storage, self._own_state)):
@@ -428,7 +432,8 @@ class Peer:
 
     def _services(self, group: asyncio.TaskGroup) -> Iterator[Coroutine[Any, Any, None]]:
         """Build the components that need the coordinator, and yield the peer's background loops."""
-        coordinator, adopt = self.coordinator, partial(self._adopt_map, group)
+        coordinator = self.coordinator
+        adopt = partial(self._adopt_map, group)
         stored = StoredMap(coordinator.records, self.view, self.me)
         coordinator.refuse_sessions(stored.refusal)
         self.requests.coordinator = coordinator
@@ -473,7 +478,9 @@ class Peer:
 
     def _candidate_services(self, stored: StoredMap) -> Iterator[Coroutine[Any, Any, None]]:
         """Yield the additional background loops of a peer that may become the leader."""
-        coordinator, cluster, hosts = self.coordinator, self.config.cluster, self._hosts_coordinator
+        coordinator = self.coordinator
+        cluster = self.config.cluster
+        hosts = self._hosts_coordinator
         detector = FailureDetector(
             coordinator,
             self._probe_pool,
@@ -502,7 +509,8 @@ class Peer:
         detector.changes.subscribe(leader.wake)
         coordinator.changes.subscribe(detector.wake)
         self.health.sources.append(restorer.problems)
-        self.requests.leader, self.requests.restorer = leader, restorer
+        self.requests.leader = leader
+        self.requests.restorer = restorer
         self.requests.add(restorer.handlers)
         yield from (leader.run(), restorer.run())
         yield detector.run()

@@ -107,6 +107,8 @@ class RequestRouter:
 
         wait = min(message.wait, LONG_POLL_FRACTION * self.timeout)
         newer = await self.view.changes.until(may_be_newer, wait)
+        if newer and wait:  # a new map wakes all long polls at once
+            request.require_room()
         return Response(GetMapReply(document=self.view.map.dump() if newer else None))
 
     @handles(AwaitRestore)
@@ -121,13 +123,15 @@ class RequestRouter:
 
     @handles(ReportCaughtUp)
     async def _report_caught_up(self, request: Request[ReportCaughtUp]) -> Response:
-        message, leader = request.message, self._require_leader()
+        message = request.message
+        leader = self._require_leader()
         await leader.finish_catch_up(*_link_of(message), message.chain_version, message.owners)
         return Response(ReportCaughtUpReply())
 
     @handles(ReportUnreachable)
     async def _report_unreachable(self, request: Request[ReportUnreachable]) -> Response:
-        message, leader = request.message, self._require_leader()
+        message = request.message
+        leader = self._require_leader()
         chains = message.revision, message.owners
         await leader.remove_unreachable(*_link_of(message), *chains, snapshots=message.snapshots)
         return Response(ReportUnreachableReply())

@@ -24,7 +24,8 @@ async def watch_driver(peer: Peer) -> None:
             ``cluster.recovery_timeout``.
     """
     assert peer.join is not None
-    loop, timeout = asyncio.get_running_loop(), peer.config.cluster.recovery_timeout
+    loop = asyncio.get_running_loop()
+    timeout = peer.config.cluster.recovery_timeout
     awake = PauseAwareClock(loop.time(), PROBE_TIMEOUT + 2 * POLL_INTERVAL)
     since = awake.read(loop.time())
     while True:
@@ -62,14 +63,17 @@ async def watch_coordinator(peer: Peer) -> None:
         TryAgain: The coordinator was unreachable for ``cluster.recovery_timeout``, no run is
             active, and this peer holds no table.
     """
-    loop, timeout = asyncio.get_running_loop(), peer.config.cluster.recovery_timeout
+    loop = asyncio.get_running_loop()
+    timeout = peer.config.cluster.recovery_timeout
     awake = PauseAwareClock(loop.time(), PROBE_TIMEOUT + 2 * POLL_INTERVAL)
-    since, finished = awake.read(loop.time()), False
+    since = awake.read(loop.time())
+    finished = False
     while True:
         await asyncio.sleep(min(POLL_INTERVAL, timeout))
         now = awake.read(loop.time())
         if peer.coordinator.state == "connected" or _holds_a_table(peer):
-            since, finished = now, False
+            since = now
+            finished = False
         elif now - since > timeout:
             states = await asyncio.gather(*map(peer.runs.fetch_summary, peer.view.map.runs))
             was_finished = finished

@@ -11,6 +11,7 @@ and the callers decide what to retry. Start reading at `network`, and then read 
     pending          a connection's outgoing requests: their numbers, replies and timeouts
     inprocess        the channel from a peer to itself
     receive_budget   bounds the memory of incoming request bodies
+    send_budget      bounds the memory of the replies that clients have not read
     dial_monitor     tracks the addresses that cannot be reached
     wire/            the format of frames and messages, and the handshake, without I/O
     tcp/             the implementation over TCP and Unix sockets, with TLS and shared memory

@@ -57,9 +57,11 @@ class LongPoll:
         ``on_end`` is called with True once the condition holds. It is called with False if the wait
         times out or the condition raises an error, and should then evaluate the condition itself.
         """
-        self._loop, self._reported = loop, self.transferred()
+        self._loop = loop
+        self._reported = self.transferred()
         self._watch()
-        self._timer, self._on_end = loop.call_later(self.timeout, self._end, False), on_end
+        self._timer = loop.call_later(self.timeout, self._end, False)
+        self._on_end = on_end
 
     def cancel(self) -> None:
         """Stop waiting, without a call of ``on_end``."""

@@ -109,7 +109,8 @@ class PendingRequests:
             number = number % MAX_REQUEST_ID + 1
         self._number = number
         future: asyncio.Future[Any] = self._loop.create_future()
-        now, name = self._loop.time(), message.__name__
+        now = self._loop.time()
+        name = message.__name__
         deadline = now + timeout
         self._pending[number] = PendingRequest(
             future, into, on_progress, name, kinds, timeout, now, deadline, deadline

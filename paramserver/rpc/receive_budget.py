@@ -85,7 +85,8 @@ class ReceiveBuffer(RequestBody):
 
     def release(self) -> None:
         """Return the buffer to the pool. Idempotent."""
-        quota, self.quota = self.quota, None
+        quota = self.quota
+        self.quota = None
         if quota is not None:
             quota.budget.release(quota, self._whole)
 
@@ -126,9 +127,11 @@ class ReceiveBudget:
 
     Args:
         total: The budget in bytes.
+        allowance: The size up to which a connection's only body never waits, even beyond ``total``.
     """
 
-    def __init__(self, total: int = 1 << 30) -> None:
+    def __init__(self, total: int = 1 << 30, allowance: int = 0) -> None:
+        self._allowance = allowance
         self.total = total
         self.leaked: deque[tuple[ReceiveQuota, int]] = deque()
         """The quota and size of each buffer that was garbage collected without being released.
@@ -178,9 +181,10 @@ class ReceiveBudget:
         )
         if quota.full:
             return None
-        if (held and held + size > self.total) or (
+        must_wait = (held and held + size > self.total) or (
             self._waiting and next(iter(self._waiting)) is not quota
-        ):
+        )
+        if must_wait and (quota.held or size > self._allowance):
             self._waiting.setdefault(quota, size)
             return None
         buffer = ReceiveBuffer(self._memory(size), length)
@@ -198,7 +202,7 @@ class ReceiveBudget:
         if self._idle_bytes + size <= self.total // IDLE_DIVISOR:
             self._idle.setdefault(size, []).append(block)
             self._idle_bytes += size
-        if quota.full:
+        if quota.full or (self._allowance and not quota.held and quota in self._waiting):
             quota.wake()
         if self._waiting:
             self._wake_next()

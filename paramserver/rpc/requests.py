@@ -11,6 +11,7 @@ import numpy as np
 from paramserver.base import Floats
 from paramserver.errors import NotReady, ParamserverError, ProtocolError, Unreachable, from_wire
 from paramserver.rpc.receive_budget import RequestBody
+from paramserver.rpc.send_budget import SendQuota
 from paramserver.rpc.wire.handshake import Identity
 from paramserver.rpc.wire.messages import Failure, Progress
 from paramserver.rpc.wire.receiver import BodySink, Discard
@@ -80,7 +81,16 @@ class Request(Generic[M_co]):
         number: The request's ID on its connection.
     """
 
-    __slots__ = ("_kept", "_sink", "attempt", "body", "connection", "message", "number")
+    __slots__ = (
+        "_kept",
+        "_send_quota",
+        "_sink",
+        "attempt",
+        "body",
+        "connection",
+        "message",
+        "number",
+    )
 
     def __init__(
         self,
@@ -89,18 +99,33 @@ class Request(Generic[M_co]):
         sink: BodySink | None,
         number: int,
         attempt: int,
+        send_quota: SendQuota | None = None,
     ) -> None:
         self.connection = connection
         self.message = message
         self.attempt = attempt
         self.body = sink.view if isinstance(sink, RequestBody) else EMPTY_BODY
         self._sink = sink
+        self._send_quota = send_quota
         self.number = number
         self._kept = False
 
     def __repr__(self) -> str:
         name = type(self.message).__name__
         return f"<Request {name} + {len(self.body)} bytes from {self.connection.remote.name}>"
+
+    def require_room(self, size: int = 0, body: Sequence[Buffer] = ()) -> None:
+        """Check that the reply to a read fits in the send budget. Call it just before replying.
+
+        Args:
+            size: The bytes that the reply is about to allocate.
+            body: The existing buffers that it will keep in memory.
+
+        Raises:
+            Overloaded: The client must ask again later. A peer's request is never refused.
+        """
+        if self._send_quota is not None:
+            self._send_quota.require_room(size, body)
 
     def keep(self) -> BodySink:
         """Keep the request's body in memory after the handler returns, and return its buffer.
@@ -238,7 +263,8 @@ def fill(into: Sequence[memoryview], body: Sequence[Buffer]) -> bool:
                 target = next(targets)
             count = min(len(piece), len(target))
             copy_bytes(target[:count], piece[:count])
-            target, piece = target[count:], piece[count:]
+            target = target[count:]
+            piece = piece[count:]
     return True
 
 

@@ -7,8 +7,9 @@ import math
 from paramserver.base import pluralize
 
 MIN_ROUNDS = 12
+"""The number of rounds below which a DiLoCo run gets a warning."""
 ENOUGH_ROUNDS = 24
-"""The fewest rounds that a run should have. The outer optimizer's momentum needs dozens."""
+"""The fewest rounds that an advised setting leaves. The outer optimizer's momentum needs dozens."""
 LOCAL_STEPS = (10, 20, 30, 50, 75, 100, 150, 200, 300, 500)
 """The numbers of local steps to consider. Douillard et al. (2023) use up to 500."""
 

@@ -117,7 +117,8 @@ class SchedulerHost:
                 self._last = _remote_status(self._map, run)
         self._map = cluster_map
         for name, hosted in list(self._hosted.items()):
-            position, replica = self._position(name), hosted.replica
+            position = self._position(name)
+            replica = hosted.replica
             deposed = replica is not None and replica.is_primary and not self.is_primary(name)
             ended = not cluster_map.has_run(name, hosted.attempt)
             if position is None or deposed or ended:

@@ -325,20 +325,26 @@ class FollowDocument(TypedDict):
     Attributes:
         version: The newest version; None until the first is committed.
         files: The number of files that were learned since the first fit.
+        passes: The number of passes, to score or to learn a file, that this attempt has started.
         file: The file that is being scored or learned.
         scores: The scores of the most recent files, the oldest first.
         quarantined: The number of files that were set aside.
         last_quarantined: The name of the last of them, and the reason.
         error: The I/O error that holds the run up, while the driver retries.
+        warnings: The other problems with the files: a message for each kind of health problem.
+        skipped_rows: The number of bad rows that were left out of the learned files.
     """
 
     version: int | None
     files: int
+    passes: int
     file: str | None
     scores: list[FileScore]
     quarantined: int
     last_quarantined: str | None
     error: str | None
+    warnings: dict[str, str]
+    skipped_rows: int
 
 
 EvictionCause = Literal[

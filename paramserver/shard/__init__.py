@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from paramserver.shard.compression.shadows import MAX_SHADOWS, NO_SHADOW
     from paramserver.shard.compression.slices import (
         Bytes,
-        Encoded,
+        EncodedGradient,
         ErrorFeedback,
         SliceCodec,
         fits_event_loop,

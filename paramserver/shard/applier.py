@@ -128,18 +128,23 @@ class Applier:
             A future that resolves when the result is published, or raises the work's error.
         """
         queued = _QueuedWork(work, release, asyncio.get_running_loop().create_future())
-        position, is_next = len(self._queue), True
+        position, is_next = self._queue_position(work)
+        self._queue.insert(position, queued)
+        if is_next and self._run_inline(queued):
+            return queued.done
+        self._wake.set()
+        return queued.done
+
+    def _queue_position(self, work: Work) -> tuple[int, bool]:
+        """Return where new work belongs in the queue, and whether it is then its table's first."""
+        position = len(self._queue)
         for index in reversed(range(position)):
             earlier = self._queue[index]
             if earlier.work.table is work.table:
                 if earlier.job is not None or not work.may_overtake(earlier.work):
-                    is_next = False
-                    break
+                    return position, False
                 position = index
-        self._queue.insert(position, queued)
-        if not (is_next and self._run_inline(queued)):
-            self._wake.set()
-        return queued.done
+        return position, True
 
     @property
     def is_idle(self) -> bool:
@@ -188,7 +193,8 @@ class Applier:
         ``replay`` is called on the applier's thread, between two jobs, with the table's optimizers and
         the runner of codecs.
         """
-        return await self.run_codec(partial(self._on_device, replay, await self._prepare(table)))
+        runners = await self._prepare(table)
+        return await self.run_codec(partial(self._on_device, replay, runners))
 
     async def decode_push(self, table: ShardTable, decode: Callable[[CodecRunner], T]) -> T:
         """Decode a push on the applier's thread, after the table's earlier work has finished.
@@ -199,7 +205,8 @@ class Applier:
         push waits for that work.
         """
         async with self._decoding.setdefault(table, asyncio.Lock()):
-            if earlier := [queued.done for queued in self._queue if queued.work.table is table]:
+            earlier = [queued.done for queued in self._queue if queued.work.table is table]
+            if earlier:
                 await asyncio.wait(earlier)
             return await self.run_codec(decode)
 
@@ -251,7 +258,8 @@ class Applier:
                     queued.done.set_exception(ConnectionLost("this shard is shutting down"))
                     queued.done.exception()  # mark as retrieved: it may have no waiter
             with self._device_lock:
-                device, self._device = self._device, None
+                device = self._device
+                self._device = None
             if device is not None:
                 device.close()
 
@@ -281,7 +289,9 @@ class Applier:
         try:
             if table.stopped is not None:
                 raise table.stopped.copy()
-            job = queued.job = queued.job or queued.work.prepare()
+            if queued.job is None:
+                queued.job = queued.work.prepare()
+            job = queued.job
             if job.cost > MAX_INLINE_COST:
                 return False
             for optimizer in table.optimizers:
@@ -296,7 +306,8 @@ class Applier:
 
     async def _run_in_thread(self, queued: _QueuedWork) -> None:
         """Run a prepared job on the applier's thread."""
-        loop, job = asyncio.get_running_loop(), queued.job
+        loop = asyncio.get_running_loop()
+        job = queued.job
         assert job is not None
         try:
             runners = await self._prepare(queued.work.table)
@@ -310,7 +321,8 @@ class Applier:
 
     async def _prepare(self, table: ShardTable) -> Runners:
         """Return the device runners of a table's optimizers, compiling them on first use."""
-        loop, runners = asyncio.get_running_loop(), {}
+        loop = asyncio.get_running_loop()
+        runners = {}
         for optimizer in table.optimizers:
             runner = self._optimizers.pop(optimizer, None)
             if runner is None:
@@ -331,8 +343,9 @@ class Applier:
         assert self._device is not None
         try:
             runner = OptimizerRunner(self._device, optimizer)
-            equal = runner.reference_matches_kernel
-            return runner, OptimizerRunner(self._numpy, optimizer) if equal else None
+            if not runner.reference_matches_kernel:
+                return runner, None
+            return runner, OptimizerRunner(self._numpy, optimizer)
         except MemoryError as error:
             raise HostOutOfMemory(
                 f"out of memory while preparing optimizer {optimizer.name}"
@@ -340,7 +353,8 @@ class Applier:
 
     def _complete(self, queued: _QueuedWork, error: Exception | None = None) -> None:
         """Complete work and resolve its future, or schedule a retry if it is waiting for memory."""
-        work, done = queued.work, queued.done
+        work = queued.work
+        done = queued.done
         if work.retry_on_oom and isinstance(error, OutOfMemory | HostOutOfMemory):
             if not queued.oom_logged:
                 log.warning("table %r is waiting for memory: %s", work.table.name, error)
@@ -373,7 +387,8 @@ def _finish_or_fail(queued: _QueuedWork, error: Exception | None) -> Paramserver
 
     An unexpected error may have left the table partially updated, so the table is quarantined.
     """
-    work, job = queued.work, queued.job
+    work = queued.work
+    job = queued.job
     try:
         if error is None and job is not None:
             work.finish(job)

@@ -192,7 +192,8 @@ class DedupLog:
         window = self._windows.pop(worker, None) or _Window()
         self._windows[worker] = window
         if ticket > window.ticket:
-            window.ticket, self.ticket = ticket, max(self.ticket, ticket + 1)
+            window.ticket = ticket
+            self.ticket = max(self.ticket, ticket + 1)
         elif not ticket:
             self._unticketed[worker] = None
         if acknowledged_below > window.acknowledged_below:
@@ -203,7 +204,8 @@ class DedupLog:
         return window
 
     def _raise_watermark(self, ticket: int) -> None:
-        self._watermark, self.ticket = max(self._watermark, ticket), max(self.ticket, ticket + 1)
+        self._watermark = max(self._watermark, ticket)
+        self.ticket = max(self.ticket, ticket + 1)
 
     def end(self, worker: PeerId, sequence: int, slices: int, applied: int) -> None:
         """Record that a push is no longer in flight at the slices in the bitmask ``slices``.
@@ -237,7 +239,8 @@ class DedupLog:
         entry, and would apply the retry.
         """
         name, incarnation, sequence, acknowledged_below, kind, ticket = entry
-        worker, bit = PeerId(name, incarnation), 1 << index
+        worker = PeerId(name, incarnation)
+        bit = 1 << index
         if kind is EntryKind.WATERMARK:
             self._raise_watermark(ticket)
         elif kind is EntryKind.UNTICKETED:

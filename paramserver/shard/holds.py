@@ -52,7 +52,8 @@ class StepHolds:
         Raises:
             NotReady: The shard has `MAX_READERS` other holds.
         """
-        message, reader = request.message, request.message.reader
+        message = request.message
+        reader = request.message.reader
         grant = request.connection.remote.grant
         preemptible = grant is not None and grant.access_role == "reader"
         if not preemptible:

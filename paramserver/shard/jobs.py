@@ -185,16 +185,13 @@ class Job:
     """
 
     def __init__(self, ops: Sequence[Op]) -> None:
-        self._ops, self._done = ops, 0
+        self._ops = ops
+        self._done = 0
         self.cost = sum([_cost(op) for op in ops])
         self.bounded = True
 
     def __repr__(self) -> str:
         return f"<Job of {self.cost:.0f} us, {len(self._ops) - self._done} operations left>"
-
-    def rewind(self) -> None:
-        """Make the next `run` repeat all operations."""
-        self._done, self.bounded = 0, True
 
     def run(self, runners: Runners) -> None:
         """Run the remaining operations.

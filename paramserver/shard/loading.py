@@ -84,8 +84,9 @@ def restore(
     table.raise_if_stopped()
     if len({step for _, step in versions}) > 1:
         raise BadMessage(f"cannot restore table {table.name!r}: slices from different steps")
-    bounded = all(map(is_bounded, values))
-    if not bounded and not all(map(is_finite, values)):
+    is_float32 = not table.spec.is_versioned  # published words may have any bits
+    bounded = is_float32 and all(map(is_bounded, values))
+    if is_float32 and not bounded and not all(map(is_finite, values)):
         raise NonFinite(
             f"cannot load table {table.name!r}: the weights or optimizer state contain NaN or infinity"
         )

@@ -73,7 +73,9 @@ class ArrayBase:
     __slots__ = ("__array_interface__", "__weakref__", "_capacity", "_free", "_memory")
 
     def __init__(self, memory: Floats, free: list[Floats], capacity: float) -> None:
-        self._memory, self._free, self._capacity = memory, free, capacity
+        self._memory = memory
+        self._free = free
+        self._capacity = capacity
         self.__array_interface__ = memory.__array_interface__
 
     def __del__(self) -> None:

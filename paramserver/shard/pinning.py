@@ -25,12 +25,12 @@ from paramserver.shard.table import ShardTable, Work
 from paramserver_kernels.optimizer import state_count
 
 WEIGHTS_TENSOR = "weights"
-MIN_VERSIONS, MAX_VERSIONS, VERSIONS_BYTES = 2, 256, 64 << 20
-"""Limits on the versions of each slice that a shard pins until a checkpoint chooses its version.
-
-The shard pins as many versions as fit in ``VERSIONS_BYTES``, but at least ``MIN_VERSIONS`` and at
-most ``MAX_VERSIONS``.
-"""
+MIN_VERSIONS = 2
+"""The number of versions of each slice that a shard may pin even beyond `VERSIONS_BYTES`."""
+MAX_VERSIONS = 256
+"""The most versions of each slice that a shard pins, however small they are."""
+VERSIONS_BYTES = 64 << 20
+"""The memory for the versions that a shard pins until a checkpoint has chosen one of them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,8 @@ class SliceSnapshot:
 
 def pin_snapshot(slice_: Slice) -> SliceSnapshot:
     """Return a slice's newest state without copying it. No update of the slice may be running."""
-    weights, state = slice_.weights, slice_.share_state()
+    weights = slice_.weights
+    state = slice_.share_state()
     rows = slice_.rows.pin() if slice_.rows is not None else None
     tensors = dict(zip(_tensor_names(len(state)), (weights.array, *state), strict=True))
     # With a solver, a step ends when its gradient is stored, and the weights change only afterwards.

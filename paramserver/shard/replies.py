@@ -83,7 +83,8 @@ def weights_of(
     slices: Sequence[Slice], step: int | None, *, uncommitted: bool
 ) -> tuple[list[SliceVersion], list[memoryview]]:
     """Return the versions of the slices' weights for a reply, and their bytes without a copy."""
-    versions, body = [], []
+    versions = []
+    body = []
     for slice_ in slices:
         weights = slice_.version(step, uncommitted=uncommitted)
         versions.append(SliceVersion(slice_.chain_version, weights.n, weights.step))
@@ -96,5 +97,6 @@ def push_reply(push: SequencedPush, *, committed: bool) -> Response:
 
     The staleness covers only the slices that had not applied the push before.
     """
-    staleness, ticket = sum(push.staleness), push.table.dedup.ticket
+    staleness = sum(push.staleness)
+    ticket = push.table.dedup.ticket
     return Response(PushReply(committed, push.duplicates, staleness, len(push.new), ticket))

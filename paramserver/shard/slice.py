@@ -13,7 +13,7 @@ from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.memory import ArrayPool, tracked_view
 from paramserver.shard.replication.messages import DedupEntry, RoundUpdate, StepUpdate
 from paramserver.shard.rows.partition import RowPartition, RowSnapshot
-from paramserver.shard.vectors.store import Vectors
+from paramserver.shard.vectors.store import SliceVectors
 
 RETAINED_STEPS = 2
 """The number of previous BSP steps whose weights each replica of a replicated slice keeps.
@@ -39,7 +39,7 @@ DEMOTED = -1
 No request may have this version, so the slice is not served.
 """
 _FOREVER = object()
-"""Stands for a reader of the optimizer state that never lets go of it."""
+"""A placeholder for a view of the optimizer state that is never released; see `disown_state`."""
 
 
 class Weights(NamedTuple):
@@ -124,12 +124,13 @@ class SliceState:
     """
 
     def __init__(self) -> None:
-        self.n = self.step = 0
+        self.n = 0
+        self.step = 0
         self.current: Weights | None = None
         self.previous: list[Weights] = []
         self.state: tuple[Floats, ...] = ()
         self.squares: tuple[float, ...] = ()
-        self.vectors = Vectors()
+        self.vectors = SliceVectors()
         self.rows: RowPartition | None = None
         self.last_update: LastUpdate | None = None
         self._state_views = set[object]()
@@ -145,13 +146,16 @@ class SliceState:
 
         The weights have had ``n`` updates, and are those from which BSP step ``step`` starts.
         """
-        self.n, self.step, self.current = n, step, Weights(arrays[0], n, step)
+        self.n = n
+        self.step = step
+        self.current = Weights(arrays[0], n, step)
         self.last_update = None
         self.replace_state(tuple(arrays[1:]))
 
     def replace_state(self, state: tuple[Floats, ...]) -> None:
         """Replace the optimizer state with the arrays ``state``, to which nothing else may refer."""
-        self.state, self._state_views = state, set()
+        self.state = state
+        self._state_views = set()
 
     def disown_state(self) -> None:
         """Mark the optimizer state as shared with another process, so that no update overwrites it."""
@@ -266,12 +270,14 @@ class Slice(SliceState):
 
         The backup must not be used afterward. A slice that already has weights keeps its own state.
         """
-        rows, self.replicated = self.rows, True
+        rows = self.rows
+        self.replicated = True
         if self.current is not None:
             assert backup.current is None
             return
         vars(self).update(vars(backup))
-        self.rows, self.last_update = backup.rows or rows, None
+        self.rows = backup.rows or rows
+        self.last_update = None
         if self.rows is not None and backup.current is not None:
             self.rows.restore(self.n)
             # A step is retained with its rows or not at all.
@@ -284,7 +290,8 @@ class Slice(SliceState):
         if self.has_steps:
             self.step += 1
         self.current = Weights(array, self.n, self.step)
-        self.bounded, self.last_update = bounded, None
+        self.bounded = bounded
+        self.last_update = None
         if self.has_steps:
             if self.sums.square is not None:
                 self.squares = (self.sums.square, *self.squares)[:RETAINED_STEPS]
@@ -316,8 +323,10 @@ class Slice(SliceState):
         """
         self.install(arrays, n, step)
         # Retained steps are identified by their age, so there must be no gap before the current one.
-        self.previous, self.squares = [], ()
-        self.committed, self.bounded = self.current, bounded
+        self.previous = []
+        self.squares = ()
+        self.committed = self.current
+        self.bounded = bounded
         for subscriber in self.on_publish:
             subscriber(self)
 

@@ -175,7 +175,8 @@ class ShardTable:
 
     def new_slice(self, index: int, chain_version: int) -> Slice:
         """Return an uninitialized dense slice, without adding it to the table."""
-        size, name = self.bounds[index + 1] - self.bounds[index], f"{self.name}/{index}"
+        size = self.bounds[index + 1] - self.bounds[index]
+        name = f"{self.name}/{index}"
         sums = StepSums(size, self.spec.combine, clips=self.spec.optimizer.clips)
         return Slice(name, index, size, chain_version, self.buffers, sums, has_steps=self.has_steps)
 
@@ -221,13 +222,14 @@ class ShardTable:
 
     def trainable_size(self, slice_: Slice) -> int:
         """Return the number of trainable weights in a slice; they precede non-trainable state."""
-        return min(
-            max(self.spec.size - self.spec.state - self.bounds[slice_.index], 0), slice_.size
-        )
+        trainable = self.spec.size - self.spec.state
+        remaining = max(trainable - self.bounds[slice_.index], 0)
+        return min(remaining, slice_.size)
 
     def trainable_ranges(self, slice_: Slice) -> list[tuple[int, int]]:
         """Return the ``(start, stop)`` ranges within a slice that its next update optimizes."""
-        size, offset = self.trainable_size(slice_), self.bounds[slice_.index]
+        size = self.trainable_size(slice_)
+        offset = self.bounds[slice_.index]
         phase = self.spec.optimizer.phase_at(slice_.n)
         if phase is None or phase.trainable is None:
             return [(0, size)] if size else []

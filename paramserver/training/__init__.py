@@ -8,7 +8,7 @@ checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
 - `feed` adds the protocols of a follow run, whose data arrives file by file.
 - `driver` submits a run, follows it, and saves its checkpoints and its model.
 - `worker` pulls weights, computes and pushes, in each consistency model.
-- `replica` is the worker of a script, which has its own weights and only adds gradients.
+- `member` is the worker of a script, which has its own weights and only adds gradients.
 - `blobs` delivers the training data from the driver to the workers.
 - `copies` keeps the checkpoints on a second machine while a run trains on a single host.
 - `detached` keeps a run going after the process that submitted it has exited.
@@ -81,16 +81,16 @@ if TYPE_CHECKING:
         with_validation,
     )
     from paramserver.training.feed import Feed, FollowCompute, NewFile
-    from paramserver.training.replica.collective import Collective
-    from paramserver.training.replica.interface import (
+    from paramserver.training.member.collective import MemberCollective
+    from paramserver.training.member.interface import (
         SavedState,
         StateKey,
         StateStore,
         StepSummary,
         Total,
     )
-    from paramserver.training.replica.replica import ScriptReplica
-    from paramserver.training.replica.role import ScriptRole
+    from paramserver.training.member.member import ScriptMember
+    from paramserver.training.member.role import ScriptRole
     from paramserver.training.result import RESULT_FILE, Result
     from paramserver.training.task import (
         FULL_BATCH,
@@ -99,8 +99,8 @@ if TYPE_CHECKING:
         Compute,
         LocalCompute,
         LocalSteps,
+        MemberTask,
         MicrobatchInfo,
-        ReplicaTask,
         ReportActivity,
         RowGradient,
         RowReader,

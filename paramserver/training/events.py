@@ -63,7 +63,8 @@ class EventStream:
             self._cursor = 0
         self.run = run
         if new := [event for event in run["events"] if event["seq"] > self._cursor]:
-            missed, self._cursor = new[-1]["seq"] - self._cursor - len(new), new[-1]["seq"]
+            missed = new[-1]["seq"] - self._cursor - len(new)
+            self._cursor = new[-1]["seq"]
             if missed:
                 self._emit({"kind": "gap", "missed": missed})
         for event in new:

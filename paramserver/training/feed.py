@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 
+from paramserver.cluster.messages import ProblemKind
+
 
 class NewFile(NamedTuple):
     """A file that is ready to be learned.
@@ -49,14 +51,25 @@ class Feed(Protocol):
         must offer its blobs until the next call. After a restart or a rollback, ``after`` goes back.
         """
 
-    def score(self, file: NewFile, payloads: Sequence[bytes]) -> Mapping[str, float]:
-        """Merge the workers' statistics of a file into a few metrics; see `Task.test_report`."""
+    def judge(self, file: NewFile, payloads: Sequence[bytes]) -> Mapping[str, float] | None:
+        """Decide from the workers' statistics whether to learn a file; see `Task.test_report`.
+
+        Returns:
+            A few metrics of the file, or None if it is held back, so that `next_file` skips it. The
+            decision is durable.
+        """
 
     def quarantine(self, file: NewFile, reason: str) -> None:
         """Durably set aside a file that has led to NaN or infinity, and tell the user."""
 
     def quarantined(self) -> tuple[int, str | None]:
         """Return the number of files that were set aside, and the name and reason of the last one."""
+
+    def skipped_rows(self) -> int:
+        """Return the number of bad rows that were left out. A file that is read again counts once."""
+
+    def warnings(self) -> Mapping[ProblemKind, str]:
+        """Return a short message for each other kind of problem that health should report now."""
 
     def rewind(self, position: int, exclude: Sequence[str]) -> None:
         """Prepare to learn the files after ``position`` again, except for those in ``exclude``.

@@ -155,7 +155,8 @@ class Result:
         self.speed = run["speed"]
         self.spares = {name: spare["reason"] for name, spare in run["spares"].items()}
         self.metrics = dict(run["test_metrics"])
-        self.test_loss, self.accuracy = self.metrics.get("loss"), self.metrics.get("accuracy")
+        self.test_loss = self.metrics.get("loss")
+        self.accuracy = self.metrics.get("accuracy")
         self.version = run["follow"]["version"] if run["follow"] else self.version
         validation = run["validation"]
         if validation["last"] is not None:
@@ -171,13 +172,18 @@ class Result:
 
         Steps that were trained after that version are not counted.
         """
-        version, saved = checkpoint.version, checkpoint.manifest.run
+        version = checkpoint.version
+        saved = checkpoint.manifest.run
         assert version is not None
         assert saved is not None
-        self.version, self.checkpoint = version.number, str(checkpoint.directory)
-        self.steps, self.examples = saved.progress.steps, saved.progress.examples
-        self.loss, self.metrics = saved.progress.last_epoch.restore().mean_loss, dict(version.score)
-        self.test_loss, self.accuracy = self.metrics.get("loss"), self.metrics.get("accuracy")
+        self.version = version.number
+        self.checkpoint = str(checkpoint.directory)
+        self.steps = saved.progress.steps
+        self.examples = saved.progress.examples
+        self.loss = saved.progress.last_epoch.restore().mean_loss
+        self.metrics = dict(version.score)
+        self.test_loss = self.metrics.get("loss")
+        self.accuracy = self.metrics.get("accuracy")
 
     def fail(self, error: Exception) -> None:
         """Record that the run has failed with ``error``."""

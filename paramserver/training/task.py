@@ -428,7 +428,7 @@ class RunSolver(Protocol):
 
 
 class BaseTask(Protocol[S_co]):
-    """What a run trains: a `Task` if the shards hold the weights, or else a `ReplicaTask`."""
+    """What a run trains: a `Task` if the shards hold the weights, or else a `MemberTask`."""
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> S_co:
         """Describe the run. A `Task` gives its table, optimizer, dataset sizes and data fingerprint.
@@ -444,7 +444,7 @@ class BaseTask(Protocol[S_co]):
         """
 
 
-class ReplicaTask(BaseTask[ScriptRunSpec], Protocol):
+class MemberTask(BaseTask[ScriptRunSpec], Protocol):
     """The interface through which the driver uses a script, whose workers each hold the whole state."""
 
     def export_model(self, state: Path, path: Path) -> None:

@@ -135,7 +135,8 @@ async def run_suite(
 ) -> None:
     """Run one suite, and report the circumstances that make its results less reliable."""
     load = await cpu_load(settings.cores)
-    notes, caveats = list(suite.notes), []
+    notes = list(suite.notes)
+    caveats = []
     if not settings.torch_compile:
         notes.append("torch.compile is skipped (--no-compile); it may be faster")
         caveats.append("no torch.compile")

@@ -74,7 +74,8 @@ def _ratio_range(records: Sequence[Record]) -> str:
     """Format the range of the ratios of sorted results, or their one ratio if they agree."""
     if not records:
         return "not recorded"
-    low, high = _format_ratio(records[0].ratio), _format_ratio(records[-1].ratio)
+    low = _format_ratio(records[0].ratio)
+    high = _format_ratio(records[-1].ratio)
     return low if low == high else f"{low} to {high}"
 
 

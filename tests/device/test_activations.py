@@ -20,8 +20,10 @@ def spread(seed: int, size: int) -> np.ndarray:
 
 @pytest.mark.parametrize("size", SIZES)
 def test_gelu_and_its_gradient(engine: Engine, size: int) -> None:
-    x, grad_output = spread(1, size), normal(2, size)
-    array, out = put(engine, x), engine.empty((size,))
+    x = spread(1, size)
+    grad_output = normal(2, size)
+    array = put(engine, x)
+    out = engine.empty((size,))
     gelu(engine, array, out)
     exact = np.empty(size)
     activations.gelu_reference(x.astype(float), exact)
@@ -51,7 +53,8 @@ def test_gelu_matches_erf_formula() -> None:
 def test_gelu_extreme_values(engine: Engine, size: int) -> None:
     for value, expected, slope in ((1e30, 1e30, 1.0), (-1e30, 0.0, 0.0), (0.0, 0.0, 0.5)):
         x = put(engine, np.full(size, value, np.float32))
-        out, ones = engine.empty((size,)), put(engine, np.ones(size, np.float32))
+        out = engine.empty((size,))
+        ones = put(engine, np.ones(size, np.float32))
         gelu(engine, x, out)
         np.testing.assert_allclose(get(engine, out), np.float32(expected), rtol=1e-6)
         gelu_gradient(engine, ones, x, out)
@@ -65,8 +68,11 @@ def test_gelu_extreme_values(engine: Engine, size: int) -> None:
 @pytest.mark.parametrize("name", ACTIVATIONS)
 @pytest.mark.parametrize("size", [1, 17, 9001])
 def test_standalone_activations(engine: Engine, name: str, size: int) -> None:
-    x, grad_output = spread(1, size), normal(2, size)
-    out, exact, slope = engine.empty((size,)), np.empty(size), np.empty(size)
+    x = spread(1, size)
+    grad_output = normal(2, size)
+    out = engine.empty((size,))
+    exact = np.empty(size)
+    slope = np.empty(size)
     activate(engine, name, put(engine, x), out)
     code = ACTIVATIONS[name].code
     activations.activate_reference(x.astype(float), exact, code)
@@ -80,7 +86,8 @@ def test_standalone_activations(engine: Engine, name: str, size: int) -> None:
 
 
 def test_invalid_arguments_are_rejected(engine: Engine) -> None:
-    a, b = engine.empty((8,)), engine.empty((7,))
+    a = engine.empty((8,))
+    b = engine.empty((7,))
     with pytest.raises(KernelError, match="gelu: size mismatch, 8 vs 7"):
         gelu(engine, a, b)
     with pytest.raises(KernelError, match="size mismatch, 8 vs 7"):

@@ -63,7 +63,8 @@ def case(
     engine: Engine, shape: tuple[int, int, int, int], causal: bool, mask: np.ndarray | None = None
 ) -> Case:
     batch, steps, features, heads = shape
-    qkv, grad_output = normal(1, batch, steps, 3 * features), normal(2, batch, steps, features)
+    qkv = normal(1, batch, steps, 3 * features)
+    grad_output = normal(2, batch, steps, features)
     return Case(
         engine,
         heads,
@@ -120,7 +121,8 @@ def test_fully_masked_query_has_zero_output_and_gradient(engine: Engine) -> None
     attn = case(engine, (2, 4, 20, 1), True, mask)
     attn.forward()
     attn.backward()
-    out, grad = get(engine, attn.out), get(engine, attn.grad_qkv)
+    out = get(engine, attn.out)
+    grad = get(engine, attn.grad_qkv)
     assert (out[0, :2] == 0).all()
     assert (out[1] == 0).all()
     assert (grad[0, :2] == 0).all()
@@ -146,7 +148,8 @@ def test_large_scores_stay_finite_and_nan_stays_in_its_sequence(engine: Engine) 
 @pytest.mark.integration
 def test_matches_pytorch(engine: Engine, causal: bool) -> None:
     torch = pytest.importorskip("torch")
-    batch, steps, features, heads = shape = (2, 33, 32, 4)
+    shape = (2, 33, 32, 4)
+    batch, steps, features, heads = shape
     attn = case(engine, shape, causal)
     attn.forward()
     attn.backward()
@@ -165,7 +168,9 @@ def test_invalid_shapes_are_rejected(engine: Engine) -> None:
     def make(*shape: int) -> Array:
         return engine.empty(shape)
 
-    qkv, out, saved = make(2, 3, 12), make(2, 3, 4), make(12)
+    qkv = make(2, 3, 12)
+    out = make(2, 3, 4)
+    saved = make(12)
     with pytest.raises(KernelError, match="not divisible by 3"):
         attention(engine, qkv, out, saved, heads=3, causal=True)
     with pytest.raises(KernelError, match=r"expected shape \[12\], got \[6\]"):

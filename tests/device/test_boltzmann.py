@@ -22,7 +22,9 @@ def test_binarize(engine: Engine) -> None:
 def test_pseudo_likelihood_matches_exact_enumeration(
     engine: Engine, inputs: int, units: int
 ) -> None:
-    weights, bias, own = normal(1, inputs, units), normal(2, inputs), normal(3, units)
+    weights = normal(1, inputs, units)
+    bias = normal(2, inputs)
+    own = normal(3, units)
     states = np.array(list(itertools.product((0, 1), repeat=inputs)), np.float32)
     free = -states @ bias - np.logaddexp(0, states @ weights + own).sum(axis=1)
     x = states[np.arange(64) % len(states)]

@@ -14,7 +14,7 @@ from paramserver_kernels.errors import KernelError, MalformedPayload, NotFinite
 from paramserver_kernels.opencl import operations
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.opencl.operations import HostOperations
-from paramserver_kernels.ops.codecs import PIECE, Launcher, decode, encode
+from paramserver_kernels.ops.codecs import PIECE, KernelRunner, decode, encode
 from tests.harness.devices import without_inline_queue
 
 CODECS = [Codec("bf16"), Codec("int8"), Codec("int4"), Codec("top_k", 0.01), Codec("top_k", 0.5)]
@@ -23,7 +23,7 @@ LARGEST = np.finfo(np.float32).max
 
 
 @pytest.fixture(scope="module")
-def launch(opencl: OpenCLEngine) -> Launcher:
+def launch(opencl: OpenCLEngine) -> KernelRunner:
     with without_inline_queue() if opencl.device.inline is None else nullcontext():
         return HostOperations(opencl.info)
 
@@ -44,32 +44,35 @@ def inputs(rng: np.random.Generator, size: int) -> Iterator[np.ndarray]:
         yield np.asarray(pair, np.float32)
 
 
-def results(launch: Launcher | None, codec: Codec, pair: np.ndarray) -> dict[str, bytes]:
+def results(launch: KernelRunner | None, codec: Codec, pair: np.ndarray) -> dict[str, bytes]:
     """Run each variant of both operations, on arrays that are aligned to only four bytes."""
-    (values, other), words = pair, codec.layout(pair.shape[1]).words
+    values, other = pair
+    words = codec.layout(pair.shape[1]).words
     found = {"residual": other.copy()}
     for name, options in (
         ("plain", {}),
         ("push", {"residual": found["residual"]}),
         ("pull", {"base": other}),
     ):
-        payload, out = np.full(words + 1, 0xDEADBEEF, np.uint32), np.full(len(values) + 2, 7, "f4")
+        payload = np.full(words + 1, 0xDEADBEEF, np.uint32)
+        out = np.full(len(values) + 2, 7, "f4")
         encode(launch, codec, values, payload[1:], **options)
         decode(launch, codec, payload[1:], out[1:-1], base=options.get("base"))
         found |= {f"{name} payload": payload, f"{name} decoded": out}
     return {name: array.tobytes() for name, array in found.items()}
 
 
-def check(launch: Launcher, codec: Codec, rng: np.random.Generator, *sizes: int) -> None:
+def check(launch: KernelRunner, codec: Codec, rng: np.random.Generator, *sizes: int) -> None:
     for size in sizes:
         for case, pair in enumerate(inputs(rng, size)):
-            ours, expected = results(launch, codec, pair), results(None, codec, pair)
+            ours = results(launch, codec, pair)
+            expected = results(None, codec, pair)
             assert [name for name in ours if ours[name] != expected[name]] == [], (size, case)
 
 
 @each_codec
 def test_kernels_match_the_reference(
-    launch: Launcher, codec: Codec, rng: np.random.Generator
+    launch: KernelRunner, codec: Codec, rng: np.random.Generator
 ) -> None:
     check(launch, codec, rng, 1, 15, 17, 63, 64, 65, 255, 256, 257)
     pair = rng.integers(-99, 99, (2, 4097)).astype(np.float32)  # two blocks of top-k
@@ -79,7 +82,7 @@ def test_kernels_match_the_reference(
 @pytest.mark.heavy
 @each_codec
 def test_many_blocks_match_the_reference(
-    launch: Launcher, codec: Codec, rng: np.random.Generator
+    launch: KernelRunner, codec: Codec, rng: np.random.Generator
 ) -> None:
     check(launch, codec, rng, 4095, 4096, 4097, 2 * PIECE + 1)
 
@@ -101,8 +104,9 @@ def test_results_survive_contraction_and_flushed_denormals(
 
 @each_codec
 @pytest.mark.parametrize("bad", [np.nan, -np.inf, LARGEST])
-def test_what_is_not_finite_is_not_encoded(launch: Launcher, codec: Codec, bad: float) -> None:
-    values, payload = np.ones(300, np.float32), np.empty(codec.layout(300).words, np.uint32)
+def test_what_is_not_finite_is_not_encoded(launch: KernelRunner, codec: Codec, bad: float) -> None:
+    values = np.ones(300, np.float32)
+    payload = np.empty(codec.layout(300).words, np.uint32)
     values[-1] = bad
     for one in launch, None:
         with pytest.raises(NotFinite):
@@ -111,14 +115,16 @@ def test_what_is_not_finite_is_not_encoded(launch: Launcher, codec: Codec, bad: 
 
 @each_codec
 def test_any_payload_is_refused_or_decoded_alike(
-    launch: Launcher, codec: Codec, rng: np.random.Generator
+    launch: KernelRunner, codec: Codec, rng: np.random.Generator
 ) -> None:
-    base, refused = rng.standard_normal(70, np.float32), 0
+    base = rng.standard_normal(70, np.float32)
+    refused = 0
     valid = np.empty(codec.layout(70).words, np.uint32)
     encode(None, codec, base, valid)
     for half in (1, 69, 70, 0x0D7F, 0x0D80, 0x7BFF, 0x7C00, 0x7F7F, 0x7F80, 0x8000, 0xFFFF):
         for at in 0, 1, -2, -1:
-            payload, outs = valid.copy(), np.full((3, 70), 7, np.float32)
+            payload = valid.copy()
+            outs = np.full((3, 70), 7, np.float32)
             payload.view(np.uint16)[at] = half
             try:
                 decode(launch, codec, payload, outs[0], base=base)
@@ -134,7 +140,9 @@ def test_any_payload_is_refused_or_decoded_alike(
 
 
 def test_shapes_are_checked() -> None:
-    codec, values, payload = Codec("bf16"), np.ones(16, np.float32), np.empty(8, np.uint32)
+    codec = Codec("bf16")
+    values = np.ones(16, np.float32)
+    payload = np.empty(8, np.uint32)
     for arguments, options in (
         ((values, payload[:7]), {}),
         ((values[:0], payload), {}),
@@ -155,7 +163,9 @@ def test_runner_uses_the_device_for_large_arrays_unless_it_is_faulty(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    run, sizes, large = HostOperations.__call__, [], runners.MIN_KERNEL_SIZE
+    run = HostOperations.__call__
+    sizes = []
+    large = runners.MIN_KERNEL_SIZE
 
     def spy(self: HostOperations, *arguments: Any, **options: Any) -> None:
         run(self, *arguments, **options)
@@ -168,7 +178,9 @@ def test_runner_uses_the_device_for_large_arrays_unless_it_is_faulty(
     runner = CodecRunner(opencl.info)
     for name in get_args(CodecName):
         for size in large - 1, large:
-            codec, values, outs = Codec(name, 0.1), rng.random(size, np.float32), []
+            codec = Codec(name, 0.1)
+            values = rng.random(size, np.float32)
+            outs = []
             for one in runner, REFERENCE:
                 payload = np.empty(codec.layout(size).words, np.uint32)
                 outs.append(np.empty_like(values))

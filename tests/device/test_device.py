@@ -31,7 +31,8 @@ def filled(engine: OpenCLEngine, size: int, value: float) -> Array:
 
 def test_idle_device_runs_small_work_inline(inline: OpenCLEngine) -> None:
     device = inline.device
-    few, many = 1000.0, 10 * device_module.MAX_INLINE_NS
+    few = 1000.0
+    many = 10 * device_module.MAX_INLINE_NS
     assert device.should_run_inline(few)
     assert not device.should_run_inline(many)
     assert device.queue_for(True) is device.inline
@@ -58,8 +59,10 @@ def test_inline_threshold_grows_with_kernel_count(inline: OpenCLEngine) -> None:
 
 def test_order_is_preserved_across_queues(inline: OpenCLEngine) -> None:
     size = 1 << 20
-    large, small = inline.empty((size,)), inline.empty((16,))
-    host, sums = np.empty(size, np.float32), np.empty(16, np.float32)
+    large = inline.empty((size,))
+    small = inline.empty((16,))
+    host = np.empty(size, np.float32)
+    sums = np.empty(16, np.float32)
     for round_ in range(20):
         vectors.fill(inline, small, float(round_))
         vectors.fill(inline, large, float(round_))
@@ -107,7 +110,8 @@ def test_each_inline_launch_runs_once_although_the_native_call_fails(
         for shift in (1.0, 10.0, 100.0):
             vectors.affine(inline, counter, counter, shift=shift)
     inline.wait()
-    enqueue, calls = native_launch._ENQUEUE, []
+    enqueue = native_launch._ENQUEUE
+    calls = []
 
     def flaky(*arguments: object) -> int:
         calls.append(arguments)

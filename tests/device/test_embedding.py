@@ -33,12 +33,16 @@ def random_ids(table: tuple[int, int], shape: tuple[int, int]) -> np.ndarray:
 def test_lookup_and_gradient_of_repeated_ids(
     engine: Engine, table: tuple[int, int], shape: tuple[int, int]
 ) -> None:
-    ids, rows, depth = random_ids(table, shape), normal(1, *table), table[1]
-    out, features = engine.empty((*shape, depth)), put(engine, ids.astype(np.float32))
+    ids = random_ids(table, shape)
+    rows = normal(1, *table)
+    depth = table[1]
+    out = engine.empty((*shape, depth))
+    features = put(engine, ids.astype(np.float32))
     embedding(engine, put(engine, rows), features, out)
     np.testing.assert_array_equal(get(engine, out), rows[ids])
 
-    grad_output, grad_table = normal(2, *shape, depth), put(engine, normal(3, *table))
+    grad_output = normal(2, *shape, depth)
+    grad_table = put(engine, normal(3, *table))
     embedding_gradient(engine, put(engine, grad_output), features, grad_table)
     expected = np.zeros(table, np.float32)
     for index in np.ndindex(shape):
@@ -47,12 +51,11 @@ def test_lookup_and_gradient_of_repeated_ids(
 
 
 def test_gradient_matches_finite_differences() -> None:
-    table, ids = normal(1, 4, 3).astype(float), np.array([[0, 2], [2, 2], [1, 0]], float)
-    grad_output, out, actual = (
-        normal(2, 3, 2, 3).astype(float),
-        np.empty((3, 2, 3)),
-        np.empty((4, 3)),
-    )
+    table = normal(1, 4, 3).astype(float)
+    ids = np.array([[0, 2], [2, 2], [1, 0]], float)
+    grad_output = normal(2, 3, 2, 3).astype(float)
+    out = np.empty((3, 2, 3))
+    actual = np.empty((4, 3))
 
     def objective() -> float:
         embedding_reference(table, ids, out, 4, 3)
@@ -66,7 +69,8 @@ def test_invalid_id_gives_nan_and_no_gradient(engine: Engine) -> None:
     rows = normal(1, 3, 17)
     rows[1, 3] = np.nan
     ids = put(engine, np.array([[0, 3, np.nan, 0.5], [-1, 1, np.inf, 2]], np.float32))
-    out, grad_table = engine.empty((2, 4, 17)), engine.empty((3, 17))
+    out = engine.empty((2, 4, 17))
+    grad_table = engine.empty((3, 17))
     embedding(engine, put(engine, rows), ids, out)
     nan = np.isnan(get(engine, out))
     assert nan.sum(axis=2).tolist() == [[0, 17, 17, 17], [17, 1, 17, 0]]
@@ -75,7 +79,9 @@ def test_invalid_id_gives_nan_and_no_gradient(engine: Engine) -> None:
 
 
 def test_invalid_shapes_are_rejected(engine: Engine) -> None:
-    table, ids, out = engine.empty((5, 3)), engine.empty((2,)), engine.empty((2, 3))
+    table = engine.empty((5, 3))
+    ids = engine.empty((2,))
+    out = engine.empty((2, 3))
     with pytest.raises(KernelError, match=r"expected shape \[2, 3\]"):
         embedding(engine, table, ids, engine.empty((2, 4)))
     with pytest.raises(KernelError, match="expected float32, got int32"):

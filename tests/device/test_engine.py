@@ -21,23 +21,33 @@ class Step:
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
-        self.host_x, self.host_labels = normal(1, 32, 20), np.zeros(32, np.int32)
+        self.host_x = normal(1, 32, 20)
+        self.host_labels = np.zeros(32, np.int32)
         self.host_stats = np.zeros(2, np.float32)
-        self.x, self.labels = engine.empty((32, 20)), engine.empty((32,), np.int32)
-        self.first, self.second = put(engine, normal(2, 20, 30)), put(engine, normal(3, 30, 10))
+        self.x = engine.empty((32, 20))
+        self.labels = engine.empty((32,), np.int32)
+        self.first = put(engine, normal(2, 20, 30))
+        self.second = put(engine, normal(3, 30, 10))
         self.bias = put(engine, normal(4, 30))
-        self.hidden, self.logits = engine.empty((32, 30)), engine.empty((32, 10))
-        self.grad_output, self.grad_hidden = engine.empty((32, 10)), engine.empty((32, 30))
+        self.hidden = engine.empty((32, 30))
+        self.logits = engine.empty((32, 10))
+        self.grad_output = engine.empty((32, 10))
+        self.grad_hidden = engine.empty((32, 30))
         self.gradient = engine.empty((20 * 30 + 30 + 30 * 10,))
-        self.stats, self.flag = engine.empty((2,)), put(engine, np.ones(1, np.int32))
-        self.rows, self.sums = losses.workspace(engine, 32), reductions.workspace(engine, 930)
-        self.noise, self.rng_state = engine.empty((32, 30)), put(engine, random.rng_state(1, 2, 3))
+        self.stats = engine.empty((2,))
+        self.flag = put(engine, np.ones(1, np.int32))
+        self.rows = losses.workspace(engine, 32)
+        self.sums = reductions.workspace(engine, 930)
+        self.noise = engine.empty((32, 30))
+        self.rng_state = put(engine, random.rng_state(1, 2, 3))
         self.optimizer = engine.optimizer(OptimizerSpec("momentum"))
-        self.weights, self.velocity = put(engine, normal(5, 930)), engine.empty((930,))
+        self.weights = put(engine, normal(5, 930))
+        self.velocity = engine.empty((930,))
         self.moved = engine.empty((930,))
 
     def run(self) -> None:
-        engine, gradient = self.engine, self.gradient
+        engine = self.engine
+        gradient = self.gradient
         engine.upload(self.x, self.host_x)
         engine.upload(self.labels, self.host_labels)
         vectors.fill(engine, self.noise, 0.5)
@@ -123,7 +133,8 @@ def test_arrays_of_another_engine_are_rejected(opencl: OpenCLEngine) -> None:
     from paramserver_kernels.reference.engine import NumpyEngine
 
     other = NumpyEngine(numpy_device())
-    mine, foreign = opencl.empty((2, 2)), other.empty((2, 2))
+    mine = opencl.empty((2, 2))
+    foreign = other.empty((2, 2))
     with pytest.raises(KernelError, match="does not belong to this engine"):
         opencl.matmul(mine, foreign, mine)
     with pytest.raises(KernelError, match="another engine"):

@@ -103,7 +103,8 @@ def test_asynchronous_failure_is_raised_by_wait(
     monkeypatch.setattr(opencl.device, "inline", None)  # the inline queue is synchronous
     if opencl.info.platform != POCL:
         pytest.skip(f"{opencl.info.platform} does not fail commands that wait for a failed event")
-    array, host = opencl.empty((4,)), np.zeros(4, np.float32)
+    array = opencl.empty((4,))
+    host = np.zeros(4, np.float32)
     fill(opencl, array, 1.0)
     opencl.wait()
     gate = cl.UserEvent(opencl.device.context)

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.factory import open_engine
 from paramserver_kernels.ops import grouped_convolution as grouped
@@ -14,15 +14,21 @@ from tests.device.arrays import get, normal, put
 @pytest.mark.parametrize(
     ("channels", "filters", "groups", "plane", "window"),
     [
-        (3, 3, 3, (4, 37), Window((3, 3), padding=(1, 1))),
-        (4, 6, 2, (7, 9), Window((2, 3), (2, 3), (1, 2), (2, 1))),
-        (2, 4, 2, (1, 2), Window((3, 5), (1, 2), (2, 4), (1, 2))),
+        (3, 3, 3, (4, 37), SlidingWindow((3, 3), padding=(1, 1))),
+        (4, 6, 2, (7, 9), SlidingWindow((2, 3), (2, 3), (1, 2), (2, 1))),
+        (2, 4, 2, (1, 2), SlidingWindow((3, 5), (1, 2), (2, 4), (1, 2))),
     ],
 )
 def test_grouped_convolution_matches_block_diagonal_weights(
-    engine: Engine, channels: int, filters: int, groups: int, plane: tuple[int, int], window: Window
+    engine: Engine,
+    channels: int,
+    filters: int,
+    groups: int,
+    plane: tuple[int, int],
+    window: SlidingWindow,
 ) -> None:
-    x, bias = normal(1, 2, channels, *plane), normal(2, filters)
+    x = normal(1, 2, channels, *plane)
+    bias = normal(2, filters)
     weights = normal(3, filters, channels // groups, *window.size)
     grad = normal(4, 2, filters, *window.output_size(plane))
     blocks = np.kron(np.eye(groups), np.ones((filters // groups, channels // groups))) > 0
@@ -52,4 +58,4 @@ def test_grouped_convolution_matches_block_diagonal_weights(
 def test_channels_must_split_into_the_groups(engine: Engine) -> None:
     x, weights, out = (engine.empty(shape) for shape in ((1, 4, 1, 1), (3, 2, 1, 1), (1, 3, 1, 1)))
     with pytest.raises(KernelError, match="F a multiple of the groups"):
-        grouped.grouped_convolve_backward_filter(engine, x, out, weights, Window((1, 1)))
+        grouped.grouped_convolve_backward_filter(engine, x, out, weights, SlidingWindow((1, 1)))

@@ -12,7 +12,8 @@ from tests.device.arrays import get, normal
 
 
 def test_put_and_fetch_round_trip(engine: Engine) -> None:
-    source, result = engine.staging((5, 7)), engine.staging((5, 7))
+    source = engine.staging((5, 7))
+    result = engine.staging((5, 7))
     x = normal(1, 5, 7)
     for offset in range(3):
         source.put(x + np.float32(offset))
@@ -37,7 +38,8 @@ def test_put_does_not_affect_earlier_operations(engine: Engine) -> None:
     zeros = engine.empty((1 << 20,))
     vectors.fill(engine, zeros, 0.0)
     engine.wait()
-    first, second = normal(1, 1 << 20), normal(2, 1 << 20)
+    first = normal(1, 1 << 20)
+    second = normal(2, 1 << 20)
     outs = [engine.empty((1 << 20,)) for _ in range(2)]
     for values, out in zip((first, second), outs, strict=True):
         shared.put(values)
@@ -59,7 +61,8 @@ def test_staging_memory_stays_alive_while_in_use(engine: Engine) -> None:
     first = (np.arange(size) % 1000).astype(np.float32)
 
     def enqueue() -> Array:
-        shared, out = engine.staging((size,)), engine.empty((size,))
+        shared = engine.staging((size,))
+        out = engine.empty((size,))
         shared.put(first)
         vectors.fill(engine, out, 1.0)
         for _ in range(20):

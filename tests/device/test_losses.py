@@ -44,7 +44,8 @@ def run_loss(
     engine: Engine, name: str, output: np.ndarray, target: np.ndarray, *weight: float
 ) -> tuple[np.ndarray, np.ndarray]:
     """Run a loss on an engine; return its gradient and stats."""
-    grad_output, stats = engine.empty(output.shape), engine.empty((2,))
+    grad_output = engine.empty(output.shape)
+    stats = engine.empty((2,))
     rows = losses.workspace(engine, len(output))
     loss: Callable[..., None] = getattr(losses, name)
     loss(engine, put(engine, output), put(engine, target), grad_output, stats, rows, *weight)
@@ -55,7 +56,8 @@ def reference_result(
     name: str, output: np.ndarray, target: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray]:
     """Return the float64 reference's gradient, and each example's loss and correctness flag."""
-    grad_output, rows = np.empty(output.shape), np.empty((2, len(output)))
+    grad_output = np.empty(output.shape)
+    rows = np.empty((2, len(output)))
     reference: Callable[..., None] = getattr(losses, f"{name}_reference")
     exact = target if name in LABELED else target.astype(float)
     reference(output.astype(float), exact, grad_output, rows, output.shape[1])
@@ -91,7 +93,8 @@ def test_loss_and_gradient_match_float64(
 @pytest.mark.parametrize("name", NAMES)
 def test_reference_matches_formula_and_finite_differences(name: str) -> None:
     output, target = example(name, (9, 5), 1.0)
-    output, grad_output = output.astype(float), np.empty(output.shape)
+    grad_output = np.empty(output.shape)
+    output = output.astype(float)
     grad_output, rows = reference_result(name, output, target)
     for row in range(9):
         exact = target[row] if name in LABELED else target[row].astype(float)
@@ -189,8 +192,11 @@ def test_class_weights_scale_each_example(engine: Engine, name: str, dtype: type
     expected, rows = reference_result(name, output, labels)
     weights = np.linspace(0.25, 8, 17, dtype=np.float32)
     factors = weights[labels] * 0.5
-    labels[3], factors[3], rows[1, 3] = -1, 0, 0
-    grad, stats = engine.empty(output.shape), engine.empty((2,))
+    labels[3] = -1
+    factors[3] = 0
+    rows[1, 3] = 0
+    grad = engine.empty(output.shape)
+    stats = engine.empty((2,))
     arrays = put(engine, output), put(engine, labels.astype(dtype)), grad, stats
     getattr(losses, name)(engine, *arrays, losses.workspace(engine, 129), 0.5, put(engine, weights))
     np.testing.assert_allclose(get(engine, grad), expected * factors[:, None], atol=1e-5)
@@ -202,7 +208,8 @@ def test_sample_weights_scale_each_example(engine: Engine, name: str) -> None:
     output, target = example(name, (129, 17), 2.0)
     expected, rows = reference_result(name, output, target)
     weights = np.linspace(0, 3, 129, dtype=np.float32)
-    grad, stats = engine.empty(output.shape), engine.empty((2,))
+    grad = engine.empty(output.shape)
+    stats = engine.empty((2,))
     arrays = put(engine, output), put(engine, target), grad, stats, losses.workspace(engine, 129)
     getattr(losses, name)(engine, *arrays, sample_weights=put(engine, weights))
     np.testing.assert_allclose(get(engine, grad), expected * weights[:, None], atol=1e-5)
@@ -210,9 +217,12 @@ def test_sample_weights_scale_each_example(engine: Engine, name: str) -> None:
 
 
 def test_invalid_shapes_are_rejected(engine: Engine) -> None:
-    logits, stats = engine.empty((3, 4)), engine.empty((2,))
-    rows, labels = losses.workspace(engine, 3), engine.empty((3,), np.int32)
-    labeled, dense = losses.softmax_cross_entropy, losses.mean_absolute_error
+    logits = engine.empty((3, 4))
+    stats = engine.empty((2,))
+    rows = losses.workspace(engine, 3)
+    labels = engine.empty((3,), np.int32)
+    labeled = losses.softmax_cross_entropy
+    dense = losses.mean_absolute_error
     with pytest.raises(KernelError, match=r"expected shape \[3\]"):
         labeled(engine, logits, engine.empty((4,), np.int32), logits, stats, rows)
     with pytest.raises(KernelError, match="labels: expected int32"):

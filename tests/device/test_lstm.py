@@ -38,7 +38,8 @@ class Case:
         self.mask = None if mask is None else put(engine, mask)
         self.x = put(engine, normal(4, batch, steps, inputs) * np.float32(spread))
         self.grad_output = put(engine, normal(5, batch, steps, units))
-        self.out, self.grad_input = engine.empty(self.grad_output.shape), engine.empty(self.x.shape)
+        self.out = engine.empty(self.grad_output.shape)
+        self.grad_input = engine.empty(self.x.shape)
         self.saved = engine.empty((lstm_saved_size(batch, steps, units),))
         self.scratch = engine.empty((lstm_workspace_size(batch, units),))
         self.gradients = LstmWeights(
@@ -73,7 +74,8 @@ def step_mask(batch: int, steps: int) -> np.ndarray:
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 def test_matches_float64(engine: Engine, shape: tuple[int, int, int, int], masked: bool) -> None:
     mask = step_mask(*shape[:2]) if masked else None
-    actual, exact = Case(engine, shape, mask), Case(Float64Engine(), shape, mask)
+    actual = Case(engine, shape, mask)
+    exact = Case(Float64Engine(), shape, mask)
     for case in (actual, exact):
         case.forward()
         case.backward()
@@ -124,12 +126,14 @@ def test_masked_steps_carry_state_over(engine: Engine) -> None:
     """The unmasked steps give the same output as a sequence without the masked ones."""
     mask = np.array([[0, 1, 0, 0, 1, 1, 0]], np.float32)
     counted = np.flatnonzero(mask[0])
-    case, alone = Case(engine, (1, 7, 3, 18), mask), Case(engine, (1, 3, 3, 18))
+    case = Case(engine, (1, 7, 3, 18), mask)
+    alone = Case(engine, (1, 3, 3, 18))
     engine.upload(alone.x, get(engine, case.x)[:, counted].copy())
     engine.wait()
     for one in (case, alone):
         one.forward()
-    out, expected = get(engine, case.out)[0], get(engine, alone.out)[0]
+    out = get(engine, case.out)[0]
+    expected = get(engine, alone.out)[0]
     assert (out[0] == 0).all()
     np.testing.assert_allclose(out[counted], expected, atol=1e-6)
     np.testing.assert_array_equal(out[[2, 3, 6]], out[[1, 1, 5]])
@@ -139,7 +143,8 @@ def test_weight_gradients_can_be_skipped(engine: Engine) -> None:
     case = Case(engine, (3, 3, 5, 7))
     case.forward()
     case.backward()
-    expected, grad_input = get(engine, case.grad_input), engine.empty(case.x.shape)
+    expected = get(engine, case.grad_input)
+    grad_input = engine.empty(case.x.shape)
     case.forward()
     arrays = (case.grad_output, case.x, case.saved, case.scratch, None)
     lstm_gradient(engine, case.weights, *arrays, grad_input=grad_input)
@@ -202,12 +207,10 @@ def test_invalid_shapes_are_rejected(engine: Engine) -> None:
         return engine.empty(shape)
 
     weights = LstmWeights(make(3, 8), make(2, 8), make(8))
-    x, out, saved, scratch = (
-        make(5, 4, 3),
-        make(5, 4, 2),
-        make(240),
-        make(lstm_workspace_size(5, 2)),
-    )
+    x = make(5, 4, 3)
+    out = make(5, 4, 2)
+    saved = make(240)
+    scratch = make(lstm_workspace_size(5, 2))
     with pytest.raises(KernelError, match=r"expected shape \[240\], got \[200\]"):
         lstm(engine, weights, x, out, make(200), scratch)
     with pytest.raises(KernelError, match=r"expected shape \[5, 4, 3\]"):

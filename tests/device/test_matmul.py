@@ -33,7 +33,8 @@ SHAPES = [
 
 
 def operands(layout: GemmLayout, m: int, n: int, k: int) -> tuple[np.ndarray, np.ndarray]:
-    a, b = normal(1, m, k), normal(2, k, n)
+    a = normal(1, m, k)
+    b = normal(2, k, n)
     return (a.T.copy() if layout == "tn" else a), (b.T.copy() if layout == "nt" else b)
 
 
@@ -46,7 +47,8 @@ def test_matmul_is_within_rounding_error_bound(
     a, b = operands(layout, m, n, k)
     out = engine.empty((m, n))
     engine.matmul(put(engine, a), put(engine, b), out, layout=layout)
-    exact, size = np.empty((m, n)), np.empty((m, n))
+    exact = np.empty((m, n))
+    size = np.empty((m, n))
     reference.matmul(a.astype(float), b.astype(float), exact, layout=layout)
     reference.matmul(np.abs(a.astype(float)), np.abs(b.astype(float)), size, layout=layout)
     bound = (k + 1) * 2.0**-24 * size  # Higham, Accuracy and Stability, section 3.5
@@ -75,7 +77,8 @@ def test_epilogue_matches_reference(
     m, n, k = shape
     a, b = operands(layout, m, n, k)
     a *= np.float32(0.2)
-    bias, y = normal(3, n), np.tanh(normal(4, m, n))
+    bias = normal(3, n)
+    y = np.tanh(normal(4, m, n))
     expected = np.empty((m, n))
     wide = [array.astype(float) for array in (a, b, bias, y)]
     host_derivative = None if derivative is None else (derivative, wide[3])
@@ -95,8 +98,10 @@ def test_row_is_independent_of_batch_size_and_position(
     opencl: OpenCLEngine, layout: GemmLayout
 ) -> None:
     # The numpy engine does not guarantee this, because it uses BLAS.
-    n, k = 77, 600
-    a, b = normal(1, 200, k), normal(2, k, n)
+    n = 77
+    k = 600
+    a = normal(1, 200, k)
+    b = normal(2, k, n)
     right = put(opencl, b.T if layout == "nt" else b)
     whole = None
     for first, m in ((0, 200), (0, 1), (5, 3), (64, 136), (7, 33), (71, 129)):
@@ -110,8 +115,11 @@ def test_row_is_independent_of_batch_size_and_position(
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_partial_tiles_match_full_tiles(opencl: OpenCLEngine, layout: GemmLayout) -> None:
-    n, k = 17, 300  # two blocks of K
-    a, b = normal(1, 90, k), normal(2, k, n)
+    # two blocks of K
+    n = 17
+    k = 300
+    a = normal(1, 90, k)
+    b = normal(2, k, n)
     right = put(opencl, b.T if layout == "nt" else b)
     results = {}
     cpu = opencl.info.type == "cpu"  # a GPU's tiles end at multiples of 16
@@ -126,8 +134,10 @@ def test_partial_tiles_match_full_tiles(opencl: OpenCLEngine, layout: GemmLayout
 
 @pytest.mark.heavy
 def test_column_is_independent_of_panel_and_layout(opencl: OpenCLEngine) -> None:
-    m, k = 19, 700
-    a, b = normal(1, m, k), normal(2, k, 130)
+    m = 19
+    k = 700
+    a = normal(1, m, k)
+    b = normal(2, k, 130)
     results = {}
     for n, layout in itertools.product((130, 97, 48, 33, 16, 10, 1), LAYOUTS):
         right = b[:, :n]
@@ -161,13 +171,16 @@ def test_column_sums_have_a_fixed_order(
 ) -> None:
     a, b = operands(layout, *shape)
     m, n, k = shape
-    out, alone = engine.empty((m, n)), engine.empty((m, n))
+    out = engine.empty((m, n))
+    alone = engine.empty((m, n))
     around = put(engine, np.full(n + 20, 7, np.float32))
-    left, right = put(engine, a), put(engine, b)
+    left = put(engine, a)
+    right = put(engine, b)
     engine.matmul(left, right, out, layout=layout, column_sums=around.view(10, (n,)))
     engine.matmul(left, right, alone, layout=layout)
     actual = get(engine, around)
-    rows, size = b.T if layout == "nt" else b, 256 if engine.info.type == "gpu" else k
+    rows = b.T if layout == "nt" else b
+    size = 256 if engine.info.type == "gpu" else k
     summed = np.zeros(n, np.float32)
     for first in range(0, k, size):
         summed += np.add.accumulate(rows[first : first + size])[-1]
@@ -239,8 +252,10 @@ def test_checks_reach_every_grid_of_a_gpu() -> None:
 def test_views_with_offsets(engine: Engine) -> None:
     flat = normal(5, 3 + 20 * 30 + 30)
     store = put(engine, flat)
-    weights, bias = store.view(3, (20, 30)), store.view(603, (30,))
-    x, gradient = normal(6, 9, 20), engine.empty((flat.size,))
+    weights = store.view(3, (20, 30))
+    bias = store.view(603, (30,))
+    x = normal(6, 9, 20)
+    gradient = engine.empty((flat.size,))
     out = engine.empty((9, 30))
     left = put(engine, x)
     engine.matmul(left, weights, out, Epilogue(bias, "relu"))
@@ -264,7 +279,9 @@ def test_relu_propagates_nan(engine: Engine) -> None:
 
 
 def test_invalid_arguments_are_rejected(engine: Engine) -> None:
-    a, b, out = engine.empty((3, 4)), engine.empty((4, 5)), engine.empty((3, 5))
+    a = engine.empty((3, 4))
+    b = engine.empty((4, 5))
+    out = engine.empty((3, 5))
     with pytest.raises(KernelError, match=r"layout nt: \[3, 4\] x \[4, 5\]"):
         engine.matmul(a, b, out, layout="nt")
     with pytest.raises(KernelError, match="bias"):

@@ -14,7 +14,8 @@ def test_columns_above_limit_are_rescaled(engine: Engine, rows: int, columns: in
     w, grad_output = (normal(seed, rows * columns).reshape(rows, columns) for seed in (1, 2))
     norms = np.linalg.norm(w.astype(float), axis=0)
     limit = float(np.median(norms)) * 0.999
-    weights, out = put(engine, w), engine.empty(w.shape)
+    weights = put(engine, w)
+    out = engine.empty(w.shape)
     max_norm(engine, weights, out, limit=limit)
     factors = np.minimum(1, limit / norms)
     np.testing.assert_allclose(get(engine, out), w * factors, rtol=1e-5)

@@ -35,7 +35,8 @@ def test_arrays_are_combined(
     engine: Engine, kind: Combination, count: int, shape: tuple[int, ...]
 ) -> None:
     hosts = [normal(seed, *shape) for seed in range(count)]
-    arrays, out = [put(engine, host) for host in hosts], engine.empty(shape)
+    arrays = [put(engine, host) for host in hosts]
+    out = engine.empty(shape)
     merge.combine(engine, kind, arrays, out)
     expected = combined(kind, hosts)
     np.testing.assert_allclose(get(engine, out), expected, rtol=1e-6, atol=1e-6)
@@ -50,7 +51,9 @@ def test_combine_gradient(engine: Engine, kind: Combination, count: int) -> None
     hosts = [normal(seed, 5, 21) for seed in range(count + 1)]
     *arrays, grad_output = (put(engine, host) for host in hosts)
     *doubles, exact_grad = (put(exact, host) for host in hosts)
-    value, actual, added = exact.empty((5, 21)), exact.empty((5, 21)), engine.empty((5, 21))
+    value = exact.empty((5, 21))
+    actual = exact.empty((5, 21))
+    added = engine.empty((5, 21))
 
     def objective() -> float:
         merge.combine(exact, kind, doubles, value)
@@ -66,7 +69,8 @@ def test_combine_gradient(engine: Engine, kind: Combination, count: int) -> None
 def test_max_gradient_ties_go_to_first_input(engine: Engine) -> None:
     hosts = np.array([[0, 2, 1, 3], [0, 2, 3, 1], [0, 1, 3, 3]], np.float32)
     hosts = np.tile(hosts, (1, 5))
-    arrays, ones = [put(engine, host) for host in hosts], put(engine, np.ones(20, np.float32))
+    arrays = [put(engine, host) for host in hosts]
+    ones = put(engine, np.ones(20, np.float32))
     actual = []
     for by in range(3):
         out = engine.empty((20,))
@@ -78,8 +82,10 @@ def test_max_gradient_ties_go_to_first_input(engine: Engine) -> None:
 def test_combine_propagates_nan(engine: Engine) -> None:
     for index in (0, 1):
         hosts = np.zeros((2, 37), np.float32)
-        hosts[index, 3], hosts[index, 36] = np.nan, np.nan
-        arrays, out = [put(engine, host) for host in hosts], engine.empty((37,))
+        hosts[index, 3] = np.nan
+        hosts[index, 36] = np.nan
+        arrays = [put(engine, host) for host in hosts]
+        out = engine.empty((37,))
         for kind in KINDS:
             merge.combine(engine, kind, arrays, out)
             assert np.flatnonzero(np.isnan(get(engine, out))).tolist() == [3, 36]
@@ -87,7 +93,8 @@ def test_combine_propagates_nan(engine: Engine) -> None:
 
 @pytest.mark.parametrize(("narrow", "wide", "at"), [(1, 1, 0), (3, 7, 2), (40, 100, 60), (5, 5, 0)])
 def test_copy_columns_in_both_directions(engine: Engine, narrow: int, wide: int, at: int) -> None:
-    part, whole = normal(1, 9, narrow), normal(2, 9, wide)
+    part = normal(1, 9, narrow)
+    whole = normal(2, 9, wide)
     columns = slice(at, at + narrow)
     out = put(engine, whole)
     merge.copy_columns(engine, put(engine, part), out, at)
@@ -109,8 +116,10 @@ def test_matrices_are_transposed(engine: Engine, shape: tuple[int, int, int]) ->
 
 @pytest.mark.parametrize("size", [1, 17, 4097])
 def test_affine(engine: Engine, size: int) -> None:
-    x, before = normal(1, size), normal(2, size)
-    array, out = put(engine, x), put(engine, before)
+    x = normal(1, size)
+    before = normal(2, size)
+    array = put(engine, x)
+    out = put(engine, before)
     vectors.affine(engine, array, out, accumulate=True)
     np.testing.assert_array_equal(get(engine, out), before + x)
     vectors.affine(engine, array, array, scale=-0.3, shift=2)
@@ -121,15 +130,18 @@ class Pair:
     """Matrices a and b on an engine; one row of a is zero and another equals b's."""
 
     def __init__(self, engine: Engine, shape: tuple[int, int]) -> None:
-        a, b = normal(1, *shape), normal(2, *shape)
+        a = normal(1, *shape)
+        b = normal(2, *shape)
         if shape[0] > 2:
-            a[1], a[2] = 0, b[2]
-        self.engine, self.a, self.b = engine, put(engine, a), put(engine, b)
-        self.grad_output, self.grad_distance = (
-            put(engine, normal(3, *shape)),
-            put(engine, normal(4, shape[0], 1)),
-        )
-        self.unit, self.distance = engine.empty(shape), engine.empty((shape[0], 1))
+            a[1] = 0
+            a[2] = b[2]
+        self.engine = engine
+        self.a = put(engine, a)
+        self.b = put(engine, b)
+        self.grad_output = put(engine, normal(3, *shape))
+        self.grad_distance = put(engine, normal(4, shape[0], 1))
+        self.unit = engine.empty(shape)
+        self.distance = engine.empty((shape[0], 1))
         self.grad_a, self.grad_b, self.grad_x = (put(engine, normal(5, *shape)) for _ in range(3))
 
     def forward(self) -> None:
@@ -137,7 +149,8 @@ class Pair:
         merge.distance(self.engine, self.a, self.b, self.distance)
 
     def backward(self) -> None:
-        engine, by = self.engine, self.grad_distance
+        engine = self.engine
+        by = self.grad_distance
         merge.l2_normalize_gradient(engine, self.grad_output, self.a, self.grad_x)
         merge.distance_gradient(engine, by, self.a, self.b, self.grad_a)
         merge.distance_gradient(engine, by, self.b, self.a, self.grad_b)
@@ -145,12 +158,14 @@ class Pair:
 
 @pytest.mark.parametrize("shape", ROWS, ids=str)
 def test_l2_normalize_and_distance_match_float64(engine: Engine, shape: tuple[int, int]) -> None:
-    actual, exact = Pair(engine, shape), Pair(Float64Engine(), shape)
+    actual = Pair(engine, shape)
+    exact = Pair(Float64Engine(), shape)
     for pair in (actual, exact):
         pair.forward()
         pair.backward()
     for name in ("unit", "distance", "grad_x", "grad_a", "grad_b"):
-        got, expected = get(engine, getattr(actual, name)), as_numpy(getattr(exact, name))
+        got = get(engine, getattr(actual, name))
+        expected = as_numpy(getattr(exact, name))
         np.testing.assert_allclose(got, expected, rtol=1e-5, atol=2e-6, err_msg=name)
     if shape[0] > 2:
         assert (get(engine, actual.unit)[1] == 0).all()

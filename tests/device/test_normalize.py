@@ -30,13 +30,18 @@ class Case:
         self.by = by
         columns = shape[1]
         x = normal(1, *shape) * np.float32(2) + np.float32(offset)
-        self.x, self.grad_output = put(engine, x), put(engine, normal(2, *shape))
-        self.gain, self.bias = put(engine, normal(3, columns)), put(engine, normal(4, columns))
-        self.out, self.grad_x = engine.empty(shape), engine.empty(shape)
-        self.grad_gain, self.grad_bias = engine.empty((columns,)), engine.empty((columns,))
+        self.x = put(engine, x)
+        self.grad_output = put(engine, normal(2, *shape))
+        self.gain = put(engine, normal(3, columns))
+        self.bias = put(engine, normal(4, columns))
+        self.out = engine.empty(shape)
+        self.grad_x = engine.empty(shape)
+        self.grad_gain = engine.empty((columns,))
+        self.grad_bias = engine.empty((columns,))
         self.moments = engine.empty((2, shape[0] if by == "rows" else columns))
         start = np.repeat(np.array([[0], [1]], np.float32), columns, axis=1)
-        self.running, self.sums = put(engine, start), batch_sums(engine, shape)
+        self.running = put(engine, start)
+        self.sums = batch_sums(engine, shape)
         self.running_update = engine.empty((2, columns))
 
     def forward(self) -> None:
@@ -63,7 +68,8 @@ CASES = [("rows", shape) for shape in ROWS] + [("channels", shape) for shape in 
 @pytest.mark.parametrize(("by", "shape"), CASES, ids=str)
 @pytest.mark.parametrize("offset", [0.0, 300.0])
 def test_matches_float64(engine: Engine, by: str, shape: tuple[int, ...], offset: float) -> None:
-    actual, exact = Case(engine, shape, by, offset), Case(Float64Engine(), shape, by, offset)
+    actual = Case(engine, shape, by, offset)
+    exact = Case(Float64Engine(), shape, by, offset)
     for case in (actual, exact):
         case.forward()
         case.backward()
@@ -101,12 +107,18 @@ def test_batch_norm_standardizes_and_updates_running_stats(
     engine: Engine, shape: tuple[int, ...]
 ) -> None:
     x = normal(5, *shape) * 3 + 7
-    channels, others = shape[1], (0, *range(2, len(shape)))
-    ones, zeros = np.ones(channels, np.float32), np.zeros(channels, np.float32)
-    gain, bias = put(engine, ones), put(engine, zeros)
-    before, array = np.stack((zeros, ones)), put(engine, x)
-    running, change = put(engine, before), engine.empty((2, channels))
-    moments, out = engine.empty((2, channels)), engine.empty(shape)
+    channels = shape[1]
+    others = (0, *range(2, len(shape)))
+    ones = np.ones(channels, np.float32)
+    zeros = np.zeros(channels, np.float32)
+    gain = put(engine, ones)
+    bias = put(engine, zeros)
+    before = np.stack((zeros, ones))
+    array = put(engine, x)
+    running = put(engine, before)
+    change = engine.empty((2, channels))
+    moments = engine.empty((2, channels))
+    out = engine.empty(shape)
     sums = batch_sums(engine, shape)
     batch_norm(engine, array, gain, bias, out, moments, sums)
     y = get(engine, out).astype(float)
@@ -116,7 +128,8 @@ def test_batch_norm_standardizes_and_updates_running_stats(
     np.testing.assert_array_equal(get(engine, running), before)
     # Shards subtract the pushed update divided by the batch size.
     after = before - get(engine, change) / shape[0]
-    mean, variance = x.mean(axis=others), x.var(axis=others, ddof=1)
+    mean = x.mean(axis=others)
+    variance = x.var(axis=others, ddof=1)
     expected = np.stack((0.25 * mean, 0.75 + 0.25 * variance))
     np.testing.assert_allclose(after, expected, rtol=1e-5)
     batch_norm_inference(engine, array, gain, bias, put(engine, after), out, moments)
@@ -146,14 +159,16 @@ def test_grad_input_may_alias_grad_output(engine: Engine) -> None:
         case = Case(engine, shape, by, 0.0)
         case.forward()
         case.backward()
-        expected, case.grad_x = get(engine, case.grad_x), case.grad_output
+        expected = get(engine, case.grad_x)
+        case.grad_x = case.grad_output
         case.backward()
         np.testing.assert_array_equal(get(engine, case.grad_output), expected)
 
 
 def test_constant_input_does_not_divide_by_zero(engine: Engine) -> None:
     x = put(engine, np.full((4, 6), 3, np.float32))
-    gain, bias = put(engine, np.ones(6, np.float32)), put(engine, np.full(6, 2, np.float32))
+    gain = put(engine, np.ones(6, np.float32))
+    bias = put(engine, np.full(6, 2, np.float32))
     out = engine.empty((4, 6))
     layer_norm(engine, x, gain, bias, out, engine.empty((2, 4)))
     assert (get(engine, out) == 2).all()

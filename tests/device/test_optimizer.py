@@ -20,7 +20,8 @@ from paramserver_kernels.optimizer import (
 from paramserver_kernels.reference.optimizer import ReferenceOptimizer
 from tests.device.arrays import normal
 
-RATE, SCALE = 0.05, 0.25
+RATE = 0.05
+SCALE = 0.25
 PENALTIES = [(0.0, 0.0), (0.01, 0.0), (0.0, 0.02)]
 """Weight decay and L1."""
 
@@ -28,7 +29,8 @@ PENALTIES = [(0.0, 0.0), (0.01, 0.0), (0.0, 0.02)]
 def values_with_zeros(seed: int, size: int) -> np.ndarray:
     """Return normally distributed values interspersed with +0 and -0."""
     values = normal(seed, size)
-    values[4::9], values[5::9] = 0.0, -0.0
+    values[4::9] = 0.0
+    values[5::9] = -0.0
     return values
 
 
@@ -37,7 +39,8 @@ def textbook_update(
 ) -> np.ndarray:
     """Apply an optimizer in float64 using its published formula."""
     w = weights.astype(float)
-    m, v = np.zeros_like(w), np.zeros_like(w)
+    m = np.zeros_like(w)
+    v = np.zeros_like(w)
     for step, gradient in enumerate(gradients, 1):
         g = gradient.astype(float) * SCALE
         if spec.name == "adamw":
@@ -125,11 +128,13 @@ def test_addend_is_bit_identical_to_adding_first(
 ) -> None:
     monkeypatch.setattr(optimizers, "REFERENCE_THRESHOLDS", (threshold,) * 3)
     runner = OptimizerRunner(engine, OptimizerSpec(name))
-    left, right = values_with_zeros(1, size), values_with_zeros(2, size)
+    left = values_with_zeros(1, size)
+    right = values_with_zeros(2, size)
     left.flags.writeable = right.flags.writeable = False
     results = []
     for gradient, addend in ((left + right, None), (left, right)):
-        w, state = normal(3, size), tuple(np.zeros_like(left) for _ in range(state_count(name)))
+        w = normal(3, size)
+        state = tuple(np.zeros_like(left) for _ in range(state_count(name)))
         runner.apply([Update(w, w, state, gradient, 0.3, RATE, 1, addend=addend)])
         results.append([array.tobytes() for array in (w, *state)])
     assert results[0] == results[1]
@@ -143,8 +148,10 @@ def test_old_state_is_bit_identical_to_updating_in_place(
     engine: Engine, name: str, threshold: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(optimizers, "REFERENCE_THRESHOLDS", (threshold,) * 3)
-    runner, size = OptimizerRunner(engine, OptimizerSpec(name)), 16384 + 17
-    weights, gradient = normal(1, size), normal(2, size)
+    runner = OptimizerRunner(engine, OptimizerSpec(name))
+    size = 16384 + 17
+    weights = normal(1, size)
+    gradient = normal(2, size)
     old = tuple(np.abs(normal(3 + i, size)) for i in range(state_count(name)))
     out, *new = (np.full(size, np.nan, np.float32) for _ in range(1 + len(old)))
     runner.apply([Update(weights, out, tuple(new), gradient, 0.3, RATE, 2, old_state=old)])
@@ -161,7 +168,9 @@ def test_bound_is_checked_on_first_step(engine: Engine) -> None:
 
 @pytest.mark.parametrize("size", [100, 70000])
 def test_out_of_place_update_preserves_inputs(engine: Engine, size: int) -> None:
-    weights, gradient, out = normal(1, size), normal(2, size), np.zeros(size, np.float32)
+    weights = normal(1, size)
+    gradient = normal(2, size)
+    out = np.zeros(size, np.float32)
     velocity = np.zeros(size, np.float32)
     saved = weights.copy(), gradient.copy()
     gradient.flags.writeable = weights.flags.writeable = False
@@ -203,7 +212,8 @@ def test_mismatching_reference_is_never_used(
 
 def test_invalid_arrays_are_rejected(engine: Engine) -> None:
     runner = OptimizerRunner(engine, OptimizerSpec("momentum"))
-    w, g = normal(1, 8), normal(2, 8)
+    w = normal(1, 8)
+    g = normal(2, 8)
     with pytest.raises(KernelError, match="1 state arrays, got 0"):
         runner.apply([Update(w, w, (), g, 1.0, RATE, 1)])
     with pytest.raises(KernelError, match="equal size"):
@@ -232,7 +242,8 @@ def test_non_finite_update_is_rolled_back(
     if name in ("sgd", "momentum", "nesterov"):
         faults += [(3e38, 1e10), (1, 1e300)]
     for value, scale in faults:
-        good, bad = weights_and_state(name, 1000), weights_and_state(name, size)
+        good = weights_and_state(name, 1000)
+        bad = weights_and_state(name, size)
         gradients = [normal(9, 1000), normal(9, size)]
         gradients[1][size - 3] = value
         before = [array.copy() for _, state in (good, bad) for array in state]
@@ -326,7 +337,8 @@ def test_fifty_steps_match_pytorch(engine: Engine, name: str) -> None:
     torch = pytest.importorskip("torch", reason="PyTorch is not installed")
     decay = 0.01
     spec = OptimizerSpec(name, weight_decay=decay, epsilon=1e-6)
-    runner, size = OptimizerRunner(engine, spec), 300
+    runner = OptimizerRunner(engine, spec)
+    size = 300
     weights = normal(1, size)
     theirs = torch.nn.Parameter(torch.from_numpy(weights.copy()))
     kinds = {
@@ -367,7 +379,8 @@ def test_kept_buffers_see_new_contents_and_keep_no_array_alive(
     kernel.apply([Update(memory[0], memory[1], (), memory[2], 1.0, 1.0, 1)], opencl.wait)
     if opencl.info.platform == POCL:
         monkeypatch.setattr(opencl.device, "host_buffer", None)
-    memory[0], memory[2] = 5, 2
+    memory[0] = 5
+    memory[2] = 2
     kernel.apply([Update(memory[0], memory[1], (), memory[2], 1.0, 1.0, 1)], opencl.wait)
     assert (memory[1] == 3).all()
     reference = weakref.ref(memory)
@@ -381,7 +394,8 @@ def test_kept_launches_are_not_confused_when_arrays_change_roles(
     if opencl.info.type != "cpu":
         pytest.skip("non-CPU devices always use the reference")
     spec = OptimizerSpec("momentum")
-    kernel, reference = OptimizerKernel(opencl.device, spec), ReferenceOptimizer(spec)
+    kernel = OptimizerKernel(opencl.device, spec)
+    reference = ReferenceOptimizer(spec)
     actual = np.zeros((3, 4, 48), np.float32)
 
     def update_of(arrays: np.ndarray, size: int, role: str, rate: float) -> Update:

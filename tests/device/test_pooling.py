@@ -6,7 +6,7 @@ import pytest
 
 from paramserver_kernels.engine.activations import get_activation
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.ops.pooling import (
     Pooling,
@@ -20,11 +20,11 @@ from paramserver_kernels.ops.pooling import (
 from tests.device.arrays import get, normal, put
 
 WINDOWS = [
-    Window((2, 2), (2, 2)),
-    Window((3, 3), (2, 2), (1, 1)),
-    Window((2, 3), (1, 2), (1, 0)),
-    Window((3, 2), (1, 1)),
-    Window((5, 4), (5, 4)),
+    SlidingWindow((2, 2), (2, 2)),
+    SlidingWindow((3, 3), (2, 2), (1, 1)),
+    SlidingWindow((2, 3), (1, 2), (1, 0)),
+    SlidingWindow((3, 2), (1, 1)),
+    SlidingWindow((5, 4), (5, 4)),
 ]
 SHAPES = [(1, 1, 5, 4), (3, 2, 8, 8), (2, 5, 13, 11)]
 REFERENCES = {
@@ -33,7 +33,7 @@ REFERENCES = {
 }
 
 
-def geometry_of(shape: tuple[int, ...], window: Window) -> tuple[int, ...]:
+def geometry_of(shape: tuple[int, ...], window: SlidingWindow) -> tuple[int, ...]:
     return (
         *shape[2:], *window.output_size((shape[2], shape[3])), *window.size, *window.stride,
         *window.padding,
@@ -44,19 +44,20 @@ def geometry_of(shape: tuple[int, ...], window: Window) -> tuple[int, ...]:
     ("shape", "window"),
     [
         *product(SHAPES, WINDOWS),
-        (SHAPES[2], Window((13, 11))),
-        (SHAPES[2], Window((12, 9), (3, 3))),
+        (SHAPES[2], SlidingWindow((13, 11))),
+        (SHAPES[2], SlidingWindow((12, 9), (3, 3))),
     ],
     ids=str,
 )
 @pytest.mark.parametrize("kind", ["max", "mean"])
 def test_pooling_and_its_gradient(
-    engine: Engine, kind: Pooling, shape: tuple[int, int, int, int], window: Window
+    engine: Engine, kind: Pooling, shape: tuple[int, int, int, int], window: SlidingWindow
 ) -> None:
     forward, backward = REFERENCES[kind]
     x = normal(1, *shape)
     output_shape = (*shape[:2], *window.output_size(shape[2:]))
-    out, expected_out = engine.empty(output_shape), np.empty(output_shape)
+    out = engine.empty(output_shape)
+    expected_out = np.empty(output_shape)
     device_x = put(engine, x)
     pool(engine, kind, device_x, out, window)
     forward(x.astype(float), expected_out, *geometry_of(shape, window))
@@ -64,7 +65,8 @@ def test_pooling_and_its_gradient(
 
     y = np.tanh(x)
     grad_output = normal(2, *output_shape)
-    result, expected = engine.empty(shape), np.empty(shape)
+    result = engine.empty(shape)
+    expected = np.empty(shape)
     pool_gradient(
         engine, kind, put(engine, grad_output), put(engine, y), result, window, derivative="tanh"
     )
@@ -77,7 +79,7 @@ def test_pooling_and_its_gradient(
 
 @pytest.mark.parametrize("window", WINDOWS, ids=str)
 @pytest.mark.parametrize("kind", ["max", "mean"])
-def test_gradients_match_finite_differences(kind: Pooling, window: Window) -> None:
+def test_gradients_match_finite_differences(kind: Pooling, window: SlidingWindow) -> None:
     forward, backward = REFERENCES[kind]
     shape = (2, 2, 7, 8)
     numbers = geometry_of(shape, window)
@@ -100,11 +102,16 @@ def test_gradients_match_finite_differences(kind: Pooling, window: Window) -> No
         assert actual[index] == pytest.approx(slope, abs=1e-7)
 
 
-@pytest.mark.parametrize("window", [Window((2, 2), (2, 2)), Window((3, 3), (1, 1), (1, 1))])
-def test_max_pool_ties_go_to_first_and_nan_propagates(engine: Engine, window: Window) -> None:
+@pytest.mark.parametrize(
+    "window", [SlidingWindow((2, 2), (2, 2)), SlidingWindow((3, 3), (1, 1), (1, 1))]
+)
+def test_max_pool_ties_go_to_first_and_nan_propagates(
+    engine: Engine, window: SlidingWindow
+) -> None:
     shape = (1, 1, 4, 4)
     output_shape = (1, 1, *window.output_size((4, 4)))
-    out, result = engine.empty(output_shape), engine.empty(shape)
+    out = engine.empty(output_shape)
+    result = engine.empty(shape)
     ones = put(engine, np.ones(shape, np.float32))
     pool_gradient(
         engine, "max", put(engine, np.ones(output_shape, np.float32)), ones, result, window
@@ -121,15 +128,16 @@ def test_max_pool_ties_go_to_first_and_nan_propagates(engine: Engine, window: Wi
 
 
 def test_invalid_shapes_and_windows_are_rejected(engine: Engine) -> None:
-    x, out = engine.empty((1, 2, 4, 4)), engine.empty((1, 2, 2, 2))
+    x = engine.empty((1, 2, 4, 4))
+    out = engine.empty((1, 2, 2, 2))
     max_pool = partial(pool, engine, "max")
     with pytest.raises(KernelError, match=r"expected shape \[1, 2, 3, 3\]"):
-        max_pool(x, out, Window((2, 2)))
+        max_pool(x, out, SlidingWindow((2, 2)))
     with pytest.raises(KernelError, match=r"expected shape \[B,C,H,W\]"):
-        max_pool(engine.empty((4, 4)), out, Window((2, 2), (2, 2)))
+        max_pool(engine.empty((4, 4)), out, SlidingWindow((2, 2), (2, 2)))
     with pytest.raises(KernelError, match="larger than the input"):
-        max_pool(x, out, Window((5, 5)))
+        max_pool(x, out, SlidingWindow((5, 5)))
     with pytest.raises(KernelError, match="padding"):
-        max_pool(x, out, Window((2, 2), (2, 2), (2, 2)))
+        max_pool(x, out, SlidingWindow((2, 2), (2, 2), (2, 2)))
     with pytest.raises(KernelError, match="must be >= 1"):
-        Window((0, 2))
+        SlidingWindow((0, 2))

@@ -36,7 +36,8 @@ def test_binary_is_cached_and_rebuilt_if_corrupt(
         return file
 
     file = build()
-    number, whole = file.stat().st_ino, file.read_bytes()
+    number = file.stat().st_ino
+    whole = file.read_bytes()
     assert build().stat().st_ino == number
     invalid = b"no program"
     for corrupt in (whole[:-1], b"", hashlib.sha256(invalid).digest() + invalid):

@@ -42,7 +42,8 @@ def draw_on(
     position: int = 5,
     stream_id: int = 17,
 ) -> np.ndarray:
-    out, at = engine.empty(x.shape), put(engine, random.rng_state(seed, epoch, position))
+    out = engine.empty(x.shape)
+    at = put(engine, random.rng_state(seed, epoch, position))
     draw(engine, put(engine, x), out, at, stream_id=stream_id)
     return get(engine, out)
 
@@ -55,7 +56,9 @@ def probabilities(*shape: int) -> np.ndarray:
 def test_counter_is_column_row_epoch_and_stream_id(engine: Engine, shape: tuple[int, ...]) -> None:
     half = np.full(shape, 0.5, np.float32)
     columns = half.size // shape[0]
-    position, epoch, stream_id = 2**32 - 2, 9, 2**32 - 1
+    position = 2**32 - 2
+    epoch = 9
+    stream_id = 2**32 - 1
     actual = draw_on(
         engine, random.bernoulli, half, epoch=epoch, position=position, stream_id=stream_id
     )
@@ -107,10 +110,8 @@ def test_samples_are_independent_of_batching(engine: Engine, name: str) -> None:
 
 
 def test_replay_follows_rng_state_and_streams_are_independent(engine: Engine) -> None:
-    half, at = (
-        put(engine, np.full((60, 70), 0.5, np.float32)),
-        put(engine, random.rng_state(1, 0, 0)),
-    )
+    half = put(engine, np.full((60, 70), 0.5, np.float32))
+    at = put(engine, random.rng_state(1, 0, 0))
     out = engine.empty((2, 60, 70))
     with engine.recording() as step:
         random.bernoulli(engine, half, out.view(0, (60, 70)), at, stream_id=16)
@@ -205,13 +206,15 @@ def test_nan_propagates_and_out_may_alias_input(engine: Engine, name: str) -> No
     is_nan = np.isnan(expected)
     assert is_nan[4, 20]
     assert is_nan.sum() == (37 if name == "class" else 1)
-    array, at = put(engine, x), put(engine, random.rng_state(SEED, 2, 5))
+    array = put(engine, x)
+    at = put(engine, random.rng_state(SEED, 2, 5))
     DRAWS[name](engine, array, array, at, stream_id=17)
     np.testing.assert_array_equal(get(engine, array), expected)
 
 
 def test_invalid_arguments_are_rejected(engine: Engine) -> None:
-    x, at = engine.empty((2, 4)), put(engine, random.rng_state(1, 2, 3))
+    x = engine.empty((2, 4))
+    at = put(engine, random.rng_state(1, 2, 3))
     for rate in (-0.1, 1.0, float("nan")):
         for draw in (random.dropout, random.masking_noise):
             with pytest.raises(KernelError, match=r"rate must be in \[0, 1\)"):

@@ -18,8 +18,12 @@ from tests.device.arrays import get, normal, put
 
 
 def test_replay_matches_direct_execution_on_new_data(engine: Engine) -> None:
-    a, b, bias = put(engine, normal(1, 37, 65)), put(engine, normal(2, 65, 19)), normal(3, 19)
-    offsets, out, sums = put(engine, bias), engine.empty((37, 19)), engine.empty((19,))
+    a = put(engine, normal(1, 37, 65))
+    b = put(engine, normal(2, 65, 19))
+    bias = normal(3, 19)
+    offsets = put(engine, bias)
+    out = engine.empty((37, 19))
+    sums = engine.empty((19,))
     workspace = reductions.workspace(engine, 19)
     vectors.fill(engine, out, 7.0)
     with engine.recording() as replay:
@@ -28,7 +32,8 @@ def test_replay_matches_direct_execution_on_new_data(engine: Engine) -> None:
         vectors.clip_norm(engine, sums, 0.5, workspace)
     assert (get(engine, out) == 7.0).all()  # recording runs nothing
     for seed in (1, 11, 12):
-        left, right = normal(seed, 37, 65), normal(2, 65, 19)
+        left = normal(seed, 37, 65)
+        right = normal(2, 65, 19)
         engine.upload(a, left)
         engine.wait()
         replay()
@@ -45,7 +50,8 @@ def test_replay_matches_direct_execution_on_new_data(engine: Engine) -> None:
 
 @pytest.mark.heavy
 def test_replay_survives_later_larger_matmuls(engine: Engine) -> None:
-    a, b = put(engine, normal(1, 40, 24)), put(engine, normal(2, 40, 16))
+    a = put(engine, normal(1, 40, 24))
+    b = put(engine, normal(2, 40, 16))
     out = engine.empty((24, 16))
     with engine.recording() as replay:
         engine.matmul(a, b, out, layout="tn")
@@ -91,7 +97,8 @@ def test_kernels_of_one_source_know_their_own_work_groups(
 
 
 def test_unrecordable_operations_are_rejected(engine: Engine) -> None:
-    a, host = engine.empty((4,)), np.zeros(4, np.float32)
+    a = engine.empty((4,))
+    host = np.zeros(4, np.float32)
     with engine.recording():
         for operation in (
             lambda: engine.upload(a, host),

@@ -14,18 +14,23 @@ from paramserver_kernels.ops.recurrent import (
 from paramserver_kernels.reference.float64 import Float64Engine
 from tests.device.arrays import get, normal, put
 
-BATCH, STEPS, INPUTS, UNITS = 3, 4, 2, 5
+BATCH = 3
+STEPS = 4
+INPUTS = 2
+UNITS = 5
 MASK = np.array([[1, 1, 1, 1], [0, 1, 0, 1], [1, 0, 0, 0]], np.float32)
 
 
 def results(engine: Engine, cell: Cell, *, masked: bool) -> list[np.ndarray]:
     shapes = cell.weight_shapes(INPUTS, UNITS)
     weights = [put(engine, normal(seed, *shape) / 2) for seed, shape in enumerate(shapes)]
-    x, out = put(engine, normal(7, BATCH, STEPS, INPUTS)), engine.empty((BATCH, STEPS, UNITS))
+    x = put(engine, normal(7, BATCH, STEPS, INPUTS))
+    out = engine.empty((BATCH, STEPS, UNITS))
     grad_x, *grads = (engine.empty(shape) for shape in (x.shape, *shapes))
     saved = engine.empty((cell.saved_size(BATCH, STEPS, INPUTS, UNITS),))
     scratch = engine.empty((recurrent_workspace_size(BATCH, STEPS, UNITS),))
-    mask, grad = put(engine, MASK) if masked else None, put(engine, normal(8, *out.shape))
+    mask = put(engine, MASK) if masked else None
+    grad = put(engine, normal(8, *out.shape))
     recurrent(engine, cell, weights, x, out, saved, scratch, mask=mask)
     recurrent_gradient(
         engine, cell, weights, grad, saved, scratch, grads, grad_input=grad_x, mask=mask

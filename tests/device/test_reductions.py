@@ -25,7 +25,8 @@ def test_column_sum_adds_rows_in_order(engine: Engine, shape: tuple[int, int]) -
 
 @pytest.mark.parametrize("size", [1, 255, 257, 5000, 70001])
 def test_square_sum_is_bit_identical_to_numpy_engine(engine: Engine, size: int) -> None:
-    a, actual = normal(6, size), []
+    a = normal(6, size)
+    actual = []
     for on in (engine, NumpyEngine(numpy_device())):
         work = reductions.workspace(on, size)
         actual.append(get(on, reductions.square_sum(on, put(on, a), work, factor=0.5))[0])
@@ -34,7 +35,8 @@ def test_square_sum_is_bit_identical_to_numpy_engine(engine: Engine, size: int) 
 
 
 def test_invalid_shapes_are_rejected(engine: Engine) -> None:
-    a, two = engine.empty((3, 4)), engine.empty((2,))
+    a = engine.empty((3, 4))
+    two = engine.empty((2,))
     with pytest.raises(KernelError, match="column_sum"):
         reductions.column_sum(engine, a, two)
     with pytest.raises(KernelError, match="needs a workspace of size 3"):

@@ -11,7 +11,8 @@ from tests.device.arrays import get, normal, put
 @pytest.mark.parametrize("spread", [1.0, 1e4])
 def test_rows_sum_to_one(engine: Engine, shape: tuple[int, int], spread: float) -> None:
     x = normal(1, *shape) * np.float32(spread)
-    out, exact = engine.empty(shape), np.empty(shape)
+    out = engine.empty(shape)
+    exact = np.empty(shape)
     softmax(engine, put(engine, x), out)
     softmax_reference(x.astype(float), exact, shape[1])
     np.testing.assert_allclose(get(engine, out), exact, rtol=1e-5, atol=1e-6)

@@ -16,8 +16,10 @@ from paramserver_kernels.reference.float64 import Float64Engine
 from tests.device.arrays import as_numpy, get, normal, put
 from tests.device.gradients import assert_gradient
 
-USED, SPARE = 11, 3
-"""The rows of a table that a minibatch uses, and those after them."""
+USED = 11
+"""The number of a table's rows that a minibatch uses."""
+SPARE = 3
+"""The number of unused rows that follow the used ones."""
 SPECS = [
     BagSpec(1),
     BagSpec(1, mean=True),
@@ -45,7 +47,8 @@ class Lists(NamedTuple):
         return [weighted[start:stop] for start, stop in pairwise(self.indptr)]
 
 
-LISTS, EXAMPLES = Lists(), 7
+LISTS = Lists()
+EXAMPLES = 7
 
 
 def pair_sums(vectors: np.ndarray) -> np.ndarray:
@@ -56,7 +59,8 @@ def pair_sums(vectors: np.ndarray) -> np.ndarray:
 
 def run_bag(engine: Engine, spec: BagSpec, pad: int, *, has_bias: bool) -> list[np.ndarray]:
     """Return the output, and the gradients of the table and of the bias."""
-    bags, table = LISTS.on(engine), put(engine, normal(1, USED + SPARE, spec.columns))
+    bags = LISTS.on(engine)
+    table = put(engine, normal(1, USED + SPARE, spec.columns))
     bias, grad_bias = (put(engine, normal(2, spec.units)) for _ in range(2))
     out, grad_output = (put(engine, normal(3, EXAMPLES, pad + spec.units)) for _ in range(2))
     sums = engine.empty((EXAMPLES, spec.units * spec.rank)) if spec.rank else None
@@ -85,7 +89,8 @@ def bag_definition(spec: BagSpec, table: np.ndarray, bias: np.ndarray | float) -
 @pytest.mark.parametrize("spec", SPECS, ids=str)
 def test_embedding_bag(engine: Engine, spec: BagSpec, pad: int, has_bias: bool) -> None:
     out, grad_table, grad_bias = run_bag(engine, spec, pad, has_bias=has_bias)
-    table, bias = normal(1, USED + SPARE, spec.columns), normal(2, spec.units) if has_bias else 0.0
+    table = normal(1, USED + SPARE, spec.columns)
+    bias = normal(2, spec.units) if has_bias else 0.0
     np.testing.assert_allclose(out[:, pad:], bag_definition(spec, table, bias), 1e-5, 1e-4)
     assert not out[:, :pad].any()
     _, expected_table, expected_bias = run_bag(Float64Engine(), spec, pad, has_bias=has_bias)
@@ -97,11 +102,16 @@ def test_embedding_bag(engine: Engine, spec: BagSpec, pad: int, has_bias: bool) 
 
 @pytest.mark.parametrize("spec", [BagSpec(2, mean=True), BagSpec(2, rank=3)], ids=str)
 def test_bag_gradient_matches_finite_differences(spec: BagSpec) -> None:
-    engine, table = Float64Engine(), normal(1, USED, spec.columns).astype(float)
-    bias, grad_output = normal(2, 2).astype(float), normal(3, EXAMPLES, 2).astype(float)
-    bags, rows, out = LISTS.on(engine), engine.map_host(table).array, engine.empty((EXAMPLES, 2))
+    engine = Float64Engine()
+    table = normal(1, USED, spec.columns).astype(float)
+    bias = normal(2, 2).astype(float)
+    grad_output = normal(3, EXAMPLES, 2).astype(float)
+    bags = LISTS.on(engine)
+    rows = engine.map_host(table).array
+    out = engine.empty((EXAMPLES, 2))
     sums = engine.empty((EXAMPLES, 2 * spec.rank)) if spec.rank else None
-    grad_table, grad_bias = engine.empty(table.shape), engine.empty((2,))
+    grad_table = engine.empty(table.shape)
+    grad_bias = engine.empty((2,))
     sparse.embedding_bag(engine, spec, bags, rows, out, sums=sums)
     given = engine.map_host(grad_output).array
     sparse.embedding_bag_gradient(
@@ -117,14 +127,19 @@ def test_bag_gradient_matches_finite_differences(spec: BagSpec) -> None:
 
 @pytest.mark.parametrize(("length", "columns"), [(1, 1), (5, 8), (15, 67)])
 def test_sparse_embedding_cuts_and_pads(engine: Engine, length: int, columns: int) -> None:
-    table, grad_output = normal(1, USED, columns), normal(2, EXAMPLES, length, columns)
-    expected, expected_grad = np.zeros(grad_output.shape), np.zeros(table.shape)
+    table = normal(1, USED, columns)
+    grad_output = normal(2, EXAMPLES, length, columns)
+    expected = np.zeros(grad_output.shape)
+    expected_grad = np.zeros(table.shape)
     for example, (start, stop) in enumerate(pairwise(LISTS.indptr)):
         for position, entry in enumerate(range(start, stop)[:length]):
-            row, value = LISTS.indices[entry], LISTS.values[entry]
+            row = LISTS.indices[entry]
+            value = LISTS.values[entry]
             expected[example, position] = value * table[row]
             expected_grad[row] += value * grad_output[example, position]
-    bags, out, grad_table = LISTS.on(engine), put(engine, grad_output), put(engine, table)
+    bags = LISTS.on(engine)
+    out = put(engine, grad_output)
+    grad_table = put(engine, table)
     sparse.sparse_embedding(engine, bags, put(engine, table), out)
     sparse.sparse_embedding_gradient(engine, bags, put(engine, grad_output), grad_table)
     np.testing.assert_array_equal(get(engine, out), expected)
@@ -135,8 +150,10 @@ def test_sparse_embedding_cuts_and_pads(engine: Engine, length: int, columns: in
     ("shape", "pad"), [((2, 1, 1, 1), 0), ((3, 5, 2, 11), 1), ((2, 3, 1, 70), 0)], ids=str
 )
 def test_interactions(engine: Engine, shape: tuple[int, ...], pad: int) -> None:
-    x, grad_output = normal(1, *shape), normal(2, shape[0], pad + shape[2])
-    out, grad_input = put(engine, grad_output), engine.empty(shape)
+    x = normal(1, *shape)
+    grad_output = normal(2, shape[0], pad + shape[2])
+    out = put(engine, grad_output)
+    grad_input = engine.empty(shape)
     sparse.interactions(engine, put(engine, x), out)
     sparse.interactions_gradient(engine, put(engine, x), put(engine, grad_output), grad_input)
     expected = np.pad([pair_sums(one) for one in x.astype(float)], ((0, 0), (pad, 0)))
@@ -147,7 +164,8 @@ def test_interactions(engine: Engine, shape: tuple[int, ...], pad: int) -> None:
 
 
 def test_gradients_do_not_depend_on_the_number_of_work_items(opencl: OpenCLEngine) -> None:
-    results, info = [], opencl.info
+    results = []
+    info = opencl.info
     try:
         for changes in ({"type": "cpu", "compute_units": 1}, {"type": "gpu"}):
             opencl.info = replace(info, **changes)  # type: ignore[arg-type]
@@ -158,7 +176,9 @@ def test_gradients_do_not_depend_on_the_number_of_work_items(opencl: OpenCLEngin
 
 
 def test_invalid_shapes_are_rejected(engine: Engine) -> None:
-    bags, table, out = LISTS.on(engine), engine.empty((USED, 4)), engine.empty((EXAMPLES, 2))
+    bags = LISTS.on(engine)
+    table = engine.empty((USED, 4))
+    out = engine.empty((EXAMPLES, 2))
     with pytest.raises(KernelError, match="needs rows of 2 columns"):
         sparse.embedding_bag(engine, BagSpec(2), bags, table, out)
     with pytest.raises(KernelError, match="sums exactly if it has factors"):

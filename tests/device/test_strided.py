@@ -22,14 +22,17 @@ VIEWS = {
 
 @pytest.mark.parametrize("name", VIEWS)
 def test_gather_and_scatter_match_numpy(engine: Engine, name: str) -> None:
-    indices, base = VIEWS[name], normal(1, *SHAPE)
+    indices = VIEWS[name]
+    base = normal(1, *SHAPE)
     strides = tuple(stride // indices.itemsize for stride in indices.strides)
-    view, out = View(indices.shape, strides, int(indices.flat[0])), engine.empty(indices.shape)
+    view = View(indices.shape, strides, int(indices.flat[0]))
+    out = engine.empty(indices.shape)
     target = put(engine, base)
     gather(engine, target, view, out)
     np.testing.assert_array_equal(get(engine, out), base.reshape(-1)[indices])
 
-    values, expected = normal(2, *indices.shape), base.reshape(-1).copy()
+    values = normal(2, *indices.shape)
+    expected = base.reshape(-1).copy()
     expected[indices] = 0
     np.add.at(expected, indices, values)
     scatter(engine, put(engine, values), view, target)

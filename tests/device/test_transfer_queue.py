@@ -16,8 +16,10 @@ from paramserver_kernels.ops import vectors
 from tests.device.arrays import get, normal
 from tests.harness.devices import as_gpu, without_inline_queue
 
-CHUNK, SLOTS = 64, 4
-"""The elements of a slot, and the number of slots."""
+CHUNK = 64
+"""The number of float32 elements in a slot of the transfer queue."""
+SLOTS = 4
+"""The number of slots in the transfer queue."""
 
 
 @pytest.fixture(scope="module")
@@ -50,8 +52,10 @@ def stalled(engine: OpenCLEngine, status: int = 0) -> Iterator[None]:
 
 @pytest.mark.parametrize("size", [7, 8, CHUNK, CHUNK + 1, SLOTS * CHUNK, 3 * SLOTS * CHUNK + 5])
 def test_copies_and_kernels_take_effect_in_order(gpu: OpenCLEngine, size: int) -> None:
-    array, values = gpu.empty((size + 5,)), normal(1, 2, size)
-    inner, results = array.view(3, (size,)), np.empty((3, size), np.float32)
+    array = gpu.empty((size + 5,))
+    values = normal(1, 2, size)
+    inner = array.view(3, (size,))
+    results = np.empty((3, size), np.float32)
     vectors.fill(gpu, array, 9.0)
     gpu.upload(inner, values[0])
     gpu.download(inner, results[0])
@@ -69,7 +73,8 @@ def test_queues_share_buffers_only_through_flushed_events(
     gpu: OpenCLEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """PoCL submits commands without a flush and has one memory, so results cannot show these faults."""
-    copy, flush = cl.enqueue_copy, cl.CommandQueue.flush
+    copy = cl.enqueue_copy
+    flush = cl.CommandQueue.flush
     unflushed: list[Any] = []
     last_use: dict[Any, Any] = {}
     finished: list[Any] = []
@@ -101,7 +106,8 @@ def test_queues_share_buffers_only_through_flushed_events(
     monkeypatch.setattr(cl, "enqueue_copy", checked_copy)
     monkeypatch.setattr(cl.CommandQueue, "flush", checked_flush)
     monkeypatch.setattr(cl.Event, "wait", checked_wait)
-    array, host = gpu.empty((5 * CHUNK,)), normal(1, 2, 5 * CHUNK)
+    array = gpu.empty((5 * CHUNK,))
+    host = normal(1, 2, 5 * CHUNK)
     for _ in range(3):
         gpu.upload(array, host[0])
         gpu.download(array, host[1])
@@ -113,7 +119,8 @@ def test_queues_share_buffers_only_through_flushed_events(
 
 @pytest.mark.parametrize("size", [4, 2 * CHUNK])
 def test_a_download_ends_while_later_kernels_wait(gpu: OpenCLEngine, size: int) -> None:
-    array, host = gpu.empty((size,)), np.zeros(size, np.float32)
+    array = gpu.empty((size,))
+    host = np.zeros(size, np.float32)
     with stalled(gpu):
         vectors.fill(gpu, array, 1.0)
         gpu.download(array, host)
@@ -125,7 +132,8 @@ def test_a_download_ends_while_later_kernels_wait(gpu: OpenCLEngine, size: int) 
 
 
 def test_an_upload_crosses_the_bus_while_earlier_kernels_wait(gpu: OpenCLEngine) -> None:
-    array, values = gpu.empty((2 * CHUNK,)), normal(1, 2 * CHUNK)
+    array = gpu.empty((2 * CHUNK,))
+    values = normal(1, 2 * CHUNK)
     assert gpu.device._transfers is not None
     with stalled(gpu):
         vectors.fill(gpu, array, 1.0)
@@ -136,7 +144,8 @@ def test_an_upload_crosses_the_bus_while_earlier_kernels_wait(gpu: OpenCLEngine)
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_a_failed_download_is_reported_once_and_writes_nothing(gpu: OpenCLEngine) -> None:
-    array, host = gpu.empty((CHUNK,)), np.zeros(CHUNK, np.float32)
+    array = gpu.empty((CHUNK,))
+    host = np.zeros(CHUNK, np.float32)
     vectors.fill(gpu, array, 1.0)
     gpu.wait()
     with stalled(gpu, cl.status_code.OUT_OF_RESOURCES):

@@ -47,10 +47,14 @@ def device(opencl: OpenCLEngine) -> DeviceContext:
 def test_all_configs_are_bit_identical(
     opencl: OpenCLEngine, gemm: Gemm, layout: GemmLayout
 ) -> None:
-    m, n, k = 150, 170, 600
-    a, b = normal(1, m, k), normal(2, k, n)
+    m = 150
+    n = 170
+    k = 600
+    a = normal(1, m, k)
+    b = normal(2, k, n)
     left = put(opencl, a.T if layout == "tn" else a)
-    right, bias = put(opencl, b.T if layout == "nt" else b), put(opencl, normal(3, n))
+    right = put(opencl, b.T if layout == "nt" else b)
+    bias = put(opencl, normal(3, n))
     results = []
     for columns, items in ((0, 0), (16, 16), (48, 3), (96, 1), (128, 1), (128, 8)):
         gemm.configs = dict.fromkeys(SHAPE_CLASSES, TuningConfig(columns, items)) if items else {}

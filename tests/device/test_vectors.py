@@ -27,8 +27,10 @@ def assert_equal_bits(engine: OpenCLEngine, actual: np.ndarray, expected: np.nda
 
 @pytest.mark.parametrize("size", SIZES)
 def test_difference_and_fill(engine: Engine, size: int) -> None:
-    a, b = normal(1, size), normal(2, size)
-    first, second = put(engine, a), put(engine, b)
+    a = normal(1, size)
+    b = normal(2, size)
+    first = put(engine, a)
+    second = put(engine, b)
     out = engine.empty((size,))
     vectors.difference(engine, first, second, out, factor=96)
     np.testing.assert_array_equal(get(engine, out), (a - b) * np.float32(96))
@@ -92,7 +94,8 @@ def test_clipping_is_bit_identical_to_reference(opencl: OpenCLEngine, size: int)
     host = NumpyEngine(numpy_device())
     clipped = []
     for engine in (opencl, host):
-        by_norm, by_value = put(engine, values), put(engine, values)
+        by_norm = put(engine, values)
+        by_value = put(engine, values)
         vectors.clip_norm(engine, by_norm, 3.0, reductions.workspace(engine, size))
         vectors.clip_value(engine, by_value, 3.0)
         clipped.append((get(engine, by_norm), get(engine, by_value)))
@@ -103,9 +106,12 @@ def test_clipping_is_bit_identical_to_reference(opencl: OpenCLEngine, size: int)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_device_optimizer_matches_reference(opencl: OpenCLEngine, name: str) -> None:
     spec = OptimizerSpec(name, weight_decay=0.01, l1=0.02)
-    apply, reference = opencl.optimizer(spec), ReferenceOptimizer(spec)
-    size, begin = 20011, 5
-    weights, initial = normal(8, size), normal(8, size)
+    apply = opencl.optimizer(spec)
+    reference = ReferenceOptimizer(spec)
+    size = 20011
+    begin = 5
+    weights = normal(8, size)
+    initial = normal(8, size)
     host_state = [np.zeros(size, np.float32) for _ in range(state_count(name))]
     whole = [opencl.empty((size + begin,)) for _ in range(3 + len(host_state))]
     first, device, gradient, *state = (array.view(begin, (size,)) for array in whole)
@@ -130,7 +136,8 @@ def test_device_optimizer_matches_reference(opencl: OpenCLEngine, name: str) -> 
 
 
 def test_invalid_arguments_are_rejected(engine: Engine) -> None:
-    a, b = engine.empty((8,)), engine.empty((7,))
+    a = engine.empty((8,))
+    b = engine.empty((7,))
     with pytest.raises(KernelError, match="size mismatch, 8 vs 7"):
         vectors.difference(engine, a, b, a)
     with pytest.raises(KernelError, match="finite, not 0"):
@@ -152,7 +159,9 @@ def test_invalid_arguments_are_rejected(engine: Engine) -> None:
 
 @pytest.mark.parametrize(("rows", "columns"), [(3, 5), (7, 64), (40, 1000)])
 def test_add_row(engine: Engine, rows: int, columns: int) -> None:
-    a, row = normal(5, rows * columns).reshape(rows, columns), normal(6, columns)
-    array, out = put(engine, a), engine.empty((rows, columns))
+    a = normal(5, rows * columns).reshape(rows, columns)
+    row = normal(6, columns)
+    array = put(engine, a)
+    out = engine.empty((rows, columns))
     vectors.add_row(engine, array, put(engine, row), out)
     np.testing.assert_array_equal(get(engine, out), a + row)

@@ -86,9 +86,11 @@ def check_undisturbed(tmp_path: Path, result: dict[str, Any], epochs: int) -> No
 
 
 def test_killed_run_resumes_bit_identically_on_another_topology(tmp_path: Path) -> None:
-    hold, epochs = Hold(tmp_path, gradients=100), 4
+    hold = Hold(tmp_path, gradients=100)
+    epochs = 4
     first = (*DIGITS, "--epochs", str(epochs), "--output", "killed", "--peers", "2")
-    often, saved = ("--set", "checkpoint.every=0.2"), "killed/checkpoints/log/*.ack"
+    often = ("--set", "checkpoint.every=0.2")
+    saved = "killed/checkpoints/log/*.ack"
     with Running(
         "paramserver", *first, *often, cwd=tmp_path, **SLOW_WORKERS, **hold.env
     ) as running:

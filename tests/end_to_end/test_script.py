@@ -28,7 +28,7 @@ def test_killed_main_workers_are_replaced_in_and_after_the_loop(tmp_path: Path) 
     (home / "slow").touch()
     (home / "finish").touch()
     with start(home, "--workers", "2", "--output", "out", "code/fit.py", "--children") as running:
-        # A successor may repeat the line that its predecessor has only just printed.
+        # A new main worker may repeat the line that its predecessor has only just printed.
         running.wait_until(lambda: "finished epoch 1" in running.stderr)
         victim = main_worker(home)
         forked = [pid for pid, words in children_of(victim).items() if "--name" in words]

@@ -46,7 +46,8 @@ def test_training_continues_during_a_zookeeper_outage(
         ) as started,
         train(ensemble.address, "--epochs", "100000", cwd=tmp_path) as training,
     ):
-        shard, (server,) = started["shard"], ensemble.servers
+        shard = started["shard"]
+        (server,) = ensemble.servers
         training.wait_until(lambda: "step" in training.stderr)
         began = time.monotonic()
         if fault == "killed":

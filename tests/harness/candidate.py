@@ -35,7 +35,8 @@ async def run_candidate(address: str, name: str, log: TextIO, timeout: float) ->
 
 
 async def increment_counter(coordinator: Coordinator, name: str, log: TextIO) -> None:
-    began, term = time.monotonic(), coordinator.election.term
+    began = time.monotonic()
+    term = coordinator.election.term
     valid = term is not None and term.valid
     if term is None or not valid:
         return

@@ -17,7 +17,8 @@ class Authority:
     """A CA with a new key, which writes its files into ``directory``."""
 
     def __init__(self, directory: Path, name: str = "site") -> None:
-        self._directory, self._name = directory, name
+        self._directory = directory
+        self._name = name
         self._key = ec.generate_private_key(ec.SECP256R1())
         self.file = directory / f"{name}.pem"
         self.file.write_bytes(self._sign(name, self._key, (-10, 10)))
@@ -25,7 +26,8 @@ class Authority:
     def issue(self, name: str, days: tuple[int, int] = (-1, 1)) -> TlsConfig:
         """Write a key and a certificate whose validity begins and ends ``days`` from now."""
         key = ec.generate_private_key(ec.SECP256R1())
-        cert_file, key_file = self._directory / f"{name}.pem", self._directory / f"{name}.key"
+        cert_file = self._directory / f"{name}.pem"
+        key_file = self._directory / f"{name}.key"
         cert_file.write_bytes(self._sign(name, key, days))
         key_file.touch(0o600)
         key_file.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))

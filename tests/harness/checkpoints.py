@@ -71,7 +71,8 @@ def prepare(
     log: RunLog, step: int, attempt: int = 1, opaque: dict[str, bytes] | None = None
 ) -> tuple[LogPosition, Manifest]:
     """Write the files of a checkpoint of `SPEC`, and return the arguments that commit it."""
-    spec, checkpoints = SPEC.model_copy(update={"attempt": attempt}), log.checkpoints
+    spec = SPEC.model_copy(update={"attempt": attempt})
+    checkpoints = log.checkpoints
     position, _ = log.take_over()
     folder = folder_name(position, attempt, step, secrets.token_hex(4))
     scheduler = TableRun(spec, 0.0)

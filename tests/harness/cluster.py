@@ -111,7 +111,8 @@ class Cluster:
     @contextlib.asynccontextmanager
     async def another_driver(self) -> AsyncIterator[Cluster]:
         """Start another peer, and yield a view of the cluster in which that peer drives runs."""
-        config, join = self.host.config, self.host.address
+        config = self.host.config
+        join = self.host.address
         peer = Peer(config, new_identity(None, "driver"), SECRET, join=join, candidate=False)
         async with peer.running():
             yield replace(self, host=peer)
@@ -259,7 +260,8 @@ def train_reference(
     dataset: Dataset = plan.task.dataset
     spec = plan.spec(workers=1, min_workers=1, min_shards=1)
     engine = open_engine(device)
-    train, mode = recipe.train, recipe.mode
+    train = recipe.train
+    mode = recipe.mode
     local = None
     if spec.local_optimizer is not None:
         local = LocalTraining(
@@ -283,8 +285,10 @@ def train_reference(
     trainable = plan.task.model.size - plan.task.model.state
     subtract = OptimizerRunner(engine, OptimizerSpec("sgd"))
     state = tuple(aligned(trainable) for _ in range(state_count(optimizer.name)))
-    pushed, summed = aligned(plan.task.model.size), aligned(plan.task.model.size)
-    examples, stride = dataset.examples, train.batch_size * train.local_steps
+    pushed = aligned(plan.task.model.size)
+    summed = aligned(plan.task.model.size)
+    examples = dataset.examples
+    stride = train.batch_size * train.local_steps
     schedule = [
         (epoch, Span(start, min(start + stride, examples)))
         for epoch in range(spec.epochs)
@@ -315,7 +319,8 @@ def train_reference(
         ranges = (phase and phase.trainable) or [(0, trainable)]
         clipped = scale * clip_step(optimizer, [summed[a:b] for a, b in ranges], len(span))
         for start, stop in ranges:
-            params, gradient = weights[start:stop], summed[start:stop]
+            params = weights[start:stop]
+            gradient = summed[start:stop]
             own_state = tuple(one[start:stop] for one in state)
             runner.apply(
                 [
@@ -332,7 +337,8 @@ def train_reference(
                 ]
             )
         if trainable < len(weights):
-            params, gradient = weights[trainable:], summed[trainable:]
+            params = weights[trainable:]
+            gradient = summed[trainable:]
             subtract.apply([Update(params, params, (), gradient, scale, 1.0, 1)])
     engine.close()
     return weights

@@ -26,7 +26,8 @@ def run_in_process(
     program: str, *arguments: str, cwd: Path | None = None, **env: str
 ) -> CompletedProcess[str]:
     """Run ``program``, which is "paramserver" or "node", and undo its changes to this process."""
-    out, err = io.StringIO(), io.StringIO()
+    out = io.StringIO()
+    err = io.StringIO()
     with contextlib.ExitStack() as stack:
         for context in (
             contextlib.chdir(cwd or Path.cwd()),

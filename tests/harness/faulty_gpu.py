@@ -21,7 +21,8 @@ from paramserver_kernels.device import discovery, programs, selection
 from paramserver_kernels.device.device import DeviceContext
 from paramserver_kernels.engine.device_info import DeviceInfo
 
-FAULT, NAME = "TEST_GPU_FAULT", "Faulty GPU"
+FAULT = "TEST_GPU_FAULT"
+NAME = "Faulty GPU"
 PREFIXES = {"wrong": "#undef exp\n#define exp(x) exp2(x)\n", "build": "#error not supported\n"}
 
 
@@ -34,8 +35,10 @@ def python_path(directory: Path) -> str:
 
 def install(patch: Callable[[Any, str, Any], None]) -> None:
     """Add the GPU to this process as its first device; ``patch`` sets an attribute."""
-    find, describe = discovery._opencl_devices, discovery._describe
-    build, finish = programs.build, DeviceContext.finish
+    find = discovery._opencl_devices
+    describe = discovery._describe
+    build = programs.build
+    finish = DeviceContext.finish
 
     def fault(info: DeviceInfo) -> str:
         spared = info.name != NAME or sys.argv[0].endswith("self_test.py")

@@ -34,7 +34,8 @@ class Gate:
 
     def move(self, step: int, *, crawl: bool = False) -> None:
         """Let the script train up to ``step``, where it blocks or slows to a crawl."""
-        self._step, never = step, 1 << 60
+        self._step = step
+        never = 1 << 60
         part = self._directory / "part"
         part.write_text(f"{never} {step}" if crawl else f"{step} {never}")
         part.replace(self._directory / "limits")

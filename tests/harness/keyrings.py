@@ -7,7 +7,8 @@ from paramserver.config.access import AccessRole, ClientCredential, Grant
 from paramserver.config.keyring import Keyring
 from paramserver.rpc.tcp.tls.certificates import issue_credential
 
-OLD, NEW = b"0ld5ec2e7" * 7, b"4e35ec2e7" * 7
+OLD = b"0ld5ec2e7" * 7
+NEW = b"4e35ec2e7" * 7
 PHASES = (OLD,), (OLD, NEW), (NEW, OLD), (NEW,)
 
 

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-NEAR_ADDRESS, FAR_ADDRESS = "10.77.0.1", "10.77.0.2"
+NEAR_ADDRESS = "10.77.0.1"
+FAR_ADDRESS = "10.77.0.2"
 NAT = """
 table ip router {
     chain out { type nat hook postrouting priority 100; oifname "far" masquerade; }

@@ -51,7 +51,8 @@ def example_of(cls: type, **preferred: Any) -> Any:
 
 
 def _candidates(annotation: Any) -> list[Any]:
-    origin, inner = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    inner = get_args(annotation)
     if origin is Annotated:
         return _valid(annotation, _candidates(inner[0]))
     if origin is Literal:
@@ -69,7 +70,8 @@ def _candidates(annotation: Any) -> list[Any]:
 
 
 def _valid(annotation: Any, values: list[Any]) -> list[Any]:
-    adapter, valid = TypeAdapter(list[annotation], config=registry.STRICT), []
+    adapter = TypeAdapter(list[annotation], config=registry.STRICT)
+    valid = []
     for value in values:
         with contextlib.suppress(ValidationError):
             valid += adapter.validate_python([value])

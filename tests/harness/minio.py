@@ -57,7 +57,8 @@ def run_minio(directory: Path) -> Iterator[Minio]:
     program = find_minio()
     with socket.create_server(("127.0.0.1", 0)) as probe:
         address = f"127.0.0.1:{probe.getsockname()[1]}"
-    user, password = f"user{secrets.token_hex(8)}", secrets.token_hex(16)
+    user = f"user{secrets.token_hex(8)}"
+    password = secrets.token_hex(16)
     (directory / "objects" / BUCKET).mkdir(parents=True)
     settings = {"MINIO_ROOT_USER": user, "MINIO_ROOT_PASSWORD": password, "HOME": str(directory)}
     log = directory / "minio.log"

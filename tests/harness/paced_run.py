@@ -93,7 +93,8 @@ class Shards:
         overlapped: None,
     ) -> StepOutcome:
         now = virtual_loop().time
-        started, subtrees = now(), [item.microbatches for item in sums]
+        started = now()
+        subtrees = [item.microbatches for item in sums]
         self.pushes.append(Push(step, subtrees, early))
         if step - 1 == self.undo:
             self.undo = None
@@ -184,7 +185,9 @@ class PacedRun:
         replicated = ReplicatedRun(spec, Position(1, ReplicaRole.PRIMARY), clock(), lambda: None)
         pool = ConnectionPool(TcpNetwork(ME, b"secret"))
         self.service = service = SchedulerService(replicated, pool, MapView(), clock=clock)
-        self.run, self.shards, self.devices = service.run, Shards(), list[Device]()
+        self.run = service.run
+        self.shards = Shards()
+        self.devices = list[Device]()
         self._channel = LoopbackChannel(
             ME, lambda request: service.handlers[type(request.message)](request), ReceiveBudget()
         )
@@ -227,7 +230,8 @@ class PacedRun:
         return await self._channel.request(message, body, **how)
 
     async def _work(self, me: PeerId, device: Any) -> None:
-        spec, fakes = self.run.spec, cast(Any, self)
+        spec = self.run.spec
+        fakes = cast(Any, self)
         reporter = Reporter(spec, me, "fake", "", "", fakes, str)
         trainer = BspTrainer(spec, reporter, fakes.shards, device, device, fakes)
         heartbeats = self._group.create_task(reporter.send_heartbeats())

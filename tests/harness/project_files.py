@@ -14,7 +14,7 @@ from typing import Any
 from nodes.frameworks.driver.project import DriverProject
 from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.project.copy import WorkingCopy
-from nodes.frameworks.project.messages import ReturnFiles, Term
+from nodes.frameworks.project.messages import MainWorkerTerm, ReturnFiles
 from nodes.frameworks.project.outputs import Baseline, Outputs
 from nodes.frameworks.project.service import ProjectService
 from nodes.frameworks.project.snapshot import ProjectSnapshot
@@ -45,11 +45,14 @@ class Run:
     def __init__(self, project: Path, *arguments: str, **settings: Any) -> None:
         config = ScriptConfig(project=ProjectConfig(in_place=False, **settings))
         driver = DriverProject(config, ["train.py", *arguments], Path("out"), Path("out"))
-        self.project, self.snapshot, self.token = project, driver.snapshot, os.urandom(8).hex()
+        self.project = project
+        self.snapshot = driver.snapshot
+        self.token = os.urandom(8).hex()
         folder = project.parent / self.token
         self.service = ProjectService(self.snapshot, driver.destination, folder, lambda: 1, 60)
         self.client = ProjectClient(self.request)
-        self.requests, self.bytes = Counter[type](), Counter[type]()
+        self.requests = Counter[type]()
+        self.bytes = Counter[type]()
         self._late: list[Any] = []
 
     async def request(self, message: Any, body: bytes = b"", into: memoryview | None = None) -> Any:
@@ -68,7 +71,8 @@ class Run:
         return response.message
 
     async def copy_to(self, host: str, limit: int = 1 << 30) -> WorkingCopy:
-        loop, cache = asyncio.get_running_loop(), Cache(self.project.parent / host, limit)
+        loop = asyncio.get_running_loop()
+        cache = Cache(self.project.parent / host, limit)
         copy = WorkingCopy(cache, self.token)
 
         def download(*arguments: Any) -> None:
@@ -84,7 +88,9 @@ class Run:
 
     async def main_worker(self, host: str, generation: int = 1) -> tuple[Outputs, Path]:
         copy = await self.copy_to(host)
-        outputs = Outputs(copy, self.client, Baseline(term=Term(host, 1, generation), stamps={}))
+        outputs = Outputs(
+            copy, self.client, Baseline(term=MainWorkerTerm(host, 1, generation), stamps={})
+        )
         await outputs.take_over(self.snapshot.manifest, time.time_ns(), 60)
         return outputs, Path(copy.locate(str(self.project)))
 

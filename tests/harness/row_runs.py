@@ -33,7 +33,9 @@ from paramserver.training.worker.role import WorkerRole
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.cluster import SECRET
 
-EXAMPLES, BATCH, STEPS_PER_EPOCH = 320, 32, 10
+EXAMPLES = 320
+BATCH = 32
+STEPS_PER_EPOCH = 10
 ROWS = {
     "users": RowsSpec(dim=3, optimizer=SparseOptimizer(name="adam")),
     "items.id": RowsSpec(
@@ -107,7 +109,8 @@ class _Compute:
     """The `SparseCompute` of a `RowTask`."""
 
     def __init__(self, spec: TableRunSpec, on_step: Callable[[int], None]) -> None:
-        self._tables, self._on_step = spec.table.rows, on_step
+        self._tables = spec.table.rows
+        self._on_step = on_step
         self._weights = np.zeros(3, np.float32)
 
     def release_buffers(self) -> None:
@@ -174,7 +177,8 @@ class RowCluster:
     async def train(self, plan: Plan[Task], output: Path, restarts: int = 0) -> Result:
         """Drive a run to its end. It starts on all shards, and restarts on those that are left."""
         await asyncio.to_thread(output.mkdir, exist_ok=True)
-        result, count = Result(run=plan.run, recipe="test"), self.workers
+        result = Result(run=plan.run, recipe="test")
+        count = self.workers
 
         def on_driver(driver: Driver) -> None:
             driver.require_peers(workers=count, shards=len(self.shards) - result.restarts)
@@ -212,7 +216,8 @@ async def row_cluster(
 
     async with host.running(), asyncio.TaskGroup() as group:
         for index in range(shards + workers):
-            is_shard, started = index < shards, asyncio.Event()
+            is_shard = index < shards
+            started = asyncio.Event()
             peer = Peer(
                 config,
                 new_identity(f"shard-{index}" if is_shard else f"worker-{index}"),

@@ -1,4 +1,4 @@
-"""Helpers that drive a scheduler `Run` directly with events, without the network service."""
+"""Helpers that drive a scheduler `BaseRun` directly with events, without the network service."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from paramserver.scheduler.machine.instructions import (
     Reject,
 )
 from paramserver.scheduler.machine.kinds import machine_for
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
     Calibrate,
@@ -33,7 +33,8 @@ from paramserver.scheduler.messages import (
     Work,
 )
 
-A, B = PeerId("a", 1), PeerId("b", 1)
+A = PeerId("a", 1)
+B = PeerId("b", 1)
 NUMBERS = itertools.count(1)
 SUMS = {"loss": 1.0, "accuracy": 1.0}
 SPEED = Speed(example=0.001)
@@ -67,7 +68,7 @@ def report(who: PeerId, **fields: Any) -> Report:
     )
 
 
-def apply_event(run: Run, event: Event, now: float) -> list[Instruction]:
+def apply_event(run: BaseRun, event: Event, now: float) -> list[Instruction]:
     """Apply an event and return its instructions; raise the error if the run rejects it."""
     instructions = machine_for(run.spec).handle(run, event, now)
     for one in instructions:
@@ -92,7 +93,7 @@ def request_pull(run: TableRun, who: PeerId, step: int, now: float) -> int | Non
     )
 
 
-def tick(run: Run, now: float) -> list[PeerId]:
+def tick(run: BaseRun, now: float) -> list[PeerId]:
     """Apply a `Tick` at time `now` and return the workers that it evicted."""
     return [one.worker for one in apply_event(run, Tick(), now) if isinstance(one, EvictWorker)]
 

@@ -36,7 +36,7 @@ def train(directory: Path, *arguments: str) -> dict[str, Any]:
 def train_with_faults(
     directory: Path, script: Path, *arguments: str, kills_itself: bool = False
 ) -> dict[str, Any]:
-    """Train on three workers through a worker's and a shard's death, a late joiner and a resume.
+    """Train on three workers through a worker's and a shard's death, a newcomer and a resume.
 
     The script must train for 50 steps of 4 microbatches, and call `tests.harness.gate.gate` in each
     step before its loop over the microbatches. With ``kills_itself``, the script has one of its
@@ -45,7 +45,8 @@ def train_with_faults(
     Returns:
         The result of the resumed run, which has one worker.
     """
-    gate, command = Gate(directory / "gate", 4), (str(script), *arguments)
+    gate = Gate(directory / "gate", 4)
+    command = (str(script), *arguments)
     options = ("--json", *THREADS, "--workers", "3", "--shards", "2", "--output", "disturbed")
     with Running("paramserver", "run", *options, *command, cwd=directory, **gate.env) as running:
 
@@ -95,7 +96,9 @@ class SavingGroup(LocalGroup):
         self, directory: Path | None = None, every: int = 1, start: Path | None = None
     ) -> None:
         super().__init__()
-        self._directory, self._every, self._start = directory, every, start
+        self._directory = directory
+        self._every = every
+        self._start = start
         self._boundaries = 0
         self.saved: list[Path] = []
 

@@ -46,7 +46,8 @@ from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec
 SIZE = 2100
 ADD = Optimizer(name="sgd", learning_rate=((0, 1.0),))
 """SGD at learning rate 1 subtracts the gradient exactly, so integer sums stay exact."""
-A, B = PeerId("a", 1), PeerId("b", 1)
+A = PeerId("a", 1)
+B = PeerId("b", 1)
 
 
 @functools.cache
@@ -165,11 +166,13 @@ class FakeShard:
         for worker, (value, examples) in pushes.items():
             rules = RoundRules(examples, workers or len(pushes), 1, 0.0, 0.0)
             message = JoinRound("t", *worker, sequence, sequence, versions, rules)
-            values, body = np.full(SIZE, value, np.float32), np.empty(0, np.uint8)
+            values = np.full(SIZE, value, np.float32)
+            body = np.empty(0, np.uint8)
             if (codec := self.table.codec) is not None:
                 parts = enumerate(np.split(values, codec.bounds[1:-1]))
                 body = np.concatenate([codec.encode(index, part) for index, part in parts])
-                values, message = codec.decode(range(3), body), replace(message, encoded=True)
+                values = codec.decode(range(3), body)
+                message = replace(message, encoded=True)
             join_rounds(self.table, message, self.slices, values, body.data, 0.0)
         for slice_ in self.slices:
             assert slice_.round is not None
@@ -223,7 +226,8 @@ class FakeShard:
         finally:
             body.release()
         work = AcceptedSums(self.table, new, self.bodies)
-        work.duplicates, work.new = len(to) - len(new), new
+        work.duplicates = len(to) - len(new)
+        work.new = new
         return work
 
     def finish(self, *pushes: SequencedPush | StepWork) -> None:

@@ -35,10 +35,8 @@ def planted_interactions(rows: int, ids_per_field: int = 40) -> tuple[np.ndarray
     vectors of a field have mean 0, so no single id says anything about the target.
     """
     rng = np.random.default_rng(5)
-    ids, vectors = (
-        rng.integers(1 << 63, size=(3, ids_per_field)),
-        rng.normal(size=(3, ids_per_field, 2)),
-    )
+    ids = rng.integers(1 << 63, size=(3, ids_per_field))
+    vectors = rng.normal(size=(3, ids_per_field, 2))
     vectors = (vectors - vectors.mean(axis=1, keepdims=True)) / 6**0.25
     picks = np.arange(3), rng.integers(ids_per_field, size=(rows, 3))
     a, b, c = vectors[picks].transpose(1, 0, 2)
@@ -49,10 +47,8 @@ def planted_dataset(rows: int, held_out: int = 500) -> Dataset:
     """Return `planted_interactions` as a regression with validation and test splits."""
     ids, targets = planted_interactions(rows + 2 * held_out)
     entries = Sparse(np.arange(len(ids) + 1) * 3, ids.ravel(), np.ones(ids.size, np.float32), None)
-    x, y = (
-        Encoded(np.zeros((len(ids), 0), np.float32), entries),
-        targets[:, None].astype(np.float32),
-    )
+    x = Encoded(np.zeros((len(ids), 0), np.float32), entries)
+    y = targets[:, None].astype(np.float32)
     parts = {
         "train": slice(rows),
         "validation": slice(rows, -held_out),

@@ -62,7 +62,8 @@ def build_model(directory: Path, content: str, **data: Any) -> TrainedModel:
     recipe = load_recipe(document, environ={}).config
     dataset = load_dataset(recipe.data)
     model = Model.for_dataset(ModelConfig.model_validate(network), dataset)
-    file, stored = directory / "model.safetensors", json.dumps(recipe.dump_for_model())
+    file = directory / "model.safetensors"
+    stored = json.dumps(recipe.dump_for_model())
     metadata = {DATA_KEY: dataset.fingerprint()}
     write_model(file, model.initial_weights(3), model, dataset.schema, stored, metadata)
     (directory / "result.json").write_text(json.dumps({"settings": recipe.dump()}))

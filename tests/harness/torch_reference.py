@@ -33,7 +33,8 @@ def torch_gradient(model: Model, weights: Floats, x: Floats, y: npt.NDArray[np.i
         inputs = [outputs[s.vertex].reshape(len(x), *s.shape) for s in vertex.sources]
         tensors = model.vertex_tensors[index]
         params = [flat[t.offset : t.offset + t.size].reshape(t.shape) for t in tensors]
-        output, activation = _forward(vertex.layer, params, inputs), vertex.layer.activation
+        output = _forward(vertex.layer, params, inputs)
+        activation = vertex.layer.activation
         outputs[index] = (
             output if activation == "identity" else getattr(functional, activation)(output)
         )
@@ -56,8 +57,10 @@ def _forward(
             sizes = (window.stride, window.padding, window.dilation)
             return functional.conv2d(x, *params, *sizes, layer.groups)
         case Pool2d(kind=kind, window=window, extra=extra) if any(extra):
-            (top, left), (below, right) = window.padding, extra
-            widths, sizes2 = (left, left + right, top, top + below), (window.size, window.stride)
+            top, left = window.padding
+            below, right = extra
+            widths = (left, left + right, top, top + below)
+            sizes2 = (window.size, window.stride)
             if kind == "max":
                 return functional.max_pool2d(functional.pad(x, widths, value=-torch.inf), *sizes2)
             sums, counts = (
@@ -137,7 +140,7 @@ def _forward(
             return {"add": stacked.sum, "average": stacked.mean, "multiply": stacked.prod}[kind](0)
         case merging.Concatenate():
             return torch.cat(inputs, layer.axis + 1)
-        case merging.Slice():
+        case merging.SliceLayer():
             return x.narrow(layer.axis + 1, layer.start, layer.stop - layer.start)
         case merging.Transpose():
             return x.transpose(1, 2)
@@ -155,7 +158,8 @@ def _recurrent(
     weight, bias, recurrent, *rest = params
     values = [weight.T, recurrent.T, bias, torch.zeros_like(bias)]
     if layer.cell.kind == "gru":
-        values[1], values[3] = torch.cat([recurrent, rest[0]], 1).T, torch.cat(rest[1:])
+        values[1] = torch.cat([recurrent, rest[0]], 1).T
+        values[3] = torch.cat(rest[1:])
         values = [torch.cat([one.chunk(3)[index] for index in (1, 0, 2)]) for one in values]
     module = getattr(torch.nn, layer.cell.kind.upper())(
         layer.features, layer.units, batch_first=True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ml_dtypes
 import numpy as np
 
 from paramserver.base.arrays import Floats
@@ -21,6 +22,30 @@ def tag_of(weights: Floats) -> int:
     is_intact = weights.tobytes() == tagged_weights(tag, weights.size).tobytes()
     assert is_intact, f"the weights with tag {tag} are mixed with others"
     return tag
+
+
+FLOAT_TYPES = (np.float16, ml_dtypes.bfloat16, np.float32, np.float64)
+
+
+def every_dtype(seed: int) -> dict[str, np.ndarray]:
+    """Return arrays of odd lengths and all dtypes. Read as float32, some of their bits are NaN."""
+    rng = np.random.default_rng(seed)
+    state = {
+        "count": np.array(2**60 + seed),
+        "empty": np.zeros((0, 3), np.float16),
+        "flags": rng.random((3, 5)).T < 0.5,
+        "signaling": np.array([0x7F800001], np.uint32),
+    }
+    for dtype in map(np.dtype, "bBhHiIlL"):
+        state[dtype.name] = np.frombuffer(rng.bytes(501 * dtype.itemsize), dtype).copy()
+    for dtype in map(np.dtype, FLOAT_TYPES):
+        state[dtype.name] = np.array([np.inf, -np.inf, -0.0, *rng.normal(size=700)], dtype)
+    return state
+
+
+def bits_of(state: dict[str, np.ndarray]) -> dict[str, object]:
+    """Return what must be equal for two states to be the same."""
+    return {name: (array.dtype, array.shape, array.tobytes()) for name, array in state.items()}
 
 
 class History:

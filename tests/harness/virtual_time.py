@@ -82,7 +82,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     @contextlib.contextmanager
     def on_each_iteration(self, hook: Callable[[], None]) -> Iterator[None]:
         """Call ``hook`` in each loop iteration, before and after time advances; it must not raise."""
-        before, self._virtual_selector.hook = self._virtual_selector.hook, hook
+        before = self._virtual_selector.hook
+        self._virtual_selector.hook = hook
         try:
             yield
         finally:

@@ -9,7 +9,8 @@ import numpy as np
 
 import paramserver
 
-STEPS, BATCH = 300, 64
+STEPS = 300
+BATCH = 64
 
 
 def predict(weights, x):
@@ -32,7 +33,8 @@ def main(address):
     rows = np.loadtxt(
         resources.files("nodes.builtin.data") / "bundled/digits.csv.gz", delimiter=","
     )
-    x, y = np.float32(rows[:, :64] / 16), rows[:, 64].astype(np.int32)
+    x = np.float32(rows[:, :64] / 16)
+    y = rows[:, 64].astype(np.int32)
     random = np.random.default_rng()  # each process samples its own minibatches
     initial = [
         {"w": random.normal(scale=inputs**-0.5, size=(inputs, units)), "b": np.zeros(units)}

@@ -9,7 +9,8 @@ from torch.nn.functional import cross_entropy
 
 import paramserver
 
-STEPS, BATCH = 300, 64
+STEPS = 300
+BATCH = 64
 
 
 def main(address):

@@ -20,7 +20,9 @@ from tests.harness.process import THROTTLED_ENV, Running, run, signal_all, wait_
 
 pytestmark = [pytest.mark.usefixtures("no_orphans"), pytest.mark.timeout(400)]
 
-ROWS, FEATURES, EPOCHS = 40_000, 20, 3
+ROWS = 40_000
+FEATURES = 20
+EPOCHS = 3
 RECIPE = f"""
 model.layers = [{{ units = 16, activation = "relu" }}, {{}}]
 data = {{ label = "kind", validation = 0.1 }}
@@ -56,7 +58,8 @@ def reference(tmp_path_factory: pytest.TempPathFactory) -> Reference:
     done = run("paramserver", "train", *arguments, cwd=directory, seconds=200)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["accuracy"] > 0.8
-    table, model = directory / "rows.csv", directory / "run/model.safetensors"
+    table = directory / "rows.csv"
+    model = directory / "run/model.safetensors"
     return Reference(str(directory / "rows.toml"), table.read_bytes(), model.read_bytes())
 
 
@@ -67,7 +70,8 @@ def blocks_in(cache: Path) -> set[str]:
 @pytest.mark.long  # system/cluster/test_data_delivery.py and test_two_machines.py cover this
 def test_worker_on_another_machine_trains_its_share(reference: Reference, tmp_path: Path) -> None:
     """Neither the driver nor that worker accepts connections, so the shard relays the blocks."""
-    private, secret = tmp_path / "private", tmp_path / "secret"
+    private = tmp_path / "private"
+    secret = tmp_path / "secret"
     private.mkdir()
     (private / "rows.csv").write_bytes(reference.table)
     secret.write_text(os.urandom(32).hex())
@@ -106,7 +110,8 @@ def test_worker_on_another_machine_trains_its_share(reference: Reference, tmp_pa
 def test_run_from_s3_survives_kills_and_the_loss_of_its_cache(
     reference: Reference, minio: Minio, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    url, cache = minio.put("kills/rows.csv", reference.table), tmp_path / "cache"
+    url = minio.put("kills/rows.csv", reference.table)
+    cache = tmp_path / "cache"
     monkeypatch.setenv("PARAMSERVER_CACHE_DIR", str(cache))
     resume = ("train", "--json", "--resume", "run")
 
@@ -114,7 +119,8 @@ def test_run_from_s3_survives_kills_and_the_loss_of_its_cache(
         def checkpoints() -> set[Path]:
             return {*tmp_path.glob("run/checkpoints/log/*.ack")}
 
-        before, often = checkpoints(), ("--set", "checkpoint.every=1")
+        before = checkpoints()
+        often = ("--set", "checkpoint.every=1")
         with Running("paramserver", *arguments, *often, cwd=tmp_path, **THROTTLED_ENV) as running:
             running.wait_until(lambda: bool(checkpoints() - before), 200)
             pids = [running.process.pid, *running.children().values()]

@@ -129,7 +129,8 @@ def test_five_sgd_steps_on_two_peers_match(keras: Any, build: Any, tmp_path: Pat
         "epochs": 5,
         "batch_size": len(x),
     }
-    recipe, run = tmp_path / "imported/recipe.toml", tmp_path / "run"
+    recipe = tmp_path / "imported/recipe.toml"
+    run = tmp_path / "run"
     paramserver.train(recipe, data=(x, y), output=run, progress=False, **keys)
     assert np.abs(expected - before.weights).max() > 1e-2
     np.testing.assert_allclose(paramserver.load(run).weights, expected, atol=1e-4)

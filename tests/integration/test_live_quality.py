@@ -53,18 +53,32 @@ def vowpal_predictions(tables: list[Table], options: str) -> Any:
 @pytest.mark.long  # `test_live_model_tutorial` checks the defaults' predictions on a few files
 @pytest.mark.usefixtures("no_orphans")
 def test_daily_ratings(tmp_path: Path, data_dir: Path) -> None:
-    tables, events, output = movietweetings(data_dir), tmp_path / "events", tmp_path / "run"
+    tables = movietweetings(data_dir)
+    events = tmp_path / "events"
+    output = tmp_path / "run"
     events.mkdir()
     for day, table in enumerate(tables):
         (events / f"day-{day}.csv").write_text(csv_text(table))
     command = "train", "events", "--label", "liked", "--follow", "--output", "run"
-    keep_all, reader = f"--set=checkpoint.keep_versions={len(tables)}", VersionReader(output)
+    # The guard must hold back these copies, and no real day.
+    large = [day for day, table in enumerate(tables[:-1]) if day > 5 and len(table["liked"]) >= 800]
+    assert large
+    for day in large:
+        for fault, liked in (
+            ("flipped", 1 - tables[day]["liked"]),
+            ("zero", 0 * tables[day]["liked"]),
+        ):
+            bad = csv_text(tables[day] | {"liked": liked})
+            (events / f"day-{day - 1}x-{fault}.csv").write_text(bad)
+    keep_all = f"--set=checkpoint.keep_versions={len(tables)}"
+    reader = VersionReader(output)
     with Running("paramserver", *command, keep_all, cwd=tmp_path) as training:
         training.wait_until(lambda: f"version {len(tables)}" in training.stderr, 600)
         training.process.terminate()
         training.process.wait(60)
 
     scores = {listed.version.file: listed.version.score for listed in reader.list()}
+    assert training.stderr.count("runs review`: ") == 2 * len(large)
     predictions = []
     for day, table in enumerate(tables[1:], 1):  # version N has learned the days before day N
         name = f"day-{day}.csv"
@@ -74,7 +88,8 @@ def test_daily_ratings(tmp_path: Path, data_dir: Path) -> None:
     labels = np.concatenate([table["liked"] for table in tables[1:]])
 
     def report(name: str, probabilities: Any) -> tuple[float, float]:
-        loss, auc = log_loss(labels, probabilities), roc_auc_score(labels, probabilities)
+        loss = log_loss(labels, probabilities)
+        auc = roc_auc_score(labels, probabilities)
         print(f"{name}: ROC AUC {auc:.4f}, log loss {loss:.4f}")
         return loss, auc
 

@@ -100,7 +100,8 @@ def test_predict_and_evaluate_read_urls(minio: Minio, tmp_path: Path) -> None:
     url = upload(minio, tmp_path, {"first.csv": rows(0, 60), "later.csv": rows(60, 90)})
     task = task_of(f"{url}/first.csv", test_path=f"{url}/later.csv")
     model = paramserver.load(save_model(task, tmp_path / "model.safetensors"))
-    remote, local = f"{url}/later.csv", tmp_path / "later.csv"
+    remote = f"{url}/later.csv"
+    local = tmp_path / "later.csv"
     assert len(task.dataset.test) == 30
     assert np.array_equal(model.predict(remote), model.predict(local))
     metrics = paramserver.evaluate(model, remote, device="numpy")
@@ -110,7 +111,8 @@ def test_predict_and_evaluate_read_urls(minio: Minio, tmp_path: Path) -> None:
 def test_only_a_new_etag_causes_a_download(
     minio: Minio, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    read, downloads = Bucket.read, []
+    read = Bucket.read
+    downloads = []
 
     def counted(bucket: Bucket, *arguments: Any) -> Iterator[memoryview]:
         downloads.append(arguments)
@@ -129,7 +131,8 @@ def test_only_a_new_etag_causes_a_download(
 
 
 def test_query_that_joins_a_local_file_follows_its_changes(minio: Minio, tmp_path: Path) -> None:
-    url, sizes = minio.put("joined.csv", rows(0, 101)), tmp_path / "sizes.csv"
+    url = minio.put("joined.csv", rows(0, 101))
+    sizes = tmp_path / "sizes.csv"
     sql = f"SELECT * FROM data WHERE size IN (SELECT size FROM '{sizes}') ORDER BY size"
     config = DataConfig.model_validate({"path": url, "sql": sql, "task": "regression", "test": 0.0})
     for count in (20, 30):
@@ -182,7 +185,8 @@ def test_errors_name_the_url_and_no_credentials(
 
 def test_shared_cache_is_repaired_and_never_trusted(minio: Minio) -> None:
     store = load_dataset(DataConfig(source="iris")).store
-    shared, block = SharedCache(f"s3://{BUCKET}/blocks/", store.digest), store.manifest.blocks[0]
+    shared = SharedCache(f"s3://{BUCKET}/blocks/", store.digest)
+    block = store.manifest.blocks[0]
     received: list[int] = []
     assert shared.fetch(block.hash, received.append) is None
     minio.put(f"blocks/{store.digest}/{block.hash}", b"damaged")

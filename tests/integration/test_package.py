@@ -18,7 +18,9 @@ pytestmark = pytest.mark.integration
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_one_file_trains_with_a_bare_interpreter_and_no_network(tmp_path: Path) -> None:
-    file, bare, home = tmp_path / "paramserver.pex", tmp_path / "bare", tmp_path / "home"
+    file = tmp_path / "paramserver.pex"
+    bare = tmp_path / "bare"
+    home = tmp_path / "home"
     home.mkdir()
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", bare], check=True)
     # An empty environment: no checkout on the path, no caches, and no system OpenCL drivers.

@@ -42,7 +42,8 @@ from paramserver.errors import UserError
 
 onnxruntime = pytest.importorskip("onnxruntime")
 
-ROWS, NEW_ROWS = 60, 4
+ROWS = 60
+NEW_ROWS = 4
 FORMATS = ("comma.csv", "semicolon.csv", "rows.jsonl", "nested.jsonl", "typed.parquet")
 Rng = np.random.Generator
 Row = dict[str, Any]
@@ -189,8 +190,10 @@ def build(path: Path, *, sparse: bool) -> TrainedModel:
     layers = [{"type": "sparse_linear"}] if sparse else [{"units": 8, "activation": "tanh"}, {}]
     data = {"path": str(path), "label": "y", "task": "regression", "test": 0.0, "sparse": sparse}
     recipe = load_recipe({"data": data, "model": {"layers": layers}}, environ={}).config
-    dataset, file = load_dataset(recipe.data), path.with_name("model.safetensors")
-    model, rng = Model.for_dataset(recipe.model, dataset), np.random.default_rng(0)
+    dataset = load_dataset(recipe.data)
+    file = path.with_name("model.safetensors")
+    model = Model.for_dataset(recipe.model, dataset)
+    rng = np.random.default_rng(0)
     weights = rng.normal(0, 0.3, model.size).astype(np.float32)
     write_model(file, weights, model, dataset.schema, json.dumps(recipe.dump_for_model()))
     batch = dataset.batch(np.arange(dataset.examples), *dataset.buffers(dataset.examples))
@@ -207,7 +210,11 @@ def by_command(model: TrainedModel, path: Path) -> np.ndarray:
 
 def by_service(model: TrainedModel, requests: list[list[Row]]) -> list[list[float]]:
     answers = []
-    for outcome in Predictor(model).predict(json.loads(json.dumps(requests))):
+    predictor = Predictor(model)
+    parts = [
+        part.rows for rows in json.loads(json.dumps(requests)) for part in predictor.split(rows)
+    ]
+    for outcome in predictor.predict(parts):
         if isinstance(outcome, UserError):
             raise outcome
         answers += outcome
@@ -223,7 +230,8 @@ def by_onnx(model: TrainedModel, rows: list[Row], training: Path) -> np.ndarray:
     paramserver.export_onnx(model, path := training.with_name("model.onnx"), data=training)
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
-    session, feed = onnxruntime.InferenceSession(path, options, ["CPUExecutionProvider"]), {}
+    session = onnxruntime.InferenceSession(path, options, ["CPUExecutionProvider"])
+    feed = {}
     for tensor in session.get_inputs():
         name = tensor.name.removeprefix("outer.")
         values = [None if row[name] is None else KINDS[name].onnx(row[name]) for row in rows]
@@ -264,7 +272,8 @@ def compare(directory: Path, name: str, kinds: list[str], sparse: bool, seed: in
     for source in load_pipeline(model.schema.tabular).inputs:
         assert source.kind in (KINDS[source.name.removeprefix("outer.")].read_as or [source.kind])
     true = draw(1, 0) + draw(NEW_ROWS - 1, 0.2)
-    typed, plain = nest(true, name), nest(list(map(as_json, true)), name)
+    typed = nest(true, name)
+    plain = nest(list(map(as_json, true)), name)
     # Typed columns have no spelling to remember.
     text = plain if name == "typed.parquet" else in_training_format(true)
     mixed = [*text[:2], *plain[2:]]

@@ -10,8 +10,8 @@ import pytest
 
 import paramserver
 from nodes.errors import ModelError
-from nodes.run.auto_resume import resume_source
-from nodes.run.remote_output import RemoteOutput, open_run, upload_run
+from nodes.run.driver.auto_resume import resume_source
+from nodes.run.driver.remote_output import RemoteOutput, open_run, upload_run
 from paramserver.checkpoint.runs.saved import BEST_FILE, MODEL_FILE, open_log
 from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl

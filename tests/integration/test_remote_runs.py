@@ -41,7 +41,10 @@ class StallingProxy(Proxy):
     If it ``hangs``, it keeps the connection of that request open.
     """
 
-    pattern, allowed, stalled, hangs = b"(?!)", 0, False, True
+    pattern = b"(?!)"
+    allowed = 0
+    stalled = False
+    hangs = True
 
     async def _forward(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
         while chunk := await source.read(65536):
@@ -90,7 +93,8 @@ def get(minio: Minio, key: str) -> bytes:
 
 def committed(prefix: str) -> tuple[str, ...]:
     """Return the folders of a run's checkpoints, the newest first."""
-    log, found = open_log(ObjectUrl(f"s3://{BUCKET}/{prefix}")), []
+    log = open_log(ObjectUrl(f"s3://{BUCKET}/{prefix}"))
+    found = []
     for position in log.listing().checkpoints:
         with contextlib.suppress(BadCheckpoint):  # the run has just deleted it
             found.append(log.read(position).folder)
@@ -103,7 +107,8 @@ def folders(minio: Minio, prefix: str) -> set[str]:
 
 
 def check_resume_is_bit_identical(minio: Minio, prefix: str, tmp_path: Path) -> None:
-    url, newest = f"s3://{BUCKET}/{prefix}", committed(prefix)[0]
+    url = f"s3://{BUCKET}/{prefix}"
+    newest = committed(prefix)[0]
     epochs = ("--epochs", str(load_latest(ObjectUrl(url)).run["epochs_done"] + 2))
     patient = ("--set", f"checkpoint.upload_timeout={PATIENCE}")
     done = command(tmp_path / "other", "train", "--json", "--resume", url, *epochs, *patient)
@@ -111,7 +116,8 @@ def check_resume_is_bit_identical(minio: Minio, prefix: str, tmp_path: Path) -> 
     command(tmp_path / "alone", *DIGITS, *epochs, "--output", "run")
     expected = (tmp_path / "alone" / "run" / MODEL_FILE).read_bytes()
     assert get(minio, f"{prefix}/{MODEL_FILE}") == expected
-    result, stored = json.loads(done.stdout), json.loads(get(minio, f"{prefix}/result.json"))
+    result = json.loads(done.stdout)
+    stored = json.loads(get(minio, f"{prefix}/result.json"))
     assert stored | {"total_seconds": 0} == result | {"total_seconds": 0}
     assert (result["output"], result["model_file"]) == (url, f"{url}/{MODEL_FILE}")
     assert result["checkpoint"] == f"{url}/checkpoints/{committed(prefix)[0]}"
@@ -120,7 +126,8 @@ def check_resume_is_bit_identical(minio: Minio, prefix: str, tmp_path: Path) -> 
 
 
 def test_one_command_line_starts_resumes_and_finishes(minio: Minio, tmp_path: Path) -> None:
-    url, hold = f"s3://{BUCKET}/auto", Hold(tmp_path, gradients=60)
+    url = f"s3://{BUCKET}/auto"
+    hold = Hold(tmp_path, gradients=60)
     job = (*DIGITS, "--epochs=6", "--output", url, "--resume", "auto")
     with Running("paramserver", *job, cwd=tmp_path, **THROTTLED_ENV, **hold.env) as running:
         running.wait_until(lambda: "  step " in running.stderr, PATIENCE)
@@ -129,7 +136,8 @@ def test_one_command_line_starts_resumes_and_finishes(minio: Minio, tmp_path: Pa
         hold.release()
         assert running.finish(PATIENCE)[1]["status"] == "stopped"
     assert "starting a new run" in running.stderr
-    resumed, again = command(tmp_path / "second", *job), command(tmp_path / "third", *job)
+    resumed = command(tmp_path / "second", *job)
+    again = command(tmp_path / "third", *job)
     assert "resuming from" in resumed.stderr
     assert "has already finished" in again.stderr
     first, second = (json.loads(done.stdout) | {"total_seconds": 0} for done in (resumed, again))
@@ -142,7 +150,8 @@ async def test_resume_after_a_kill_during_an_upload(
     minio: Minio, proxy: tuple[StallingProxy, dict[str, str]], tmp_path: Path
 ) -> None:
     link, env = proxy
-    link.pattern, link.allowed = rb"PUT \S+/model\.json", 1
+    link.pattern = rb"PUT \S+/model\.json"
+    link.allowed = 1
     output = ("--output", f"s3://{BUCKET}/killed")
     with Running("paramserver", *DIGITS, *ENDLESS, *output, cwd=tmp_path, **env) as running:
 
@@ -161,7 +170,8 @@ async def test_resume_after_a_kill_during_an_upload(
 async def test_training_continues_through_an_outage(
     minio: Minio, proxy: tuple[StallingProxy, dict[str, str]], tmp_path: Path
 ) -> None:
-    (link, env), url = proxy, f"s3://{BUCKET}/outage"
+    link, env = proxy
+    url = f"s3://{BUCKET}/outage"
 
     def trains_after_a_skipped_checkpoint() -> bool:
         return "epoch " in running.stderr.partition("checkpoint skipped")[2]
@@ -170,7 +180,8 @@ async def test_training_continues_through_an_outage(
         await asyncio.to_thread(running.wait_until, lambda: bool(committed("outage")), PATIENCE)
         link.cut(refuse=True)
         await asyncio.to_thread(running.wait_until, trains_after_a_skipped_checkpoint, PATIENCE)
-        before, link.refuses = committed("outage"), False
+        before = committed("outage")
+        link.refuses = False
         await asyncio.to_thread(
             running.wait_until, lambda: committed("outage")[0] not in before, PATIENCE
         )
@@ -186,8 +197,10 @@ async def test_training_continues_through_an_outage(
 async def test_failed_final_upload_loses_nothing(
     minio: Minio, proxy: tuple[StallingProxy, dict[str, str]], tmp_path: Path, hangs: bool
 ) -> None:
-    (link, env), prefix = proxy, f"unfinished-{hangs}"
-    url, link.hangs = f"s3://{BUCKET}/{prefix}", hangs
+    link, env = proxy
+    prefix = f"unfinished-{hangs}"
+    url = f"s3://{BUCKET}/{prefix}"
+    link.hangs = hangs
     link.pattern = rb"PUT \S+/model\.safetensors" if hangs else rb"PUT \S+/0000-0000\.safetensors"
     options = ("--epochs", "1", "--output", url, "--set", "checkpoint.upload_timeout=1")
     with Running("paramserver", *DIGITS, *options, cwd=tmp_path, **env) as running:
@@ -208,7 +221,8 @@ def test_run_on_in_memory_data_is_usable_elsewhere(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PARAMSERVER_CACHE_DIR", str(tmp_path / "cache"))
-    url, x = f"s3://{BUCKET}/arrays", rng.normal(size=(200, 4)).astype(np.float32)
+    url = f"s3://{BUCKET}/arrays"
+    x = rng.normal(size=(200, 4)).astype(np.float32)
     data = x, (x[:, 0] > 0).astype(int)
     result = paramserver.train(data=data, output=url, epochs=2, peers=1, device="numpy")
     assert not any(Path("runs").iterdir())
@@ -226,7 +240,8 @@ def test_run_on_in_memory_data_is_usable_elsewhere(
 
 def test_a_scripts_run_is_uploaded_tracked_and_resumed(minio: Minio, tmp_path: Path) -> None:
     pytest.importorskip("tensorboard")
-    url, env = f"s3://{BUCKET}/script", {**minio.environment, "PARAMSERVER_DEVICE__SELECT": "numpy"}
+    url = f"s3://{BUCKET}/script"
+    env = {**minio.environment, "PARAMSERVER_DEVICE__SELECT": "numpy"}
     options = ("run", "--json", "--peers", "1", "--set", "tracking.tensorboard=tb")
     for location, epochs in (("--output", 2), ("--resume", 3)):
         arguments = (*options, location, url, regression.__file__, "--epochs", str(epochs))
@@ -240,7 +255,8 @@ def test_a_scripts_run_is_uploaded_tracked_and_resumed(minio: Minio, tmp_path: P
 
 
 def test_a_follow_run_from_one_prefix_to_another(minio: Minio, tmp_path: Path) -> None:
-    events, run = f"s3://{BUCKET}/live/events/", ObjectUrl(f"s3:/{BUCKET}/live/events-run")
+    events = f"s3://{BUCKET}/live/events/"
+    run = ObjectUrl(f"s3:/{BUCKET}/live/events-run")
     train = ("paramserver", "train", events, *OPTIONS, "--output", str(run), "--resume", "auto")
     with Running(*train, cwd=tmp_path) as running:
         running.wait_until(lambda: "waiting for the first" in running.stderr)

@@ -61,7 +61,8 @@ def table(rows: int = 240) -> tuple[dict[str, np.ndarray], np.ndarray]:
 def test_data_frames_with_categories(library: str) -> None:
     frame = pytest.importorskip(library).DataFrame
     columns, y = table()
-    x, labels = frame(columns), np.where(y > 1, "high", "low")
+    x = frame(columns)
+    labels = np.where(y > 1, "high", "low")
     assert Regressor(epochs=10, random_state=0).fit(x, y).score(x, y) > 0.9
     calibrated = CalibratedClassifierCV(Classifier(epochs=10, random_state=0), cv=2).fit(x, labels)
     assert calibrated.score(x, labels) > 0.9
@@ -69,7 +70,9 @@ def test_data_frames_with_categories(library: str) -> None:
 
 @pytest.mark.parametrize("frame", [np.asarray, pd.DataFrame, csr_array])
 def test_sample_weights_decide_between_contradicting_rows(frame: Any) -> None:
-    x, y, weights = frame(np.tile(np.eye(2), (40, 1))), np.repeat([0, 1], 40), np.repeat([1, 9], 40)
+    x = frame(np.tile(np.eye(2), (40, 1)))
+    y = np.repeat([0, 1], 40)
+    weights = np.repeat([1, 9], 40)
     keys = {"epochs": 30, "learning_rate": 0.05, "random_state": 0}
     assert Regressor((), **keys).fit(x, y, weights).predict(x) == pytest.approx(0.9, abs=0.07)
     shares = Classifier((), **keys).fit(x, y, weights).predict_proba(x)
@@ -129,7 +132,8 @@ def test_settings_are_never_ignored(settings: dict[str, Any], message: str) -> N
 
 @pytest.mark.parametrize("frame", [np.asarray, pd.DataFrame])
 def test_settings_name_the_classes_by_their_labels(frame: Any) -> None:
-    x, y = frame(np.tile(np.eye(2), (40, 1))), np.repeat([1, 2], 40)
+    x = frame(np.tile(np.eye(2), (40, 1)))
+    y = np.repeat([1, 2], 40)
     settings = {"train.class_weights": {"1": 9.0}}
     fitted = Classifier((), epochs=30, learning_rate=0.05, settings=settings, random_state=0)
     assert fitted.fit(x, y).predict_proba(x)[:, 0] == pytest.approx(0.9, abs=0.07)
@@ -137,7 +141,8 @@ def test_settings_name_the_classes_by_their_labels(frame: Any) -> None:
 
 @pytest.mark.parametrize("labels", [["a", "a "], ["", "NA"], ["1.50", "NA"], ["TRUE", "true"]])
 def test_labels_that_a_file_would_merge_stay_apart(labels: list[str]) -> None:
-    x, y = pd.DataFrame(np.tile(np.eye(2), (20, 1))), labels * 20
+    x = pd.DataFrame(np.tile(np.eye(2), (20, 1)))
+    y = labels * 20
     assert Classifier((), epochs=20, learning_rate=0.1, random_state=0).fit(x, y).score(x, y) == 1
 
 

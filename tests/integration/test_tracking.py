@@ -67,7 +67,8 @@ def test_tensorboard_and_mlflow_return_the_curves_of_a_resumed_run(tmp_path: Pat
     assert "lacks points" not in before + after
     assert "mlflow." not in before + after, "no log lines"
 
-    (logged,), history = read_mlflow(uri), result["history"]
+    (logged,) = read_mlflow(uri)
+    history = result["history"]
     assert (logged["name"], logged["status"]) == (result["run"], "FINISHED")
     assert (logged["params"]["train.epochs"], logged["tags"]["resumed.train.epochs"]) == ("3", "5")
     assert history["epoch"] == [1, 2, 3, 4, 5]

@@ -7,7 +7,9 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 import paramserver
 
-STEPS, BATCH, VOCABULARY = 300, 8, 16
+STEPS = 300
+BATCH = 8
+VOCABULARY = 16
 
 
 def main(address: str) -> None:

@@ -230,7 +230,8 @@ async def test_new_leader_does_not_wait_to_probe_its_dead_predecessor(
     cluster: Cluster, wakeups: list[Leader], monkeypatch: pytest.MonkeyPatch, phase: float
 ) -> None:
     """The leader dies at a ``phase`` of the interval between two probes, and its removal is slow."""
-    old, new = await cluster.start_monitored("a"), await cluster.start_monitored("b")
+    old = await cluster.start_monitored("a")
+    new = await cluster.start_monitored("b")
     await cluster.leader.coordinator.election.step_down()
     await asyncio.sleep((4 + phase) * PROBE_INTERVAL)
     assert old.coordinator.election.leads
@@ -245,7 +246,8 @@ async def test_new_leader_does_not_wait_to_probe_its_dead_predecessor(
 @simulated
 async def test_partitioned_leader_steps_down(cluster: Cluster) -> None:
     leader = cluster.leader.coordinator
-    a, b = await cluster.start("a", "second"), await cluster.start("b", "third")
+    a = await cluster.start("a", "second")
+    b = await cluster.start("b", "third")
     await cluster.start("neighbor", "leader")  # a peer on the same host says nothing of the network
     await until(lambda: len(leader.members.current) == 4)
     assert leader.election.term is not None
@@ -278,7 +280,8 @@ async def test_never_reachable_peer_does_not_mask_a_silent_peer(cluster: Cluster
 @pytest.fixture
 def wakeups(monkeypatch: pytest.MonkeyPatch) -> list[Leader]:
     """Record the calls of `Leader.wake`."""
-    calls, wake = list[Leader](), Leader.wake
+    calls = list[Leader]()
+    wake = Leader.wake
     monkeypatch.setattr(Leader, "wake", lambda leader: (calls.append(leader), wake(leader)))
     return calls
 
@@ -288,7 +291,8 @@ async def test_leader_wakes_when_a_peer_responds_after_a_missed_probe(
     cluster: Cluster, wakeups: list[Leader], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Until then a chain keeps a dead replica, even though that peer has left the cluster."""
-    detectors, responds = set[FailureDetector](), True
+    detectors = set[FailureDetector]()
+    responds = True
 
     async def probe(detector: FailureDetector, *_: object) -> bool:
         detectors.add(detector)
@@ -316,7 +320,8 @@ async def test_cost_of_an_idle_cluster_is_linear_in_its_peers(
     monkeypatch.setattr(watching, "STORE_POLL_PEERS", 2)
     scans = Mock(wraps=FailureDetector._report_changes)
     monkeypatch.setattr(FailureDetector, "_report_changes", lambda detector: scans(detector))
-    peers, seconds = 8, 40.0
+    peers = 8
+    seconds = 40.0
     for index in range(1, peers):
         await cluster.start(f"peer-{index}")
     await asyncio.sleep(STORE_POLL_INTERVAL)

@@ -10,7 +10,9 @@ from tests.harness.simulation.disk_faults import DiskScenario
 from tests.harness.simulation.durability import MemoryDirectory
 from tests.harness.simulation.runner import simulate
 
-DEFAULT_SEEDS, CI_SEEDS, ALL_SEEDS = 8, 48, 3000
+DEFAULT_SEEDS = 8
+CI_SEEDS = 48
+ALL_SEEDS = 3000
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,8 @@ from tests.simulation.test_steps import SIZE, TIMEOUT, Rig, simulate
 
 pytestmark = pytest.mark.parametrize("sparse", [False, True], ids=["dense", "sparse"])
 
-NAME, IDS = "policy", np.arange(40)
+NAME = "policy"
+IDS = np.arange(40)
 STEP_TIME = 0.01
 """Seconds for which the writer pauses between two steps."""
 
@@ -35,7 +36,9 @@ class DistantPool:
     """The connections of a client whose requests take a random time of about ``delay`` seconds."""
 
     def __init__(self, rig: Rig, delay: float) -> None:
-        self._pool, self._random, self._delay = rig.peer.pool, rig.fabric.loop.random, delay
+        self._pool = rig.peer.pool
+        self._random = rig.fabric.loop.random
+        self._delay = delay
 
     async def request(self, *args: object, **options: object) -> object:
         await asyncio.sleep(self._delay * self._random.uniform(0.5, 1.5))
@@ -46,7 +49,8 @@ class Policy:
     """A table on two or three shards, of which every weight is the number of its step."""
 
     def __init__(self, rig: Rig, *, sparse: bool) -> None:
-        self.rig, self._sparse = rig, sparse
+        self.rig = rig
+        self._sparse = sparse
         self.steps = self.most_held = 0
 
     async def create(self) -> None:
@@ -81,7 +85,8 @@ class Policy:
         return [slice_ for table in tables for slice_ in table.slices.values()]
 
     async def step(self) -> None:
-        table, step = self.table(), self.steps
+        table = self.table()
+        step = self.steps
         if self._sparse:
             ones = np.ones((len(IDS), 2))
             await SparseTableClient(table).push_microbatch(IDS, -ones, step=step, microbatch=0)
@@ -109,14 +114,16 @@ class Policy:
                 await self.step()
                 await asyncio.sleep(STEP_TIME)
 
-        done, writer = False, asyncio.create_task(write())
+        done = False
+        writer = asyncio.create_task(write())
         yield
         done = True
         await writer
 
     async def pull(self, *, step: int | None = None, delay: float = 0.0) -> int:
         """Pull, check that the result is one version and is not stale, and return that version."""
-        table, completed = self.table(delay), self.steps
+        table = self.table(delay)
+        completed = self.steps
         pull = (
             SparseTableClient(table).pull(IDS, step=step) if self._sparse else table.pull(step=step)
         )

@@ -1,4 +1,4 @@
-"""A script's state reaches the joiners and the driver by the best route, whatever the network does."""
+"""A script's state reaches newcomers and the driver by the best route, whatever the network does."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ TRANSFER_SECONDS = 4.0
 TIMEOUT = 10.0
 RECOVERY_TIMEOUT = 20.0
 KEY = StateKey("admission", 2)
-JOINERS = (1, 2, 3, 4)
+NEWCOMERS = (1, 2, 3, 4)
 
 
 class Lab:
@@ -127,7 +127,7 @@ class Lab:
     def fetch(self, worker: int, key: StateKey | None = KEY) -> asyncio.Task[Path | None]:
         return self.on(worker, self.stores[worker].fetch(key, lambda: None))
 
-    async def join(self, workers: Iterable[int] = JOINERS, key: StateKey | None = KEY) -> float:
+    async def join(self, workers: Iterable[int] = NEWCOMERS, key: StateKey | None = KEY) -> float:
         """Fetch a state on several workers at once, check it, and return the seconds that it took."""
 
         async def load(worker: int) -> None:
@@ -216,7 +216,7 @@ def test_a_shared_folder_needs_no_transfer(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("silently", [False, True])
-def test_the_chain_closes_around_a_dead_joiner(lab: Lab, silently: bool) -> None:
+def test_the_chain_closes_around_a_dead_newcomer(lab: Lab, silently: bool) -> None:
     async def test() -> None:
         await lab.offer()
         doomed = lab.fetch(1)

@@ -38,7 +38,9 @@ from tests.harness.simulation.trace import Trace
 
 T = TypeVar("T")
 
-SIZE, MICROBATCHES, TIMEOUT = 6 * 1024, 5, 10.0
+SIZE = 6 * 1024
+MICROBATCHES = 5
+TIMEOUT = 10.0
 ALL = Span(0, MICROBATCHES)
 INITIAL = np.random.default_rng(0).standard_normal(SIZE).astype(np.float32)
 ADAM = Optimizer(name="adam", learning_rate=0.05)
@@ -64,7 +66,8 @@ class Rig:
     """A table on a cluster of shards, whose clients run in the host's process."""
 
     def __init__(self, cluster: Cluster, optimizer: Optimizer) -> None:
-        self.cluster, self.fabric = cluster, cluster.fabric
+        self.cluster = cluster
+        self.fabric = cluster.fabric
         self.spec = TableSpec(
             size=SIZE,
             optimizer=optimizer,
@@ -236,7 +239,8 @@ def test_sums_that_exceed_a_frame_are_split(
 
 def test_only_an_early_reply_shows_an_uncommitted_step() -> None:
     async def test(rig: Rig) -> None:
-        buffer, link = await rig.weights(0), rig.stall(0)
+        buffer = await rig.weights(0)
+        link = rig.stall(0)
         before = await rig.weights(0)
         assert (await rig.push(buffer, 0)).committed == 0
         assert (await rig.weights(1)).is_at_step(1)
@@ -316,7 +320,8 @@ def test_missing_read_lease_is_reported_as_such() -> None:
 
 def test_step_is_applied_after_the_commit_although_its_pushes_were_abandoned() -> None:
     async def test(rig: Rig) -> None:
-        buffer, link = await rig.weights(0), rig.stall(0)
+        buffer = await rig.weights(0)
+        link = rig.stall(0)
         await rig.push(buffer, 0)
         push = asyncio.create_task(rig.push(buffer, 1))
         assert await is_pending(push)
@@ -336,7 +341,8 @@ def test_primaries_are_lost_with_the_only_worker_that_had_their_early_reply(
     """Slice 0 falls back to step 1, while the others have gone on to step 2 or 3."""
 
     async def train(rig: Rig) -> bytes:
-        buffer, doomed = await rig.weights(0), [rig.chain(index)[0] for index in lost]
+        buffer = await rig.weights(0)
+        doomed = [rig.chain(index)[0] for index in lost]
         await rig.push(buffer, 0, early=False)
         rig.stall(0)
         await rig.push(buffer, 1)
@@ -390,7 +396,8 @@ def test_workers_that_each_lack_the_reply_of_another_lost_primary_do_not_deadloc
 
 def test_push_to_an_undone_step_fails_at_once() -> None:
     async def test(rig: Rig) -> None:
-        buffer, now = await rig.weights(0), rig.fabric.loop.time
+        buffer = await rig.weights(0)
+        now = rig.fabric.loop.time
         rig.stall(0)
         await rig.push(buffer, 0)
         rig.chain(0)[0].crash(silently=False)
@@ -405,7 +412,8 @@ def test_push_to_an_undone_step_fails_at_once() -> None:
 
 def test_pending_push_polls_without_its_body_and_follows_a_frozen_primary() -> None:
     async def test(rig: Rig) -> None:
-        first, second = await rig.weights(0), await rig.weights(0)
+        first = await rig.weights(0)
+        second = await rig.weights(0)
         push = asyncio.create_task(rig.push(first, 0, Span(0, 4)))
         assert await is_pending(push, 3 * TIMEOUT)
         assert sum(bool(push.subtrees) for push in rig.pushes) == 3 < len(rig.pushes)
@@ -447,17 +455,20 @@ def test_silent_primary_fails_a_push_although_the_others_keep_replying() -> None
 def test_result_is_bit_identical_under_random_failovers(
     optimizer: Optimizer, first_seed: int
 ) -> None:
-    steps, expected = 24, undisturbed(optimizer, 24)
+    steps = 24
+    expected = undisturbed(optimizer, 24)
 
     async def train(rig: Rig) -> bytes:
-        rng, fabric = rig.fabric.loop.random, rig.fabric
+        rng = rig.fabric.loop.random
+        fabric = rig.fabric
         fabric.slow = rng.choice((0.0, 0.1))
         shares = rng.choice(([ALL], [Span(0, 3), Span(3, 5)], [Span(0, 1), Span(1, 5), Span(2, 5)]))
         for first in range(0, steps, 8):
             workers = asyncio.gather(*(rig.work(share, first + 8, first) for share in shares))
             await asyncio.sleep(rng.uniform(0, 0.2))
             index = rng.randrange(rig.spec.slices)
-            victim, link = rig.chain(index)[0], rig.stall(index)
+            victim = rig.chain(index)[0]
+            link = rig.stall(index)
             await asyncio.sleep(rng.uniform(0, 0.2))
             victim.crash(silently=rng.random() < 0.3)
             await workers

@@ -10,8 +10,12 @@ from unittest import mock
 import numpy as np
 import pytest
 
+from paramserver.base import Span
 from paramserver.client.connect import Client
+from paramserver.client.publishing import after_clean_restart
+from paramserver.client.results import PulledTable
 from paramserver.client.routing import GroupCall
+from paramserver.client.steps import PartialSum, StepPush
 from paramserver.client.table import TableClient
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.errors import (
@@ -30,7 +34,7 @@ from tests.harness.simulation.durability import CLIENT_TIMEOUT, DurableCluster
 from tests.harness.simulation.network import Uplink
 from tests.harness.simulation.runner import simulate
 from tests.harness.simulation.versioned import Program
-from tests.harness.versions import tag_of, tagged_weights
+from tests.harness.versions import bits_of, every_dtype, tag_of, tagged_weights
 from tests.system.simulation.test_durability import SIZE, play, restart
 
 
@@ -66,7 +70,8 @@ async def newest(table: TableClient) -> tuple[int, int]:
 
 async def die_halfway(world: DurableCluster, call: Awaitable[object]) -> None:
     """Cancel a call when a shard receives the first part of its version."""
-    task, hooks = asyncio.ensure_future(call), world.cluster.fabric.request_hooks
+    task = asyncio.ensure_future(call)
+    hooks = world.cluster.fabric.request_hooks
 
     def cancel(request: object) -> None:
         if isinstance(request, WriteVersion):
@@ -137,7 +142,8 @@ async def a_checkpoint_leaves_out_a_tentative_version(world: DurableCluster) -> 
 
 
 async def a_shutdown_loses_no_version(world: DurableCluster) -> None:
-    table, numbers = await create(world), [0]
+    table = await create(world)
+    numbers = [0]
 
     async def keep_publishing() -> None:
         while True:
@@ -151,14 +157,74 @@ async def a_shutdown_loses_no_version(world: DurableCluster) -> None:
     assert number == tag >= numbers[-1] > 0
 
 
+async def restart_cleanly(world: DurableCluster) -> None:
+    await world.terminate(dict.fromkeys(world.up, 0.05))
+    await restart(world)
+    await world.client.open_table("t")
+
+
+async def handles_outlast_clean_restarts_but_not_a_loss(world: DurableCluster) -> None:
+    replaced, writer, reader, idle = [await create(world) for _ in range(4)]
+    await publish(replaced, 1)
+    await publish(writer, 2)
+    await writer.checkpoint()
+    waiting = asyncio.create_task(reader.wait_for_version(newer_than=2))
+    for _ in range(2):
+        await restart_cleanly(world)
+    with pytest.raises(Fenced):
+        await publish(replaced, 9)
+    assert await after_clean_restart(idle.router, seen=3) is None
+    await idle.checkpoint()
+    assert await publish(writer, 3) == 3
+    assert tag_of((await waiting).weights) == 3
+    await restart(world)
+    assert await publish(await create(world), 4) == 3
+    await restart_cleanly(world)
+    for table in writer, reader, idle:
+        with pytest.raises(RolledBack):
+            await table.pull()
+
+
+async def a_busy_writer_outlasts_a_clean_restart(world: DurableCluster) -> None:
+    table = await create(world)
+    restarting = asyncio.create_task(restart_cleanly(world))
+    number = 0
+    while not restarting.done():
+        number += 1
+        assert await publish(table, number) == number
+        assert await newest(table) == (number, number)
+    await restarting
+    assert await publish(table, 0) == number + 1
+
+
+async def all_dtypes_survive_a_failover_and_a_restore(world: DurableCluster) -> None:
+    await asyncio.sleep(1)
+    options = {"versioned": True, "min_slice_bytes": MIN_SLICE_BYTES, "exist_ok": True}
+    table = await world.client.create_table("t", every_dtype(0), **options)
+    state = every_dtype(1)
+    await table.publish(state)
+    assert table.size == sum(array.size for array in state.values())
+    with pytest.raises(TableExists, match="dtype of count int64, not float64"):
+        await world.client.create_table("t", state | {"count": 0.5}, **options)
+    with pytest.raises(UserError, match="pull_version"):
+        await table.pull_into(PulledTable(table.router.entry.spec), step=None, timeout=1)
+    world.kill(world.up[:1])
+    assert bits_of(await table.pull()) == bits_of(state)
+    await table.checkpoint()
+    await restart(world)
+    assert bits_of(await (await world.client.open_table("t")).pull()) == bits_of(state)
+
+
 async def a_slow_reader_keeps_up_with_a_fast_writer(world: DurableCluster) -> None:
-    table, pulled = await create(world), []
+    table = await create(world)
+    pulled = []
 
     async def read(client: Client) -> None:
         pulled.append(await newest(await client.open_table("t")))
 
     world.cluster.fabric.uplinks.append(Uplink({"reader"}, 0.03, 1e9))
-    reader, number = Program(world, "reader", read), 0
+    reader = Program(world, "reader", read)
+    number = 0
     while not reader.task.done():
         number = await publish(table, number + 1)
         assert number < 300
@@ -183,7 +249,8 @@ async def a_hold_follows_an_overwritten_version(world: DurableCluster) -> None:
 
 
 async def a_deposed_primary_serves_no_tentative_version(world: DurableCluster) -> None:
-    table, cluster = await create(world), world.cluster
+    table = await create(world)
+    cluster = world.cluster
     await die_halfway(world, publish(table, 9))
     (stale,) = await table.router.send_to_all(lambda call: asyncio.sleep(0, call), slices=[3])
     name = stale.group.member.name
@@ -195,8 +262,11 @@ async def a_deposed_primary_serves_no_tentative_version(world: DurableCluster) -
 
 
 async def nothing_but_a_finite_version_changes_the_table(world: DurableCluster) -> None:
-    table, ones = await create(world), np.ones(SIZE, np.float32)
-    for call in table.push(ones), table.push_microbatch(ones, step=0, microbatch=0):
+    table = await create(world)
+    ones = np.ones(SIZE, np.float32)
+    sums = [PartialSum(Span(0, 1), 1, ones)]
+    step = StepPush(table.router, table.me, sums, step=0, microbatches=1)
+    for call in table.push(ones), table.push_checked(ones), step.send(bounded=True):
         with pytest.raises(Rejected, match="publish"):
             await call
 
@@ -224,6 +294,9 @@ async def nothing_but_a_finite_version_changes_the_table(world: DurableCluster) 
         replication_does_not_prolong_a_wait,
         a_checkpoint_leaves_out_a_tentative_version,
         pytest.param(a_shutdown_loses_no_version, marks=pytest.mark.system),
+        handles_outlast_clean_restarts_but_not_a_loss,
+        pytest.param(a_busy_writer_outlasts_a_clean_restart, marks=pytest.mark.system),
+        all_dtypes_survive_a_failover_and_a_restore,
         a_slow_reader_keeps_up_with_a_fast_writer,
         a_hold_follows_an_overwritten_version,
         a_deposed_primary_serves_no_tentative_version,
@@ -235,7 +308,8 @@ def test_that(script: Callable[[DurableCluster], Awaitable[None]]) -> None:
 
 
 def test_a_push_that_counted_before_its_slice_moved_says_so() -> None:
-    request, rejections = GroupCall.request, [Moved("demoted before the backup's acknowledgment")]
+    request = GroupCall.request
+    rejections = [Moved("demoted before the backup's acknowledgment")]
 
     async def reject_first_reply(*arguments: Any, **options: Any) -> object:
         reply = await request(*arguments, **options)

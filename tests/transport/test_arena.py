@@ -90,7 +90,8 @@ async def test_each_piece_is_shared_until_the_receiver_drops_it() -> None:
         return Response(Reply("kept"))
 
     async with sharing(keep) as connection:
-        first, second = filled(1), filled(2)
+        first = filled(1)
+        second = filled(2)
         await connection.request(Query("x"), [first[8:].data], timeout=30)
         await connection.request(Query("x"), [second.data], timeout=30)
         first[-1] = 3
@@ -107,7 +108,8 @@ async def test_only_some_handlers_get_pieces(
     accepts_pieces: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Query, "accepts_pieces", accepts_pieces)
-    arrays, found = [filled(1), filled(2)], np.empty(2 * MIN_SHARED_SIZE, np.float32)
+    arrays = [filled(1), filled(2)]
+    found = np.empty(2 * MIN_SHARED_SIZE, np.float32)
 
     def count(request: Request[Query]) -> Response:
         assert (np.concatenate(request.floats()) == np.concatenate(arrays)).all()
@@ -130,13 +132,15 @@ async def test_body_is_copied_if_no_loan_is_left(monkeypatch: pytest.MonkeyPatch
 
 @in_virtual_time
 async def test_loan_outlasts_its_connection_until_a_frozen_receiver_dies() -> None:
-    writer, pieces = ShmWriter(), [filled(1).data]
+    writer = ShmWriter()
+    pieces = [filled(1).data]
     with python(RECEIVER, os.getpid(), writer.descriptor) as receiver:
         try:
             assert receiver.stdout is not None
             assert receiver.stdout.readline()
             receiver.send_signal(signal.SIGSTOP)
-            writer.has_arena, array = True, weakref.ref(pieces[0].obj)
+            writer.has_arena = True
+            array = weakref.ref(pieces[0].obj)
             assert writer.share(pieces, ARENA.offsets(pieces))
             writer.close()
             del writer, pieces
@@ -161,3 +165,27 @@ def test_shared_array_outlives_its_sender(killed: bool) -> None:
         if killed:
             sender.kill()
     assert (array == 7).all()
+
+
+@in_virtual_time
+async def test_frozen_clients_keep_bounded_shared_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    old = [filled(1).data.cast("B")]
+    new = [filled(2).data.cast("B")]
+    size = len(old[0])
+    monkeypatch.setattr(ShmWriter, "clients_allocated", 0)
+    monkeypatch.setattr(shared_memory, "_SHARING_WRITERS", set())
+    monkeypatch.setattr(shared_memory, "MAX_CLIENTS_SIZE", size)
+    first, second, peer = writers = [ShmWriter() for _ in range(3)]
+    for writer in writers:
+        writer.has_arena = True
+        writer.for_client = writer is not peer
+
+    assert first.share(old, ARENA.offsets(old))
+    assert second.share(old, ARENA.offsets(old))
+    assert second.share(new, ARENA.offsets(new)) is None
+    assert peer.share(new, ARENA.offsets(new))
+    half = [new[0][: size // 2]]
+    assert [bool(writer.put(half, size // 2)) for writer in writers] == [True, False, True]
+    for writer in writers:
+        writer.close()
+    assert ShmWriter.clients_allocated == 0

@@ -269,7 +269,8 @@ async def test_timeout_error_names_the_peer() -> None:
 @pytest.mark.parametrize("cut", [0, 100, 300_000])
 @both_loops
 async def test_buffers_are_not_written_after_timeout_or_cancel(how: str, cut: int) -> None:
-    arrived, go_on = asyncio.Event(), asyncio.Event()
+    arrived = asyncio.Event()
+    go_on = asyncio.Event()
     size = 500_000
 
     async def serve(raw: Raw) -> None:
@@ -360,7 +361,8 @@ async def test_closing_calls_the_close_callbacks() -> None:
 @pytest.mark.parametrize("size", [10, 5_000_000])
 @both_loops
 async def test_network_counts_the_frames_and_bytes_that_it_sends(size: int) -> None:
-    client, server = TcpNetwork(YOU, SECRET), TcpNetwork(ME, SECRET)
+    client = TcpNetwork(YOU, SECRET)
+    server = TcpNetwork(ME, SECRET)
     address, listener = await server.listen("127.0.0.1", 0, reply_with_size, ReceiveBudget())
     await listener.announce(address)  # large bodies go through shared memory
     channel = await client.connect(address, 5)
@@ -397,7 +399,8 @@ async def test_pool_shares_a_connection_and_reconnects() -> None:
 
 @in_virtual_time
 async def test_canceled_push_does_not_fail_replication() -> None:
-    received, stored = asyncio.Event(), asyncio.Event()
+    received = asyncio.Event()
+    stored = asyncio.Event()
 
     async def handle(request: Request) -> Response:
         if request.message.word == "batch":

@@ -75,7 +75,8 @@ async def test_a_grant_cannot_be_edited_or_left_out(
 @pytest.mark.parametrize("signs", [False, True], ids=["own certificate", "one that it signs"])
 @both_loops
 async def test_a_holder_cannot_pose_as_a_peer(signs: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    impostor, (own,) = READER, READER.endorsements
+    impostor = READER
+    (own,) = READER.endorsements
     if signs:
         key = Ed25519PrivateKey.generate()
         with monkeypatch.context() as patch:

@@ -48,7 +48,8 @@ async def forwarding(peers: dict[str, str], asked: list[str] | None = None) -> A
 
 @both_loops
 async def test_client_falls_back_to_the_gateway_that_it_has_met() -> None:
-    body, routes = os.urandom(5_000_000), Routes(SECRET)
+    body = os.urandom(5_000_000)
+    routes = Routes(SECRET)
     found = bytearray(len(body))
     async with serving(echo) as peer, forwarding({CLOSED: peer.address}) as address:
         async with connected(address, routes=routes), connected(CLOSED, routes=routes) as channel:
@@ -62,7 +63,8 @@ async def test_client_falls_back_to_the_gateway_that_it_has_met() -> None:
 
 @in_virtual_time
 async def test_open_port_is_used_directly_and_its_refusal_is_reported() -> None:
-    routes, asked = Routes(SECRET), list[str]()
+    routes = Routes(SECRET)
+    asked = list[str]()
     async with forwarding({}, asked) as routes.gateway:
         async with serving(echo) as peer:
             (await routes.connect(peer.address, SECONDS)).close()
@@ -106,7 +108,8 @@ async def test_stalled_reader_stops_the_writer_and_is_dropped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(gateway, "STALL_TIMEOUT", 0.2)
-    megabytes, ended = 0, asyncio.Event()
+    megabytes = 0
+    ended = asyncio.Event()
 
     async def flood(raw: Raw) -> None:
         nonlocal megabytes

@@ -344,7 +344,8 @@ async def test_unauthenticated_server_cannot_send_cluster_errors() -> None:
 
 @both_loops
 async def test_cancel_during_handshake_leaks_nothing() -> None:
-    began, ended = asyncio.Event(), asyncio.Event()
+    began = asyncio.Event()
+    ended = asyncio.Event()
 
     async def mute(raw: Raw) -> None:
         began.set()

@@ -15,13 +15,12 @@ from paramserver.rpc.tcp.liveness import (
     idle_timeout_for,
 )
 
-NOTHING, IDLE, PING, PONG = (
-    LivenessAction.NOTHING,
-    LivenessAction.IDLE,
-    LivenessAction.PING,
-    LivenessAction.PONG,
-)
-SILENT, UNREAD = LivenessAction.READ_TIMEOUT, LivenessAction.WRITE_TIMEOUT
+NOTHING = LivenessAction.NOTHING
+IDLE = LivenessAction.IDLE
+PING = LivenessAction.PING
+PONG = LivenessAction.PONG
+SILENT = LivenessAction.READ_TIMEOUT
+UNREAD = LivenessAction.WRITE_TIMEOUT
 
 
 class Link:

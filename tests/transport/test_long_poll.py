@@ -17,7 +17,10 @@ from tests.harness.wire import ME, Query, Reply, in_virtual_time
 @pytest.mark.parametrize("end", ["ready", "timeout", "moved", "closed"])
 @in_virtual_time
 async def test_poll_lasts_while_a_transfer_does_and_leaves_nothing(end: str, in_task: bool) -> None:
-    changes, budget, state, sent = Notifier(), ReceiveBudget(), "waiting", 0
+    changes = Notifier()
+    budget = ReceiveBudget()
+    state = "waiting"
+    sent = 0
 
     def is_ready() -> bool:
         if state == "moved":

@@ -77,7 +77,8 @@ async def _fail_at_each_step(kind: str) -> None:
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
     budget = ReceiveBudget(SIZE)
     into = [memoryview(bytearray(SIZE))] if kind == "kept" else None
-    step, fault = 0, MemoryFault(0)
+    step = 0
+    fault = MemoryFault(0)
     async with serving(HANDLERS[kind], budget=budget) as server:
         while fault.left <= 0:
             step += 1

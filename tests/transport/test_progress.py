@@ -58,7 +58,8 @@ async def test_slow_transfer_and_the_one_behind_it_outlast_the_timeout(direction
 
 @in_virtual_time
 async def test_low_watermark_hides_neither_slow_progress_nor_the_end_of_a_body() -> None:
-    data, burst = frame(Query("put"), 1, body=bytes(8 * MAX_WATERMARK)), 3 * MAX_WATERMARK
+    data = frame(Query("put"), 1, body=bytes(8 * MAX_WATERMARK))
+    burst = 3 * MAX_WATERMARK
     async with serving(reply_with_size) as server, raw_client(server.address) as raw:
         (connection,) = server.connections
         own = connection._transport.get_extra_info("socket")

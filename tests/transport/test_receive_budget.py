@@ -141,7 +141,8 @@ async def test_abandoned_request_never_sends_reused_buffer(
 @both_loops
 async def test_reused_buffer_is_not_sent_in_next_loop_iteration() -> None:
     body = bytearray(b"\1" * LARGE)
-    listen, empty = threading.Event(), threading.Event()
+    listen = threading.Event()
+    empty = threading.Event()
     heard = bytearray()
 
     def read(raw: socket.socket) -> None:
@@ -391,7 +392,8 @@ async def test_server_pause_closes_no_uploads() -> None:
 def test_connection_reads_past_held_sums_but_not_far_ahead() -> None:
     woken: list[bool] = []
     quota = ReceiveBudget().quota(lambda: woken.append(True))
-    held, largest = quota.acquire(MAX_HELD_BYTES), quota.acquire(Limits().body)
+    held = quota.acquire(MAX_HELD_BYTES)
+    largest = quota.acquire(Limits().body)
     assert held is not None
     assert largest is not None
     assert quota.acquire(1) is None

@@ -98,7 +98,8 @@ def test_idle_memory_is_bounded() -> None:
 
 def test_budget_is_exceeded_only_by_a_single_body() -> None:
     budget = ReceiveBudget(MIB)
-    one, other = Peer(budget), Peer(budget)
+    one = Peer(budget)
+    other = Peer(budget)
     assert one.ask(MIB // 2)
     assert other.ask(MIB // 2)
     third = Peer(budget)
@@ -114,7 +115,9 @@ def test_budget_is_exceeded_only_by_a_single_body() -> None:
 
 def test_waiters_are_served_in_fifo_order() -> None:
     budget = ReceiveBudget(MIB)
-    holder, large, small = Peer(budget), Peer(budget), Peer(budget)
+    holder = Peer(budget)
+    large = Peer(budget)
+    small = Peer(budget)
     assert holder.ask(MIB)
     assert not large.ask(MIB)
     assert not small.ask(MIN_BUFFER_SIZE)
@@ -149,7 +152,9 @@ def test_a_large_body_does_not_starve_beside_small_ones() -> None:
 
 def test_canceled_waiter_wakes_the_next() -> None:
     budget = ReceiveBudget(MIB)
-    holder, large, small = Peer(budget), Peer(budget), Peer(budget)
+    holder = Peer(budget)
+    large = Peer(budget)
+    small = Peer(budget)
     assert holder.ask(MIB // 2)
     assert not large.ask(MIB)
     assert not small.ask(MIB // 4)
@@ -162,7 +167,8 @@ def test_canceled_waiter_wakes_the_next() -> None:
 
 def test_connection_at_quota_does_not_block_others() -> None:
     budget = ReceiveBudget(8 * MIB)
-    greedy, other = Peer(budget), Peer(budget)
+    greedy = Peer(budget)
+    other = Peer(budget)
     for _ in range(4):
         assert greedy.ask(MIB)
     assert not greedy.ask(MIB)

@@ -121,7 +121,8 @@ async def test_client_leaves_a_server_with_a_removed_secret(tmp_path: Path) -> N
 
 @both_loops
 async def test_client_that_missed_the_rotation_catches_up(route: Route, tmp_path: Path) -> None:
-    ours, theirs = new_keyring(tmp_path / "client", [OLD]), new_keyring(tmp_path / "server", [NEW])
+    ours = new_keyring(tmp_path / "client", [OLD])
+    theirs = new_keyring(tmp_path / "server", [NEW])
     async with listening(theirs, route) as server:
         for wrong in (NEW[:40], b"short"):
             write_secrets(ours.path, [wrong])

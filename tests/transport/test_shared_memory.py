@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.errors import BadMessage, ConnectionLost
+from paramserver.operating_system import F_ADD_SEALS, F_SEAL_SHRINK, _empty_memfd
 from paramserver.rpc.requests import Request, Response
 from paramserver.rpc.tcp import connection as connections
 from paramserver.rpc.tcp.shared_memory import (
@@ -22,7 +23,6 @@ from paramserver.rpc.tcp.shared_memory import (
     ShmReader,
     ShmWriter,
 )
-from paramserver_kernels.operating_system import F_ADD_SEALS, F_SEAL_SHRINK, _empty_memfd
 from tests.harness.wire import Query, Reply, both_loops, connected, echo, serving
 
 LARGE = 100_000
@@ -90,7 +90,9 @@ def test_invalid_reference_is_rejected() -> None:
     assert place is not None
     with pytest.raises(BadMessage, match="reference: 100000 bytes"):
         shm_reader.body(memoryview(place), LARGE - 1)
-    unused, too_long, beyond = (1 << 19, 0, LARGE), (MAX_REFERENCES, 0, 1 << 21), (1 << 40, 0, 1)
+    unused = (1 << 19, 0, LARGE)
+    too_long = (MAX_REFERENCES, 0, 1 << 21)
+    beyond = (1 << 40, 0, 1)
     for wrong in (unused, too_long, beyond, (0, 0, 1), (MAX_REFERENCES, 0), ()):
         with pytest.raises(BadMessage):
             shm_reader.body(memoryview(struct.pack(f"<{len(wrong)}Q", *wrong)), 1 << 30)
@@ -120,7 +122,8 @@ async def test_large_bodies_use_shared_memory_in_both_directions() -> None:
         await server.announce(server.address)
         async with connected(server.address) as connection:
             for length in (10_000, LARGE, LARGE, 3 * LARGE):
-                body, found = os.urandom(length), bytearray(length)
+                body = os.urandom(length)
+                found = bytearray(length)
                 await connection.request(
                     Query("x"),
                     [body],
@@ -135,7 +138,8 @@ async def test_large_bodies_use_shared_memory_in_both_directions() -> None:
 def test_shared_memory_per_process_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     before = ShmWriter.total_allocated
     monkeypatch.setattr(ShmWriter, "total_allocated", MAX_PROCESS_SIZE - 2 * LARGE)
-    (one, shm_reader), (other, _) = pair(1 << 20), pair(1 << 20)
+    one, shm_reader = pair(1 << 20)
+    other, _ = pair(1 << 20)
     held = send(one, shm_reader, bytes(LARGE))
     assert held is not None
     assert other.put([memoryview(bytes(LARGE))], LARGE) is None

@@ -74,7 +74,8 @@ async def test_tunnel_between_loopback_addresses_sees_no_plaintext(secret: bytes
     """Both ends see a loopback address, as with `ssh -L`."""
     async with serving(echo, secret=secret) as server:
         await server.announce(server.address)
-        proxy, found = Interceptor(server.address), bytearray(len(BODY))
+        proxy = Interceptor(server.address)
+        found = bytearray(len(BODY))
         async with connected(await proxy.start(), secret=secret) as connection:
             await connection.request(Query("a word"), [BODY], timeout=30, into=[memoryview(found)])
         await proxy.close()
@@ -94,7 +95,8 @@ async def test_tampering_closes_connection(attack: Attack, from_client: bool) ->
         return echo(request)
 
     async with serving(handler) as server:
-        proxy, into = Interceptor(server.address), [memoryview(bytearray(len(BODY)))]
+        proxy = Interceptor(server.address)
+        into = [memoryview(bytearray(len(BODY)))]
         async with connected(await proxy.start()) as connection:
             proxy.attack = attack, from_client
             with pytest.raises(ConnectionLost):
@@ -135,7 +137,8 @@ async def test_weaker_tls_is_refused(weakness: str) -> None:
         context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_2
     else:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
 
     def greet(port: int) -> None:
         with (
@@ -156,8 +159,10 @@ async def test_forwarded_unix_socket_does_not_pass_as_same_host(
     unix_end: str, site: bool, tmp_path: Path
 ) -> None:
     """A tunnel with a Unix socket at one end cannot make the other end accept plaintext."""
-    path, tls = str(tmp_path / "socket"), Authority(tmp_path).issue("a") if site else None
-    secret, host = b"" if site else SECRET, f"unix:{path}" if unix_end == "server" else "127.0.0.1"
+    path = str(tmp_path / "socket")
+    tls = Authority(tmp_path).issue("a") if site else None
+    secret = b"" if site else SECRET
+    host = f"unix:{path}" if unix_end == "server" else "127.0.0.1"
 
     async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if unix_end == "server":
@@ -171,7 +176,8 @@ async def test_forwarded_unix_socket_does_not_pass_as_same_host(
             tunnel = await asyncio.start_server(forward, "127.0.0.1", 0)
             address = f"127.0.0.1:{tunnel.sockets[0].getsockname()[1]}"
         else:
-            tunnel, address = await asyncio.start_unix_server(forward, path), f"unix:{path}"
+            tunnel = await asyncio.start_unix_server(forward, path)
+            address = f"unix:{path}"
         async with tunnel:
             with pytest.raises(AuthenticationFailed):
                 await connect(address, YOU, secret, tls=tls, timeout=SECONDS)
@@ -234,7 +240,8 @@ async def test_wrong_or_expired_certificate_is_refused(unix: bool, tmp_path: Pat
 @pytest.mark.parametrize("unix", [False, True], ids=["TCP", "same host"])
 @both_loops
 async def test_certificates_keep_shared_memory_on_one_host(unix: bool, tmp_path: Path) -> None:
-    site, found = Authority(tmp_path), bytearray(len(BODY))
+    site = Authority(tmp_path)
+    found = bytearray(len(BODY))
     async with serving(echo, secret=b"", tls=site.issue("shard")) as server:
         if unix:
             await server.announce(server.address)
@@ -251,7 +258,8 @@ async def test_certificates_keep_shared_memory_on_one_host(unix: bool, tmp_path:
 @both_loops
 async def test_renewed_certificate_is_used_without_a_restart(tmp_path: Path) -> None:
     site = Authority(tmp_path)
-    client, own = site.issue("worker"), site.issue("shard", (-2, -1))
+    client = site.issue("worker")
+    own = site.issue("shard", (-2, -1))
     async with serving(reply_with_size, secret=b"", tls=own) as server:
         with pytest.raises(AuthenticationFailed, match="expired"):
             await connect(server.address, YOU, b"", tls=client, timeout=SECONDS)
@@ -267,7 +275,8 @@ def test_renewed_certificate_is_loaded_after_a_shortage_of_files(tmp_path: Path)
     """Anyone who can connect can cause one."""
     site = Authority(tmp_path)
     credentials = Credentials(b"", site.issue("shard"))
-    old, limits = credentials.contexts(), resource.getrlimit(resource.RLIMIT_NOFILE)
+    old = credentials.contexts()
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     (tmp_path / "shard.key").unlink()
     site.issue("shard")
     resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
@@ -281,7 +290,8 @@ def test_renewed_certificate_is_loaded_after_a_shortage_of_files(tmp_path: Path)
 
 def test_invalid_certificate_files_are_named(tmp_path: Path) -> None:
     site = Authority(tmp_path)
-    valid, other = site.issue("a"), site.issue("b")
+    valid = site.issue("a")
+    other = site.issue("b")
     (text := tmp_path / "text").write_text("no PEM")
     os.mkfifo(fifo := tmp_path / "fifo")
     for key, path, words in (
@@ -328,14 +338,18 @@ def test_one_machine_does_not_import_cryptography() -> None:
 @both_loops
 async def test_stalled_reader_costs_no_memory_and_is_detected() -> None:
     """The body is neither copied nor reported as sent, as it would be by asyncio's TLS."""
-    body, released = bytes(200 * MIB), asyncio.Event()  # untouched pages are not resident
+    # untouched pages are not resident
+    body = bytes(200 * MIB)
+    released = asyncio.Event()
     memory = psutil.Process().memory_info
     async with (
         serving(lambda _: Response(Reply("x"), [body], released.set)) as server,
         raw_client(server.address) as raw,
     ):
-        (connection,), before = server.connections, memory().rss
-        sender, transport = connection._sender, connection._transport
+        (connection,) = server.connections
+        before = memory().rss
+        sender = connection._sender
+        transport = connection._transport
         raw.send(frame(Query("x"), 1))
         await until(lambda: transport.get_write_buffer_size() > 0)
         await until(lambda: not sender.made_progress())
@@ -350,7 +364,8 @@ async def test_stalled_reader_costs_no_memory_and_is_detected() -> None:
 @both_loops
 async def test_requests_beyond_the_limit_stay_in_the_kernel() -> None:
     """Each finished request resumes reading, but makes room for only one more."""
-    turns, started = asyncio.Semaphore(0), []
+    turns = asyncio.Semaphore(0)
+    started = []
 
     async def serve(request: Request) -> Response:
         started.append(None)

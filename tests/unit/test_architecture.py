@@ -140,7 +140,7 @@ def system_specific_uses(source: str) -> Iterator[str]:
         yield from SYSTEM_SPECIFIC.intersection(names)
 
 
-def test_only_one_module_is_specific_to_linux() -> None:
+def test_only_the_operating_system_modules_are_specific_to_linux() -> None:
     uses = {
         str(path.relative_to(ROOT)): found
         for package in ("kernels", "paramserver", "nodes")
@@ -148,6 +148,7 @@ def test_only_one_module_is_specific_to_linux() -> None:
         if (found := list(system_specific_uses(path.read_text())))
     }
     assert uses.pop("kernels/paramserver_kernels/operating_system.py")
+    assert uses.pop("paramserver/operating_system.py")
     assert uses == {}
 
 

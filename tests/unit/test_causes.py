@@ -27,7 +27,7 @@ from paramserver.rpc.wire.registry import decode, encode
 from paramserver.scheduler import new_run
 from paramserver.scheduler.machine.events import Tick
 from paramserver.scheduler.machine.report import describe
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.messages import RunStatus
 from paramserver.training import Result
 from paramserver.training.worker.reporter import PendingReport
@@ -43,10 +43,9 @@ FOREIGN_TEXT = {
     "nodes/frameworks/memory.py": "PyTorch and JAX",
     "nodes/frameworks/project/copy.py": "the user's script",
     "nodes/frameworks/worker/torchrun.py": "Python",
-    "paramserver/peer/launch/managers/kubernetes/statuses.py": "Kubernetes",
-    "paramserver/peer/launch/managers/ray/launcher.py": "Ray",
-    "paramserver/peer/launch/managers/slurm/jobs.py": "Slurm",
-    "paramserver/peer/launch/managers/spark/launcher.py": "Spark",
+    "paramserver/launch/managers/kubernetes/statuses.py": "Kubernetes",
+    "paramserver/launch/managers/ray/launcher.py": "Ray",
+    "paramserver/launch/managers/spark/launcher.py": "Spark",
 }
 """The files that have to read the messages of other software, each with its name."""
 
@@ -115,7 +114,7 @@ def test_no_decision_depends_on_our_own_wording() -> None:
     assert found.keys() == FOREIGN_TEXT.keys()
 
 
-def error_of(run: Run) -> type[ParamserverError]:
+def error_of(run: BaseRun) -> type[ParamserverError]:
     """Return what a program raises after the run's status has crossed the wire and ``result.json``."""
     result = Result("run", "recipe")
     result.update(decode(*encode(RunStatus(0, describe(run, run.time)))).state)

@@ -16,10 +16,10 @@ import paramserver
 from nodes.builtin.data import load_dataset
 from nodes.builtin.data.following.file_log import FileLog
 from nodes.builtin.driver.resume import check_same_data, recipe_of
-from nodes.builtin.search.journal import Journal
+from nodes.builtin.search.journal import SearchJournal
 from nodes.frameworks.state.framework import NUMPY
-from nodes.frameworks.state.script import Snapshot
-from nodes.run.resume import latest
+from nodes.frameworks.state.script import OpenState
+from nodes.run.driver.resume import latest
 from paramserver.checkpoint import (
     VersionReader,
     load_latest,
@@ -63,7 +63,9 @@ def test_nothing_listed_has_changed_incompatibly(name: str) -> None:
     current = LISTS[name]()
     for release in RELEASES:
         problems = list(violations(from_text((DIRECTORY / release / name).read_text()), current))
-        assert not problems, "\n".join([f"since {release} (see CONTRIBUTING.md):", *problems])
+        assert not problems, "\n".join(
+            [f"since {release} (see docs/development/releases.md):", *problems]
+        )
 
 
 @pytest.mark.parametrize(
@@ -82,7 +84,8 @@ def test_which_changes_are_compatible(fields: dict, version: int, problem: str) 
     def listed(part: type) -> dict[str, str]:
         return list_fields("file", create_model("File", parts=(list[part], ...)))
 
-    old, new = create_model("Old", size=(int, 1)), create_model("New", **fields)
+    old = create_model("Old", size=(int, 1))
+    new = create_model("New", **fields)
     found = list(violations({"f/1": listed(old)}, {f"f/{version}": listed(new)}))
     assert [problem in line for line in found] == ([True] if problem else [])
 
@@ -120,7 +123,8 @@ def test_models_predict_as_they_did(tmp_path: Path, release: str, name: str) -> 
 @every_release
 def test_a_run_recognizes_its_data_under_another_fingerprint(tmp_path: Path, release: str) -> None:
     home = copy_case(release, "dense", tmp_path)
-    checkpoint, path = load_latest(home / "out"), home / "data.csv"
+    checkpoint = load_latest(home / "out")
+    path = home / "data.csv"
     spec = checkpoint.spec.model_copy(update={"data_fingerprint": "of another release"})
     checkpoint = replace(checkpoint, spec=spec)
     recipe = recipe_of(checkpoint, [], {"data.path": str(path)})
@@ -134,7 +138,8 @@ def test_a_run_recognizes_its_data_under_another_fingerprint(tmp_path: Path, rel
 @pytest.mark.parametrize(("name", "model"), [("map", ClusterMap), ("config", TableRunSpec)])
 def test_a_znode_is_read_unless_it_is_newer(release: str, name: str, model: type) -> None:
     data = (DIRECTORY / release / f"files/detached/znode-{name}.json").read_bytes()
-    documents, stat = Documents(mock.Mock(), mock.Mock(), NodeReader()), mock.Mock()
+    documents = Documents(mock.Mock(), mock.Mock(), NodeReader())
+    stat = mock.Mock()
     assert isinstance(documents.decode(data, stat).parse(model.model_validate), model)
     newer = json.dumps(json.loads(data) | {"version": 99}).encode()
     refusal = documents.decode(newer, stat).parse(model.model_validate)
@@ -156,7 +161,8 @@ def load_file_log(home: Path) -> object:
     return log.problems and log.excluded
 
 
-MANIFESTS, STATES = "out/checkpoints/log/*.json", "out/checkpoints/*/state.safetensors"
+MANIFESTS = "out/checkpoints/log/*.json"
+STATES = "out/checkpoints/*/state.safetensors"
 READERS: dict[str, tuple[str, str, Callable[[Path], object]]] = {
     "model": ("dense", "out/model.safetensors", lambda home: paramserver.load(home / "out")),
     "resume": ("script", MANIFESTS, lambda home: latest(home / "out")),
@@ -167,14 +173,14 @@ READERS: dict[str, tuple[str, str, Callable[[Path], object]]] = {
     ),
     "versions": ("follow", MANIFESTS, lambda home: VersionReader(home / "out").list()),
     "collector": ("follow", MANIFESTS, lambda home: open_log(home / "out").collect(2)),
-    "script state": ("script", STATES, lambda home: Snapshot(last(home, STATES), NUMPY).loop),
+    "script state": ("script", STATES, lambda home: OpenState(last(home, STATES), NUMPY).loop),
     "file log": ("follow", "out/file-log/*.json", load_file_log),
     "rollback": (
         "follow",
         "out/checkpoints/rollback-request.json",
         lambda home: request_rollback(open_log(home / "out").directory, 3, ["day-5.csv"]),
     ),
-    "search": ("search", "out/search.jsonl", lambda home: Journal(home / "out").read()),
+    "search": ("search", "out/search.jsonl", lambda home: SearchJournal(home / "out").read()),
     "marker": ("tables", f"storage/{MARKER}", lambda home: init_storage(home / "storage")),
     "map": ("tables", "storage/local/map.json", lambda home: read_saved_map(storage(home))),
     "shard": ("tables", "storage/local/shards/*.json", lambda home: list_holders(storage(home))),

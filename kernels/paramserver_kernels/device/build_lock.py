@@ -36,7 +36,8 @@ def build_lock(
     Raises:
         DeviceError: Another process held the lock for `BUILD_TIMEOUT`.
     """
-    key, directory = cache_key(info, *sources), kernel_cache_directory()
+    key = cache_key(info, *sources)
+    directory = kernel_cache_directory()
     done = directory / f"{key}.built"
     if done.exists():
         yield

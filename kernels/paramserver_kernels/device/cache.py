@@ -34,11 +34,13 @@ def kernel_cache_directory() -> Path:
     Raises:
         NoWritableDirectory: Neither the user's cache nor the fallback is writable.
     """
-    preferred, name = preferred_directory("cache", "kernels"), "cache/paramserver/kernels"
+    preferred = preferred_directory("cache", "kernels")
+    name = "cache/paramserver/kernels"
     directory = writable_directory(preferred, name)
     if _write_error(directory.parents[1] / "pytools"):
         directory = writable_directory(None, name)
-    base, configured = str(directory.parents[1]), os.environ.get("XDG_CACHE_HOME")
+    base = str(directory.parents[1])
+    configured = os.environ.get("XDG_CACHE_HOME")
     if (configured or directory != preferred) and configured != base:
         os.environ.setdefault(ORIGINAL_CACHE_VARIABLE, configured or "")
         os.environ["XDG_CACHE_HOME"] = base

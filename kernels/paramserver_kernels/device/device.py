@@ -58,7 +58,7 @@ def define(values: Mapping[str, int | str]) -> str:
     return "".join(f"#undef {name}\n#define {name} {value}\n" for name, value in values.items())
 
 
-class Launch(NamedTuple):
+class KernelLaunch(NamedTuple):
     """A recorded kernel launch with its arguments already set."""
 
     kernel: Any
@@ -106,7 +106,7 @@ class DeviceContext:
         self._transfers: transfer_queue.TransferQueue | None = None
         self._retired: list[np.ndarray] = []
         self.last_event: Any = None
-        self.recorded: list[Launch] | None = None
+        self.recorded: list[KernelLaunch] | None = None
         match = [
             device
             for candidate, device in enumerate_devices()
@@ -122,7 +122,8 @@ class DeviceContext:
                 "install binutils (apt install binutils)"
             )
         with self.translate_errors("open the device"):
-            self.cl_device, inline = match[0], inline_device(match[0])
+            self.cl_device = match[0]
+            inline = inline_device(match[0])
             devices = [self.cl_device, *([] if inline is None else [inline])]
             # An error can invalidate a whole GPU context, so GPU contexts are not shared.
             self.context = shared_context(*devices) if info.type == "cpu" else cl.Context(devices)
@@ -197,7 +198,8 @@ class DeviceContext:
     @contextmanager
     def recording_paused(self) -> Iterator[None]:
         """Suspend any recording, so that kernels launched in the `with` block are enqueued at once."""
-        recorded_before, self.recorded = self.recorded, None
+        recorded_before = self.recorded
+        self.recorded = None
         try:
             yield
         finally:
@@ -311,7 +313,10 @@ class DeviceContext:
         return buffer
 
     def _transfers_for(self, host: np.ndarray) -> transfer_queue.TransferQueue | None:
-        """Return the transfer queue, which is opened on first use, if it is to copy `host`."""
+        """Return the transfer queue with which to copy `host`, or None to use the compute queue.
+
+        Only large copies to or from a GPU's own memory use that queue. It is opened on first use.
+        """
         info = self.info
         if info.is_host or not info.dedicated_memory or host.nbytes < transfer_queue.MIN_BYTES:
             return None
@@ -324,7 +329,8 @@ class DeviceContext:
         """Enqueue a copy from `host` to byte `offset` of a buffer."""
         self.check_not_recording()
         with self.translate_errors("copy to the device"):
-            if (transfers := self._transfers_for(host)) is not None:
+            transfers = self._transfers_for(host)
+            if transfers is not None:
                 transfers.upload(buffer, offset, host)
                 return
             # Keep the event: pyopencl blocks on the copy when its event is garbage collected.
@@ -336,7 +342,8 @@ class DeviceContext:
         """Enqueue a copy from byte `offset` of a buffer to `host`."""
         self.check_not_recording()
         with self.translate_errors("copy from the device"):
-            if (transfers := self._transfers_for(host)) is not None:
+            transfers = self._transfers_for(host)
+            if transfers is not None:
                 transfers.download(buffer, offset, host)
                 return
             queue = self.queue_for(self.should_run_inline(COPY_NS_PER_BYTE * host.nbytes))

@@ -29,7 +29,7 @@ from typing import Any
 import pyopencl as cl
 from pyopencl import enqueue_nd_range_kernel as enqueue
 
-from paramserver_kernels.device.device import DeviceContext, Launch
+from paramserver_kernels.device.device import DeviceContext, KernelLaunch
 from paramserver_kernels.device.error_translation import translate_error
 from paramserver_kernels.device.native_launch import NativeLaunches
 from paramserver_kernels.errors import KernelError
@@ -90,7 +90,7 @@ class Kernel:
                 if id(queue) not in self._warm_queues:
                     self._warm_queues.add(id(queue))
                     self._kernel.set_args(*args)
-                    first = Launch(self._kernel, grid, group, args, work)
+                    first = KernelLaunch(self._kernel, grid, group, args, work)
                     device.last_event = NativeLaunches(queue, [first]).enqueue()
                     return
                 device.last_event = self._kernel(queue, grid, group, *args)
@@ -100,7 +100,7 @@ class Kernel:
             kernel.set_args(*args)
         # An OpenCL kernel object holds one set of arguments, so each recorded launch has its own
         # object. That object does not keep its buffers alive, so the launch stores `args` too.
-        device.recorded.append(Launch(kernel, grid, group, args, work))
+        device.recorded.append(KernelLaunch(kernel, grid, group, args, work))
 
 
 class RecordedLaunches:
@@ -108,13 +108,14 @@ class RecordedLaunches:
 
     def __init__(self, device: DeviceContext) -> None:
         self._device = device
-        self.launches: list[Launch] = []
+        self.launches: list[KernelLaunch] = []
         self._inline: bool | None = None
         self._native: NativeLaunches | None = None
 
     def __call__(self) -> None:
         """Enqueue all recorded launches without blocking."""
-        device, launches = self._device, self.launches
+        device = self._device
+        launches = self.launches
         if self._inline is None:
             work = sum(launch.work for launch in launches)
             self._inline = device.should_run_inline(work, len(launches))

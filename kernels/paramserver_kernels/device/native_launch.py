@@ -11,7 +11,7 @@ from typing import Any
 
 import pyopencl as cl
 
-from paramserver_kernels.device.device import Launch
+from paramserver_kernels.device.device import KernelLaunch
 
 # Symbols are also looked up in the extension's dependencies, such as the ICD loader.
 _ENQUEUE = getattr(ctypes.CDLL(cl._cl.__file__), "clEnqueueNDRangeKernel", None)
@@ -25,8 +25,9 @@ class NativeLaunches:
         launches: The launches, whose kernels have their arguments set.
     """
 
-    def __init__(self, queue: Any, launches: Sequence[Launch]) -> None:
-        self._queue, self._launches = queue, launches
+    def __init__(self, queue: Any, launches: Sequence[KernelLaunch]) -> None:
+        self._queue = queue
+        self._launches = launches
         self._event = ctypes.c_void_p()
         self._arguments = []
         for launch in launches:
@@ -48,7 +49,7 @@ class NativeLaunches:
         assert self._event.value is not None
         return cl.Event.from_int_ptr(self._event.value, retain=False)
 
-    def _enqueue_with_gil(self, launches: Sequence[Launch]) -> Any:
+    def _enqueue_with_gil(self, launches: Sequence[KernelLaunch]) -> Any:
         """Fall back to pyopencl, which also turns a driver's refusal into a proper error."""
         for launch in launches:
             event = cl.enqueue_nd_range_kernel(

@@ -141,7 +141,9 @@ def cached(
     run: Callable[[], ProbeResult],
     timeout: float,
 ) -> ProbeResult:
-    """Return the cached result of a probe, or call `run` in one of this host's processes and cache it.
+    """Return the cached result of a probe. If there is none, call `run` and cache its result.
+
+    A file lock ensures that only one process on this host runs the probe.
 
     Args:
         info: The device. Results are kept apart by its name and driver, and by the host.

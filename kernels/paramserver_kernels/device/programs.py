@@ -64,5 +64,6 @@ def _read(path: Path) -> bytes | None:
         data = path.read_bytes()
     except OSError:
         return None
-    digest, binary = data[:DIGEST_SIZE], data[DIGEST_SIZE:]
+    digest = data[:DIGEST_SIZE]
+    binary = data[DIGEST_SIZE:]
     return binary if hashlib.sha256(binary).digest() == digest else None

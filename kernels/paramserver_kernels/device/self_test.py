@@ -31,7 +31,8 @@ def run_self_test(info: DeviceInfo) -> int:
     kernel = Kernel(device, program, "self_test", (None, None, np.int32))
     x = np.linspace(-3, 3, SIZE + 16, dtype=np.float32)
     y = np.zeros_like(x)
-    x_buffer, result = device.buffer(x.nbytes), device.buffer(y.nbytes)
+    x_buffer = device.buffer(x.nbytes)
+    result = device.buffer(y.nbytes)
     device.copy_in(x_buffer, 0, x)
     for work in (0.0, math.inf):  # once on each queue
         kernel((SIZE,), (8,), x_buffer, result, SIZE, work=work)

@@ -40,8 +40,10 @@ _BUILTINS = {"x86-64-v2": "sse41", "x86-64-v3": "avx2", "x86-64-v4": "avx512"}
 Debian's builds of PoCL derive their target CPU from this name.
 """
 
-THREADED_PREFIXES, INLINE_PREFIXES = ("pthread-", "cpu-"), ("basic-", "cpu-minimal-")
-"""Name prefixes of PoCL's multithreaded and single-threaded CPU devices, before and since PoCL 4."""
+THREADED_PREFIXES = ("pthread-", "cpu-")
+"""The name prefixes of PoCL's multithreaded CPU device, before and since PoCL 4."""
+INLINE_PREFIXES = ("basic-", "cpu-minimal-")
+"""The name prefixes of PoCL's single-threaded CPU device, before and since PoCL 4."""
 POCL_DEVICES = "pthread cpu cpu-tbb basic cpu-minimal"
 """The value of the variable POCL_DEVICES that enables PoCL's multi- and single-threaded devices.
 
@@ -85,7 +87,8 @@ def validate_cpu_name(name: str, key: str = "device.target_cpu") -> str:
 
 def isa_level(flags: Iterable[str]) -> str | None:
     """Return the highest x86-64 level that these CPU flags support, or None if below v2."""
-    present, highest = set(flags), None
+    present = set(flags)
+    highest = None
     for level, needed in ISA_LEVELS.items():
         if not needed <= present:
             break

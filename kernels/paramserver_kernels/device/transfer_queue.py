@@ -31,13 +31,22 @@ from paramserver_kernels.device.error_translation import check_events
 from paramserver_kernels.engine.device_info import DeviceInfo
 
 MIN_BYTES = 64 << 10
-"""The smallest copy that is worth two commands. A smaller one is one command on the compute queue."""
-CHUNK_BYTES, SLOTS = 2 << 20, 16
-"""The size and the number of the slots, which limit how much can be in transit beside the kernels."""
+"""The smallest copy, in bytes, that uses the transfer queue.
+
+Such a copy takes two commands. A smaller one is a single command on the compute queue.
+"""
+CHUNK_BYTES = 2 << 20
+"""The size of a slot, which is a staging buffer for one chunk of a copy."""
+SLOTS = 16
+"""The number of slots, which limits how many chunks can be in transit while kernels run."""
 
 
 class _Chunk(NamedTuple):
-    """A chunk in transit: its two commands' events, its pinned bytes, and where a download ends."""
+    """A part of a copy that has been enqueued, and may not have finished yet.
+
+    It holds the events of its two commands, its pinned host memory and, for a download, the array that
+    finally receives the bytes.
+    """
 
     events: tuple[Any, Any]
     pinned: np.ndarray
@@ -55,14 +64,18 @@ class TransferQueue:
     """
 
     def __init__(self, info: DeviceInfo, compute: Any) -> None:
-        self._info, self._compute = info, compute
-        context, flags, size = compute.context, cl.mem_flags, SLOTS * CHUNK_BYTES
+        self._info = info
+        self._compute = compute
+        context = compute.context
+        flags = cl.mem_flags
+        size = SLOTS * CHUNK_BYTES
         self.queue = cl.CommandQueue(context, compute.device)
         # OpenCL has no call that pins memory. Drivers pin a buffer with this flag, and recognize the
         # addresses of its mapping in copies to and from other buffers.
         backing = cl.Buffer(context, flags.READ_WRITE | flags.ALLOC_HOST_PTR, size)
         access: Any = cl.map_flags.READ | cl.map_flags.WRITE
-        shape, dtype = (SLOTS, CHUNK_BYTES), np.dtype(np.uint8)
+        shape = (SLOTS, CHUNK_BYTES)
+        dtype = np.dtype(np.uint8)
         pinned, _ = cl.enqueue_map_buffer(self.queue, backing, access, 0, shape, dtype)
         self._slots = itertools.cycle(
             [(row, cl.Buffer(context, flags.READ_WRITE, CHUNK_BYTES)) for row in pinned]
@@ -110,12 +123,17 @@ class TransferQueue:
     def _chunks(
         self, offset: int, host: np.ndarray
     ) -> Iterator[tuple[int, np.ndarray, np.ndarray, Any]]:
-        """Yield each chunk's offset on the device, its bytes in `host`, and both parts of its slot."""
+        """Split a copy into chunks, and wait for a free slot for each.
+
+        Each item holds the chunk's offset on the device, its bytes in `host`, and the slot's pinned
+        memory and device buffer.
+        """
         data = host.reshape(-1).view(np.uint8)
         for start in range(0, len(data), CHUNK_BYTES):
             if len(self._in_transit) == SLOTS:
                 self._finish_oldest()
-            part, (pinned, buffer) = data[start : start + CHUNK_BYTES], next(self._slots)
+            part = data[start : start + CHUNK_BYTES]
+            pinned, buffer = next(self._slots)
             yield offset + start, part, pinned[: len(part)], buffer
 
     def _finish_oldest(self) -> None:

@@ -12,7 +12,7 @@ from paramserver_kernels.errors import KernelError
 
 
 @dataclass(frozen=True)
-class Activation:
+class ActivationFunction:
     """An activation function with its in-place NumPy implementations.
 
     Attributes:
@@ -106,21 +106,21 @@ def _hardtanh_backward(grad: np.ndarray, y: np.ndarray) -> None:
 ACTIVATIONS = {
     entry.name: entry
     for entry in (
-        Activation("identity", 0, _identity, _identity_backward),
-        Activation("relu", 1, _relu, _relu_backward),
-        Activation("tanh", 2, _tanh, _tanh_backward),
-        Activation("sigmoid", 3, _sigmoid, _sigmoid_backward),
-        Activation("leaky_relu", 4, _leaky_relu, _leaky_relu_backward),
-        Activation("elu", 5, _elu, _elu_backward),
-        Activation("softplus", 6, _softplus, _softplus_backward),
-        Activation("hardtanh", 7, _hardtanh, _hardtanh_backward),
+        ActivationFunction("identity", 0, _identity, _identity_backward),
+        ActivationFunction("relu", 1, _relu, _relu_backward),
+        ActivationFunction("tanh", 2, _tanh, _tanh_backward),
+        ActivationFunction("sigmoid", 3, _sigmoid, _sigmoid_backward),
+        ActivationFunction("leaky_relu", 4, _leaky_relu, _leaky_relu_backward),
+        ActivationFunction("elu", 5, _elu, _elu_backward),
+        ActivationFunction("softplus", 6, _softplus, _softplus_backward),
+        ActivationFunction("hardtanh", 7, _hardtanh, _hardtanh_backward),
     )
 }
 
 ACTIVATIONS_BY_CODE = {entry.code: entry for entry in ACTIVATIONS.values()}
 
 
-def get_activation(name: str) -> Activation:
+def get_activation(name: str) -> ActivationFunction:
     """Look up an activation by name.
 
     Raises:

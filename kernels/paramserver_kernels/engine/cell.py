@@ -29,7 +29,7 @@ STANDARD_CELL = CellActivations()
 
 
 def activated(x: np.ndarray, code: int) -> np.ndarray:
-    """Return a copy of `x` with an activation applied. `code` is the activation's `Activation.code`."""
+    """Return a copy of `x` with an activation applied. `code` is its `ActivationFunction.code`."""
     y = x.copy()
     ACTIVATIONS_BY_CODE[code].apply(y)
     return y

@@ -7,7 +7,7 @@ import numpy as np
 from paramserver_kernels.engine.activations import get_activation
 from paramserver_kernels.engine.arrays import Array, GemmLayout
 from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.errors import KernelError
 
 
@@ -33,7 +33,8 @@ def check_copy(device: Array, host: np.ndarray) -> None:
 
 def check_put(target: Array, values: np.ndarray) -> None:
     """Raise KernelError unless `values` can be copied into the first rows of `target`."""
-    rows, capacity = len(values) if values.ndim else -1, target.shape[0]
+    rows = len(values) if values.ndim else -1
+    capacity = target.shape[0]
     fits = 0 <= rows <= capacity and values.size * capacity == rows * target.size
     if not fits or values.dtype != target.dtype or not values.flags.c_contiguous:
         raise KernelError(
@@ -112,7 +113,8 @@ def check_matmul(
         raise KernelError(f'unknown matmul layout {layout!r}: use "nn", "tn" or "nt"')
     if not len(a.shape) == len(b.shape) == len(out.shape) == 2:
         raise KernelError("matmul: expected 2-D arrays")
-    bias, y = epilogue.bias, epilogue.y
+    bias = epilogue.bias
+    y = epilogue.y
     check_float32("matmul", a, b, out, bias, y, column_sums)
     m, k = a.shape if layout != "tn" else (a.shape[1], a.shape[0])
     inner, n = b.shape if layout != "nt" else (b.shape[1], b.shape[0])
@@ -133,7 +135,7 @@ def check_matmul(
 
 
 def check_convolution(
-    x: Array, weights: Array, out: Array, window: Window, epilogue: Epilogue[Array]
+    x: Array, weights: Array, out: Array, window: SlidingWindow, epilogue: Epilogue[Array]
 ) -> None:
     """Raise KernelError unless the arguments of a convolution have consistent shapes.
 

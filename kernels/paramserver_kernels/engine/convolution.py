@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Generic, Literal, NamedTuple, TypeVar
 
 from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.engine.window import Pair, Window
+from paramserver_kernels.engine.window import Pair, SlidingWindow
 
 A = TypeVar("A")
 
@@ -19,7 +19,7 @@ class ConvolutionShape:
     channels: int
     plane: Pair
     filters: int
-    window: Window
+    window: SlidingWindow
 
     @property
     def output_size(self) -> Pair:

@@ -39,7 +39,7 @@ from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.engine.optimizer import OptimizerSpec, state_count
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.errors import KernelError
 
 ProgressCallback = Callable[[str], None]
@@ -216,7 +216,7 @@ class Engine(Protocol):
         x: Array,
         weights: Array,
         out: Array,
-        window: Window,
+        window: SlidingWindow,
         epilogue: Epilogue[Array] = NO_EPILOGUE,
     ) -> None:
         """Enqueue the 2-D convolution `out = epilogue(conv2d(x, weights))`.
@@ -240,7 +240,7 @@ class Engine(Protocol):
         grad_output: Array,
         weights: Array,
         out: Array,
-        window: Window,
+        window: SlidingWindow,
         epilogue: Epilogue[Array] = NO_EPILOGUE,
     ) -> None:
         """Enqueue the gradient of a convolution with respect to its input.
@@ -264,7 +264,7 @@ class Engine(Protocol):
         x: Array,
         grad_output: Array,
         out: Array,
-        window: Window,
+        window: SlidingWindow,
         *,
         grad_bias: Array | None = None,
     ) -> None:
@@ -315,7 +315,7 @@ class Engine(Protocol):
         """Wait for enqueued operations and release the device. The engine is unusable afterward."""
 
     def _convolution(
-        self, x: Array, weights: Array, y: Array, window: Window, epilogue: Epilogue[Array]
+        self, x: Array, weights: Array, y: Array, window: SlidingWindow, epilogue: Epilogue[Array]
     ) -> Convolution[Any]:
         """Validate the arguments of a convolution pass, and bundle them for `_convolve`.
 

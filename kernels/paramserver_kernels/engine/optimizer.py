@@ -107,15 +107,21 @@ def coefficients(
     spec: OptimizerSpec, scale: float, rate: float, step: int, momentum: float | None = None
 ) -> Coefficients:
     """Compute the scalars of one optimizer step, shared by the kernel and the reference."""
-    beta1, beta2, step_size, correction = spec.momentum, 0.0, rate, 1.0
+    beta1 = spec.momentum
+    beta2 = 0.0
+    step_size = rate
+    correction = 1.0
     if momentum is not None:
         beta1 = momentum
     if is_plain_sgd(spec):
-        scale, step_size = 1.0, scale * rate  # saves one multiplication per element
+        # saves one multiplication per element
+        step_size = scale * rate
+        scale = 1.0
     elif spec.name == "rmsprop":
         beta1 = spec.decay
     elif spec.name in ("adam", "adamw"):
-        beta1, beta2 = spec.beta1, spec.beta2
+        beta1 = spec.beta1
+        beta2 = spec.beta2
         step_size = rate / (1 - beta1**step)
         correction = (1 - beta2**step) ** -0.5
     decay_factor = 1 - rate * spec.weight_decay
@@ -158,7 +164,10 @@ class CoefficientCache:
             or momentum != self._momentum
             or (self._depends_on_step and step != self._step)
         ):
-            self._scale, self._rate, self._step, self._momentum = scale, rate, step, momentum
+            self._scale = scale
+            self._rate = rate
+            self._step = step
+            self._momentum = momentum
             last = self._last = self._quiet.run(
                 coefficients, self._spec, scale, rate, step, momentum
             )

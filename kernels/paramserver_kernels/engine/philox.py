@@ -32,12 +32,10 @@ def philox4x32(counter: np.ndarray, key: tuple[int, int]) -> np.ndarray:
     for _ in range(ROUNDS):
         product0 = _MULTIPLIERS[0] * c0
         product1 = _MULTIPLIERS[1] * c2
-        c0, c1, c2, c3 = (
-            (product1 >> _SHIFT) ^ c1 ^ k0,
-            product1 & _LOW,
-            (product0 >> _SHIFT) ^ c3 ^ k1,
-            product0 & _LOW,
-        )
+        c0 = (product1 >> _SHIFT) ^ c1 ^ k0
+        c1 = product1 & _LOW
+        c2 = (product0 >> _SHIFT) ^ c3 ^ k1
+        c3 = product0 & _LOW
         k0 = (k0 + _WEYL[0]) & 0xFFFFFFFF
         k1 = (k1 + _WEYL[1]) & 0xFFFFFFFF
     return np.column_stack((c0, c1, c2, c3)).astype(np.uint32)

@@ -8,7 +8,7 @@ Pair = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Window:
+class SlidingWindow:
     """A 2-D sliding window. Each attribute is a pair (vertical, horizontal), in elements.
 
     Attributes:
@@ -32,7 +32,7 @@ class Window:
         """The number of kernel elements (filter taps): height times width."""
         return self.size[0] * self.size[1]
 
-    def same(self, plane: Pair) -> tuple["Window", Pair]:
+    def same(self, plane: Pair) -> tuple["SlidingWindow", Pair]:
         """Return this window with TensorFlow's "same" padding for an input of size `plane`.
 
         With that padding, the output has the size `ceil(plane / stride)`.

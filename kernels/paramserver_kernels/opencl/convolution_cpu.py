@@ -11,7 +11,7 @@ from paramserver_kernels.opencl.convolution_layout import (
     ConvolutionKernels,
     ConvolutionLayout,
     LayoutCache,
-    Workspace,
+    ScratchBuffer,
     warm_up,
 )
 
@@ -30,12 +30,13 @@ _BUFFER = (None, np.uint64)
 class CpuConvolution(ConvolutionKernels):
     """Computes convolutions on a CPU, vectorized over output positions; see convolution.cl."""
 
-    FORWARD_KERNEL, GROUPS_PER_TILE = "convolve", 2
+    FORWARD_KERNEL = "convolve"
+    GROUPS_PER_TILE = 2
 
     def __init__(self, device: DeviceContext) -> None:
         self._device = device
         self._layouts = LayoutCache(device, GROUP_SIZE)
-        self._x, self._grad_output, self._transposed = (Workspace(device) for _ in range(3))
+        self._x, self._grad_output, self._transposed = (ScratchBuffer(device) for _ in range(3))
         with device.build_lock([source("common.cl", "pad.cl", "convolution.cl")]):
             self._build()
             warm_up(device, self.forward, self.backward_data, self.backward_filter)
@@ -105,7 +106,8 @@ class CpuConvolution(ConvolutionKernels):
     def backward_data(self, call: Convolution[BufferRef]) -> None:
         """Enqueue the gradient with respect to the input."""
         shape, out, w, grad_output, epilogue = call
-        y, derivative = epilogue.y, epilogue.codes[1]
+        y = epilogue.y
+        derivative = epilogue.codes[1]
         layout, taps, bases = self._layouts.get(shape)
         grad_output = self._padded_grad_output(shape, layout, grad_output)
         transposed = self._transposed.get(shape.k * shape.filters)
@@ -131,7 +133,8 @@ class CpuConvolution(ConvolutionKernels):
         layout, taps, bases = self._layouts.get(shape)
         x = self._padded_input(shape, layout, x)
         grad_output = self._padded_grad_output(shape, layout, grad_output)
-        filters, quads = -(-shape.filters // 3), -(-shape.k // 4)
+        filters = -(-shape.filters // 3)
+        quads = -(-shape.k // 4)
         units = self._device.info.compute_units
         chunks = max(1, min(quads, -(-8 * units // filters)))
         per_thread = -(-quads // chunks)

@@ -6,7 +6,7 @@ from paramserver_kernels.device.device import BufferRef, DeviceContext, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.convolution import Convolution
 from paramserver_kernels.opencl.convolution_cpu import CpuConvolution
-from paramserver_kernels.opencl.convolution_layout import Workspace
+from paramserver_kernels.opencl.convolution_layout import ScratchBuffer
 
 MAX_SPLITS = 16
 """The maximum number of parts into which the weight gradient splits a minibatch.
@@ -26,10 +26,11 @@ class FewChannelsConvolution(CpuConvolution):
     The input gradient is inherited from `CpuConvolution`, and uses the kernels of convolution.cl.
     """
 
-    FORWARD_KERNEL, GROUPS_PER_TILE = "convolve_few_channels", 8
+    FORWARD_KERNEL = "convolve_few_channels"
+    GROUPS_PER_TILE = 8
 
     def __init__(self, device: DeviceContext) -> None:
-        self._sums = Workspace(device)
+        self._sums = ScratchBuffer(device)
         super().__init__(device)
 
     def _build(self) -> None:

@@ -12,7 +12,7 @@ from paramserver_kernels.opencl.convolution_layout import (
     ConvolutionKernels,
     ConvolutionLayout,
     LayoutCache,
-    Workspace,
+    ScratchBuffer,
 )
 
 GROUP_TILE = 64
@@ -28,7 +28,8 @@ class GpuConvolution(ConvolutionKernels):
 
     def __init__(self, device: DeviceContext) -> None:
         self._layouts = LayoutCache(device, 1)
-        self._x, self._partials = Workspace(device), Workspace(device)
+        self._x = ScratchBuffer(device)
+        self._partials = ScratchBuffer(device)
         types = (*_BUFFER * 4, None, None, *(np.int32,) * 23)
         texts = [
             define({"PASS": index}) + source("common.cl", "convolution_local.cl")
@@ -59,7 +60,8 @@ class GpuConvolution(ConvolutionKernels):
         m, n, total = sums
         *arrays, split_size = args
         layout, _, _ = self._layouts.get(shape)
-        (oh, ow), window = shape.output_size, shape.window
+        oh, ow = shape.output_size
+        window = shape.window
         grid = (-(-n // GROUP_TILE) * 16, -(-m // GROUP_TILE) * 16, -(-total // split_size))
         counts = (shape.batch, shape.channels, shape.filters, window.taps, oh * ow)
         sizes = (shape.channels * layout.plane, *shape.plane, oh, ow)

@@ -8,7 +8,7 @@ import numpy as np
 from paramserver_kernels.device.device import BufferRef, DeviceContext
 from paramserver_kernels.engine.convolution import Convolution, ConvolutionShape
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.errors import KernelError
 
 
@@ -20,16 +20,20 @@ class ConvolutionLayout:
     """
 
     def __init__(self, shape: ConvolutionShape, group: int) -> None:
-        (h, w), window = shape.plane, shape.window
+        h, w = shape.plane
+        window = shape.window
         oh, ow = shape.output_size
-        (pad_y, pad_x), (stride_y, stride_x) = window.padding, window.stride
-        (dilation_y, dilation_x), (window_y, window_x) = window.dilation, window.size
+        pad_y, pad_x = window.padding
+        stride_y, stride_x = window.stride
+        dilation_y, dilation_x = window.dilation
+        window_y, window_x = window.size
         self.groups_per_row = -(-ow // group)
         self.groups = oh * self.groups_per_row
         width = self.groups_per_row * group
         self.padded = bool(pad_y or pad_x or (group > 1 and (stride_x > 1 or width != ow)))
         self.phases = stride_x if self.padded and group > 1 else 1
-        self.height, self.run = h, w
+        self.height = h
+        self.run = w
         if self.padded:
             self.height = h + 2 * pad_y
             reach = width + (window_x - 1) * dilation_x // self.phases
@@ -83,7 +87,7 @@ class LayoutCache:
         return buffer
 
 
-class Workspace:
+class ScratchBuffer:
     """A scratch buffer that grows to the largest size requested."""
 
     def __init__(self, device: DeviceContext) -> None:
@@ -114,7 +118,7 @@ class ConvolutionKernels(Protocol):
 
 def warm_up(device: DeviceContext, *passes: Callable[[Convolution[BufferRef]], None]) -> None:
     """Run each pass on a convolution of one element, since many drivers compile on the first launch."""
-    shape = ConvolutionShape(1, 1, (1, 1), 1, Window((1, 1)))
+    shape = ConvolutionShape(1, 1, (1, 1), 1, SlidingWindow((1, 1)))
     x, weights, y = ((device.buffer(64), 0) for _ in range(3))
     with device.recording_paused():
         for enqueue in passes:

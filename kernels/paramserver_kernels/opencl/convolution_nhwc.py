@@ -8,8 +8,8 @@ import numpy as np
 from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.convolution import Convolution, ConvolutionShape
-from paramserver_kernels.engine.window import Window
-from paramserver_kernels.opencl.convolution_layout import ConvolutionKernels, Workspace, warm_up
+from paramserver_kernels.engine.window import SlidingWindow
+from paramserver_kernels.opencl.convolution_layout import ConvolutionKernels, ScratchBuffer, warm_up
 
 TILE_ROWS_BY_WIDTH = {8: 12, 16: 12, 24: 12, 32: 12, 40: 8, 48: 8, 56: 6, 64: 6}
 """The number of rows in the register tile, for each tile width.
@@ -48,8 +48,9 @@ class NhwcConvolution(ConvolutionKernels):
 
     def __init__(self, device: DeviceContext) -> None:
         self._device = device
-        self._packed, self._sums = Workspace(device), Workspace(device)
-        self._workspace = Workspace(device)
+        self._packed = ScratchBuffer(device)
+        self._sums = ScratchBuffer(device)
+        self._workspace = ScratchBuffer(device)
         ints = (np.int32,)
         at = (None, np.uint64)
         shared = (np.uint64, np.int32)
@@ -98,11 +99,14 @@ class NhwcConvolution(ConvolutionKernels):
         """Enqueue the input gradient as a scatter-add, one filter row at a time."""
         shape, out, w, grad_output, epilogue = call
         y = epilogue.y or out
-        window, (h, width), (oh, ow) = shape.window, shape.plane, shape.output_size
+        window = shape.window
+        h, width = shape.plane
+        oh, ow = shape.output_size
         panel = panel_width(shape.channels)
         groups = -(-shape.channels // panel)
         run = _contiguous_taps(window) * min(panel, shape.channels)
-        lanes, runs = panel_width(run), window.taps // _contiguous_taps(window)
+        lanes = panel_width(run)
+        runs = window.taps // _contiguous_taps(window)
         vector = _pack_shape(shape, min(panel, shape.channels))
         steps = groups * runs * shape.filters
         packed = self._packed.get(steps * _round_up_16(run))
@@ -117,7 +121,9 @@ class NhwcConvolution(ConvolutionKernels):
         args[:6] = grad_output[1], out[1], 0, y[1], size, grad_size
         args[7:12] = epilogue.codes[1], shape.batch, lanes, 0, per_thread
         buffers = (grad_output[0], packed, out[0], y[0], workspace)
-        pointwise = ConvolutionShape(shape.batch, shape.filters, (oh, ow), run, Window((1, 1)))
+        pointwise = ConvolutionShape(
+            shape.batch, shape.filters, (oh, ow), run, SlidingWindow((1, 1))
+        )
         vectors = (vector, _pack_shape(pointwise, lanes))
         self._kernels["backward_data_nhwc"](grid, (1, 1), *buffers, args, *vectors)
 
@@ -127,8 +133,10 @@ class NhwcConvolution(ConvolutionKernels):
         `weight_strides` is (stride between filters, stride between channels, 1 to flip the filters).
         """
         shape, x, w, out, epilogue = call
-        bias, y = epilogue.bias or out, epilogue.y or out
-        panel, taps = panel_width(shape.filters), shape.window.taps
+        bias = epilogue.bias or out
+        y = epilogue.y or out
+        panel = panel_width(shape.filters)
+        taps = shape.window.taps
         packed = self._packed.get(shape.k * _round_up_16(shape.filters))
         scalars = (shape.filters, panel, shape.channels, taps, *weight_strides)
         self._launch("pack_weights", shape.k, *w, packed, *scalars)
@@ -149,13 +157,15 @@ class NhwcConvolution(ConvolutionKernels):
         """Enqueue the gradient with respect to the weights and bias."""
         shape, x, out, grad_output, (grad_bias, _, _) = call
         panel = panel_width(shape.filters)
-        filters, (oh, ow) = _round_up_16(shape.filters), shape.output_size
+        filters = _round_up_16(shape.filters)
+        oh, ow = shape.output_size
         splits = min(MAX_SPLITS, max(4, MAX_PARTIAL_ELEMENTS // (shape.k * filters)))
         images = -(-shape.batch // splits)
         splits = -(-shape.batch // images)
         rows, strips, size = strip_layout(shape)
         images_per_block = max(1, min(images, BLOCK_POSITIONS // (oh * ow))) if strips == 1 else 1
-        grad_size, size = images_per_block * rows * ow * filters, images_per_block * size
+        grad_size = images_per_block * rows * ow * filters
+        size = images_per_block * size
         run = _contiguous_taps(shape.window) * shape.channels
         chunks = shape.k // run * -(-run // CHUNK)
         units = self._device.info.compute_units
@@ -201,7 +211,9 @@ def use_forward_kernel(shape: ConvolutionShape) -> bool:
     convolution with flipped filters. The forward kernel applies the whole filter even where it mostly
     covers padding, so it is used only if the input is not much larger than the output.
     """
-    window, (h, w), (oh, ow) = shape.window, shape.plane, shape.output_size
+    window = shape.window
+    h, w = shape.plane
+    oh, ow = shape.output_size
     sides = zip(window.size, window.dilation, window.padding, strict=True)
     fits = all((size - 1) * dilation >= pad for size, dilation, pad in sides)
     return fits and window.stride == (1, 1) and h * w <= MAX_INPUT_TO_OUTPUT_RATIO * oh * ow
@@ -224,7 +236,8 @@ def strip_layout(shape: ConvolutionShape) -> tuple[int, int, int]:
     Returns the number of output rows per strip, the number of strips per image, and the number of input
     elements that one strip needs.
     """
-    window, (_, w) = shape.window, shape.plane
+    window = shape.window
+    _, w = shape.plane
     oh = shape.output_size[0]
     span = (window.size[0] - 1) * window.dilation[0] + 1
     row = (w + 2 * window.padding[1]) * shape.channels
@@ -234,7 +247,7 @@ def strip_layout(shape: ConvolutionShape) -> tuple[int, int, int]:
     return rows, -(-oh // rows), _round_up_16(((rows - 1) * window.stride[0] + span) * row + 16)
 
 
-def _contiguous_taps(window: Window) -> int:
+def _contiguous_taps(window: SlidingWindow) -> int:
     """Return how many adjacent positions of a filter row read contiguous memory in the NHWC layout."""
     return window.size[1] if window.dilation[1] == 1 else 1
 

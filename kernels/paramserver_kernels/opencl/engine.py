@@ -113,12 +113,14 @@ class OpenCLEngine(Engine):
         self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32
     ) -> DeviceStagingArray:
         """Allocate an uninitialized staging array; see `Engine.staging`."""
-        element_type, device = np.dtype(dtype), self.device
+        element_type = np.dtype(dtype)
+        device = self.device
         nbytes = math.prod(shape) * element_type.itemsize
         if self.unified_memory:
             buffer, raw = device.shared_buffer(nbytes)
         else:
-            buffer, raw = device.buffer(nbytes), allocate_host(self.info, nbytes)
+            buffer = device.buffer(nbytes)
+            raw = allocate_host(self.info, nbytes)
         host = raw[:nbytes].view(element_type).reshape(shape)
         array = DeviceArray(self, buffer, 0, tuple(shape), element_type)
         return DeviceStagingArray(device, buffer, array, host, unified=self.unified_memory)

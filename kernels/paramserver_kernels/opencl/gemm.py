@@ -53,7 +53,8 @@ class Gemm:
 
     def __init__(self, device: DeviceContext) -> None:
         self.configs: Mapping[ShapeClass, TuningConfig] = {}
-        self._device, self._units = device, device.info.compute_units
+        self._device = device
+        self._units = device.info.compute_units
         self._gpu = None if device.info.type == "cpu" else GpuGemm(device)
         self._tile = register_tile(device)
         self._kernels: dict[GemmLayout, Kernel] = {}

@@ -22,7 +22,7 @@ from paramserver_kernels.device.device import DeviceContext, define, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.arrays import GemmLayout
 from paramserver_kernels.engine.operation import ITEM_PER_THREAD
-from paramserver_kernels.opencl.convolution_layout import Workspace
+from paramserver_kernels.opencl.convolution_layout import ScratchBuffer
 
 GROUP_SIDE = 16
 """A work-group has this many rows and columns of work-items, and loads this many steps of K at once."""
@@ -30,8 +30,10 @@ TILES = (64, 32, 16)
 """The sides of a work-group's tile. A larger tile reads less memory per multiply-add."""
 ENOUGH_GROUPS = 128
 """The number of work-groups that a launch should have: about the compute units of a large GPU."""
-MIN_SLICE, MAX_SLICES = 256, 64
-"""The limits on the steps of K in a slice, and on the number of slices. Both affect the results."""
+MIN_SLICE = 256
+"""The shortest slice into which split-K divides the inner dimension. It affects the rounding."""
+MAX_SLICES = 64
+"""The most slices into which split-K divides the inner dimension. It affects the rounding."""
 
 _GROUP = (GROUP_SIDE * GROUP_SIDE, 1)
 
@@ -79,7 +81,7 @@ class GpuGemm:
 
     def __init__(self, device: DeviceContext) -> None:
         self._device = device
-        self._partials = Workspace(device)
+        self._partials = ScratchBuffer(device)
         self._kernels: dict[tuple[GemmLayout, int], tuple[Kernel, Kernel]] = {}
 
     def __call__(self, layout: GemmLayout, buffers: Sequence[Any], scalars: np.ndarray) -> None:

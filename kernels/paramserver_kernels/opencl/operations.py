@@ -19,7 +19,10 @@ GRAIN_NS = 2000.0
 """The approximate nanoseconds that one work-item needs for its minimum number of items (its grain)."""
 
 WARM_UP_BYTES = 16
-"""The size of each array of a warm-up launch, in which a team computes one item (see cl/team.cl)."""
+"""The size of each placeholder array that is passed to a kernel's warm-up launch.
+
+The arrays cannot be empty, because a work-group may still compute one item (see cl/team.cl).
+"""
 
 
 class Operations:
@@ -55,7 +58,8 @@ class Operations:
 
     def _prepare(self, operation: Operation) -> Kernel:
         """Compile a kernel and launch it with zero items, since many drivers compile lazily."""
-        device, group = self._device, self._group(operation, 1)
+        device = self._device
+        group = self._group(operation, 1)
         macros = define({"GROUP_SIZE": group.size, "GROUP_ITEMS": group.items})
         text = macros + source("common.cl", "team.cl", operation.source)
         with device.build_lock([text, operation.name]):
@@ -96,7 +100,8 @@ class HostOperations:
         work: float,
     ) -> None:
         """Run an operation on arrays of 4-byte elements, and wait until the host has the outputs."""
-        device, arrays = self._device, (*inputs, *outputs)
+        device = self._device
+        arrays = (*inputs, *outputs)
         buffers = [
             None
             if array is None

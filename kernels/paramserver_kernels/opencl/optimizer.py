@@ -35,7 +35,7 @@ The unit is a launch that the host does not wait for.
 MAX_KEPT_BUFFERS = 2048
 """The number of zero-copy buffers that an `OptimizerKernel` keeps, for about 128 slices with Adam."""
 MAX_KEPT_LAUNCHES = 256
-"""The number of combinations of those buffers for which it also keeps the kernel's arguments."""
+"""The number of launches, with their buffer arguments set, that an `OptimizerKernel` caches."""
 
 BoundLaunch = Callable[[Coefficients], None]
 """Enqueues an update of fixed buffers with the coefficients of one step."""
@@ -152,7 +152,8 @@ class OptimizerKernel:
             The float32 bit pattern of the largest magnitude that the updates wrote. It tells the caller
             whether the results are finite.
         """
-        device, mapped = self._device, None
+        device = self._device
+        mapped = None
         work_items = [-(-update.weights.size // ELEMENTS_PER_WORK_ITEM) for update in updates]
         total = sum(work_items)
         if total > self._max_magnitudes.size:
@@ -201,7 +202,7 @@ class OptimizerKernel:
             self._device.map_for_host(buffer, size)
 
     def _bind(self, update: Update, start: int) -> tuple[BoundLaunch, list[object]]:
-        """Return the launch for `_enqueue`, and the buffers that it writes."""
+        """Set an update's arrays as kernel arguments; return the launch and the buffers it writes."""
         in_place = update.out is update.weights or _address(update.out) == _address(update.weights)
         weights = self._buffer(update.weights, writable=in_place)
         out = weights if in_place else self._buffer(update.out, writable=True)

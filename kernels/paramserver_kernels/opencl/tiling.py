@@ -142,8 +142,12 @@ class TuningConfig:
         return Tiling(columns, -(-m // (chunks * tile.rows)) * tile.rows)
 
 
-CLASS_M, CLASS_N, CLASS_K = (32, 128, 512), (64, 512, 2048), (64, 512)
-"""The representative values of M, N and K that define the shape classes."""
+CLASS_M = (32, 128, 512)
+"""The values of M, the output's rows, that represent the shape classes."""
+CLASS_N = (64, 512, 2048)
+"""The values of N, the output's columns, that represent the shape classes."""
+CLASS_K = (64, 512)
+"""The values of K, the inner dimension, that represent the shape classes."""
 
 
 @dataclass(frozen=True)

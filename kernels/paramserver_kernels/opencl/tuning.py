@@ -24,8 +24,10 @@ from paramserver_kernels.opencl.gemm import Gemm, gemm_sources
 from paramserver_kernels.opencl.tiling import SHAPE_CLASSES, ShapeClass, TuningConfig
 
 FORMAT_VERSION = 1
-QUICK_TIMEOUT, FULL_TIMEOUT = 10.0, 90.0
-"""The time limits, in seconds, of the quick search on first use and of the full search."""
+QUICK_TIMEOUT = 10.0
+"""The time limit, in seconds, of the quick search on a device's first use."""
+FULL_TIMEOUT = 90.0
+"""The time limit, in seconds, of the full search."""
 ROUND_DURATION = 0.002
 """Seconds for which one configuration is timed per round."""
 ROUNDS = 3
@@ -188,7 +190,8 @@ def _search_class(
             times[config].append(_time_per_call(device, replay, count))
             if time.monotonic() > deadline:
                 return None
-    if (best := min(times, key=lambda config: min(times[config]))) is not None:
+    best = min(times, key=lambda config: min(times[config]))
+    if best is not None:
         # The winner may have benefited from noise, so time it against the cost model again.
         times = {config: [] for config in replays if config in (best, None)}
         for _ in range(2 * ROUNDS + 1):

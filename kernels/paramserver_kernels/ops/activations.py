@@ -62,7 +62,7 @@ def softmax(engine: Engine, x: Array, out: Array) -> None:
 
 
 def activate_reference(x: np.ndarray, out: np.ndarray, code: int) -> None:
-    """Write the activation of `x` to `out`. `code` is the activation's `Activation.code`."""
+    """Write the activation of `x` to `out`. `code` is the activation's `ActivationFunction.code`."""
     np.copyto(out.reshape(-1), x.reshape(-1))
     ACTIVATIONS_BY_CODE[code].apply(out)
 

@@ -23,7 +23,10 @@ TILE = 64
 It corresponds to the tiles of attention.cl.
 """
 GROUP = WorkGroup(128, 32)
-"""On a GPU, 128 work-items compute 32 positions of one head. `TILE` must be a multiple of that."""
+"""The work-group on a GPU, in which 128 work-items compute 32 positions of one head.
+
+`TILE` must be a multiple of the number of positions.
+"""
 GRAIN = 1 << 16
 """Minimum multiply-adds per work-item on a CPU."""
 
@@ -160,7 +163,8 @@ def attention_gradient_reference(
     _steps, heads, _width, causal, _masked, scale = scalars
     q, k, v = _split_heads(qkv, heads, 3)
     grad_q, grad_k, grad_v = _split_heads(grad_qkv, heads, 3)
-    (grad_out,), (output,) = _split_heads(grad_output, heads, 1), _split_heads(out, heads, 1)
+    (grad_out,) = _split_heads(grad_output, heads, 1)
+    (output,) = _split_heads(out, heads, 1)
     probabilities = np.exp(_scores(q, k, mask, causal, scale) - saved.reshape(*q.shape[:3], 1))
     row_dot = (grad_out * output).sum(axis=3, keepdims=True)
     grad_scores = probabilities * (grad_out @ v.swapaxes(2, 3) - row_dot) * q.dtype.type(scale)

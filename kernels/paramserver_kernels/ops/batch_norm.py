@@ -54,7 +54,9 @@ def batch_norm(
     op_name = "batch_norm"
     batch, channels, size = _check_planes(op_name, x, gain, moments, workspace)
     check_arrays(op_name, (bias, (channels,)), (out, x.shape))
-    planes, count, geometry = batch * channels, batch * size, (channels, size)
+    planes = batch * channels
+    count = batch * size
+    geometry = (channels, size)
     per_plane = partial(engine.run, items=planes, grain=max(1, GRAIN // size))
     per_channel = partial(engine.run, items=channels, grain=max(16, GRAIN // batch))
     if size == 1:
@@ -161,13 +163,15 @@ def batch_norm_gradient(
     batch, channels, size = _check_planes(op_name, x, gain, moments, workspace)
     check_arrays(op_name, (grad_output, x.shape), (out, x.shape))
     check_arrays(op_name, (grad_gain, (channels,)), (grad_bias, (channels,)))
-    planes, geometry = batch * channels, (channels, size)
+    planes = batch * channels
+    geometry = (channels, size)
     if size == 1:
         column_grain = max(16, GRAIN // batch)
         columns = (grad_output, x, moments, grad_gain, grad_bias)
         engine.run(COLUMN_PRODUCTS, columns, (batch,), items=channels, grain=column_grain)
     else:
-        arrays, grain = (grad_output, x, moments, workspace), max(1, GRAIN // size)
+        arrays = (grad_output, x, moments, workspace)
+        grain = max(1, GRAIN // size)
         engine.run(PLANE_PRODUCTS, arrays, geometry, items=planes, grain=grain)
         column_sum(engine, workspace.view(0, (batch, channels)), grad_bias)
         column_sum(engine, workspace.view(planes, (batch, channels)), grad_gain)
@@ -310,7 +314,8 @@ def batch_normalize_gradient_reference(
     mean, inv_std = moments[..., None]
     grad = grad_output.reshape(-1, channels, size)
     normalized = (x.reshape(grad.shape) - mean) * inv_std
-    mean_grad_gain, mean_grad = grad_gain[:, None] / count, grad_bias[:, None] / count
+    mean_grad_gain = grad_gain[:, None] / count
+    mean_grad = grad_bias[:, None] / count
     result = gain[:, None] * inv_std * (grad - mean_grad - normalized * mean_grad_gain)
     out[...] = result.reshape(out.shape)
 

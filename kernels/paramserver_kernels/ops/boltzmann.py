@@ -49,7 +49,8 @@ def pseudo_likelihood(
         rng_state: int32[4], from `paramserver_kernels.ops.random.rng_state`.
         out: [rows]; receives the estimates.
     """
-    (rows, inputs), units = x.shape, preactivation.shape[1]
+    rows, inputs = x.shape
+    units = preactivation.shape[1]
     check_arrays(
         "pseudo_likelihood",
         (x, x.shape),

@@ -49,11 +49,14 @@ NS_PER_VALUE = 1.0
 """The approximate nanoseconds that a kernel needs per value on one core."""
 
 _QUANTIZERS = {"int8": (8, 256), "int4": (4, 64)}
-_TINY, _LARGEST = 0x0D80, 0x7F7F  # magnitudes as bfloat16 bits
+_TINY = 0x0D80
+"""The bfloat16 bit pattern of 2**-100, the smallest scale of a block other than 0."""
+_LARGEST = 0x7F7F
+"""The bit pattern of the largest finite bfloat16."""
 _LARGEST_FLOAT = np.uint32(_LARGEST << 16).view(np.float32)
 
 
-class Layout(NamedTuple):
+class CodecLayout(NamedTuple):
     """How a codec divides a vector into blocks, and how large the payload is.
 
     Attributes:
@@ -76,20 +79,20 @@ class Codec:
     name: CodecName
     density: float = 1.0
 
-    def layout(self, length: int) -> Layout:
+    def layout(self, length: int) -> CodecLayout:
         """Return the layout of a vector of ``length`` values. ``length`` must be positive."""
         if self.name == "top_k":
             blocks = -(-length // TOP_K_BLOCK)
             block = -(-length // blocks)
             kept = math.ceil(self.density * block)
-            return Layout(blocks, block, kept, blocks * kept)
+            return CodecLayout(blocks, block, kept, blocks * kept)
         bits, block = _QUANTIZERS.get(self.name, (16, 16))
         blocks = -(-length // block)
         scales = 0 if self.name == "bf16" else -(-blocks // 2)
-        return Layout(blocks, block, block, scales + blocks * block * bits // 32)
+        return CodecLayout(blocks, block, block, scales + blocks * block * bits // 32)
 
 
-class Launcher(Protocol):
+class KernelRunner(Protocol):
     """A function that runs an operation's kernel on host arrays and waits for the result."""
 
     def __call__(
@@ -109,7 +112,7 @@ class Launcher(Protocol):
 
 
 def encode(
-    launch: Launcher | None,
+    launch: KernelRunner | None,
     codec: Codec,
     values: np.ndarray,
     payload: np.ndarray,
@@ -123,7 +126,7 @@ def encode(
         launch: The function that runs the kernel on a device, or None to use the NumPy reference.
         codec: The encoding.
         values: float32 [N].
-        payload: Receives the encoding, uint32 [`Layout.words`].
+        payload: Receives the encoding, uint32 [`CodecLayout.words`].
         base: If given, it is subtracted from the values before they are encoded.
         residual: If given, it is added to the values before they are encoded, and is then overwritten
             with the encoding error (error feedback). It cannot be combined with `base`.
@@ -137,14 +140,15 @@ def encode(
     workspace = None
     if launch is not None and codec.name == "top_k":
         workspace = np.empty(layout.blocks * TOP_K_BLOCK // 2, np.uint32)
-    inputs, outputs = (values, base), (residual, payload, workspace)
+    inputs = (values, base)
+    outputs = (residual, payload, workspace)
     _run(launch, ENCODERS[codec.name], inputs, outputs, len(values), layout)
     if launch is not None:  # a kernel encodes NaN and infinity as infinity
         _check_finite(codec, payload, layout)
 
 
 def decode(
-    launch: Launcher | None,
+    launch: KernelRunner | None,
     codec: Codec,
     payload: np.ndarray,
     out: np.ndarray,
@@ -174,7 +178,7 @@ def decode(
 
 def _check_shapes(
     op_name: str, codec: Codec, payload: np.ndarray, first: np.ndarray, *others: np.ndarray | None
-) -> Layout:
+) -> CodecLayout:
     def fits(array: np.ndarray, size: int, dtype: type[np.generic]) -> bool:
         return array.shape == (size,) and array.dtype == dtype and array.flags.c_contiguous
 
@@ -187,28 +191,30 @@ def _check_shapes(
     return layout
 
 
-def _check_finite(codec: Codec, payload: np.ndarray, layout: Layout) -> None:
+def _check_finite(codec: Codec, payload: np.ndarray, layout: CodecLayout) -> None:
     """Raise `NotFinite` if decoding the payload could produce NaN or infinity.
 
     For int8 and int4, each block's scale must stay finite when multiplied by the largest integer.
     """
-    halves, largest = payload.view(np.uint16), _LARGEST
+    halves = payload.view(np.uint16)
+    largest = _LARGEST
     if codec.name == "top_k":
         halves = halves[1::2]
     elif codec.name != "bf16":
-        halves, largest = halves[: layout.blocks], largest - (_QUANTIZERS[codec.name][0] - 1 << 7)
+        halves = halves[: layout.blocks]
+        largest = largest - (_QUANTIZERS[codec.name][0] - 1 << 7)
     # The largest positive and negative values, without a temporary array.
     if halves.view(np.int16).max() > largest or halves.max() > largest | 0x8000:
         raise NotFinite("the values contain NaN or infinity")
 
 
 def _run(
-    launch: Launcher | None,
+    launch: KernelRunner | None,
     operation: Operation,
     inputs: Sequence[np.ndarray | None],
     outputs: Sequence[np.ndarray | None],
     length: int,
-    layout: Layout,
+    layout: CodecLayout,
 ) -> None:
     scalars = (length, layout.block, layout.kept)
     if launch is not None:
@@ -228,7 +234,8 @@ def _pieces(length: int, block: int) -> Iterator[tuple[slice, slice]]:
         Each piece's range of blocks and its range of values.
     """
     step = PIECE // block
-    for first in range(0, blocks := -(-length // block), step):
+    blocks = -(-length // block)
+    for first in range(0, blocks, step):
         stop = min(first + step, blocks)
         yield slice(first, stop), slice(first * block, min(stop * block, length))
 
@@ -256,25 +263,27 @@ def _to_bfloat16(values: np.ndarray) -> np.ndarray:
     return bits
 
 
-def _pack_bf16(total: np.ndarray, payload: np.ndarray, rows: slice, layout: Layout) -> None:
+def _pack_bf16(total: np.ndarray, payload: np.ndarray, rows: slice, layout: CodecLayout) -> None:
     bits = _to_bfloat16(total)
     payload.view(np.uint16).reshape(-1, layout.block)[rows] = bits >> 16
     total -= bits.view(np.float32)
 
 
-def _unpack_bf16(payload: np.ndarray, rows: slice, layout: Layout) -> np.ndarray:
+def _unpack_bf16(payload: np.ndarray, rows: slice, layout: CodecLayout) -> np.ndarray:
     return _from_bfloat16(payload.view(np.uint16).reshape(-1, layout.block)[rows])
 
 
 def _scales_and_codes(payload: np.ndarray, blocks: int) -> tuple[np.ndarray, np.ndarray]:
-    scales, codes = payload[: -(-blocks // 2)], payload[-(-blocks // 2) :]
+    scales = payload[: -(-blocks // 2)]
+    codes = payload[-(-blocks // 2) :]
     return scales.view(np.uint16), codes.view(np.uint8).reshape(blocks, -1)
 
 
 def _quantize(
-    bits: int, total: np.ndarray, payload: np.ndarray, rows: slice, layout: Layout
+    bits: int, total: np.ndarray, payload: np.ndarray, rows: slice, layout: CodecLayout
 ) -> None:
-    limit, shift = 1 << bits - 1, bits - 1 << 7
+    limit = 1 << bits - 1
+    shift = bits - 1 << 7
     peaks = (total.view(np.uint32) << 1 | total.view(np.uint32) >> 31).max(axis=1)
     rounded = np.minimum((peaks >> 1) + 0xFFFF >> 16, _LARGEST)
     is_used = rounded >= _TINY + shift
@@ -284,7 +293,8 @@ def _quantize(
     levels = total * inverses.view(np.float32)[:, np.newaxis]
     np.rint(levels.clip(np.float32(-limit), np.float32(limit - 1), out=levels), out=levels)
     all_scales, codes = _scales_and_codes(payload, layout.blocks)
-    all_scales[rows], all_scales[layout.blocks :] = scales, 0
+    all_scales[rows] = scales
+    all_scales[layout.blocks :] = 0
     if bits == 8:
         codes[rows] = levels.astype(np.int8).view(np.uint8)
     else:
@@ -294,18 +304,19 @@ def _quantize(
     total -= levels
 
 
-def _dequantize(bits: int, payload: np.ndarray, rows: slice, layout: Layout) -> np.ndarray:
+def _dequantize(bits: int, payload: np.ndarray, rows: slice, layout: CodecLayout) -> np.ndarray:
     halves, codes = (part[rows] for part in _scales_and_codes(payload, layout.blocks))
     scales = _from_bfloat16(halves)
     if bits == 4:  # shifting a code into a byte's upper half keeps its sign but scales it by 16
         pairs = codes.astype(np.uint16)
-        codes, scales = (pairs << 4 | pairs << 8) & 0xF0F0, scales * np.float32(1 / 16)
+        codes = (pairs << 4 | pairs << 8) & 0xF0F0
+        scales = scales * np.float32(1 / 16)
     levels: np.ndarray = codes.view(np.int8).astype(np.float32)
     levels *= scales[:, np.newaxis]
     return levels
 
 
-def _pack_top_k(total: np.ndarray, payload: np.ndarray, rows: slice, layout: Layout) -> None:
+def _pack_top_k(total: np.ndarray, payload: np.ndarray, rows: slice, layout: CodecLayout) -> None:
     bits = _to_bfloat16(total)
     keys = bits & 0x7FFF0000
     keys |= 0xFFFF - np.arange(layout.block, dtype=np.uint32)  # unique, so ties are decided
@@ -318,7 +329,7 @@ def _pack_top_k(total: np.ndarray, payload: np.ndarray, rows: slice, layout: Lay
 
 
 def encode_reference(
-    pack: Callable[[np.ndarray, np.ndarray, slice, Layout], None],
+    pack: Callable[[np.ndarray, np.ndarray, slice, CodecLayout], None],
     values: np.ndarray,
     base: np.ndarray | None,
     residual: np.ndarray | None,
@@ -332,10 +343,11 @@ def encode_reference(
 
     ``pack`` writes a range of blocks to the payload, and replaces their values with the encoding error.
     """
-    layout = Layout(-(-length // block), block, kept, len(payload))
+    layout = CodecLayout(-(-length // block), block, kept, len(payload))
     for rows, span in _pieces(length, block):
         padded = np.empty((rows.stop - rows.start) * block, np.float32)
-        total, padded[span.stop - span.start :] = padded[: span.stop - span.start], 0
+        total = padded[: span.stop - span.start]
+        padded[span.stop - span.start :] = 0
         if base is not None:
             np.subtract(values[span], base[span], out=total)
         else:
@@ -348,7 +360,7 @@ def encode_reference(
 
 
 def decode_reference(
-    unpack: Callable[[np.ndarray, slice, Layout], np.ndarray],
+    unpack: Callable[[np.ndarray, slice, CodecLayout], np.ndarray],
     payload: np.ndarray,
     base: np.ndarray | None,
     out: np.ndarray,
@@ -360,7 +372,7 @@ def decode_reference(
 
     ``unpack`` is the format's function that returns the decoded values of a range of blocks.
     """
-    layout = Layout(-(-length // block), block, kept, len(payload))
+    layout = CodecLayout(-(-length // block), block, kept, len(payload))
     for rows, span in _pieces(length, block):
         decoded = unpack(payload, rows, layout).reshape(-1)[: span.stop - span.start]
         if base is None:
@@ -383,7 +395,8 @@ def decode_top_k_reference(
     """
     words = payload.reshape(-1, kept)
     at = (words & 0xFFFF) + np.arange(0, length, block)[:, np.newaxis]
-    at, values = at[at < length], (words[at < length] & 0xFFFF0000).view(np.float32)
+    values = (words[at < length] & 0xFFFF0000).view(np.float32)
+    at = at[at < length]
     out[:] = 0 if base is None else base
     out[at] = values if base is None else _flush_tiny(base[at] + values)
 

@@ -14,7 +14,7 @@ from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import check_arrays, check_float32, check_shapes
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import TEAM_PER_ROW, Operation
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
@@ -22,7 +22,7 @@ GRAIN = 4096
 
 
 def grouped_convolve(
-    engine: Engine, x: Array, weights: Array, bias: Array, out: Array, window: Window
+    engine: Engine, x: Array, weights: Array, bias: Array, out: Array, window: SlidingWindow
 ) -> None:
     """Compute the convolution of `x` plus `bias[F]`."""
     check_arrays("grouped_convolve", (bias, weights.shape[:1]))
@@ -30,14 +30,14 @@ def grouped_convolve(
 
 
 def grouped_convolve_backward_data(
-    engine: Engine, grad_output: Array, weights: Array, out: Array, window: Window
+    engine: Engine, grad_output: Array, weights: Array, out: Array, window: SlidingWindow
 ) -> None:
     """Compute the gradient with respect to the input into out[B,C,H,W]."""
     _run(engine, BACKWARD_DATA, (grad_output, weights, out), (out, weights, grad_output), window)
 
 
 def grouped_convolve_backward_filter(
-    engine: Engine, x: Array, grad_output: Array, out: Array, window: Window
+    engine: Engine, x: Array, grad_output: Array, out: Array, window: SlidingWindow
 ) -> None:
     """Compute the gradient with respect to the weights into `out`, in a fixed order."""
     _run(engine, BACKWARD_FILTER, (x, grad_output, out), (x, out, grad_output), window)
@@ -48,7 +48,7 @@ def _run(
     operation: Operation,
     arrays: tuple[Array, ...],
     roles: tuple[Array, Array, Array],
-    window: Window,
+    window: SlidingWindow,
 ) -> None:
     """Validate the shapes of a grouped convolution, and enqueue one of its passes.
 
@@ -67,8 +67,10 @@ def _run(
             f"{operation.name}: expected x[B,C,H,W] and weights[F,C/groups,h,w] with F a multiple "
             f"of the groups, got {list(x.shape)} and {list(weights.shape)}"
         )
-    (batch, channels, height, width), (filters, per_group) = x.shape, weights.shape[:2]
-    groups, output_size = channels // per_group, window.output_size((height, width))
+    batch, channels, height, width = x.shape
+    filters, per_group = weights.shape[:2]
+    groups = channels // per_group
+    output_size = window.output_size((height, width))
     check_shapes(
         operation.name,
         (weights, (filters, per_group, *window.size)),
@@ -76,7 +78,8 @@ def _run(
     )
     sizes = (batch, groups, per_group, filters // groups, height, width, *output_size)
     scalars = (*sizes, *window.size, *window.stride, *window.padding, *window.dilation)
-    items, work = arrays[-1].size, y.size * per_group * window.taps
+    items = arrays[-1].size
+    work = y.size * per_group * window.taps
     if engine.info.type == "cpu" and operation is not BACKWARD_FILTER:
         items //= arrays[-1].shape[3]  # a CPU computes a whole row with vector instructions
     engine.run(operation, arrays, scalars, items=items, grain=-(-GRAIN * items // work), work=work)
@@ -90,13 +93,16 @@ def _taps(geometry: tuple[int, ...]) -> Iterator[tuple[Any, Any, Any]]:
     """
     planes, outputs, sizes, *rest = zip(geometry[4::2], geometry[5::2], strict=True)
     for tap in np.ndindex(sizes):
-        inputs, results = [], []
+        inputs = []
+        results = []
         for index, side, count, stride, pad, dilation in zip(
             tap, planes, outputs, *rest, strict=True
         ):
             shift = index * dilation - pad
-            low, high = max(-(shift // stride), 0), min(count, -((shift - side) // stride))
-            start, length = low * stride + shift, max(high - low, 0)
+            low = max(-(shift // stride), 0)
+            high = min(count, -((shift - side) // stride))
+            start = low * stride + shift
+            length = max(high - low, 0)
             inputs.append(slice(start, start + length * stride, stride))
             results.append(slice(low, low + length))
         yield (..., *tap), (..., *inputs), (..., *results)
@@ -141,7 +147,8 @@ def grouped_convolve_backward_filter_reference(
         out[tap] = np.einsum("bgfyx,bgcyx->gfc", grad[outputs], x[inputs])
 
 
-_SOURCE, _GEOMETRY = "grouped_convolution.cl", (np.int32,) * 16
+_SOURCE = "grouped_convolution.cl"
+_GEOMETRY = (np.int32,) * 16
 FORWARD = Operation.of(grouped_convolve_reference, _SOURCE, *_GEOMETRY)
 BACKWARD_DATA = Operation.of(grouped_convolve_backward_data_reference, _SOURCE, *_GEOMETRY)
 BACKWARD_FILTER = Operation.of(

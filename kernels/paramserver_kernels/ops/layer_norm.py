@@ -118,7 +118,8 @@ def layer_norm_gradient_reference(
 ) -> None:
     """Compute the gradient of layer normalization with respect to its input."""
     mean, inv_std = moments[..., None]
-    grad, normalized = grad_output * gain, (x - mean) * inv_std
+    grad = grad_output * gain
+    normalized = (x - mean) * inv_std
     mean_grad = grad.mean(axis=1, keepdims=True)
     mean_projection = (grad * normalized).mean(axis=1, keepdims=True)
     np.multiply(inv_std, grad - mean_grad - normalized * mean_projection, out=out)

@@ -273,7 +273,8 @@ def lstm_step_gradient_reference(
 ) -> None:
     """Compute the gradients of one time step's gate preactivations and of the previous cell state."""
     _units, steps, step, _masked, activation, slope = scalars
-    sums, states = _split_steps(gates, steps), _split_steps(cells, steps)
+    sums = _split_steps(gates, steps)
+    states = _split_steps(cells, steps)
     if step == steps - 1:
         grad_hidden[...] = grad_skip[...] = grad_cell[...] = 0
     input_gate, forget, candidate, output = np.split(sums[:, step], 4, axis=1)

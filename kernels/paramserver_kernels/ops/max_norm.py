@@ -32,7 +32,8 @@ def max_norm_gradient(
     """
     rows, columns = _check("max_norm_gradient", weights, out, limit)
     check_arrays("max_norm_gradient", (grad_output, weights.shape))
-    arrays, grain = (grad_output, weights, out), max(16, GRAIN // rows)
+    arrays = (grad_output, weights, out)
+    grain = max(16, GRAIN // rows)
     engine.run(MAX_NORM_GRADIENT, arrays, (rows, limit), items=columns, grain=grain)
 
 

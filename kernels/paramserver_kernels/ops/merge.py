@@ -27,7 +27,8 @@ MAX_OPERANDS = 8
 
 Combination = Literal["add", "multiply", "average", "max"]
 
-_MULTIPLY, _MAX = 1, 2
+_MULTIPLY = 1
+_MAX = 2
 _KINDS: dict[str, int] = {"add": 0, "multiply": _MULTIPLY, "average": 0, "max": _MAX}
 """The kernel's code for each combination: MULTIPLY and MAX in merge.cl, and 0 for a sum."""
 
@@ -103,7 +104,8 @@ def copy_columns(engine: Engine, source: Array, out: Array, offset: int) -> None
     check_float32(op_name, source, out)
     rows, source_width = source.shape
     out_width = out.shape[1]
-    columns, widest = min(source_width, out_width), max(source_width, out_width)
+    columns = min(source_width, out_width)
+    widest = max(source_width, out_width)
     if not 0 <= offset <= widest - columns:
         raise KernelError(f"{op_name}: {columns} columns at offset {offset} exceed width {widest}")
     source_offset, out_offset = (offset, 0) if source_width > out_width else (0, offset)
@@ -135,7 +137,8 @@ def l2_normalize_gradient(engine: Engine, grad_output: Array, x: Array, out: Arr
     `out` may alias `grad_output`.
     """
     rows, columns = check_matrix("l2_normalize_gradient", x, grad_output, out)
-    grain, scalars = max(1, GRAIN // columns), (columns,)
+    grain = max(1, GRAIN // columns)
+    scalars = (columns,)
     engine.run(L2_NORMALIZE_GRADIENT, (grad_output, x, out), scalars, items=rows, grain=grain)
 
 
@@ -154,7 +157,8 @@ def distance_gradient(engine: Engine, grad_output: Array, a: Array, b: Array, ou
     """
     rows, columns = check_matrix("distance_gradient", a, b, out)
     check_arrays("distance_gradient", (grad_output, (rows, 1)))
-    grain, scalars = max(1, GRAIN // columns), (columns,)
+    grain = max(1, GRAIN // columns)
+    scalars = (columns,)
     engine.run(ROW_DISTANCES_GRADIENT, (grad_output, a, b, out), scalars, items=rows, grain=grain)
 
 

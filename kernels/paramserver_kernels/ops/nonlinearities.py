@@ -21,7 +21,8 @@ from paramserver_kernels.engine.operation import TEAM_PER_ROW, Operation
 
 GRAIN = 4096
 """Minimum elements per work-item on a CPU (the grain size)."""
-SELU_SCALE, SELU_ALPHA = 1.0507009873554805, 1.6732632423543772
+SELU_SCALE = 1.0507009873554805
+SELU_ALPHA = 1.6732632423543772
 GELU_CUBIC = 0.044715
 
 NonlinearityName = Literal[
@@ -144,7 +145,8 @@ def any_differs_reference(x: np.ndarray, out: np.ndarray, columns: int, value: f
     out[...] = (x.astype(np.float32) != np.float32(value)).any(axis=1)
 
 
-_SOURCE, _FUNCTION = "nonlinearities.cl", (np.int32, np.float32, np.float32)
+_SOURCE = "nonlinearities.cl"
+_FUNCTION = (np.int32, np.float32, np.float32)
 NONLINEARITY = Operation.of(nonlinearity_reference, _SOURCE, *_FUNCTION)
 NONLINEARITY_GRADIENT = Operation.of(nonlinearity_gradient_reference, _SOURCE, *_FUNCTION)
 SOFTMAX_GRADIENT = Operation.of(softmax_gradient_reference, _SOURCE, np.int32, group=TEAM_PER_ROW)

@@ -14,14 +14,20 @@ from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import check_float32, check_shapes
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import TEAM_PER_ROW, Operation
-from paramserver_kernels.engine.window import Pair, Window
+from paramserver_kernels.engine.window import Pair, SlidingWindow
 from paramserver_kernels.errors import KernelError
 
 Pooling = Literal["max", "mean"]
 
 
 def pool(
-    engine: Engine, kind: Pooling, x: Array, out: Array, window: Window, *, extra: Pair = (0, 0)
+    engine: Engine,
+    kind: Pooling,
+    x: Array,
+    out: Array,
+    window: SlidingWindow,
+    *,
+    extra: Pair = (0, 0),
 ) -> None:
     """Apply 2-D pooling.
 
@@ -31,7 +37,7 @@ def pool(
         x: [B,C,H,W].
         out: [B,C,OH,OW].
         window: The pooling window. It must have no dilation, and padding of at most half its size.
-        extra: Further padding at the bottom and on the right, as `Window.same` returns it.
+        extra: Further padding at the bottom and on the right, as `SlidingWindow.same` returns it.
     """
     operation = {"max": MAX_POOL, "mean": MEAN_POOL}[kind]
     _run(engine, operation, (x, out), _geometry(x, out, window, extra), x)
@@ -43,7 +49,7 @@ def pool_gradient(
     grad_output: Array,
     x: Array,
     out: Array,
-    window: Window,
+    window: SlidingWindow,
     *,
     extra: Pair = (0, 0),
     derivative: str = "identity",
@@ -66,7 +72,7 @@ def pool_gradient(
     _run(engine, operation, (grad_output, x, out), scalars, x)
 
 
-def _geometry(x: Array, pooled: Array, window: Window, extra: Pair) -> tuple[int, ...]:
+def _geometry(x: Array, pooled: Array, window: SlidingWindow, extra: Pair) -> tuple[int, ...]:
     if len(x.shape) != 4:
         raise KernelError(f"pooling: expected shape [B,C,H,W], got {list(x.shape)}")
     if window.dilation != (1, 1) or any(
@@ -97,7 +103,8 @@ def _windows(geometry: tuple[int, ...]) -> Iterator[tuple[int, int, slice, slice
     h, w, oh, ow, window_y, window_x, stride_y, stride_x, pad_y, pad_x = geometry
     for oy in range(oh):
         for ox in range(ow):
-            top, left = oy * stride_y - pad_y, ox * stride_x - pad_x
+            top = oy * stride_y - pad_y
+            left = ox * stride_x - pad_x
             rows = slice(max(top, 0), min(top + window_y, h))
             yield oy, ox, rows, slice(max(left, 0), min(left + window_x, w))
 

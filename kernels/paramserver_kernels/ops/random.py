@@ -127,7 +127,8 @@ def sample_class(
     columns = _check("sample_class", probabilities, out, rng_state, stream_id)
     if len(probabilities.shape) != 2:
         raise KernelError(f"sample_class: expected a matrix, got {list(probabilities.shape)}")
-    rows, grain = probabilities.shape[0], max(1, 4 * GRAIN // columns)
+    rows = probabilities.shape[0]
+    grain = max(1, 4 * GRAIN // columns)
     arrays = (probabilities, out, rng_state)
     engine.run(SAMPLE_CLASS, arrays, (columns, stream_id), items=rows, grain=grain)
 
@@ -229,7 +230,8 @@ _ERFINV_TAIL = (
 def _quantiles(u: np.ndarray) -> np.ndarray:
     """Return the inverse standard normal CDF at u, with the same approximation as random.cl."""
     w = -np.log(4 * u * (1 - u))
-    near, tail = np.polyval(_ERFINV_CENTRAL, w - 2.5), np.polyval(_ERFINV_TAIL, np.sqrt(w) - 3)
+    near = np.polyval(_ERFINV_CENTRAL, w - 2.5)
+    tail = np.polyval(_ERFINV_TAIL, np.sqrt(w) - 3)
     result: np.ndarray = np.where(w < 5, near, tail) * (2 * u - 1) * np.sqrt(2)
     return result
 
@@ -247,7 +249,8 @@ def _noisy_relu(x: np.ndarray, u: np.ndarray, rate: np.float32, scale: np.float3
 def _truncated_exponential(
     x: np.ndarray, u: np.ndarray, rate: np.float32, scale: np.float32
 ) -> np.ndarray:
-    slope, quantile = -np.abs(x), np.where(x > 0, 1 - u, u)
+    slope = -np.abs(x)
+    quantile = np.where(x > 0, 1 - u, u)
     near = quantile + quantile * (1 - quantile) * slope / 2
     exact = np.minimum(np.log1p(quantile * np.expm1(slope)) / slope, 1)
     v = np.where(slope > -1e-3, near, exact)

@@ -87,12 +87,14 @@ class _Sequence:
         buffers: tuple[Array, Array],
         mask: Array | None,
     ) -> None:
-        (x_shape, out_shape), (saved, workspace) = shapes, buffers
+        x_shape, out_shape = shapes
+        saved, workspace = buffers
         if len(x_shape) != 3 or 0 in (*x_shape, *out_shape) or x_shape[:2] != out_shape[:-1]:
             raise KernelError(
                 f"recurrent: expected [B,T,I] and [B,T,H], got {list(x_shape)} and {list(out_shape)}"
             )
-        (batch, steps, inputs), units = x_shape, out_shape[2]
+        batch, steps, inputs = x_shape
+        units = out_shape[2]
         if tuple(one.shape for one in weights) != (expected := cell.weight_shapes(inputs, units)):
             raise KernelError(f"recurrent: expected weights of the shapes {expected}")
         check_arrays(
@@ -101,9 +103,14 @@ class _Sequence:
             (workspace, (recurrent_workspace_size(batch, steps, units),)),
             (mask, (batch, steps)),
         )
-        self.batch, self.steps, self.units = batch, steps, units
-        self._engine, self._cell, self._mask = engine, cell, mask
-        rows, parts = batch * steps, []
+        self.batch = batch
+        self.steps = steps
+        self.units = units
+        self._engine = engine
+        self._cell = cell
+        self._mask = mask
+        rows = batch * steps
+        parts = []
         self.previous = saved.view(0, (rows, units))  # with one more step: the final state
         self.hidden = saved.view(batch * units, (rows, units))
         offset = (rows + batch) * units
@@ -123,7 +130,8 @@ class _Sequence:
 
     def run(self, operation: Operation, step: int, *arrays: Array) -> None:
         """Enqueue a kernel of recurrent.cl for the time step `step` of every sequence in the batch."""
-        cell, masked = self._cell, int(self._mask is not None)
+        cell = self._cell
+        masked = int(self._mask is not None)
         options = (masked, *cell.activations.scalars, cell.reset_after)
         scalars = (self.units, self.steps, step, *options)
         items = self.batch * self.units
@@ -227,7 +235,8 @@ def recurrent_gradient(
         if cell.kind == "rnn":
             engine.matmul(s.previous, s.sums, grad_u, layout="tn")
         else:
-            (gates, operand, product), (grad_v, *biases) = s.gru_parts, grad_rest
+            gates, operand, product = s.gru_parts
+            grad_v, *biases = grad_rest
             grad_c, grad_d = biases if biases else (None, None)
             engine.matmul(s.previous, gates, grad_u, layout="tn", column_sums=grad_c)
             engine.matmul(operand, product, grad_v, layout="tn", column_sums=grad_d)

@@ -52,7 +52,8 @@ def square_sum(engine: Engine, a: Array, work: Array, *, factor: float = 1.0) ->
     Returns:
         A one-element view of `work` that receives the result.
     """
-    size, offset = check_same_size("square_sum", a), 0
+    size = check_same_size("square_sum", a)
+    offset = 0
     check_dtype("square_sum's workspace", work, np.float32)
     passes = _passes(size)
     if work.size < sum(passes):
@@ -60,7 +61,9 @@ def square_sum(engine: Engine, a: Array, work: Array, *, factor: float = 1.0) ->
     for chunks in passes:
         out = work.view(offset, (chunks,))
         engine.run(SUM_CHUNKS, (a, out), (size, factor, int(offset == 0)), items=chunks, grain=64)
-        a, size, offset = out, chunks, offset + chunks
+        a = out
+        size = chunks
+        offset = offset + chunks
     return a
 
 

@@ -29,12 +29,15 @@ from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
 """Minimum multiply-adds per work-item on a CPU (the grain size)."""
-COLUMNS_PER_CPU_PART, MAX_CPU_PARTS, GPU_PARTS = 32, 16, 256
-"""The limits on the number of work-groups (parts) that compute a table's gradient.
+COLUMNS_PER_CPU_PART = 32
+"""The table columns for each work-group (part) that computes a table's gradient on a CPU.
 
-Every work-group scans all entries of the minibatch. On a CPU, using several pays off only if the
-table's rows are wide.
+Every work-group scans all entries of the minibatch, so several pay off only if the rows are wide.
 """
+MAX_CPU_PARTS = 16
+"""The most work-groups that compute a table's gradient on a CPU."""
+GPU_PARTS = 256
+"""The most work-groups that compute a table's gradient on a GPU."""
 
 
 class Bags(NamedTuple):
@@ -99,7 +102,8 @@ def embedding_bag(
     examples, pad = _check_bag("embedding_bag", spec, bags, table, out, bias, sums)
     scalars = (spec.units, spec.rank, pad, int(spec.mean), int(bias is not None))
     work = _work(bags, table)
-    arrays, grain = (*bags, table, bias, sums, out), max(1, GRAIN * examples // work)
+    arrays = (*bags, table, bias, sums, out)
+    grain = max(1, GRAIN * examples // work)
     engine.run(EMBEDDING_BAG, arrays, scalars, items=examples, grain=grain, work=work)
 
 
@@ -160,7 +164,8 @@ def sparse_embedding_gradient(
 ) -> None:
     """Write the gradient of `sparse_embedding` to the first `bags.used` rows of `grad_table`."""
     scalars = _check_embedding("sparse_embedding_gradient", bags, grad_table, grad_output)
-    arrays, parts = (*bags, grad_output, grad_table), _parts(engine, grad_table)
+    arrays = (*bags, grad_output, grad_table)
+    parts = _parts(engine, grad_table)
     engine.run(
         SPARSE_EMBEDDING_GRADIENT, arrays, scalars, items=parts, work=_work(bags, grad_table)
     )
@@ -221,7 +226,8 @@ def _check_bag(
     sums: Array | None,
 ) -> tuple[int, int]:
     """Validate the shapes, and return the batch size and the number of zero columns in the output."""
-    (_, columns), (examples, width) = check_matrix(op_name, table), check_matrix(op_name, out)
+    _, columns = check_matrix(op_name, table)
+    examples, width = check_matrix(op_name, out)
     if columns != spec.columns or width < spec.units or (sums is None) != (spec.rank == 0):
         raise KernelError(
             f"{op_name}: {spec} needs rows of {spec.columns} columns, {spec.units} outputs, and "
@@ -335,8 +341,10 @@ def embedding_bag_gradient_reference(
     The gradient of an entry's factors is proportional to the sum of the weighted factors of the
     example's other entries.
     """
-    example, grad = _example_of_entries(indptr), grad_output[:, pad:]
-    indices, x = indices[: len(example)], values[: len(example), None]
+    example = _example_of_entries(indptr)
+    grad = grad_output[:, pad:]
+    indices = indices[: len(example)]
+    x = values[: len(example), None]
     summands = x * (grad * _mean_factors(indptr, grad) if mean else grad)[example]
     if sums is not None:
         others = sums[example] - x * table[indices, units:]

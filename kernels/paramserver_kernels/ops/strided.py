@@ -20,8 +20,10 @@ from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
 """Minimum elements per work-item on a CPU (the grain size)."""
-COPIED_AXES, SUMMED_AXES = 6, 3
-"""The maximum numbers of axes that the kernel in strided.cl copies along and sums over."""
+COPIED_AXES = 6
+"""The maximum number of axes that the kernel in strided.cl copies along."""
+SUMMED_AXES = 3
+"""The maximum number of axes that the kernel in strided.cl sums over."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +130,8 @@ def strided_copy_reference(x: np.ndarray, out: np.ndarray, *scalars: int) -> Non
         return np.lib.stride_tricks.as_strided(array.reshape(-1)[offset:], shape, in_bytes)
 
     sizes, sources, targets = (scalars[start : start + COPIED_AXES] for start in (2, 8, 14))
-    counts, steps = scalars[20:23], scalars[23:]
+    counts = scalars[20:23]
+    steps = scalars[23:]
     source = view(x, scalars[0], (*sizes, *counts), *sources, *steps)
     values = source[..., 0, 0, 0] if counts == (1, 1, 1) else source.sum(axis=(-3, -2, -1))
     view(out, scalars[1], sizes, *targets)[...] = values

@@ -184,7 +184,8 @@ class NumpyEngine(Engine):
         self._dispatch(matmul_conv.matmul, *arrays, **options)
 
     def _convolve(self, kind: ConvolutionPass, call: Convolution[np.ndarray]) -> None:
-        (shape, x, weights, y, epilogue), run = call, self._dispatch
+        shape, x, weights, y, epilogue = call
+        run = self._dispatch
         if kind == "forward":
             run(matmul_conv.convolve, x, weights, y, shape.window, epilogue)
         elif kind == "backward_data":

@@ -9,7 +9,7 @@ import numpy as np
 from paramserver_kernels.engine.activations import get_activation
 from paramserver_kernels.engine.arrays import GemmLayout
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 
 MAX_PATCH_ELEMENTS = 1 << 22
 """Maximum number of im2col elements that a convolution materializes at a time."""
@@ -38,7 +38,7 @@ def convolve(
     x: np.ndarray,
     weights: np.ndarray,
     out: np.ndarray,
-    window: Window,
+    window: SlidingWindow,
     epilogue: Epilogue[np.ndarray] = NO_EPILOGUE,
 ) -> None:
     """Compute `out[B,F,OH,OW] = epilogue(conv2d(x, weights))`."""
@@ -57,11 +57,12 @@ def convolve_backward_data(
     grad_output: np.ndarray,
     weights: np.ndarray,
     out: np.ndarray,
-    window: Window,
+    window: SlidingWindow,
     epilogue: Epilogue[np.ndarray] = NO_EPILOGUE,
 ) -> None:
     """Compute a convolution's gradient with respect to its input into `out[B,C,H,W]`."""
-    (pad_y, pad_x), (h, w) = window.padding, out.shape[2:]
+    pad_y, pad_x = window.padding
+    h, w = out.shape[2:]
     padded = np.zeros((*out.shape[:2], h + 2 * pad_y, w + 2 * pad_x), out.dtype)
     # col2im: accumulate each patch's gradient at the input positions it was read from.
     patches = _patches(padded, window)
@@ -77,7 +78,7 @@ def convolve_backward_filter(
     x: np.ndarray,
     grad_output: np.ndarray,
     out: np.ndarray,
-    window: Window,
+    window: SlidingWindow,
     *,
     grad_bias: np.ndarray | None = None,
 ) -> None:
@@ -96,16 +97,17 @@ def _apply_epilogue(out: np.ndarray, epilogue: Epilogue[np.ndarray]) -> None:
         get_activation(name).backward(out, y)
 
 
-def _padded(x: np.ndarray, window: Window) -> np.ndarray:
+def _padded(x: np.ndarray, window: SlidingWindow) -> np.ndarray:
     return np.pad(x, ((0, 0), (0, 0), *((pad, pad) for pad in window.padding)))
 
 
-def _patches(padded: np.ndarray, window: Window) -> np.ndarray:
+def _patches(padded: np.ndarray, window: SlidingWindow) -> np.ndarray:
     """Return a writable im2col view [B,C,OH,OW,h,w] of the input patch at each output position."""
     spans = [
         (size - 1) * dilation + 1
         for size, dilation in zip(window.size, window.dilation, strict=True)
     ]
     windows = np.lib.stride_tricks.sliding_window_view(padded, spans, (2, 3), writeable=True)
-    (stride_y, stride_x), (dilation_y, dilation_x) = window.stride, window.dilation
+    stride_y, stride_x = window.stride
+    dilation_y, dilation_x = window.dilation
     return windows[:, :, ::stride_y, ::stride_x, ::dilation_y, ::dilation_x]

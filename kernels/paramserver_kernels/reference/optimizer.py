@@ -165,7 +165,6 @@ class ReferenceOptimizer:
         # Reusing a prepared context is faster than calling `np.errstate` on every step.
         self._context = copy_context()
         self._context.run(self._errors.install)
-        self._bound_apply = self._apply
 
     def apply(self, update: Update) -> bool:
         """Apply an update that the caller has validated.
@@ -177,23 +176,13 @@ class ReferenceOptimizer:
         """
         errors = self._errors
         errors.raised = False
-        self._context.run(self._bound_apply, update)
+        self._context.run(self._apply, update)
         return self._coefficients.finite and not errors.raised
 
     def _apply(self, update: Update) -> None:
         c = self._coefficients(update.scale, update.rate, update.step, update.momentum)
         for array, old in zip(update.state, update.old_state, strict=False):
             np.copyto(array, old)
-        weights = update.weights
-        if not self._scaled and weights.size == self._rows[0].size and weights.ndim == 1:
-            # Fast path for plain SGD with an unchanged size, where Python overhead dominates.
-            scratch = self._rows[0]
-            gradient = update.gradient
-            if update.addend is not None:
-                gradient = np.add(gradient, update.addend, scratch)
-            multiply(gradient, c.rate, scratch)
-            subtract(weights, scratch, update.out)
-            return
         arrays = (update.weights, update.out, update.gradient, *update.state)
         if update.weights.ndim != 1:
             arrays = tuple(array.reshape(-1) for array in arrays)

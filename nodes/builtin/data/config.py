@@ -371,7 +371,8 @@ class DataConfig(Section):
                 f"the model expects arrays of shape {list(self.example_shape)}, not {self.kind} "
                 "files: prepare them as it was trained, and save them as x and y in an .npz file",
             )
-        if (names := self.class_names) is not None:
+        names = self.class_names
+        if names is not None:
             if self.task != "classification" or self.kind not in (*TABULAR_FORMATS, "npz"):
                 raise field_error(
                     "class_names", "applies only to classes in tabular data and .npz files"

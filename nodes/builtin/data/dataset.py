@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from nodes.builtin.data.blocks.manifest import Manifest
+from nodes.builtin.data.blocks.manifest import DatasetManifest
 from nodes.builtin.data.blocks.order import EpochOrder
 from nodes.builtin.data.blocks.split import Split
 from nodes.builtin.data.blocks.store import BlockStore, Fetch
@@ -80,18 +80,22 @@ class Dataset:
         return Dataset(name, store.manifest.data_schema, store)
 
     def __repr__(self) -> str:
-        train, validation, test = len(self.train), len(self.validation), len(self.test)
+        train = len(self.train)
+        validation = len(self.validation)
+        test = len(self.test)
         if self.manifest.windows is not None:
             sizes = (("validation", validation), ("test", test))
+            held_out = "".join(f", {size:,} for {split}" for split, size in sizes if size)
             return (
                 f"<Dataset {self.name}: {train + self.features:,} training characters, "
                 f"vocabulary size {self.outputs:,}, {pluralize(self.examples, 'window')} of "
-                f"{self.features} per epoch{''.join(f', {n:,} for {s}' for s, n in sizes if n)}>"
+                f"{self.features} per epoch{held_out}>"
             )
         nouns = ("target",) if self.task == "regression" else ("class", "classes")
         middle = f", {validation:,} validation" if validation else ""
         inputs = pluralize(self.features, "feature")
-        if (ids := self.schema.ids) is not None:
+        ids = self.schema.ids
+        if ids is not None:
             inputs = pluralize(ids.fields, "id field") if ids.fields else "sparse features"
             if self.features > 0:
                 inputs += f" and {pluralize(self.features, 'dense feature')}"
@@ -102,7 +106,7 @@ class Dataset:
         )
 
     @property
-    def manifest(self) -> Manifest:
+    def manifest(self) -> DatasetManifest:
         """The manifest, which lists the dataset's files of rows (blocks) and its statistics."""
         return self.store.manifest
 
@@ -198,9 +202,12 @@ class Dataset:
             IndexError: A position is beyond the epoch.
         """
         order = self._order(seed, epoch)
-        rows, blocks = order.rows(start, stop), self.train.blocks
-        if len(blocks) > 1 and (ahead := order.take_blocks_ahead()):
-            self.store.prefetch(blocks[number] for number in ahead)
+        rows = order.rows(start, stop)
+        blocks = self.train.blocks
+        if len(blocks) > 1:
+            ahead = order.take_blocks_ahead()
+            if ahead:
+                self.store.prefetch(blocks[number] for number in ahead)
         ids = self.train.gather(rows, x, y, w)
         if self.augment is not None:
             self.augment(x, seed, epoch, rows)
@@ -226,9 +233,8 @@ class Dataset:
         order = self._orders.get((seed, epoch))
         if order is None:
             sizes = [block.rows for block in self.train.blocks]
-            order = self._orders[seed, epoch] = EpochOrder(
-                seed, epoch, sizes, self.manifest.windows
-            )
+            order = EpochOrder(seed, epoch, sizes, self.manifest.windows)
+            self._orders[seed, epoch] = order
             if len(self._orders) > MAX_CACHED_EPOCH_ORDERS:
                 self._orders.popitem(last=False)
         return order

@@ -22,8 +22,10 @@ KnownIds = Callable[[npt.NDArray[np.int64]], npt.NDArray[np.bool_]]
 
 
 MIN_ASSIGNED_CELLS = 1 << 13
-"""`np.add.at` holds the GIL, which stalls training while another thread reads ahead. From this many
-entries on, it pays to check that no cell repeats, and then to assign them instead.
+"""The fewest sparse entries for which indexed assignment is tried instead of `np.add.at`.
+
+`np.add.at` holds the GIL, which stalls training while another thread reads ahead. Assignment is
+correct only if no cell repeats, and checking that pays off only for many entries.
 """
 
 
@@ -53,7 +55,8 @@ class Sparse:
         length = 0
         if not isinstance(rows, slice) and self._common_length:
             length = self._common_length  # copy whole rows, instead of each entry
-            entries, indptr = rows, np.arange(0, len(rows) * length + 1, length)
+            entries = rows
+            indptr = np.arange(0, len(rows) * length + 1, length)
         else:
             entries, indptr = self._locate(rows)
 
@@ -72,7 +75,8 @@ class Sparse:
 
     def _locate(self, rows: Rows) -> tuple[Rows, npt.NDArray[np.int64]]:
         """Return the positions of the entries of ``rows``, and the `indptr` of those rows alone."""
-        starts, stops = self.indptr[:-1][rows], self.indptr[1:][rows]
+        starts = self.indptr[:-1][rows]
+        stops = self.indptr[1:][rows]
         lengths = stops - starts
         indptr = offsets(lengths)
         if isinstance(rows, slice) and rows.step in (None, 1):
@@ -155,7 +159,8 @@ class IdBatch:
             return parts[0]
         ids = np.concatenate([part.ids for part in parts])
         order = np.argsort(ids, kind="stable")  # which merges the sorted runs
-        ids, first = ids[order], np.ones(len(ids), np.bool_)
+        first = np.ones(len(ids), np.bool_)
+        ids = ids[order]
         np.not_equal(ids[1:], ids[:-1], out=first[1:])
         position = np.empty(len(ids), np.int32)
         position[order] = np.cumsum(first, dtype=np.int32) - 1
@@ -224,7 +229,8 @@ class Encoded:
         Returns:
             float32 [rows, width].
         """
-        (rows, first), width = self.dense.shape, self.width
+        rows, first = self.dense.shape
+        width = self.width
         if out is None:
             out = np.empty((rows, width), np.float32)
         dense = out if first == width else out[:, :first]
@@ -234,7 +240,8 @@ class Encoded:
         if self.sparse is not None and self.sparse.width:
             assert out.flags.c_contiguous  # or `reshape` would copy
             out[:, first:] = 0
-            starts, indptr = np.arange(first, rows * width, width), self.sparse.indptr
+            starts = np.arange(first, rows * width, width)
+            indptr = self.sparse.indptr
             cells = starts.repeat(indptr[1:] - indptr[:-1]) + self.sparse.indices
             if len(cells) >= MIN_ASSIGNED_CELLS and (cells[1:] > cells[:-1]).all():
                 out.reshape(-1)[cells] = self.sparse.values

@@ -57,7 +57,8 @@ class Pretrained:
         if schema.tabular is None and schema.image is None:
             keys["rescale_pixels"] = schema.transform.scale != 1
             keys["standardize"] = keys["standardize"] or schema.transform.mean is not None
-        if (known := schema.tabular) is not None:
+        known = schema.tabular
+        if known is not None:
             keys["label"] = [name if known.named else int(name) for name in known.labels]
             if known.named:  # the new data may have its columns in another order
                 keys |= {key: _by_name(keys[key], known.names) for key in COLUMN_KEYS}
@@ -68,7 +69,9 @@ class Pretrained:
 
         ``given`` has the keys that the new recipe sets itself.
         """
-        known, given, old = self.schema.tabular, set(given), self.keys or {}
+        known = self.schema.tabular
+        given = set(given)
+        old = self.keys or {}
         names = [*SCALING_KEYS, "standardize_target", "example_shape", "split_seed"]
         same_task = not given & {"classes", "class_names"}
         if config.kind in TABULAR_FORMATS and known is not None:
@@ -141,7 +144,9 @@ class Pretrained:
         Raises:
             DataError: There are too many classes.
         """
-        schema, known, found = self.schema, self.schema.label_encoder, set(found)
+        schema = self.schema
+        known = self.schema.label_encoder
+        found = set(found)
         if known is None or config.task != schema.task or not self._same_label(labels):
             return None
         new = {key for key in found if known.find(key) is None}
@@ -157,7 +162,8 @@ class Pretrained:
 
     def _same_label(self, labels: Iterable[str]) -> bool:
         """Return True unless the model and the data name different label columns."""
-        known, new = self.schema.tabular, tuple(labels)
+        known = self.schema.tabular
+        new = tuple(labels)
         if known is None or not new or set(known.labels) == set(new):
             return True
         # The default name can stand for any label, but not for another column of the old data.

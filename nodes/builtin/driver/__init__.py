@@ -1,7 +1,7 @@
 """The driver's side of training a recipe, for the commands and for the Python API.
 
 Gradients are computed in `nodes.builtin.worker`. Starting or joining a cluster is the same for scripts,
-and is done in `nodes.run`. Start reading at `session`, and then read `task`.
+and is done in `nodes.run.driver`. Start reading at `session`, and then read `task`.
 
     session        loads the data, plans the run, and drives it
     task           translates a recipe into the run specification that the cluster executes
@@ -11,9 +11,5 @@ and is done in `nodes.run`. Start reading at `session`, and then read `task`.
     continuation   decides which optimizer state a warm start keeps
     sanity_checks  warns of suspicious data, and suggests a learning rate after divergence
     best_weights   restores the weights of the best validation
-    library        `paramserver.train`, `paramserver.Runner` and `paramserver.evaluate`
-    in_process     trains on one peer in the calling process, for scikit-learn
-    arguments      turns the arguments of those functions into a recipe
-    notebook       shows their messages and results, also in Jupyter
     detached/      runs whose driver is hosted by the cluster
 """

@@ -43,7 +43,8 @@ async def restore_best_weights(task: RecipeTask, result: Result, directory: Path
         result.restored_epoch = int(str(best["epoch"]))
     if payloads := await _evaluate(task, weights, rows):
         result.metrics = task.test_report(payloads)
-        result.test_loss, result.accuracy = result.metrics["loss"], result.metrics.get("accuracy")
+        result.test_loss = result.metrics["loss"]
+        result.accuracy = result.metrics.get("accuracy")
 
 
 def _save(task: RecipeTask, path: Path, weights: Floats, rows: Mapping[str, MappedRows]) -> None:
@@ -73,14 +74,16 @@ async def _evaluate(
 
     The coroutine can be canceled between two ranges.
     """
-    examples, payloads = len(task.dataset.test), []
+    examples = len(task.dataset.test)
+    payloads = []
     engine = open_engine("numpy")
     kind = SparseModelCompute if rows else ModelCompute
     compute = kind(engine, task.model, task.dataset, seed=task.recipe.seed, max_batch=1)
     if isinstance(compute, SparseModelCompute):
         compute.use_rows(_FileReader(rows))
     for span in evaluation_ranges(Span(0, examples)):
-        start, stop = span.start, span.stop
+        start = span.start
+        stop = span.stop
         part = await asyncio.to_thread(compute.evaluate, None if start else weights, start, stop)
         if not part.finite:
             raise Diverged(f"the loss of test rows {start:,} to {stop:,} is not finite")

@@ -1,4 +1,4 @@
-"""Decides which state beside the weights a warm start takes over from the run that wrote its model."""
+"""Carries the optimizer state of an earlier run over to a warm start, where it still fits."""
 
 from __future__ import annotations
 
@@ -129,6 +129,9 @@ def _dense_obstacle(
 
 
 def _batch_size_obstacle(task: RecipeTask, checkpoint: Checkpoint) -> str | None:
-    """Name the earlier batch size if it differs, because the scale of a mean gradient depends on it."""
+    """Return a message if the checkpoint's run had another batch size, and otherwise None.
+
+    The optimizer state then does not fit, because the batch size affects a mean gradient's scale.
+    """
     old = checkpoint.run["batch_size"]
     return None if old == task.recipe.train.batch_size else f"that run had train.batch_size = {old}"

@@ -12,38 +12,57 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from posixpath import dirname
+from typing import Any
 
 from nodes.builtin.data import Dataset, load_dataset
 from nodes.builtin.data.blocks.serving import BlockFiles
 from nodes.builtin.data.following.file_log import (
+    MAX_PROBLEM_CHARS,
     SAMPLE_FILE,
     FailureRecord,
     FileLog,
     FileRecord,
-    RollbackRecord,
+    SkipRecord,
+    VerdictRecord,
 )
 from nodes.builtin.data.following.folder import FileStamp, name_in
 from nodes.builtin.data.following.reading import (
+    PreparedFile,
+    echo_plain_paths,
     file_path,
     prepare_file,
+    sniff,
     wait_for_first_file,
     watch,
 )
+from nodes.builtin.data.following.review import (
+    describe_anomalies,
+    judge_file,
+    record_rollback,
+    review_files,
+)
+from nodes.builtin.data.following.rewrites import compare_rows, rewrite_warnings
+from nodes.builtin.data.following.unused import ValueHistory, describe_unused
 from nodes.builtin.data.pretrained import Pretrained
+from nodes.builtin.driver.file_summary import summarize_file
 from nodes.builtin.driver.resume import inherited_schema
-from nodes.builtin.driver.task import merge_metrics
+from nodes.builtin.driver.task import merge_payloads
+from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.recipe.config import Recipe
 from nodes.errors import DataError
 from nodes.run import Cache
-from paramserver.base import content_hash, did_you_mean, echo, join_first
+from paramserver.base import content_hash, echo, suppress_echo
 from paramserver.checkpoint import MODEL_INFO_FILE, Checkpoint
-from paramserver.errors import StorageFailed, UserError
+from paramserver.cluster.messages import ProblemKind
+from paramserver.errors import ParamserverError, StorageFailed, UserError
 from paramserver.training import NewFile
 from paramserver.training.blobs.messages import MAX_BLOB_SIZE
 
 SCORES = ("roc_auc", "mse", "mae")
 """The metrics that a version records beside the loss and the accuracy, if its task has them."""
-MAX_PROBLEM_CHARS = 500
+_NO_ROWS = "contains no rows"
+"""What the readers say of a file that has only a header, or whose rows `data.sql` all leaves out."""
 _CHANGED = "has changed since the run read it, and is not read again: put new rows into a new file"
 
 
@@ -69,22 +88,35 @@ class FileFeed:
     _first: FileRecord
 
     def __init__(self, recipe: Recipe, run: Path) -> None:
-        self._config, self._log = recipe.data, FileLog(run)
-        self._watcher = watch(recipe.data, recipe.follow)
-        self._folder, self._root = self._watcher.folder, self._watcher.folder.location
+        self._config = recipe.data
+        self._log = FileLog(run)
+        self._watcher = watch(recipe.data, recipe.follow, self._log)
+        self._folder = self._watcher.folder
+        self._root = self._watcher.folder.location
         if name_in(self._root, run) is not None:
             raise UserError(f"{run} is inside the followed {self._root}: choose another --output")
+        self._follow = recipe.follow
+        self._values = ValueHistory()
+        self._skipped_rows = 0
+        self._counted_records = 0  # the log's length when `_skipped_rows` was summed
         self.poll_interval = recipe.follow.poll
+        self._holds = recipe.follow.guard == "hold"
         self.blobs = BlockFiles()
         self._current: Dataset | None = None
         self._changed: dict[str, FileStamp] = {}  # the files that have changed after they were read
+        self._refused: set[str] = set()  # the files whose content this process has quarantined
+        self._rewrites: list[str] = []  # the warnings about rewritten rows that were last reported
 
     def fit(self, base: Pretrained | None) -> Dataset:
         """Wait for the first file, and return it as the data of the first fit; see `load_dataset`."""
-        name = wait_for_first_file(self._watcher)
-        self._first = FileRecord(name, self._watcher.files[name], self._folder.read(name))
+        name, _ = wait_for_first_file(self._watcher)
         self._load_first(name, base)
-        if self._folder.stamp(name) != self._first.stamp:
+        with self._copy(name) as (copies, digest), suppress_echo():  # this counts its bad rows
+            dataset, self._first = self._admit(
+                copies, FileRecord(name, self._watcher.files[name], digest)
+            )
+        dataset.store.discard()
+        if not self._watcher.is_unchanged(name):
             raise DataError(f"{self._root / name}: changed while it was read: raise follow.settle")
         return self._fitted
 
@@ -95,7 +127,14 @@ class FileFeed:
         """
         sample = self._fitted.store.read(self._fitted.train.blocks[0].hash)
         self._log.directory.write(SAMPLE_FILE, sample)
-        self._log.start(self._first)
+        self._log.start(compare_rows(self._first, self._fitted, self._log, self._watcher))
+        self._record_commits()
+
+    def _record_commits(self) -> None:
+        unrecorded = self._watcher.unrecorded
+        while unrecorded:
+            if self._log.append(unrecorded[0]):
+                del unrecorded[0]
 
     def resume(self, checkpoint: Checkpoint) -> Dataset:
         """Read the file log, and return the data of the first fit.
@@ -125,19 +164,26 @@ class FileFeed:
 
     def _load_first(self, name: str, base: Pretrained | None) -> None:
         config = self._config.model_copy(update={"path": file_path(self._root, name)})
-        self._fitted = load_dataset(config, base)
+        with echo_plain_paths():
+            self._fitted = load_dataset(config, base)
         self._offer(None)
 
     def next_file(self, after: int) -> NewFile | None:
         """Return the first learnable file after a position, if there is one; see `Feed.next_file`."""
         self._offer(None)
+        self._log.catch_up()
         while True:
             recorded = filter(self._log.is_learnable, range(after + 1, self._log.length))
             if (position := next(recorded, None)) is not None:
                 dataset = self._current or self._read_again(self._log.files[position])
                 name = _printable(self._log.files[position].name)
                 return NewFile(position, name, dataset.fingerprint(), dataset.examples)
-            if not (queue := self._watcher.finished()):
+            after = self._log.length - 1
+            queue = self._watcher.finished()
+            if self._watcher.unrecorded:
+                self._record_commits()
+                continue  # it may have read another driver's record of a file
+            if not queue:
                 return None
             name, stamp = next(iter(queue.items()))
             if self._is_new(name, stamp):
@@ -147,8 +193,16 @@ class FileFeed:
 
     def _is_new(self, name: str, stamp: FileStamp) -> bool:
         """Return True unless the log has dealt with a file, and warn if a learned file has changed."""
+        if self._log.skipped.get(name) == stamp:
+            return False
+        if self._watcher.has_log and name in self._log.excluded:  # it may be lost by now
+            return False
         if (position := self._log.positions.get(name)) is None:
             return True
+        if self._watcher.has_log and stamp.size == self._log.files[position].stamp.size:
+            # Nobody can replace a committed file, so each restart tries it with its own settings.
+            is_refused = self._log.files[position].problem is not None
+            return is_refused and name not in self._refused and self._watcher.is_unchanged(name)
         if stamp == (file := self._log.files[position]).stamp or self._is_intact(file):
             return False
         if position in self._log.problems and name not in self._log.excluded:
@@ -159,38 +213,74 @@ class FileFeed:
 
     def _record(self, name: str, stamp: FileStamp) -> None:
         """Try to add a new file to the log. If it is to be learned, it becomes the current file."""
+        if self._watcher.is_lost(name):
+            self._skip(SkipRecord(name, stamp), "was committed, but is lost")
+            return
         dataset = None
         with self._copy(name) as (copies, digest):
-            if self._folder.stamp(name) != stamp:  # its writer had only paused
+            if not self._watcher.is_unchanged(name):  # its writer had only paused
                 self._watcher.forget(name)
                 return
             record = FileRecord(name, stamp, digest)
             try:
-                self._refuse_duplicate(record)
-                dataset = self._prepare(copies, name)
+                if sniff(copies / name)[1] == 0:
+                    raise DataError(_NO_ROWS)
+                if (original := self._find_original(record)) is not None:
+                    self._skip(SkipRecord(name, stamp, original), f"is a duplicate of {original}")
+                    return
+                dataset, record = self._admit(copies, record)
+                record = compare_rows(record, dataset, self._log, self._watcher)
             except DataError as error:
                 problem = str(error).removeprefix(str(self._root / name)).lstrip(":, ")
                 record = replace(record, problem=" ".join(problem.split())[:MAX_PROBLEM_CHARS])
+        if record.problem is not None and record.problem.endswith(_NO_ROWS):
+            self._log.append(SkipRecord(name, stamp))
+            return
         self._offer(dataset)
-        if not self._log.append(record):
+        if not self._log.append(record) or name in self._log.excluded:
             self._offer(None)
         elif record.problem is not None:
+            self._refused.add(name)
             echo(_printable(f"warning: quarantined {self._root / name}: {record.problem}"))
 
-    def _refuse_duplicate(self, file: FileRecord) -> None:
-        """Raise `DataError` if a file is an earlier one that was renamed or linked.
+    def _skip(self, record: SkipRecord, reason: str) -> None:
+        if self._log.append(record):
+            echo(_printable(f"warning: skipped {self._root / record.skipped}: {reason}"))
 
-        The stamp must match as well as the hash, because two small files may be equal by chance.
+    def _find_original(self, file: FileRecord) -> str | None:
+        """Return the learned or held file with the content of ``file`` that has left its folder.
+
+        The content alone proves nothing, because two small files may be equal by chance.
+
+        Raises:
+            DataError: The file is an earlier one that was moved or linked, or that was set aside.
         """
-        if (original := self._log.originals.get((file.stamp, file.hash))) is not None:
+        if self._watcher.has_log:  # what was committed twice counts twice
+            return None
+        log = self._log
+        original = log.contents.get((dirname(file.name), file.hash))
+        if original is None or self._folder.stamp(original) is not None:
+            original = log.originals.get((file.stamp, file.hash))
+        elif log.is_learnable(log.positions[original]) or original in log.unreviewed:
+            return original
+        if original is not None:
             raise DataError(f"is a duplicate of {original}: move it out of the folder")
+        return None
+
+    def _locate(self, name: str) -> str:
+        """Return the name from which to read a file: its own, or its duplicate's if it is gone."""
+        if name in self._log.duplicates and self._folder.stamp(name) is None:
+            return self._log.duplicates[name]
+        return name
 
     def _read_again(self, file: FileRecord) -> Dataset:
         """Make a recorded file the current one. It is never skipped unless the user says so."""
-        if self._folder.stamp(file.name) is not None:
+        if self._folder.stamp(self._locate(file.name)) is not None:
             with self._copy(file.name) as (copies, digest):
                 if digest == file.hash:
-                    self._offer(dataset := self._prepare(copies, file.name))
+                    # The log has admitted the file, perhaps under another limit.
+                    dataset = self._prepare(copies, file.name, max_bad_fraction=1.0).dataset
+                    self._offer(dataset)
                     return dataset
         raise StorageFailed(
             f"{self._root / file.name} is next in the file log, but has changed or is gone: put it "
@@ -205,11 +295,21 @@ class FileFeed:
             copies = scratch / "copies"
             (copies / name).parent.mkdir(parents=True)
             with (copies / name).open("wb") as copy:
-                digest = self._folder.read(name, copy.write)
+                digest = self._folder.read(self._locate(name), copy.write)
             yield copies, digest
 
-    def _prepare(self, copies: Path, name: str) -> Dataset:
-        return prepare_file(copies, self._root, name, self._config, self._fitted.schema)
+    def _admit(self, copies: Path, file: FileRecord) -> tuple[Dataset, FileRecord]:
+        """Prepare a new file, and return its rows, and its record with what they have lost."""
+        prepared = self._prepare(copies, file.name, self._follow.max_bad_fraction)
+        for line in self._values.add(prepared.counts, prepared.dataset.examples).lines():
+            echo(_printable(f"{self._root / file.name}: {line}"))
+        record = replace(file, skipped_rows=prepared.skipped_rows, unused=prepared.unused)
+        return prepared.dataset, record
+
+    def _prepare(self, copies: Path, name: str, max_bad_fraction: float) -> PreparedFile:
+        return prepare_file(
+            copies, self._root, name, self._config, self._fitted.schema, max_bad_fraction
+        )
 
     def _offer(self, dataset: Dataset | None) -> None:
         """Make a dataset the current file, and delete the one before from the cache."""
@@ -219,14 +319,37 @@ class FileFeed:
         self._current = dataset
 
     def _is_intact(self, file: FileRecord) -> bool:
-        stamp = self._folder.stamp(file.name)
+        name = self._locate(file.name)
+        stamp = self._folder.stamp(name)
         same_size = stamp is not None and stamp.size == file.stamp.size
-        return same_size and self._folder.read(file.name) == file.hash
+        return same_size and self._folder.read(name) == file.hash
 
-    def score(self, file: NewFile, payloads: Sequence[bytes]) -> Mapping[str, float]:
-        """Return the main metrics of a file from the workers' statistics; see `Feed.score`."""
-        metrics = merge_metrics(self._fitted.schema, payloads, file.examples)
+    def judge(self, file: NewFile, payloads: Sequence[bytes]) -> Mapping[str, float] | None:
+        """Return the main metrics of a file, or None if it is held back; see `Feed.judge`."""
+        schema = self._fitted.schema
+        path = self._root / file.name
+        try:
+            state = merge_payloads(schema, payloads, file.examples)
+            metrics: dict[str, Any] = compute_metrics(schema, state)
+            summary = summarize_file(schema, state, metrics)
+        except (ParamserverError, ArithmeticError) as error:
+            echo(f"warning: {path} has no detailed score, so the guard cannot judge it: {error}")
+            return {}
+        verdict = judge_file(self._log, file.position, summary, holds=self._holds)
+        if verdict.is_held:
+            echo(f"warning: quarantined {path} until `paramserver runs review`: {verdict.anomaly}")
+            return None
+        if verdict.anomaly is not None:
+            echo(f"warning: learning the unusual file {path}: {verdict.anomaly}")
         return {name: metrics[name] for name in SCORES if metrics.get(name) is not None}
+
+    def review(
+        self, accept: Sequence[str], exclude: Sequence[str]
+    ) -> tuple[list[str], list[str], dict[str, VerdictRecord]]:
+        """Review unusual files, and return those accepted, excluded and left; see `review_files`."""
+        self._log.load(self.start)
+        accepted, excluded = review_files(self._log, accept, exclude, self._is_intact)
+        return accepted, excluded, self._log.unreviewed
 
     def quarantine(self, file: NewFile, reason: str) -> None:
         """Record that training has failed on a file; see `Feed.quarantine`."""
@@ -237,54 +360,53 @@ class FileFeed:
     def quarantined(self) -> tuple[int, str | None]:
         """Return the number of quarantined files, and the name and problem of the last one.
 
-        Files that were since replaced, deleted or excluded are left out.
+        Files that were since replaced, deleted or excluded are left out, and `warnings` has held ones.
 
         A file that has changed after it was read counts too, because its new rows are not learned.
         """
-        log, count, last = self._log, 0, None
+        log = self._log
+        count = 0
+        last = None
         for name, stamp in self._changed.items():
             if self._watcher.files.get(name) == stamp:
-                count, last = count + 1, _printable(f"{name}: {_CHANGED}")
+                count = count + 1
+                last = _printable(f"{name}: {_CHANGED}")
         for position, problem in log.problems.items():
+            if log.is_held(position):
+                continue
             name = log.files[position].name
-            is_there = log.positions[name] == position and name in self._watcher.files
+            is_there = log.positions[name] == position and self._watcher.exists(self._locate(name))
             if is_there and name not in log.excluded:
-                count, last = count + 1, _printable(f"{name}: {problem}")
+                count = count + 1
+                last = _printable(f"{name}: {problem}")
         return count, last
 
-    def rewind(self, position: int, exclude: Sequence[str]) -> None:
-        """Check a rollback to a position, and record the files that it excludes; see `Feed.rewind`.
+    def warnings(self) -> dict[ProblemKind, str]:
+        """Return the other problems with the files; see `Feed.warnings`."""
+        warnings: dict[ProblemKind, str] = {}
+        reported = set(self._rewrites)
+        self._rewrites = list(rewrite_warnings(self._log, self._watcher))
+        for text in self._rewrites:
+            warnings["rewritten_input"] = text
+            if text not in reported:
+                echo(_printable(f"warning: {self._root}: {text}"))
+        if unused := describe_unused(self._log, self._follow.ignored_columns):
+            warnings["unused_input"] = unused
+        if unusual := describe_anomalies(self._log, self._watcher.files):
+            warnings["anomalous_input"] = unusual
+        return {kind: _printable(text) for kind, text in warnings.items()}
 
-        Raises:
-            UserError: An excluded file is unknown or was not recorded after ``position``, or a file
-                that would be learned again has changed or is gone. Nothing was recorded.
-        """
-        log = self._log
-        log.load(position)
-        for name in exclude:
-            if name not in log.positions:
-                hint = did_you_mean(name, log.positions)
-                raise UserError(f"--exclude {name}: the run has read no such file{hint}")
-            if log.positions[name] <= position:
-                advice = "choose an earlier one" if log.positions[name] else "start a new run"
-                raise UserError(
-                    f"--exclude {name}: that version is already past this file: {advice}"
-                )
-        skipped, lost, retried = log.excluded.union(exclude), [], []
-        for at, file in log.files.items():
-            if at <= position or file.name in skipped or file.problem is not None:
-                continue
-            if at not in log.problems and not self._is_intact(file):
-                lost.append(file.name)
-            elif at in log.problems and log.positions[file.name] == at and self._is_intact(file):
-                retried.append(at)
-        if lost:
-            raise UserError(
-                f"the rollback must learn files of {self._root} again that have changed or are gone: "
-                f"{join_first(lost)}: put them back, or name each with --exclude"
-            )
-        while not log.append(RollbackRecord(tuple(exclude), tuple(retried))):
-            continue  # each failure has read a record of another process
+    def skipped_rows(self) -> int:
+        """Return the number of bad rows in the files that are learned; see `Feed.skipped_rows`."""
+        if self._counted_records != self._log.length:
+            self._counted_records = self._log.length
+            self._skipped_rows = sum(file.skipped_rows for file in self._log.learnable_files())
+        return self._skipped_rows
+
+    def rewind(self, position: int, exclude: Sequence[str]) -> None:
+        """Check a rollback to a position, and record the files that it excludes; see `Feed.rewind`."""
+        self._log.load(position)
+        record_rollback(self._log, self._folder, position, exclude, self._is_intact)
 
 
 def _printable(text: str) -> str:

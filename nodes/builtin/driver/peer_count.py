@@ -1,4 +1,4 @@
-"""Chooses the number of peers of a local run whose user has set none.
+"""Chooses the number of peers of a local run if the user has not set it.
 
 One peer already computes on all cores, and exchanges nothing with other processes. A further peer
 therefore shortens a step only if both of these conditions hold:
@@ -20,13 +20,16 @@ from nodes.builtin.driver.task import RecipeTask
 from paramserver.config import BATCH_NORM_EXAMPLES
 
 FLOPS_PER_MULTIPLY_ADD = 6
-"""A multiply-add is two operations, and the backward pass costs twice as much as the forward pass."""
-LAYER_FLOPS_PER_CORE = 4e7
-"""A core is worth waking for a layer that gives it this many operations in a step."""
-PEER_FLOPS, PEER_FLOPS_PER_PARAMETER = 1e9, 500
-"""The operations that a peer must compute in a step, in all and for each parameter, to outweigh its
-requests and its copies of the model.
+"""The floating-point operations of a training step for each multiply-add of its forward pass.
+
+A multiply-add is two operations, and the backward pass costs twice as much as the forward pass.
 """
+LAYER_FLOPS_PER_CORE = 4e7
+"""The floating-point operations per step that a layer needs to make use of one more core."""
+PEER_FLOPS = 1e9
+"""The fixed cost of a peer's requests in one step, expressed in floating-point operations."""
+PEER_FLOPS_PER_PARAMETER = 500
+"""The cost of a peer's copies of one parameter in a step, expressed in floating-point operations."""
 GPU_SPEEDUP = 50
 """How much faster than a core a GPU is assumed to compute. Exchanging a model takes as long on both."""
 UNSYNCHRONIZED_PEERS = 2
@@ -43,7 +46,9 @@ def choose_peers(task: RecipeTask, cores: int, gpus: int) -> int:
         cores: The number of CPU cores that the run may use.
         gpus: The number of GPUs that it may use; 0 if it computes on the CPU.
     """
-    recipe, model, train = task.recipe, task.model, task.recipe.train
+    recipe = task.recipe
+    model = task.model
+    train = task.recipe.train
     if (recipe.consistency, recipe.mode) != ("bsp", "gradient"):
         return UNSYNCHRONIZED_PEERS
     examples = min(train.batch_size, task.dataset.examples)

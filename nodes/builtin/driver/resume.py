@@ -1,4 +1,4 @@
-"""Resumes a recipe from a checkpoint. `nodes.run.resume` explains which settings may change."""
+"""Resumes a recipe from a checkpoint. `nodes.run.driver.resume` explains which settings may change."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from nodes.builtin.data import Dataset
-from nodes.builtin.data.blocks.manifest import Manifest
+from nodes.builtin.data.blocks.manifest import DatasetManifest
 from nodes.builtin.data.config import SOURCE_KEYS
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.schema import Schema
@@ -93,7 +93,8 @@ def save_recipe_model(checkpoint: Checkpoint, path: Path, weights: Floats) -> No
     from nodes.builtin.solvers.distributed.state import SolverState  # only solvers need it
 
     stored_recipe(checkpoint)  # explains a checkpoint without a recipe
-    if (state := SolverState.read(checkpoint)) is not None:
+    state = SolverState.read(checkpoint)
+    if state is not None:
         weights = state.best_weights(weights)
     write_checkpoint_model(checkpoint, path, weights)
 
@@ -104,7 +105,7 @@ def check_same_data(checkpoint: Checkpoint, recipe: Recipe, dataset: Dataset) ->
     fingerprint = dataset.fingerprint()
     if before == fingerprint:
         return
-    stored = Manifest.from_bytes(checkpoint.read(MODEL_INFO_FILE))
+    stored = DatasetManifest.from_bytes(checkpoint.read(MODEL_INFO_FILE))
     if _comparable(stored) != _comparable(dataset.manifest):
         raise BadCheckpoint(
             f"checkpoint {checkpoint.directory}: {recipe.data.path or dataset.name} has changed, or "
@@ -113,7 +114,7 @@ def check_same_data(checkpoint: Checkpoint, recipe: Recipe, dataset: Dataset) ->
         )
 
 
-def _comparable(manifest: Manifest) -> bytes:
+def _comparable(manifest: DatasetManifest) -> bytes:
     """Return a dataset's manifest as this release would write it, without the notes for the user.
 
     A fingerprint is the hash of a manifest's text. The same rows therefore get another fingerprint from
@@ -130,7 +131,7 @@ def _comparable(manifest: Manifest) -> bytes:
 
 
 def _schema(checkpoint: Checkpoint) -> Schema:
-    return Manifest.from_bytes(checkpoint.read(MODEL_INFO_FILE)).data_schema
+    return DatasetManifest.from_bytes(checkpoint.read(MODEL_INFO_FILE)).data_schema
 
 
 def inherited_schema(checkpoint: Checkpoint) -> Pretrained | None:
@@ -146,7 +147,7 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
     """Return a checkpoint's recipe with the overrides from the command line and the environment.
 
     Seed, data, model, mode, optimizer and microbatches cannot change. See
-    `nodes.run.resume.restore_settings`.
+    `nodes.run.driver.resume.restore_settings`.
 
     Args:
         checkpoint: The checkpoint to resume from.
@@ -158,7 +159,8 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
         ConfigurationError: An immutable key was overridden; one line per key.
     """
     stored = stored_recipe(checkpoint).dump()
-    if (rate := checkpoint.run["learning_rate"]) is not None:  # from `paramserver runs set`
+    rate = checkpoint.run["learning_rate"]
+    if rate is not None:  # from `paramserver runs set`
         stored["train"] |= {"learning_rate": rate, "warmup": 0}
     stored["data"] = _with_moved_data(checkpoint, stored["data"])
     loaded = restore_settings(Recipe, checkpoint, stored, sets, flags, ENV_ALIASES)
@@ -186,7 +188,8 @@ def match_recipe(checkpoint: Checkpoint, recipe: Recipe) -> Checkpoint:
             "which cannot change: choose another --output"
         )
     check_fixed_keys(stored.dump(), recipe)
-    old, new = stored.train, recipe.train
+    old = stored.train
+    new = recipe.train
     _check_batch_size(recipe, old.batch_size)
     same_schedule = (old.learning_rate, old.warmup) == (new.learning_rate, new.warmup)
     return checkpoint if same_schedule else without_operators_rate(checkpoint)
@@ -218,7 +221,8 @@ def _with_moved_data(checkpoint: Checkpoint, data: Mapping[str, Any]) -> dict[st
 
     This concerns only the files in that directory to which in-memory training data was saved.
     """
-    home, moved = checkpoint.home, dict(data)
+    home = checkpoint.home
+    moved = dict(data)
     for key in SOURCE_KEYS:
         path = parse_location(data[key] or "")
         lost = not isinstance(path, ObjectUrl) and not os.path.exists(path)

@@ -123,7 +123,8 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
     Raises:
         DataError: Every training row has the same label, so there is nothing to learn.
     """
-    name, lines = dataset.name, []
+    name = dataset.name
+    lines = []
     if not dataset.schema.inherited and (label := _constant_label(dataset)) is not None:
         raise DataError(
             f"{name}: the label is {label} in every training row, so there is nothing to learn: is "
@@ -153,7 +154,8 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
                 else f"{name}: no test row is of {len(few):,} classes ({named}; {most} at most): the "
                 "test says nothing about them"
             )
-        if len(unseen := np.flatnonzero((rows == 0) & (tested > 0))):
+        unseen = np.flatnonzero((rows == 0) & (tested > 0))
+        if len(unseen):
             named = join_first([dataset.schema.labels[code] for code in unseen], MAX_LISTED_NAMES)
             lines.append(f"{name}: only held-out rows are of class {named}: it cannot be learned")
     if batch_size > dataset.examples:
@@ -185,7 +187,8 @@ def find_dense_only_keys(model: ModelConfig, keys: Iterable[str]) -> list[str]:
     layers = model.layers
     sparse = [index for index, layer in enumerate(layers) if layer.type in SPARSE_TYPES]
     reach = "the bias" if len(sparse) == len(layers) else "the dense weights"
-    lines, keys = [], list(keys)
+    lines = []
+    keys = list(keys)
     for key in keys:
         section, _, rest = key.partition(".")
         if section == "train" and (name := ROW_OPTIMIZER_KEYS.get(rest.partition(".")[0])):
@@ -204,7 +207,8 @@ def _constant_label(dataset: Dataset) -> str | None:
     if dataset.task == "classification":
         there = np.flatnonzero(dataset.class_counts())
         return dataset.schema.labels[int(there[0])] if len(there) == 1 else None
-    targets, scale = dataset.manifest.targets, dataset.schema.target
+    targets = dataset.manifest.targets
+    scale = dataset.schema.target
     if targets.minimum != targets.maximum:
         return None
     own = targets.minimum if scale is None else scale.inverse(np.array(targets.minimum))

@@ -47,10 +47,10 @@ from paramserver.errors import (
     Unavailable,
     UserError,
 )
+from paramserver.operating_system import allowed_cores
 from paramserver.scheduler import check_rounds
 from paramserver.training import EventStream, Plan
 from paramserver_kernels.device.selection import select_device, select_gpus
-from paramserver_kernels.operating_system import allowed_cores
 
 if TYPE_CHECKING:
     from nodes.builtin.driver.feed import FileFeed
@@ -66,6 +66,15 @@ def _publish(dataset: Dataset, location: str | None) -> None:
             SharedCache(location, dataset.fingerprint()).publish(dataset.store)
     except ParamserverError as error:
         echo(f"cluster.shared_cache: {error}; the workers fetch the data from this machine instead")
+
+
+def _describe_target_scale(dataset: Dataset) -> str:
+    """Return a note that tells the user how to read a loss on standardized regression targets."""
+    loss = 1.0
+    if dataset.schema.inherited:  # another model's scale does not give these targets variance 1
+        variances = dataset.manifest.targets.variance
+        loss = sum(variances) / len(variances)
+    return f"the loss is on the standardized target: always predicting the mean gives {loss:.2g}"
 
 
 class TrainingSession(Session[Plan[RecipeTask]]):
@@ -98,13 +107,18 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         # First: a cluster manager may be unreachable, and local peers are slow to import.
         launches = not self._joins(recipe)
         local = launches and recipe.launch.on == "local"
-        given = recipe = with_peer_per_gpu(recipe) if launches else recipe
-        counted = recipe.cluster.has_counts or recipe.cluster.max_workers is not None
-        chooses = local and slot is None and not counted
-        if chooses and self._checkpoint is not None:  # more workers could mean more microbatches
+        if launches:
+            recipe = with_peer_per_gpu(recipe)
+        given = recipe  # the recipe file omits a number of peers that is chosen below
+        has_peer_count = recipe.cluster.has_counts or recipe.cluster.max_workers is not None
+        chooses_peers = local and slot is None and not has_peer_count
+        if chooses_peers and self._checkpoint is not None:
+            # A resumed run keeps its workers, because more of them could mean more microbatches.
             stored = stored_recipe(self._checkpoint).cluster
-            recipe, chooses = with_peers(recipe, stored.worker_count), False
-        elif chooses:  # a guess that is right for small models, for which startup matters most
+            recipe = with_peers(recipe, stored.worker_count)
+            chooses_peers = False
+        elif chooses_peers:
+            # This guess is right for small models, for which startup matters most.
             least = recipe.cluster.min_auto_peers
             recipe = with_peers(recipe, least, min_in_use=least)
         if launches:
@@ -120,10 +134,10 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             dataset = feed.fit(read_pretrained(recipe.model.weights))
         task = self._load_task(recipe, schema, dataset)
         if info is not None:
-            info = self._settle_peers(task, info, slot or 0, chooses=chooses)
+            info = self._settle_peers(task, info, slot or 0, chooses_peers=chooses_peers)
             recipe = task.recipe
         plan = self._build_plan(task, info)
-        if chooses:
+        if chooses_peers:
             echo(
                 f"using {pluralize(recipe.cluster.worker_count, 'local peer')} for this model on "
                 "this machine; --peers N sets another number"
@@ -143,7 +157,11 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             feed.begin()
 
     def _open_feed(self, recipe: Recipe) -> FileFeed:
-        """Return the files of a follow run, which must stay in the output that has its file log."""
+        """Return the `FileFeed` that supplies a follow run with its data files.
+
+        A follow run can be resumed only in its original output location, which holds its file log. Any
+        other location, or a checkpoint that the user has named, raises `UserError`.
+        """
         from nodes.builtin.driver.feed import FileFeed  # slow to import
 
         if self._checkpoint is not None:
@@ -256,22 +274,24 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         elif dataset is None:  # data that comes with its ``schema`` is already preprocessed
             base = read_pretrained(recipe.model.weights) if schema is None else None
             dataset = load_dataset(recipe.data, base)
-        return RecipeTask(recipe, dataset if schema is None else replace(dataset, schema=schema))
+        if schema is not None:
+            dataset = replace(dataset, schema=schema)
+        return RecipeTask(recipe, dataset)
 
     def _settle_peers(
-        self, task: RecipeTask, first: DeviceInfo, slot: int, *, chooses: bool
+        self, task: RecipeTask, first: DeviceInfo, slot: int, *, chooses_peers: bool
     ) -> DeviceInfo:
         """Return the device for the task's model, and replace the local peers if they do not suit it.
 
-        The peers were started on the device ``first``, before the model was known. If ``chooses`` is
-        True, the task's recipe gets as many peers as pay for its model.
+        The peers were started on the device ``first``, before the model was known. If
+        ``chooses_peers`` is True, the task's recipe gets the number of peers that should be fastest.
         """
         recipe = task.recipe
         info = choose_device(recipe.device, recipe, task.dataset, echo)
         device = recipe.device
         if info != first:  # only for the peers: the stored recipe keeps "auto"
             device = device.model_copy(update={"select": info.selector})
-        if chooses:
+        if chooses_peers:
             gpus = select_gpus(device.select, device.target_cpu, echo)
             count = choose_peers(task, len(allowed_cores()), len(gpus))
             if count > recipe.cluster.min_auto_peers:
@@ -287,9 +307,41 @@ class TrainingSession(Session[Plan[RecipeTask]]):
 
         ``info`` is the device of the peers if they are local, and otherwise None.
         """
-        result, checkpoint = self.result, self._checkpoint
-        recipe, dataset, local = task.recipe, task.dataset, info is not None
-        pretraining, model = task.pretraining, task.model
+        result = self.result
+        checkpoint = self._checkpoint
+        recipe = task.recipe
+        local = info is not None
+        notes = [f"warning: {line}" for line in self._check_task(task)]
+        notes += check_reserved_gpus(recipe)
+        plan = task.plan(result.run, self._join)
+        if recipe.model.weights is not None and checkpoint is None:
+            from nodes.builtin.driver.continuation import continue_state  # slow to import
+
+            weights = task.pretraining.initial_weights(recipe.seed)
+            note, rows = warm_start(task.model, recipe.model.weights, weights, task.dataset.schema)
+            state, kept = continue_state(task, recipe.model.weights, weights, rows)
+            notes += [note, kept]
+            task.start_from(weights)
+            plan = replace(plan, weights=weights, rows=rows, state=state)
+        if checkpoint is not None:
+            plan = resume_plan(checkpoint, plan)
+            notes += describe_changes(stored_recipe(checkpoint), recipe, local=local)
+        if info is not None:
+            result.device = info.label
+            echo(f"device: {info}")
+        announce(repr(plan.task.dataset))
+        if plan.task.dataset.schema.target is not None:
+            notes.append(_describe_target_scale(task.dataset))
+        for note in notes + plan.task.batch_norm_warnings():
+            echo(note)
+        self._announce_run(task)
+        return plan
+
+    def _check_task(self, task: RecipeTask) -> list[str]:
+        """Return warnings about settings that suit the data badly, and raise for impossible ones."""
+        checkpoint = self._checkpoint
+        recipe = task.recipe
+        dataset = task.dataset
         for key in ("patience", "restore_best"):
             if getattr(recipe.early_stopping, key) and not len(dataset.validation):
                 raise ConfigurationError(
@@ -304,40 +356,26 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             warnings = check_data(dataset, dataset.examples if solves else recipe.train.batch_size)
             warnings += check_schedule(recipe.scheduled_train, dataset.examples)
         if recipe.mode == "diloco" and checkpoint is None:  # else the local steps cannot change
-            train, launched = recipe.train, self._launched
+            train = recipe.train
+            launched = self._launched
             steps = train.epochs * -(-dataset.examples // train.batch_size)
             workers = len(launched.peers.workers) if launched else recipe.cluster.min_workers
             validations = train.epochs if len(dataset.validation) else 0
             warnings += check_rounds(steps, train.local_steps, workers, validations)
-        solver_notes = check_solver(recipe, model, dataset) if solves else []
-        warnings += solver_notes if checkpoint is None else []  # the stored recipe has every key
-        notes = [*(f"warning: {line}" for line in warnings), *check_reserved_gpus(recipe)]
-        plan = task.plan(result.run, self._join)
-        if recipe.model.weights is not None and checkpoint is None:
-            from nodes.builtin.driver.continuation import continue_state  # slow to import
+        if solves:
+            solver_warnings = check_solver(recipe, task.model, dataset)
+            if (
+                checkpoint is None
+            ):  # a stored recipe has every key, even those that a solver ignores
+                warnings += solver_warnings
+        return warnings
 
-            weights = pretraining.initial_weights(recipe.seed)
-            note, rows = warm_start(model, recipe.model.weights, weights, dataset.schema)
-            state, kept = continue_state(task, recipe.model.weights, weights, rows)
-            notes += [note, kept]
-            task.start_from(weights)
-            plan = replace(plan, weights=weights, rows=rows, state=state)
-        if checkpoint is not None:
-            plan = resume_plan(checkpoint, plan)
-            notes += describe_changes(stored_recipe(checkpoint), recipe, local=local)
-        if info is not None:
-            result.device = info.label
-            echo(f"device: {info}")
-        announce(repr(plan.task.dataset))
-        if plan.task.dataset.schema.target is not None:
-            variances = dataset.manifest.targets.variance  # not 1 if the scale is another model's
-            loss = sum(variances) / len(variances) if dataset.schema.inherited else 1
-            notes.append(
-                f"the loss is on the standardized target: always predicting the mean gives {loss:.2g}"
-            )
-        for note in notes + plan.task.batch_norm_warnings():
-            echo(note)
-        before, epochs = pretraining.epochs, pretraining.epochs + recipe.train.epochs
+    def _announce_run(self, task: RecipeTask) -> None:
+        """Print the model's size, the training method, the run's length and where it resumes."""
+        checkpoint = self._checkpoint
+        recipe = task.recipe
+        model = task.model
+        epochs = task.pretraining.epochs + recipe.train.epochs
         tables = len(model.sparse_tables)
         size = pluralize(model.size - model.state, "parameter")
         if tables:
@@ -345,18 +383,21 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         method: str = "diloco" if recipe.mode == "diloco" else recipe.consistency
         if recipe.train.compression:
             method += f" with {recipe.train.compression}"
-        first = f", the first {before} for pretraining" if before else ""
-        length = pluralize(epochs, "epoch") + first
+        length = pluralize(epochs, "epoch")
+        if task.pretraining.epochs:
+            length += f", the first {task.pretraining.epochs} for pretraining"
         if recipe.follow.enabled:
             length = f"following {recipe.data.path}"
-        announce(f"run {result.run}: {size}, {method}, {length}")
-        if checkpoint is not None and (version := checkpoint.manifest.version) is not None:
+        announce(f"run {self.result.run}: {size}, {method}, {length}")
+        if checkpoint is None:
+            return
+        version = checkpoint.manifest.version
+        if version is not None:
             echo(f"resuming from version {version.number}")
-        elif checkpoint is not None:
+        else:
             done = checkpoint.run["epochs_done"]
             over = ": training is complete, raise --epochs to continue" if done >= epochs else ""
             echo(f"resuming from {checkpoint.directory}, after {pluralize(done, 'epoch')}{over}")
-        return plan
 
     async def _connect_and_drive(
         self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage
@@ -364,7 +405,8 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         from nodes.run import LaunchedPeers, existing_cluster
         from paramserver.training import Driver
 
-        recipe, launch = plan.task.recipe, self._launched
+        recipe = plan.task.recipe
+        launch = self._launched
         if launch is not None:
             async with self._new_cluster(recipe, page) as (peer, bootstrap):
                 peers = LaunchedPeers(recipe.cluster, launch, peer, bootstrap)
@@ -375,12 +417,14 @@ class TrainingSession(Session[Plan[RecipeTask]]):
                 await self._drive(Driver, plan, recipe, peer, stream)
 
     async def _train(self, stream: EventStream, page: RunPage) -> None:
-        plan, result = self._plan, self.result
+        plan = self._plan
+        result = self.result
         if plan is None:
             raise ValueError("prepare the session first")
         from nodes.builtin.driver.best_weights import restore_best_weights  # slow to import
 
-        task, recipe = plan.task, plan.task.recipe
+        task = plan.task
+        recipe = plan.task.recipe
         await self._connect_and_drive(plan, stream, page)
         if result.failed_with(Diverged) and stream.run is not None:
             key, rate = suggest_learning_rate(stream.run, task.untrained_loss, recipe.pretrain)

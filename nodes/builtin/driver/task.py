@@ -14,7 +14,7 @@ from nodes.builtin.data.blocks.serving import BlockFiles
 from nodes.builtin.data.images.augmentation import with_augmentation
 from nodes.builtin.driver.sanity_checks import sample_loss, untrained_loss
 from nodes.builtin.inference.baseline import find_warnings
-from nodes.builtin.inference.metric_state import deserialize_state, merge_states
+from nodes.builtin.inference.metric_state import MetricState, deserialize_state, merge_states
 from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.models.file import DATA_KEY, read_model, write_model
 from nodes.builtin.models.pretraining.plan import Pretraining
@@ -43,11 +43,17 @@ if TYPE_CHECKING:
 
 LISTS = ("classes", "confusion", "targets")
 MAX_LIST_ROWS = 200
-"""Longer lists are omitted from a run's result; ``paramserver evaluate --json`` has them."""
+"""The most rows of a list of metrics, such as the confusion matrix, in a run's result.
+
+Longer lists are omitted; ``paramserver evaluate --json`` has them.
+"""
 APPLY_DELTA = Optimizer(name="sgd", learning_rate=1.0)
 """The shards' optimizer when workers train locally: it subtracts each push from the weights."""
 SOLVER_MICROBATCHES_PER_WORKER = 4
-"""Several microbatches per worker let fast workers take over a straggler's share of a solver's pass."""
+"""The default number of microbatches per worker in a solver's pass over the data.
+
+With several each, fast workers can take over a straggler's share.
+"""
 
 
 class RecipeTask:
@@ -82,7 +88,7 @@ class RecipeTask:
         return untrained_loss(self.model, self.dataset, self.recipe.seed, self.class_weights)
 
     def start_from(self, weights: Floats) -> None:
-        """Raise `untrained_loss` to the loss of a warm start's ``weights``, if that is greater.
+        """Increase `untrained_loss` to the loss of a warm start's ``weights``, if that is greater.
 
         A trained model can be far worse on new data than an untrained one, without having diverged.
         """
@@ -112,39 +118,37 @@ class RecipeTask:
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> TableRunSpec:
         """Translate the recipe into a run specification; see `Task.spec`."""
-        recipe, train, examples = self.recipe, self.recipe.train, self.dataset.examples
-        solves, batch_size = train.solver is not None, train.batch_size
+        recipe = self.recipe
+        train = self.recipe.train
+        examples = self.dataset.examples
+        solves = train.solver is not None
+        batch_size = train.batch_size
         if solves:
             batch_size = _balanced_batch_size(examples, batch_size)
-            workers = min(SOLVER_MICROBATCHES_PER_WORKER * workers, MAX_MICROBATCHES, batch_size)
-        min_examples = self.min_examples
-        if min_examples > 1:
-            workers = min(workers, max(batch_size // min_examples, 1))
-        microbatches = microbatches or train.microbatches or workers
-        if recipe.consistency != "bsp":
-            microbatches = 1
+        microbatches = self._choose_microbatches(workers, batch_size, microbatches)
         self._check_microbatches(microbatches)
-        updates = train.updates_per_epoch(examples)
-        optimizer = self.pretraining.schedule(train.build_optimizer(), updates)
-        if recipe.consistency == "bsp" and recipe.mode == "gradient":
-            # Only the shards see a whole step. Otherwise a worker has a whole minibatch, and clips it.
-            limits = {"clip_value": train.clip_value, "clip_norm": train.clip_norm}
-            optimizer = optimizer.model_copy(update=limits)
-        local = optimizer if recipe.mode in ("delta", "average", "diloco") else None
-        outer, diloco = APPLY_DELTA, None
+        optimizer = self._build_optimizer()
+        trains_locally = recipe.mode in ("delta", "average", "diloco")
+        shard_optimizer = APPLY_DELTA if trains_locally or solves else optimizer
+        diloco = None
         min_slice_bytes = recipe.cluster.min_slice_bytes
         if recipe.mode == "diloco":
-            outer, diloco = recipe.diloco.build_optimizer(), recipe.diloco.build_spec()
+            shard_optimizer = recipe.diloco.build_optimizer()
+            diloco = recipe.diloco.build_spec()
             min_slice_bytes = min_slice_bytes or MIN_SLICE_BYTES  # fragments consist of slices
-        combine: Combine = "mean" if recipe.mode == "average" else "update"
+        combine: Combine = "update"
+        if solves:
+            combine = "solver"
+        elif recipe.mode == "average":
+            combine = "mean"
         pull_every = train.pull_every or train.local_steps
         stopping = recipe.early_stopping  # restored weights are tested by the driver
         table = {
             "size": self.model.size,
-            "optimizer": optimizer if local is None and not solves else outer,
+            "optimizer": shard_optimizer,
             "consistency": recipe.consistency,
             "microbatches": microbatches,
-            "combine": "solver" if solves else combine,
+            "combine": combine,
             "state": self.model.state,
             "min_slice_bytes": min_slice_bytes,
             "compression": train.build_compression(),
@@ -157,10 +161,10 @@ class RecipeTask:
             table=parse_table_spec("model", table),
             staleness=recipe.staleness,
             batch_size=batch_size,
-            min_examples=min_examples,
+            min_examples=self.min_examples,
             elastic_microbatches=train.microbatches is None and self._may_change_microbatches,
             local_steps=train.local_steps if not solves else 1,
-            local_optimizer=local,
+            local_optimizer=optimizer if trains_locally else None,
             diloco=diloco,
             pull_every=pull_every if recipe.mode == "downpour" else None,
             epochs=train.epochs + self.pretraining.epochs,
@@ -178,9 +182,37 @@ class RecipeTask:
             follows=recipe.follow.enabled,
         )
 
+    def _choose_microbatches(self, workers: int, batch_size: int, requested: int | None) -> int:
+        """Return the number of microbatches in a step. By default, each worker gets one."""
+        train = self.recipe.train
+        if self.recipe.consistency != "bsp":
+            return 1
+        if requested:
+            return requested
+        if train.microbatches:
+            return train.microbatches
+        count = workers
+        if train.solver is not None:
+            count = min(SOLVER_MICROBATCHES_PER_WORKER * workers, MAX_MICROBATCHES, batch_size)
+        if self.min_examples > 1:
+            count = min(count, max(batch_size // self.min_examples, 1))
+        return count
+
+    def _build_optimizer(self) -> Optimizer:
+        """Return the recipe's optimizer, with a schedule that includes any pretraining."""
+        recipe = self.recipe
+        train = recipe.train
+        updates = train.updates_per_epoch(self.dataset.examples)
+        optimizer = self.pretraining.schedule(train.build_optimizer(), updates)
+        if recipe.consistency == "bsp" and recipe.mode == "gradient":
+            # Only the shards see a whole step. Otherwise a worker has a whole minibatch, and clips it.
+            limits = {"clip_value": train.clip_value, "clip_norm": train.clip_norm}
+            optimizer = optimizer.model_copy(update=limits)
+        return optimizer
+
     @property
     def min_examples(self) -> int:
-        """See `TableRunSpec.min_examples`."""
+        """The fewest examples that a microbatch should have; see `TableRunSpec.min_examples`."""
         train = self.recipe.train
         if train.microbatches or not self.model.uses_batch_statistics:
             return 1
@@ -203,11 +235,11 @@ class RecipeTask:
     def _may_change_microbatches(self) -> bool:
         """True if the number of microbatches affects only rounding and batch statistics."""
         recipe = self.recipe
-        return (recipe.consistency, recipe.mode, recipe.train.solver) == (
-            "bsp",
-            "gradient",
-            None,
-        ) and not any(stage.chains for stage in self.pretraining.stages)
+        if recipe.consistency != "bsp" or recipe.mode != "gradient":
+            return False
+        if recipe.train.solver is not None:
+            return False
+        return not any(stage.chains for stage in self.pretraining.stages)
 
     def _check_microbatches(self, microbatches: int) -> None:
         """Raise `ConfigurationError` if a step cannot be split into this many microbatches."""
@@ -271,7 +303,7 @@ class RecipeTask:
     def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:
         """Return the model's metrics on the test set; see `Task.test_report`."""
         schema = self.dataset.schema
-        metrics = merge_metrics(schema, payloads, len(self.dataset.test))
+        metrics = compute_metrics(schema, merge_payloads(schema, payloads, len(self.dataset.test)))
         warnings = find_warnings(schema, metrics, weighted=self.class_weights is not None)
         return without_long_lists(metrics) | {"warnings": warnings}
 
@@ -286,8 +318,8 @@ class RecipeTask:
         return RecipeSolver(self.recipe.train, self.model, spec, peer, checkpoint)
 
 
-def merge_metrics(schema: Schema, payloads: Sequence[bytes], examples: int) -> dict[str, Any]:
-    """Compute the metrics of ``examples`` test examples from the statistics that workers reported.
+def merge_payloads(schema: Schema, payloads: Sequence[bytes], examples: int) -> MetricState:
+    """Merge the statistics that workers have reported of ``examples`` test examples.
 
     Raises:
         DataError: The statistics are malformed or incomplete.
@@ -297,7 +329,7 @@ def merge_metrics(schema: Schema, payloads: Sequence[bytes], examples: int) -> d
     state = merge_states([deserialize_state(payload, schema) for payload in payloads])
     if state.rows != examples * schema.positions:
         raise DataError(f"workers evaluated {state.rows:,} rows of {examples:,} test examples")
-    return compute_metrics(schema, state)
+    return state
 
 
 def without_long_lists(metrics: dict[str, Any]) -> dict[str, Any]:

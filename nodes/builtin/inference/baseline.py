@@ -30,7 +30,8 @@ def find_warnings(schema: Schema, metrics: Mapping[str, Any], *, weighted: bool)
             return []
         return [f"the model is no better than always predicting the mean: R2 {metrics['r2']:.4f}"]
     present = [entry for entry in metrics["classes"] if entry["rows"]]
-    baseline, lines = metrics["baseline"], []
+    baseline = metrics["baseline"]
+    lines = []
     if schema.task == "multilabel":
         if metrics["loss"] >= (1 - MIN_LOSS_REDUCTION) * baseline["loss"] > 0:
             lines.append(
@@ -62,7 +63,8 @@ def _beats_baseline(metrics: Mapping[str, Any], *, weighted: bool) -> bool:
     if metrics["loss"] < (1 - MIN_LOSS_REDUCTION) * baseline["loss"]:
         return True
     supports = [entry["rows"] for entry in metrics["classes"] if entry["rows"]]
-    share, chance = baseline["accuracy"], baseline["balanced_accuracy"]
+    share = baseline["accuracy"]
+    chance = baseline["balanced_accuracy"]
     variances = {"accuracy": share * (1 - share) / sum(supports)}
     if weighted:
         recalls = sum(chance * (1 - chance) / rows for rows in supports)

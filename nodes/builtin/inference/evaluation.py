@@ -24,7 +24,7 @@ from nodes.builtin.inference.inputs import InputBatch, InputBatches, open_inputs
 from nodes.builtin.inference.metric_state import MetricState, compute_state, merge_states
 from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.inference.trained import TrainedModel
-from nodes.builtin.models.forward import MAX_BATCH_ROWS, EngineForward, Forward
+from nodes.builtin.models.forward import MAX_BATCH_ROWS, EngineForward, ForwardPass
 from nodes.errors import DataError, InvalidRow
 from nodes.run import ARRAYS_FILE, SAVED_DATA_FILES
 from paramserver.base import Doubles, Floats, echo, open_file, pluralize, suppress_echo
@@ -138,10 +138,8 @@ def evaluate_validation(data: Dataset, trained: TrainedModel | None) -> dict[str
 
     Without a model, all outputs are 0. That result shows which metrics these rows define.
     """
-    schema, inputs = (
-        data.schema,
-        InputBatches(len(data.validation), _batches(data, data.validation)),
-    )
+    schema = data.schema
+    inputs = InputBatches(len(data.validation), _batches(data, data.validation))
     width = schema.positions * schema.outputs
     zeros = ((np.zeros((len(batch.x), width)), batch) for batch in inputs.batches)
     batches = zeros if trained is None else trained.run_batches(inputs)
@@ -176,13 +174,15 @@ def _with_weights(batches: Iterator[InputBatch], weights: Floats) -> Iterator[In
     """Yield the batches, each with its part of the sample weights of all rows."""
     done = 0
     for batch in batches:
-        yield batch._replace(weights=weights[done : (done := done + len(batch.x))])
+        start = done
+        done += len(batch.x)
+        yield batch._replace(weights=weights[start:done])
     if done != len(weights):
         raise DataError("sample_weight: no longer matches the rows, because some were left out")
 
 
 @contextlib.contextmanager
-def open_forward(select: str, trained: TrainedModel) -> Iterator[tuple[Forward | None, str]]:
+def open_forward(select: str, trained: TrainedModel) -> Iterator[tuple[ForwardPass | None, str]]:
     """Open the device `select`, and yield the forward pass of `trained` on it and the device's name.
 
     The forward pass is None for NumPy, which is the model's default.

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from nodes.builtin.inference.trained import TrainedModel
-from nodes.builtin.models.forward import Forward
+from nodes.builtin.models.forward import ForwardPass
 from nodes.errors import DataError, ModelError
 
 
@@ -18,7 +18,7 @@ def generate(
     *,
     temperature: float = 1.0,
     seed: int = 0,
-    forward: Forward | None = None,
+    forward: ForwardPass | None = None,
 ) -> Iterator[str]:
     """Generate text one character at a time.
 

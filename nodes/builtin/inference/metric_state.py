@@ -34,7 +34,7 @@ EXPONENTS = 512
 
 Int64Array = npt.NDArray[np.int64]
 _RowScores = tuple[Doubles, npt.NDArray[np.bool_], Int64Array]
-"""Each row's loss, whether it is a hit, and its cells of the confusion matrix."""
+"""Each row's loss, whether its prediction is correct, and its cells of the confusion matrix."""
 _UNWEIGHTED: tuple[Floats, Int64Array, Int64Array] = (
     np.empty(0, np.float32),
     np.empty(0, np.int64),
@@ -77,7 +77,10 @@ class MetricState:
     weight_sums: Int64Array
 
     def cell_totals(self) -> Doubles:
-        """Return the total sample weight in each confusion cell of ``pairs``, or else its rows."""
+        """Return the total sample weight of each confusion matrix cell that ``pairs`` lists.
+
+        Without sample weights, each row counts as 1.
+        """
         if not len(self.weight_keys):
             return self.counts.astype(np.float64)
         cells, exponents = np.divmod(self.weight_keys, EXPONENTS)
@@ -117,9 +120,11 @@ def compute_state(
         outputs.size if examples is None else examples * schema.positions * schema.outputs
     )
     if schema.task == "classification":
-        outputs, targets = outputs.reshape(-1, schema.outputs), targets.reshape(-1)
+        outputs = outputs.reshape(-1, schema.outputs)
+        targets = targets.reshape(-1)
         weights = None if weights is None else np.repeat(weights, schema.positions)
-    step, keep_scores = max(1, CHUNK_SCORES // schema.outputs), total_scores <= MAX_SCORES
+    step = max(1, CHUNK_SCORES // schema.outputs)
+    keep_scores = total_scores <= MAX_SCORES
     return merge_states(
         [
             _classification_state(
@@ -138,7 +143,9 @@ def merge_states(states: Sequence[MetricState]) -> MetricState:
     rows = sum(state.rows for state in states)
     cells = _sum_by_key([one.pairs for one in states], [one.counts for one in states])
     weighted = _sum_by_key([one.weight_keys for one in states], [one.weight_sums for one in states])
-    scores, labels, weights = states[0].scores[:0], states[0].labels[:0], states[0].weights[:0]
+    scores = states[0].scores[:0]
+    labels = states[0].labels[:0]
+    weights = states[0].weights[:0]
     has_scores = all(len(state.labels) == state.rows for state in states)
     if has_scores and rows * scores.shape[1] <= MAX_SCORES:
         scores = np.concatenate([state.scores for state in states])
@@ -151,7 +158,7 @@ def merge_states(states: Sequence[MetricState]) -> MetricState:
 def _sum_by_key(
     keys: list[Int64Array], values: list[npt.NDArray[Any]]
 ) -> tuple[Int64Array, Int64Array]:
-    """Return the distinct keys in ascending order, and the sum of the whole numbers that each has."""
+    """Group integer ``values`` by key, and return the sorted distinct keys and their sums."""
     distinct, inverse = np.unique(np.concatenate(keys), return_inverse=True)
     sums = np.zeros(len(distinct), np.int64)
     np.add.at(sums, inverse, np.concatenate(values).astype(np.int64))
@@ -168,7 +175,8 @@ def cross_entropy(outputs: npt.NDArray[Any], labels: npt.NDArray[Any]) -> Double
 def _classification_state(
     outputs: npt.NDArray[Any], labels: npt.NDArray[Any], weights: Floats | None, keep_scores: bool
 ) -> MetricState:
-    outputs, labels = np.ascontiguousarray(outputs, np.float64), labels.astype(np.int32)
+    outputs = np.ascontiguousarray(outputs, np.float64)
+    labels = labels.astype(np.int32)
     losses, hits, cells = (_score_classes if labels.ndim == 1 else _score_indicators)(
         outputs, labels
     )
@@ -225,7 +233,8 @@ def _regression_state(outputs: Doubles, targets: Doubles, weights: Floats | None
     ]
     sums.append(_total_weight(len(targets), weights))
     none = np.empty(0, np.int64)
-    scores, labels = np.empty((0, 0), np.float32), np.empty(0, np.int32)
+    scores = np.empty((0, 0), np.float32)
+    labels = np.empty(0, np.int32)
     return MetricState(len(targets), tuple(sums), none, none, scores, labels, *_UNWEIGHTED)
 
 
@@ -249,7 +258,8 @@ def deserialize_state(data: bytes, schema: Schema) -> MetricState:
     """
     try:
         tensors = load(data)
-        rows, sums = int(tensors.pop("rows")[0]), tensors.pop("sums")
+        rows = int(tensors.pop("rows")[0])
+        sums = tensors.pop("sums")
         state = MetricState(
             rows,
             tuple(int.from_bytes(total.tobytes(), "little", signed=True) for total in sums),

@@ -85,8 +85,11 @@ def compute_metrics(schema: Schema, state: MetricState) -> dict[str, object]:
 
 def _multilabel(schema: Schema, state: MetricState) -> dict[str, object]:
     counts, cells = np.zeros((2, schema.outputs, 2, 2))
-    counts.flat[state.pairs], cells.flat[state.pairs] = state.counts, state.cell_totals()
-    true, predicted, correct = cells[:, 1].sum(axis=1), cells[:, :, 1].sum(axis=1), cells[:, 1, 1]
+    counts.flat[state.pairs] = state.counts
+    cells.flat[state.pairs] = state.cell_totals()
+    true = cells[:, 1].sum(axis=1)
+    predicted = cells[:, :, 1].sum(axis=1)
+    correct = cells[:, 1, 1]
     scores = _class_scores(true, predicted, correct)
     pooled = _class_scores(*(one.sum(keepdims=True) for one in (true, predicted, correct)))
     shares = _ratio(cells.sum(axis=2), cells.sum(axis=(1, 2))[:, None])
@@ -131,7 +134,8 @@ def _entropy(shares: Doubles) -> float:
 
 
 def _classification(schema: Schema, state: MetricState) -> dict[str, object]:
-    classes, totals = schema.outputs, state.cell_totals()
+    classes = schema.outputs
+    totals = state.cell_totals()
     labels, predictions = np.divmod(state.pairs, classes)
     true, predicted = (np.bincount(codes, totals, classes) for codes in (labels, predictions))
     correct = np.bincount(labels, totals * (labels == predictions), classes)
@@ -209,7 +213,10 @@ def _regression(schema: Schema, state: MetricState) -> dict[str, object]:
     *sums, weight = state.sums
     scale = schema.target.std if schema.target is not None else (1.0,) * schema.outputs
     names = schema.target_names or map(str, range(schema.outputs))
-    mse, mae, variances, defined_r2 = [], [], [], []
+    mse = []
+    mae = []
+    variances = []
+    defined_r2 = []
     r2: list[float | None] = []
     for first in range(0, len(sums), 4):
         total, squares, squared_errors, absolute_errors = sums[first : first + 4]

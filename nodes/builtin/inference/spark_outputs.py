@@ -31,7 +31,8 @@ class SparkOutputs:
         if model.schema.task == "multilabel":
             raise ModelError(f"{model.path}: Spark has no multi-label predictions: use predict()")
         model.require_raw_columns()
-        self._model, self._tabular = model, model.schema.tabular
+        self._model = model
+        self._tabular = model.schema.tabular
 
     @cached_property
     def classes(self) -> list[float] | list[bool] | list[str]:

@@ -32,7 +32,7 @@ from nodes.builtin.models.file import (
     parse_model,
     write_model,
 )
-from nodes.builtin.models.forward import Forward, HostForward, RowTable
+from nodes.builtin.models.forward import ForwardPass, HostForward, RowTable
 from nodes.builtin.models.model import Model
 from nodes.errors import DataError, ModelError, NoSuchObject
 from paramserver.base import Doubles, Floats, join_first, pluralize
@@ -62,7 +62,10 @@ THRESHOLD = 0.5
 RENAME_ADVICE = "train with a query that gives new names to the columns that it changes"
 
 READING_KEYS = ("header", "missing", "on_error", "delimiter", "decimal", "encoding")
-"""The keys of a stored recipe that apply to later files. `sql` must never be among them."""
+"""The `data` keys of a model's recipe that also apply to files for prediction and evaluation.
+
+`sql` must never be among them, because a model file may come from anyone.
+"""
 
 
 def load(path: str | Path, *, version: int | None = None) -> TrainedModel:
@@ -142,7 +145,10 @@ def _read_version(run: Path, number: int | None) -> TrainedModel:
 
 
 def _suggest_export(location: Path) -> None:
-    """Raise `ModelError` if ``location``, which has no model file, has checkpoints or is one."""
+    """Raise a `ModelError` that suggests `runs export` if ``location`` belongs to a checkpointed run.
+
+    The caller has found no model file there.
+    """
     from paramserver.checkpoint import has_checkpoints, run_location  # slow to import
 
     with contextlib.suppress(NotReady):
@@ -222,7 +228,8 @@ class TrainedModel:
 
     def __repr__(self) -> str:
         nouns = ("target",) if self.schema.task == "regression" else ("class", "classes")
-        features, size = pluralize(self.schema.features, "feature"), self.model.size
+        features = pluralize(self.schema.features, "feature")
+        size = self.model.size
         parameters = pluralize(size, "parameter")
         if self.tables:
             features = f"ids and {features}" if self.schema.features else "ids"
@@ -368,7 +375,7 @@ class TrainedModel:
             )
 
     def compute_outputs(
-        self, x: Inputs, forward: Forward | None = None, counts: ValueCounts | None = None
+        self, x: Inputs, forward: ForwardPass | None = None, counts: ValueCounts | None = None
     ) -> Doubles:
         """Compute the logits, or the regression values in their original units.
 
@@ -390,7 +397,7 @@ class TrainedModel:
     def iter_outputs(
         self,
         x: Inputs,
-        forward: Forward | None = None,
+        forward: ForwardPass | None = None,
         *,
         sql: str | None = None,
         counts: ValueCounts | None = None,
@@ -403,7 +410,7 @@ class TrainedModel:
                 yield outputs
 
     def run_batches(
-        self, inputs: InputBatches, forward: Forward | None = None
+        self, inputs: InputBatches, forward: ForwardPass | None = None
     ) -> Iterator[tuple[Doubles, InputBatch]]:
         """Run the model on each batch of preprocessed ``inputs``; yield its outputs and the batch."""
         start = 0
@@ -482,7 +489,7 @@ class TrainedModel:
     def run_preprocessed(
         self,
         features: Floats,
-        forward: Forward | None = None,
+        forward: ForwardPass | None = None,
         first_row: int = 0,
         *,
         ids: IdBatch | None = None,

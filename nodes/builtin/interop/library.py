@@ -47,8 +47,10 @@ def import_keras(
         NotReady: The extra ``keras`` is not installed, or the files cannot be written.
         UserError: ``output`` already holds a model or a recipe, or an argument has the wrong type.
     """
-    path, directory = parse_path(model), parse_path(output)
-    weights_file, recipe_file = directory / MODEL_FILE, directory / RECIPE_FILE
+    path = parse_path(model)
+    directory = parse_path(output)
+    weights_file = directory / MODEL_FILE
+    recipe_file = directory / RECIPE_FILE
     for file in (weights_file, recipe_file):
         if file.exists():
             raise UserError(f"{file} already exists: choose another directory")

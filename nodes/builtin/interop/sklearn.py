@@ -17,9 +17,9 @@ from sklearn.utils import check_array, check_consistent_length, check_random_sta
 from sklearn.utils.multiclass import check_classification_targets, is_multilabel
 from sklearn.utils.validation import check_is_fitted, column_or_1d, validate_data
 
+from nodes.builtin.api.in_process import train_in_process
 from nodes.builtin.data.label_encoding import label_key
 from nodes.builtin.data.readers.in_memory import is_sparse_matrix
-from nodes.builtin.driver.in_process import train_in_process
 from paramserver.base import Doubles
 from paramserver.errors import UserError
 

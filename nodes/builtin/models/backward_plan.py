@@ -108,7 +108,8 @@ def live_ranges(
     last_read = [loss if index in outputs else index for index in range(loss)]
     first_grad = [loss if index in outputs else 2 * loss + 1 for index in range(loss)]
     for index, vertex in enumerate(vertices):
-        layer, has_backward = vertex.layer, training and plan.requires_grad[index]
+        layer = vertex.layer
+        has_backward = training and plan.requires_grad[index]
         for source in vertex.sources:
             if source.vertex != INPUT_VERTEX:
                 last = backward[index] if has_backward else index
@@ -119,8 +120,10 @@ def live_ranges(
             last_read[index] = backward[index]
     buffers = []
     for index, vertex in enumerate(vertices):
-        layer, has_backward = vertex.layer, training and plan.requires_grad[index]
-        size, last = rows * math.prod(layer.outputs), backward[index]
+        layer = vertex.layer
+        has_backward = training and plan.requires_grad[index]
+        size = rows * math.prod(layer.outputs)
+        last = backward[index]
         scratch = layer.scratch_size(rows, training=training)
         partial = rows * plan.accumulated_size(index, vertex.sources)
         buffers.append(

@@ -25,7 +25,7 @@ from nodes.builtin.models.layers.merging import (
     Concatenate,
     Distance,
     ElementwiseMerge,
-    Slice,
+    SliceLayer,
     Transpose,
     UnitNorm,
 )
@@ -160,15 +160,18 @@ def _image_input(scope: LayerScope, config: LayerConfig) -> tuple[VertexRef, tup
     The input of a 1-D layer gets a height of 1.
     """
     source = scope.single_input()
-    shape, is_1d = source.shape, "1d" in config.type
+    shape = source.shape
+    is_1d = "1d" in config.type
     if len(shape) == 2:
         shape = (shape[0], 1, shape[1]) if is_1d else (1, *shape)
     elif is_1d:
         shape = ()
     if len(shape) != 3:
-        note, hint = "", "put it before the dense layers"
+        note = ""
+        hint = "put it before the dense layers"
         if source.vertex == INPUT_VERTEX:
-            note, hint = " (the data's shape)", "set model.input_shape"
+            note = " (the data's shape)"
+            hint = "set model.input_shape"
         expected = "[channels, length]" if is_1d else "[channels, height, width]"
         raise scope.error(
             f"{config.type} expects {expected}, got {list(source.shape)}{note}: {hint}"
@@ -184,11 +187,13 @@ def _squeeze_height(config: LayerConfig, source: VertexRef) -> VertexRef:
 
 def _convolution(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source, shape = _image_input(scope, config)
-    (window, extra), filters = config.window(shape[1:]), config.filters or 1
+    window, extra = config.window(shape[1:])
+    filters = config.filters or 1
     if any(extra):
         pad = Pad(shape, ((0, 0), (0, extra[0]), (0, extra[1])))
         source = scope.add(pad, source, suffix="pad")
-    if (groups := config.groups or 1) > 1:
+    groups = config.groups or 1
+    if groups > 1:
         if shape[0] % groups or filters % groups:
             raise scope.error(
                 f"groups: {groups} does not divide the {shape[0]} channels and {filters} filters"
@@ -220,13 +225,15 @@ def _batch_norm(scope: LayerScope, config: LayerConfig) -> VertexRef:
         )
     axis = config.axis or 0
     _check_axes(scope, "axis", [axis], source)
-    steps, shape = math.prod(source.shape[:axis]), source.shape[axis:]
+    steps = math.prod(source.shape[:axis])
+    shape = source.shape[axis:]
     if len(shape) not in (1, 3):
         shape = (shape[0], 1, math.prod(shape[1:]))
     decay = config.decay if config.decay is not None else DEFAULT_DECAY
     layer = _with_options(config, BatchNorm(shape, decay, config.epsilon or DEFAULT_EPSILON))
     if axis:
-        layer, shape = TimeDistributed(layer, steps), (steps, *shape)
+        layer = TimeDistributed(layer, steps)
+        shape = (steps, *shape)
     output = scope.add(layer, VertexRef(source.vertex, shape))
     return _add_activation(scope, config, VertexRef(output.vertex, source.shape))
 
@@ -288,7 +295,8 @@ def _masked_sequence(
 
 def _recurrent(scope: LayerScope, config: LayerConfig) -> VertexRef:
     (steps, features), inputs = _masked_sequence(scope, config)
-    units, is_hard = config.units or 1, config.recurrent_activation == "hard_sigmoid"
+    units = config.units or 1
+    is_hard = config.recurrent_activation == "hard_sigmoid"
     slope = (config.alpha or DEFAULT_ALPHAS["hard_sigmoid"]) if is_hard else 0.0
     activations = CellActivations(config.activation or "tanh", slope)
     layer: BaseLayer = Lstm(steps, features, units, activations)
@@ -307,7 +315,7 @@ def _recurrent(scope: LayerScope, config: LayerConfig) -> VertexRef:
         ]
         source = add(_with_options(config, layer), *sources)
         if config.return_sequences is False:
-            last = add(Slice(source.shape, 0, steps - 1, steps), source, part="last")
+            last = add(SliceLayer(source.shape, 0, steps - 1, steps), source, part="last")
             return VertexRef(last.vertex, (units,))
         return add(Reverse(source.shape, 0), source, part="flip_output") if reverse else source
 
@@ -364,13 +372,15 @@ def _concatenate(scope: LayerScope, config: LayerConfig) -> VertexRef:
 
 
 def _slice(scope: LayerScope, config: LayerConfig) -> VertexRef:
-    source, axis = scope.single_input(), config.axis or 0
-    start, stop = config.start or 0, config.stop or 0
+    source = scope.single_input()
+    axis = config.axis or 0
+    start = config.start or 0
+    stop = config.stop or 0
     if len(source.shape) <= axis or not start < stop <= source.shape[axis]:
         raise scope.error(
             f"slice [{start}, {stop}) of axis {axis} is invalid for shape {list(source.shape)}"
         )
-    return scope.add(Slice(source.shape, axis, start, stop), source)
+    return scope.add(SliceLayer(source.shape, axis, start, stop), source)
 
 
 def _stack(scope: LayerScope, config: LayerConfig) -> VertexRef:
@@ -381,10 +391,11 @@ def _stack(scope: LayerScope, config: LayerConfig) -> VertexRef:
 
 
 def _unstack(scope: LayerScope, config: LayerConfig) -> VertexRef:
-    source, index = scope.single_input(), config.index or 0
+    source = scope.single_input()
+    index = config.index or 0
     if len(source.shape) < 2 or index >= source.shape[0]:
         raise scope.error(f"unstack index {index} is invalid for shape {list(source.shape)}")
-    selected = scope.add(Slice(source.shape, 0, index, index + 1), source)
+    selected = scope.add(SliceLayer(source.shape, 0, index, index + 1), source)
     return VertexRef(selected.vertex, source.shape[1:])
 
 
@@ -404,12 +415,14 @@ def _reshape(scope: LayerScope, config: LayerConfig) -> VertexRef:
 
 def _transpose(scope: LayerScope, config: LayerConfig) -> VertexRef:
     source = scope.single_input()
-    shape, axes = source.shape, config.axes or (1, 0)
+    shape = source.shape
+    axes = config.axes or (1, 0)
     if config.axes is None and len(shape) != 2:
         raise scope.error(f"transpose expects two axes, got {list(shape)}: set axes")
     if sorted(axes) != list(range(len(shape))):
         raise scope.error(f"axes: {list(axes)} is not an order of the axes of {list(shape)}")
-    layer, split = Permute(shape, axes), axes[0]
+    layer = Permute(shape, axes)
+    split = axes[0]
     if axes != (*range(split, len(shape)), *range(split)):
         return scope.add(layer, source)
     # A rotation of the axes, as from channels last to first, is a faster matrix transposition.
@@ -418,19 +431,22 @@ def _transpose(scope: LayerScope, config: LayerConfig) -> VertexRef:
 
 
 def _flip(scope: LayerScope, config: LayerConfig) -> VertexRef:
-    source, axis = scope.single_input(), config.axis or 0
+    source = scope.single_input()
+    axis = config.axis or 0
     _check_axes(scope, "axis", [axis], source)
     return scope.add(Reverse(source.shape, axis), source)
 
 
 def _pad(scope: LayerScope, config: LayerConfig) -> VertexRef:
-    source, widths = scope.single_input(), config.widths or ()
+    source = scope.single_input()
+    widths = config.widths or ()
     _check_per_axis(scope, "widths", widths, source)
     return scope.add(Pad(source.shape, widths), source)
 
 
 def _upsample(scope: LayerScope, config: LayerConfig) -> VertexRef:
-    source, factors = scope.single_input(), config.factors or ()
+    source = scope.single_input()
+    factors = config.factors or ()
     _check_per_axis(scope, "factors", factors, source)
     return scope.add(Repeat(source.shape, factors), source)
 
@@ -451,12 +467,14 @@ def _activation(scope: LayerScope, config: LayerConfig) -> VertexRef:
 
 
 def _block(scope: LayerScope, config: LayerConfig) -> VertexRef:
-    source, builder = scope.single_input(), scope.builder
+    source = scope.single_input()
+    builder = scope.builder
     if not config.time_distributed:
         return _repeat_block(scope, config, source)
     if len(source.shape) < 2:
         raise scope.error(f"time_distributed expects [steps, …], got {list(source.shape)}")
-    outer, steps = builder.steps, source.shape[0]
+    outer = builder.steps
+    steps = source.shape[0]
     builder.steps = (outer or 1) * steps
     output = _repeat_block(scope, config, VertexRef(source.vertex, source.shape[1:]))
     builder.steps = outer

@@ -108,18 +108,21 @@ def check_data(vertices: Sequence[Vertex], heads: Sequence[Head], dataset: Datas
         raise ModelError('model.outputs: multiple outputs require data.task = "regression"')
     stop = 0
     for head in heads:
-        start, stop = stop, stop + head.source.size
+        start = stop
+        stop = stop + head.source.size
         if head.loss != "binary_cross_entropy":
             continue
         expects = "model.loss: binary_cross_entropy expects targets in [0, 1]"
         if schema.target is not None:
             raise ModelError(f"{expects}: set data.standardize_target = false")
         targets = dataset.manifest.targets
-        low, high = min(targets.minimum[start:stop]), max(targets.maximum[start:stop])
+        low = min(targets.minimum[start:stop])
+        high = max(targets.maximum[start:stop])
         if low < 0 or high > 1:
             raise ModelError(f"{expects}, but found {low if low < 0 else high:g}")
     for vertex in vertices:
-        layer, where = unwrap(vertex.layer), f"model.layers: layer {vertex.name}"
+        layer = unwrap(vertex.layer)
+        where = f"model.layers: layer {vertex.name}"
         if isinstance(layer, Attention) and schema.positions > 1 and not layer.causal:
             raise ModelError(f"{where} attends to the tokens it must predict: set causal = true")
         if isinstance(layer, Lstm | Recurrent | Attention) and len(vertex.sources) > 1:

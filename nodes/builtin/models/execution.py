@@ -68,7 +68,8 @@ def plan_activations(model: Model, rows: int, *, training: bool) -> ActivationPl
     Returns:
         The layout, for `Activations`.
     """
-    vertices, outputs = model.vertices, model.output_vertices
+    vertices = model.vertices
+    outputs = model.output_vertices
     per_vertex = live_ranges(vertices, outputs, model.backward_plan, rows, training=training)
     buffers = [buffer for group in per_vertex for buffer in group]
     offsets, total = assign_offsets(buffers)
@@ -105,12 +106,15 @@ def plan_segments(model: Model, size: int) -> list[Segment]:
     """
     groups = model.vertex_tensors[:-1]
     sizes = [sum(tensor.size for tensor in group) for group in groups]
-    edges, taken, left = [0], 0, sum(sizes)
+    edges = [0]
+    taken = 0
+    left = sum(sizes)
     for index, own in enumerate(sizes):
         if own and min(taken, left) >= size:
             edges.append(index)
             taken = 0
-        taken, left = taken + own, left - own
+        taken += own
+        left -= own
     trained = (group for group, v in zip(groups, model.vertices, strict=True) if not v.frozen)
     state = {tensor for tensor in chain(*trained) if tensor.offset >= model.size - model.state}
     segments = []
@@ -142,9 +146,13 @@ class Activations:
         memory = engine.empty((plan.total,))
         views = [memory.view(offset, (size,)) for offset, size in plan.regions]
         count = len(VertexBuffers._fields)
-        self._outputs, self._grad_outputs, self._saved, *self._scratch, self._partial_grads = (
-            views[field::count] for field in range(count)
-        )
+        # The views are ordered by vertex, and within a vertex like the fields of `VertexBuffers`.
+        self._outputs = views[0::count]
+        self._grad_outputs = views[1::count]
+        self._saved = views[2::count]
+        self._forward_scratch = views[3::count]
+        self._backward_scratch = views[4::count]
+        self._partial_grads = views[5::count]
         self._rng_state = engine.staging((4,), np.int32)
         self.sparse: RowBuffers | None = None
         if model.sparse_tables:
@@ -196,7 +204,9 @@ class Activations:
         The caller must first enqueue `forward` on the same `x`, the losses, which fill the
         `grad_output` buffers, and the backward pass of all later vertices.
         """
-        engine, rows, plan = self._engine, x.shape[0], self._model.backward_plan
+        engine = self._engine
+        rows = x.shape[0]
+        plan = self._model.backward_plan
         for index in reversed(vertices):
             vertex = self._model.vertices[index]
             layer = vertex.layer
@@ -221,8 +231,10 @@ class Activations:
 
         The result is None if that input needs no gradient.
         """
-        plan, sources = self._model.backward_plan, self._model.vertices[index].sources
-        source, shape = sources[slot].vertex, (rows, *sources[slot].shape)
+        plan = self._model.backward_plan
+        sources = self._model.vertices[index].sources
+        source = sources[slot].vertex
+        shape = (rows, *sources[slot].shape)
         if source == INPUT_VERTEX or not plan.requires_grad[source]:
             return None
         if (index, slot) in plan.first_edges:
@@ -250,14 +262,21 @@ class Activations:
 
         They are for the backward pass if `grads` is given, and for the forward pass otherwise.
         """
-        vertex, rows = self._model.vertices[index], x.shape[0]
-        layer, scratch = vertex.layer, self._scratch[0 if grads is None else 1][index]
+        vertex = self._model.vertices[index]
+        rows = x.shape[0]
+        layer = vertex.layer
+        scratch = self._forward_scratch[index]
+        weight_grads = None
+        if grads is not None:
+            scratch = self._backward_scratch[index]
+            if not vertex.frozen:
+                weight_grads = grads.layers[index]
         return LayerContext(
             self._engine,
             tuple(self._read(source, x) for source in vertex.sources),
             self._outputs[index].view(0, (rows, *layer.outputs)),
             weights.layers[index],
-            None if grads is None or vertex.frozen else grads.layers[index],
+            weight_grads,
             self._saved[index].view(0, (layer.saved_size(rows),)),
             scratch.view(0, (layer.scratch_size(rows, training=training),)),
             self._rng_state.array,

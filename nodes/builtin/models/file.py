@@ -26,7 +26,7 @@ In a classification, apply softmax to get probabilities, or the sigmoid if it is
 
 Metadata (all values are strings):
 
-    format      paramserver-model/14
+    format      paramserver-model/15
     model       JSON with these keys:
         task         classification, regression or multilabel
         shape        shape of one example; its product is the number of features
@@ -81,9 +81,10 @@ from paramserver.checkpoint import (
 from paramserver.config import PositiveInt, Section, field_error
 from paramserver.errors import BadCheckpoint, UnsupportedFormat
 
-FORMAT = StoredFormat("paramserver-model", version=14, oldest=14)
+FORMAT = StoredFormat("paramserver-model", version=15, oldest=14)
 FORMAT_PREFIX = f"{FORMAT.name}/"
-MEAN, FACTOR = "input.mean", "input.factor"
+MEAN = "input.mean"
+FACTOR = "input.factor"
 
 DATA_KEY = "data"
 MODEL_FILE = "model.safetensors"
@@ -249,7 +250,8 @@ def map_rows(file: TensorFile, model: Model) -> dict[str, MappedRows]:
 
 def parse_model(file: TensorFile) -> SavedModel:
     """Read and validate the model in a file that is already open; see `read_model`."""
-    path, metadata = file.path, file.metadata
+    path = file.path
+    metadata = file.metadata
     file_format = metadata.get("format", "")
     if not file_format.startswith(FORMAT_PREFIX):
         raise ModelError(
@@ -314,7 +316,8 @@ def _check_pipeline(path: Path, tabular: TabularSchema, schema: Schema) -> None:
         pipeline = load_pipeline(tabular)
     except DataError as error:
         raise ModelError(f"{path}: corrupt: {error}") from None
-    width, shape = pipeline.width, schema.shape
+    width = pipeline.width
+    shape = schema.shape
     if pipeline.ids != schema.ids:
         raise ModelError(f"{path}: corrupt: its pipeline does not make the ids that it reads")
     if (width,) != shape:
@@ -342,7 +345,8 @@ def describe_pretrained(file: TensorFile) -> Pretrained | None:
     if not file.metadata.get("format", "").startswith(FORMAT_PREFIX):
         return None
     data = file.json_metadata("recipe").get("data")
-    saved, keys = parse_model(file), data if isinstance(data, dict) else {}
+    saved = parse_model(file)
+    keys = data if isinstance(data, dict) else {}
     return Pretrained.of(saved.schema, keys, saved.model.config.inputs)
 
 

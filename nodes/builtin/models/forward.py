@@ -24,7 +24,7 @@ PLAN_CACHE_SIZE = 8
 """The number of batch sizes for which `HostForward` caches the buffer layout."""
 
 
-class Forward(Protocol):
+class ForwardPass(Protocol):
     """A function that runs a model's forward pass with a fixed set of weights."""
 
     def __call__(self, x: Floats, ids: IdBatch | None = None, /) -> Doubles:
@@ -52,7 +52,7 @@ class RowTable(RowLookup, Protocol):
 
 
 class HostForward:
-    """A `Forward` that runs in NumPy. It keeps no activations between calls, so it is thread-safe.
+    """A `ForwardPass` that runs in NumPy. It keeps no activations between calls, so it is thread-safe.
 
     It computes in float64 because float32 sums depend on the BLAS library and the batch size. In
     float32, a logit would vary by about 1e-6, and a probability by 2e-5 or more if the logits are
@@ -94,7 +94,7 @@ class HostForward:
 
 
 class EngineForward:
-    """A `Forward` that runs on a device, in batches. Use it only from the engine's thread.
+    """A `ForwardPass` that runs on a device, in batches. Use it only from the engine's thread.
 
     Args:
         engine: The engine to compute on.

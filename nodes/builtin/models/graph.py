@@ -18,7 +18,7 @@ from nodes.builtin.data.schema import IdSchema
 from nodes.builtin.models.config import Loss
 from nodes.builtin.models.layer_config import SPARSE_TYPES, LayerConfig
 from nodes.builtin.models.layers.interface import BaseLayer, Shape
-from nodes.builtin.models.layers.merging import Slice
+from nodes.builtin.models.layers.merging import SliceLayer
 from nodes.builtin.models.layers.wrappers import time_distributed
 from nodes.errors import ModelError
 from paramserver_kernels.errors import KernelError
@@ -91,8 +91,12 @@ def feature_indices(vertices: Sequence[Vertex], source: VertexRef) -> npt.NDArra
     """
     if source.vertex == INPUT_VERTEX:
         return np.arange(source.size)
-    layer, sources = vertices[source.vertex].layer, vertices[source.vertex].sources
-    if not isinstance(layer, Slice) or (indices := feature_indices(vertices, sources[0])) is None:
+    layer = vertices[source.vertex].layer
+    sources = vertices[source.vertex].sources
+    if (
+        not isinstance(layer, SliceLayer)
+        or (indices := feature_indices(vertices, sources[0])) is None
+    ):
         return None
     return indices.reshape(layer.inputs).take(range(layer.start, layer.stop), layer.axis).ravel()
 
@@ -231,8 +235,10 @@ class LayerScope:
         If a configured layer expands to several vertices, `suffix` gives each a unique name.
         """
         name = f"{self.name}.{suffix}" if suffix else self.name
-        vertices, outputs = self.builder.vertices, layer.outputs
-        if (steps := self.builder.steps) is not None:
+        vertices = self.builder.vertices
+        outputs = layer.outputs
+        steps = self.builder.steps
+        if steps is not None:
             layer = time_distributed(layer, steps)
             sources = tuple(VertexRef(one.vertex, (steps, *one.shape)) for one in sources)
         vertices.append(

@@ -59,5 +59,6 @@ def _uniform(bits: npt.NDArray[np.uint32]) -> Doubles:
 def _normal(seed: int, index: int, count: int) -> Doubles:
     """Return `count` standard normal samples (Box and Muller 1958)."""
     uniforms = (_uniform(random_words(seed, WEIGHTS_STREAM, index, count + count % 2)) + 1) / 2
-    radius, angle = np.sqrt(-2 * np.log(uniforms[::2])), 2 * np.pi * uniforms[1::2]
+    radius = np.sqrt(-2 * np.log(uniforms[::2]))
+    angle = 2 * np.pi * uniforms[1::2]
     return np.stack((radius * np.cos(angle), radius * np.sin(angle)), axis=1).reshape(-1)[:count]

@@ -17,7 +17,7 @@ from pydantic import (
 
 from paramserver.config import RowsSpec, Section, SparseOptimizer, field_error, format_first_error
 from paramserver_kernels.engine.activations import ACTIVATIONS
-from paramserver_kernels.engine.window import Pair, Window
+from paramserver_kernels.engine.window import Pair, SlidingWindow
 
 ActivationName = Literal[
     "identity", "relu", "leaky_relu", "elu", "softplus", "tanh", "hardtanh", "sigmoid", "gelu",
@@ -409,7 +409,7 @@ class LayerConfig(Section):
         """Serialize the layer, omitting unset keys."""
         return {key: value for key, value in self if value is not None}
 
-    def window(self, input_size: Pair) -> tuple[Window, Pair]:
+    def window(self, input_size: Pair) -> tuple[SlidingWindow, Pair]:
         """Return the convolution or pooling window for an input of (height, width).
 
         The second result is the extra padding that `padding = "same"` adds only at the bottom and on
@@ -419,15 +419,16 @@ class LayerConfig(Section):
             KernelError: The window is larger than the padded input.
         """
         if self.kernel_size is None:
-            return Window(input_size, input_size), (0, 0)
-        pooling, is_1d = "pool" in self.type, "1d" in self.type
+            return SlidingWindow(input_size, input_size), (0, 0)
+        pooling = "pool" in self.type
+        is_1d = "1d" in self.type
 
         def pair(value: Pair | None, default: Pair, height_1d: int) -> Pair:
             first, last = value or default
             return (height_1d, last) if is_1d else (first, last)
 
         size = pair(self.kernel_size, (1, 1), 1)
-        window = Window(
+        window = SlidingWindow(
             size,
             pair(self.stride, size if pooling else (1, 1), 1),
             pair(self.padding if self.padding != "same" else None, (0, 0), 0),

@@ -33,7 +33,7 @@ from nodes.builtin.models.graph import (
 )
 from nodes.builtin.models.initialization import initialize
 from nodes.builtin.models.layers.interface import BaseLayer, Shape, Weight
-from nodes.builtin.models.layers.merging import Slice
+from nodes.builtin.models.layers.merging import SliceLayer
 from nodes.builtin.models.layers.sparse import SparseLayer
 from nodes.errors import ModelError
 from paramserver.base import Floats
@@ -177,7 +177,8 @@ class Model:
 
     def predictions(self, outputs: npt.NDArray[Any]) -> npt.NDArray[Any]:
         """Return `outputs` [rows, width] with the sigmoid applied to binary cross-entropy logits."""
-        predictions, start = outputs, 0
+        predictions = outputs
+        start = 0
         for head in self.heads:
             part = slice(start, start + head.source.size)
             start = part.stop
@@ -300,7 +301,8 @@ class Model:
     def initial_weights(self, seed: int) -> Floats:
         """Return the initial weights, float32 [size], which depend only on `seed`."""
         flat = np.empty(self.size, np.float32)
-        init, scale = self.config.init, self.config.init_scale
+        init = self.config.init
+        scale = self.config.init_scale
         random_count: Counter[int] = Counter()
         groups = [(vertex.layer_index, vertex.layer.weights) for vertex in self.vertices]
         groups.append((len(self.config.layers), self.extras))
@@ -338,9 +340,10 @@ class Model:
                 f"model.inputs: have {sum(sizes)} elements in total, but the data has "
                 f"{self.inputs} features"
             )
-        sources, start = {}, 0
+        sources = {}
+        start = 0
         for (name, shape), size in zip(self.config.inputs.items(), sizes, strict=True):
-            part = Slice((self.inputs,), 0, start, start + size)
+            part = SliceLayer((self.inputs,), 0, start, start + size)
             data = VertexRef(INPUT_VERTEX, (self.inputs,))
             builder.vertices.append(
                 Vertex(name, "slice", part, (data,), frozen=False, layer_index=0)

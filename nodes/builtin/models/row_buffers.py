@@ -66,8 +66,10 @@ class RowBuffers:
             True if the buffers were replaced. The caller must then discard its recorded launches, which
             still refer to the old buffers.
         """
-        batch, (max_entries, max_distinct) = sparse.batch, self._capacity
-        entries, self._distinct = len(batch.indices), len(batch.ids)
+        batch = sparse.batch
+        max_entries, max_distinct = self._capacity
+        entries = len(batch.indices)
+        self._distinct = len(batch.ids)
         grows = entries > max_entries or self._distinct > max_distinct
         if grows:
             self._engine.wait()
@@ -105,7 +107,8 @@ class RowBuffers:
         return gradients
 
     def _allocate(self, entries: int, distinct: int) -> None:
-        engine, dims = self._engine, self._dims
+        engine = self._engine
+        dims = self._dims
         self._capacity = (-1, -1)  # nothing fits if one of these allocations fails
         self._indices = engine.staging((entries,), np.int32)
         self._values = engine.staging((entries,))

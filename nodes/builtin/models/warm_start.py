@@ -53,8 +53,10 @@ def warm_start(
         ModelError: The file is unreadable, no tensor matches, or a matching tensor is not finite.
     """
     file = _open(path)
-    base = pretrained.schema if (pretrained := describe_pretrained(file)) else None
-    classes, features = schema.labels, _match_features(model, path, base, schema)
+    pretrained = describe_pretrained(file)
+    base = pretrained.schema if pretrained else None
+    classes = schema.labels
+    features = _match_features(model, path, base, schema)
     known = _class_indices(base, schema)
     reconstructs = bool(features and pretrained and (pretrained.keys or {}).get("reconstruct"))
     reconstructs &= (schema.task, schema.outputs) == ("regression", schema.features)
@@ -82,10 +84,12 @@ def warm_start(
                 order = features[tensor.name][0]
                 values = np.where(order[:, None] >= 0, values[order], np.float32(0))
             target = weights[tensor.span].reshape(tensor.shape)
-            if (axis := axes.get(tensor.name, -1)) < 0:
+            axis = axes.get(tensor.name, -1)
+            if axis < 0:
                 target[...] = values
                 continue
-            target, values = np.moveaxis(target, axis, 0), np.moveaxis(values, axis, 0)
+            target = np.moveaxis(target, axis, 0)
+            values = np.moveaxis(values, axis, 0)
             if reconstructs:
                 target[...] = 0.0
             elif model.positions == 1:  # the logits of a multi-label model are independent
@@ -198,7 +202,8 @@ def _match_features(
     """
     if base is None or base.tabular is None or schema.tabular is None:
         return {}
-    old, new = _feature_names(base), _feature_names(schema)
+    old = _feature_names(base)
+    new = _feature_names(schema)
     if old == new:
         return {}
     index = {name: row for row, name in enumerate(old)}
@@ -209,12 +214,14 @@ def _match_features(
     for name in (name for name in new if name not in index):
         index[name] = next((row for start, row in others.items() if name.startswith(start)), -1)
     rows = np.array([index[name] for name in new], np.intp)
-    shared, matches = (rows >= 0).any(), {}
+    shared = (rows >= 0).any()
+    matches = {}
     for vertex, tensors in zip(model.vertices, model.vertex_tensors, strict=False):
         if all(source.vertex != INPUT_VERTEX for source in vertex.sources):
             continue
         # A time-distributed layer is narrower than the input, and so has no row for each feature.
-        if isinstance(layer := unwrap(vertex.layer), Dense) and layer.width == model.inputs:
+        layer = unwrap(vertex.layer)
+        if isinstance(layer, Dense) and layer.width == model.inputs:
             # If no feature is shared, a width of -1 matches no tensor, so the layer keeps its random
             # initial weights.
             matches[tensors[0].name] = rows, len(old) if shared else -1
@@ -243,7 +250,7 @@ def _moved_fields(model: Model, base: Schema | None, schema: Schema) -> list[str
 
 
 def _class_indices(base: Schema | None, schema: Schema) -> dict[str, int]:
-    """Return the index of each class of the file's model by name, or nothing to match by position.
+    """Map the pretrained model's class names to indices. An empty result means matching by position.
 
     Classes are matched by position if the file was written by another program, or if only one side has
     names for them.
@@ -260,7 +267,8 @@ def _class_axes(model: Model) -> dict[str, int]:
     """Find the tensors that have one entry per class, and return their class axis by tensor name."""
     axes: dict[str, int] = {}
     for index, vertex in enumerate(model.vertices):
-        tensors, layer = model.vertex_tensors[index], unwrap(vertex.layer)
+        tensors = model.vertex_tensors[index]
+        layer = unwrap(vertex.layer)
         if isinstance(layer, Dense) and index in model.output_vertices:
             axes |= {tensor.name: len(tensor.shape) - 1 for tensor in tensors}
         elif isinstance(layer, DenseEmbedding) and model.positions > 1:

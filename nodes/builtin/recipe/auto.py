@@ -56,7 +56,8 @@ def infer_recipe(
     Raises:
         DataError: The file is unreadable or plain text, or its label column is ambiguous.
     """
-    config, solves = recipe.data, recipe.train.solver is not None
+    config = recipe.data
+    solves = recipe.train.solver is not None
     if config.kind == "images":
         with local_sources(resolve_paths(config)) as local:
             document = infer_directory_recipe(local, given, base)
@@ -95,13 +96,15 @@ def infer_recipe(
     if dataset.schema.image_spans and dataset.scale != 1 and not own_model:  # arrays of pixels
         return image_recipe(dataset, given, data)
     if dataset.schema.ids is None:
-        size, patience = DataSize.of(dataset), PATIENCE
+        size = DataSize.of(dataset)
+        patience = PATIENCE
         document = {
             "model": default_model(size, deterministic=solves),
             "train": default_training(size, recipe.scheduled_train, own_model=own_model),
         }
     else:
-        data["sparse"], patience = True, sparse_defaults.PATIENCE
+        data["sparse"] = True
+        patience = sparse_defaults.PATIENCE
         measured = sparse_defaults.IdSize.of(dataset)
         continues = base is not None and base.schema.ids is not None
         document = sparse_defaults.sparse_recipe(
@@ -257,7 +260,8 @@ def _infer_label_keys(
     """
     from nodes.builtin.data.tabular.task_inference import summarize_label  # slow to import
 
-    task, infer = config.task, not {"data.task", "data.classes"} & set(given)
+    task = config.task
+    infer = not {"data.task", "data.classes"} & set(given)
     with suppress_echo():
         label = summarize_label(config, strict=infer)
     last = "" if "data.label" in given else " (the last column; --label selects another)"

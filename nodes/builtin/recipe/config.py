@@ -42,7 +42,8 @@ MAX_BATCH_SIZE = 1 << 20
 DEFAULT_BATCH_SIZE = 128
 MAX_CLASS_WEIGHT = 1e9
 DEFAULT_ROW_SLICES = 4
-DEFAULT_SOLVER_EPOCHS, DEFAULT_SOLVER_LOCAL_STEPS = 500, 20
+DEFAULT_SOLVER_EPOCHS = 500
+DEFAULT_SOLVER_LOCAL_STEPS = 20
 SolverName = Literal["lbfgs", "cg", "line_gradient_descent"]
 MODE_ALIASES: dict[str, tuple[Mode, Consistency]] = {
     "diloco": ("diloco", "asp"),
@@ -278,7 +279,8 @@ class Recipe(RunSettings, _LeadingKeys):
     LOCATION_KEYS: ClassVar[str] = rf"{RunSettings.LOCATION_KEYS}|data\.({'|'.join(PATH_KEYS)})$"
     MUTABLE_KEYS: ClassVar[str] = (
         rf"{RunSettings.MUTABLE_KEYS}|early_stopping\.|staleness$|pretrain\.(learning_rate|momentum)$"
-        r"|follow\.(poll|settle)$|data\.on_error$"
+        r"|follow\.(poll|settle|guard|fail_on_data_loss|max_bad_fraction|ignored_columns)$"
+        r"|data\.on_error$"
         r"|train\.(epochs|batch_size|learning_rate|warmup|momentum|beta1|beta2|decay|epsilon"
         r"|weight_decay|l1|reset_every|pull_every|clip_value|clip_norm)(\.|$)"
     )
@@ -324,7 +326,9 @@ class Recipe(RunSettings, _LeadingKeys):
 
     def _rules(self) -> Iterator[tuple[str, object, str]]:
         """Yield each rule for combining keys as (key at fault, whether the rule is broken, message)."""
-        train, pretrain, mode = self.train, self.pretrain, self.mode
+        train = self.train
+        pretrain = self.pretrain
+        mode = self.mode
         excludes = "cannot be combined with"
         if self.follow.enabled:
             yield from self._follow_rules()
@@ -339,7 +343,8 @@ class Recipe(RunSettings, _LeadingKeys):
             yield "train.solver", train.solver, f"{excludes} sparse layers: remove it"
             yield "pretrain.method", pretrain.method, f"{excludes} sparse layers: remove it"
         for key, required in (("consistency", "bsp"), ("mode", "gradient")):
-            other, requires = getattr(self, key) != required, f'requires {key} = "{required}"'
+            other = getattr(self, key) != required
+            requires = f'requires {key} = "{required}"'
             yield "train.solver", train.solver and other, requires
             remedy = "otherwise remove it and set pretrain.k"
             yield "pretrain.persistent", pretrain.persistent and other, f"{requires}: {remedy}"

@@ -18,25 +18,36 @@ from nodes.builtin.recipe.config import TrainConfig
 STEPS_PER_EPOCH = 50
 """The default batch size is chosen so that an epoch has about this many steps."""
 BATCH_RANGE = (8, 256)
-LARGE_ROWS, LARGE_BATCH = 500_000, 1024
-MAX_EPOCHS, MIN_EPOCHS = 30, 2
-MIN_STEPS, MAX_TINY_EPOCHS = 400, 200
-"""A dataset of a few minibatches gets more epochs, to take this many steps."""
+LARGE_ROWS = 500_000
+LARGE_BATCH = 1024
+MAX_EPOCHS = 30
+MIN_EPOCHS = 2
+MIN_STEPS = 400
+"""The number of steps that a tiny dataset should reach by training for more epochs."""
+MAX_TINY_EPOCHS = 200
+"""The most epochs that a tiny dataset gets in order to reach `MIN_STEPS`."""
 MAX_EXAMPLES = 10_000_000
 """Large data gets fewer epochs, so that it trains on about this many examples."""
 PATIENCE = 10
-WIDE_FEATURES, WIDE_ROWS_PER_FEATURE = 1000, 50
-"""Data with more features and fewer rows, such as text, gets one hidden layer, with dropout."""
-WIDE_DROPOUT, WIDE_EPOCHS = 0.2, 15
+WIDE_FEATURES = 1000
+"""The fewest features of wide data, such as text, which gets one hidden layer with dropout."""
+WIDE_ROWS_PER_FEATURE = 50
+"""The most training rows per feature with which data still counts as wide."""
+WIDE_DROPOUT = 0.2
+WIDE_EPOCHS = 15
 MAX_FIRST_LAYER = 1 << 23
 """The most weights of the first layer, unless it would have fewer than `MIN_UNITS`."""
-MIN_UNITS, MAX_UNITS = 16, 512
-L1_PRIOR, MAX_L1 = 2.5, 0.004
-"""The L1 penalty relative to the summed loss, and the upper limit of the resulting ``train.l1``.
+MIN_UNITS = 16
+MAX_UNITS = 512
+L1_PRIOR = 2.5
+"""The L1 penalty relative to the summed loss.
 
 Training minimizes the mean loss, so ``train.l1`` shrinks as the number of rows grows.
 """
-RATE_SCALE, MAX_RATE = 0.025, 0.01
+MAX_L1 = 0.004
+"""The upper limit of the default ``train.l1``."""
+RATE_SCALE = 0.025
+MAX_RATE = 0.01
 FINAL_RATE = 0.02
 """The learning rate at the end of the schedule, relative to its start."""
 UNKNOWN_MODEL_RATE = 0.002
@@ -121,8 +132,10 @@ def default_training(size: DataSize, given: TrainConfig, *, own_model: bool) -> 
     l1 *= 2 if size.task == "regression" else 1  # the squared error's gradient has this factor
     l1 /= size.outputs if size.task == "multilabel" else 1  # its loss is a mean over the classes
     if own_model:
-        rate, l1 = min(rate, UNKNOWN_MODEL_RATE), 0.0
-    start, end = round_setting(rate), round_setting(rate * FINAL_RATE)
+        rate = min(rate, UNKNOWN_MODEL_RATE)
+        l1 = 0.0
+    start = round_setting(rate)
+    end = round_setting(rate * FINAL_RATE)
     schedule = {"kind": "cosine", "start": start, "end": end, "steps": steps}
     return {**chosen, "optimizer": "adam", "learning_rate": schedule, "l1": round_setting(l1)}
 

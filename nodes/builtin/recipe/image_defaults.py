@@ -27,7 +27,9 @@ It is too small to move an object out of the image.
 """
 MIN_VALIDATED_FILES = 1000
 """With fewer files, a validation split is too noisy to choose an epoch by."""
-MIN_EPOCHS, USUAL_EPOCHS, MAX_EPOCHS = 3, 15, 100
+MIN_EPOCHS = 3
+USUAL_EPOCHS = 15
+MAX_EPOCHS = 100
 MIN_STEPS = 1000
 """Small data gets more than `USUAL_EPOCHS`, to take this many steps."""
 TARGET_EXAMPLES = 300_000
@@ -60,7 +62,8 @@ def image_recipe(dataset: Dataset, given: Collection[str], data: dict[str, Any])
         given: The dotted keys that the user set.
         data: The keys of the section `data` that have been inferred so far.
     """
-    rows, data = dataset.examples, dict(data)
+    rows = dataset.examples
+    data = dict(data)
     if rows < 1000:
         batch_size = 16
     elif rows < 10_000:
@@ -116,7 +119,9 @@ def _layers(schema: Schema, *, dropout: bool) -> list[Layer]:
     if spans == ((0, schema.shape),):
         return [*_convolutions(schema.shape, dropout=dropout), {}]
     layers: list[Layer] = []
-    branches, others, end = [], [], 0
+    branches = []
+    others = []
+    end = 0
     for index, (start, shape) in enumerate((*spans, (schema.features, ()))):
         if end < start:
             others.append(f"features{index}")
@@ -141,9 +146,11 @@ def _convolutions(shape: tuple[int, ...], *, dropout: bool) -> list[Layer]:
     They include no batch normalization, which would make the model depend on the number of workers.
     """
     layers: list[Layer] = []
-    size, depth = list(shape[-2:]), 0
+    size = list(shape[-2:])
+    depth = 0
     while not layers or max(size) >= MIN_SIDE:
-        filters, depth = FILTERS[min(depth, len(FILTERS) - 1)], depth + 1
+        filters = FILTERS[min(depth, len(FILTERS) - 1)]
+        depth = depth + 1
         layers.append({"type": "conv2d", "filters": filters, "kernel_size": 3, "padding": 1})
         window = [2 if side >= MIN_SIDE else 1 for side in size]
         if max(window) > 1:

@@ -103,13 +103,16 @@ def load_recipe(
     """
     flags = dict(flags or {})
     follows = _asks_to_follow(sets, flags, environ)
+    # Each override, whether a text of `--set` or a flag, is mapped to the key that it sets.
+    keys = {text: text.partition("=")[0].strip() for text in sets}
+    keys |= {key: key for key, value in flags.items() if value is not None}
     if isinstance(recipe, Mapping):
-        name, document, stem = "recipe", dict[str, Any](recipe), "recipe"
+        name = "recipe"
+        document = dict[str, Any](recipe)
+        stem = "recipe"
     else:
-        given = {key for key, value in flags.items() if value is not None}
-        given |= {text.partition("=")[0].strip() for text in sets}
         name, document, stem = _resolve(
-            str(recipe), is_data="data.source" in given, follows=follows
+            str(recipe), is_data="data.source" in keys.values(), follows=follows
         )
     model_override = {"model": model.model_dump(mode="json")} if model is not None else {}
     if "model" in document:
@@ -119,15 +122,11 @@ def load_recipe(
     restarts = resumed is not None and resumed.follow.enabled
     if resumed is not None and restarts:
         document = _with_defaults(document, resumed.model_dump(mode="json", include=INFERRED))
-    keys = {text: text.partition("=")[0].strip() for text in sets}
-    keys |= {key: key for key, value in flags.items() if value is not None}
     # An override of one layer, such as `model.layers.1.frozen`, must wait until there are layers.
-    has_layers = (
-        "model" in document or model_override or {"model", "model.layers"} & {*keys.values()}
-    )
-    late = {
-        one: key for one, key in keys.items() if not has_layers and key.startswith("model.layers.")
-    }
+    sets_layers = "model" in keys.values() or "model.layers" in keys.values()
+    late: dict[str, str] = {}
+    if "model" not in document and model is None and not sets_layers:
+        late = {one: key for one, key in keys.items() if key.startswith("model.layers.")}
 
     def without_model(**placeholders: dict[str, Any]) -> LoadedConfig[Recipe]:
         """Load the keys that are known so far, with a placeholder for a model that is inferred."""
@@ -155,38 +154,35 @@ def load_recipe(
             document["data"] = {**document.get("data", {}), "source": local.kind}
         preliminary = without_model()
     weights = None if restarts else _with_model_file(preliminary.config.model).weights
-    if (base := read_pretrained(weights)) is not None:
+    base = read_pretrained(weights)
+    if base is not None:
         inherited = _inherited_keys(base, preliminary)
         document["data"] = {**inherited, **document.get("data", {})}
         preliminary = without_model()
-    if "model" not in document:
-        from nodes.builtin.recipe.auto import infer_recipe, infer_task  # slow to import
-
-        given = {
-            key
-            for key, source in preliminary.provenance.items()
-            if source != DEFAULT
-            and not (source == name and key.startswith("model."))  # placeholder
-        } | {*late.values()}
-        known = with_absolute_paths(preliminary.config)
-        infer = infer_recipe
-        if first_file is not None:
-            from nodes.builtin.recipe.follow_defaults import infer_follow_recipe
-
-            infer = infer_follow_recipe
-            data = known.data.model_copy(update={"path": first_file})
-            known = known.model_copy(update={"data": data})
-        inferred: dict[str, Any] = (
-            {"data": infer_task(known.data, given)[0], "model": {"layers": [{}]}}
-            if data_only
-            else infer(known, given, base, own_model=model is not None)
+    if first_file is not None:
+        data = preliminary.config.data.model_copy(update={"path": first_file})
+        preliminary = preliminary._replace(
+            config=preliminary.config.model_copy(update={"data": data})
         )
-        if known.train.solver is not None:
-            inferred["train"] = {}  # the inferred keys apply only to optimizers
+    if "model" not in document:
+        given = _given_keys(preliminary, name) | set(late.values())
+        inferred = _infer_sections(
+            preliminary.config,
+            given,
+            base,
+            follows=first_file is not None,
+            data_only=data_only,
+            own_model=model is not None,
+        )
         for section in inferred:
             inferred[section] |= document.get(section, {})
         others = {key: document[key] for key in document if key not in inferred}
         document = {**inferred, **others, **model_override}
+    elif first_file is not None and base is None:
+        from nodes.builtin.recipe.follow_defaults import column_keys
+
+        columns = column_keys(with_absolute_paths(preliminary.config), chooses_model=False)
+        document = _with_defaults(document, {"data": columns})
     loaded = layers(document={"name": stem, **document}, sets=sets, flags=flags)
     if not isinstance(recipe, Mapping):
         check_protected_keys(loaded, name)
@@ -197,11 +193,57 @@ def load_recipe(
     if "name" not in document:
         provenance["name"] = DEFAULT
     config = with_absolute_paths(config)
-    return LoadedConfig(_with_same_weights(config, resumed) if resumed else config, provenance)
+    if resumed is not None:
+        config = _with_same_weights(config, resumed)
+    return LoadedConfig(config, provenance)
+
+
+def _given_keys(loaded: LoadedConfig[Recipe], name: str) -> set[str]:
+    """Return the keys that the user has set, for a recipe ``name`` that has a placeholder model."""
+    given = set()
+    for key, source in loaded.provenance.items():
+        is_placeholder = source == name and key.startswith("model.")
+        if source != DEFAULT and not is_placeholder:
+            given.add(key)
+    return given
+
+
+def _infer_sections(
+    recipe: Recipe,
+    given: set[str],
+    base: Pretrained | None,
+    *,
+    follows: bool,
+    data_only: bool,
+    own_model: bool,
+) -> dict[str, Any]:
+    """Infer a recipe's missing keys from its data, which is a first file if the run ``follows``.
+
+    `load_recipe` describes ``data_only``, and `infer_recipe` the other arguments.
+    """
+    from nodes.builtin.recipe.auto import infer_recipe, infer_task  # slow to import
+
+    known = with_absolute_paths(recipe)
+    infer = infer_recipe
+    if follows:
+        from nodes.builtin.recipe.follow_defaults import infer_follow_recipe
+
+        infer = infer_follow_recipe
+    inferred: dict[str, Any]
+    if data_only:
+        inferred = {"data": infer_task(known.data, given)[0], "model": {"layers": [{}]}}
+    else:
+        inferred = infer(known, given, base, own_model=own_model)
+    if known.train.solver is not None:
+        inferred["train"] = {}  # the inferred keys apply only to optimizers
+    return inferred
 
 
 def _with_same_weights(recipe: Recipe, resumed: Recipe) -> Recipe:
-    """Replace a run's directory in `model.weights` by its file, even if that run has been deleted."""
+    """Return ``recipe`` with the `model.weights` file of ``resumed``, if it names that file's folder.
+
+    Unlike `_with_model_file`, this works even if the folder has been deleted.
+    """
     weights = resumed.model.weights
     if weights is None or weights.parent != recipe.model.weights:
         return recipe
@@ -226,22 +268,24 @@ def _asks_to_follow(
 def _with_defaults(
     document: dict[str, Any], defaults: Mapping[str, dict[str, Any]]
 ) -> dict[str, Any]:
-    """Return a recipe document with the keys of some sections filled in, where it lacks them."""
+    """Return a copy of a recipe document in which missing keys are taken from ``defaults``."""
     merged = dict(document)
     for section, keys in defaults.items():
-        if isinstance(own := document.get(section, {}), dict):  # or else validation reports it
+        own = document.get(section, {})
+        if isinstance(own, dict):  # or else validation reports it
             merged[section] = keys | own
     return merged
 
 
 def _inherited_keys(base: Pretrained, loaded: LoadedConfig[Recipe]) -> dict[str, Any]:
-    """Return the `data` keys that a recipe leaves to the model that it fine-tunes.
+    """Return the `data` keys that a recipe inherits from the model that it fine-tunes.
 
     Raises:
         ConfigurationError: That model was trained on a query, and the recipe has none. A model file
             may come from anyone, so nothing in it is run unless the user asks for it.
     """
-    data, query = loaded.config.data, base.keys["sql"] if base.keys else None
+    data = loaded.config.data
+    query = base.keys["sql"] if base.keys else None
     if query and data.sql is None and data.kind in TABULAR_FORMATS:
         raise ConfigurationError(
             "model.weights: was trained on the result of a query, which is never run implicitly: add "
@@ -257,7 +301,8 @@ def check_momentum_is_used(loaded: LoadedConfig[Recipe], name: str) -> None:
 
     A momentum in the recipe file `name` is allowed, so that `--set train.optimizer=adam` works.
     """
-    train, source = loaded.config.train, loaded.provenance["train.momentum"]
+    train = loaded.config.train
+    source = loaded.provenance["train.momentum"]
     ignored = train.momentum and train.optimizer not in MOMENTUM_OPTIMIZERS
     if ignored and source not in (name, DEFAULT):
         raise ConfigurationError(
@@ -281,9 +326,10 @@ def _resolve(
     if is_data_path(path) or (follows and not path.suffix):
         if (path / RECIPE_FILE).is_file():
             _reject_run_directory(path)
-        source = {"source": infer_source(path) or "images"} if path.is_dir() and not follows else {}
-        name = sanitize_name(dataset_name(path))
-        return str(path), {"data": {"path": str(path), **source}}, name
+        data = {"path": str(path)}
+        if path.is_dir() and not follows:
+            data["source"] = infer_source(path) or "images"
+        return str(path), {"data": data}, sanitize_name(dataset_name(path))
     if path.suffix.lower() in UNSUPPORTED_SUFFIXES and path.is_file():
         raise ConfigurationError(f"{path}: {UNSUPPORTED_SUFFIXES[path.suffix.lower()]}")
     if path.suffix.lower() in SUFFIXES or "/" in recipe or path.exists():

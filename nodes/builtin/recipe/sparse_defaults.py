@@ -24,7 +24,8 @@ from nodes.builtin.recipe.dense_defaults import (
 )
 from paramserver.config import KEY_BYTES, MAX_PUSH_BYTES
 
-BATCH_RANGE, LARGE_BATCH = (32, 1024), 4096
+BATCH_RANGE = (32, 1024)
+LARGE_BATCH = 4096
 MAX_EPOCHS = 15
 MAX_WARM_START_EPOCHS = 3
 """The default limit for a warm start. More passes over one day's data would outweigh all earlier data,
@@ -46,7 +47,8 @@ Seeing each example k times multiplies AdaGrad's gradients by k, and its accumul
 pass therefore gets as far with sqrt(k) times the rate and a k-th of the prior. A number, or one of many
 classes, tells more per example, and does better in a single pass without that correction.
 """
-EMBEDDING_UNITS, EMBEDDING_RATE = 16, 0.02
+EMBEDDING_UNITS = 16
+EMBEDDING_RATE = 0.02
 SAMPLE_ROWS = 1024
 
 
@@ -126,7 +128,8 @@ def _schedule(size: IdSize, given: TrainConfig, *, continues: bool) -> dict[str,
 
     The batches are larger than for dense data, because each step of a sparse model costs more.
     """
-    rows, least = size.dense.rows, given.microbatches or 1
+    rows = size.dense.rows
+    least = given.microbatches or 1
     batch_size = 1 << max(round(math.log2(rows / STEPS_PER_EPOCH)), 0)
     batch_size = min(max(batch_size, BATCH_RANGE[0]), BATCH_RANGE[1])
     row_bytes = KEY_BYTES + 4 * size.dense.outputs

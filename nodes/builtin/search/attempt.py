@@ -34,11 +34,11 @@ from paramserver.errors import (
     StorageFailed,
     TryAgain,
 )
+from paramserver.launch import partition_cores
 from paramserver.monitor import ProgressDisplay
-from paramserver.peer import partition_cores
+from paramserver.operating_system import allowed_cores, pin
 from paramserver.scheduler import RunDocument
 from paramserver.training import Event, Result, new_run_name, read_validation, set_aside
-from paramserver_kernels.operating_system import allowed_cores, pin
 
 TRIALS_DIR = "trials"
 _MODELS = re.compile(r"\.?(model|best|best-epoch-[0-9.]+)\.safetensors(\.part|\.dense)?")
@@ -135,7 +135,9 @@ class Attempt(ProgressDisplay):
     pruned_at: tuple[int, float] | None = None
 
     def __post_init__(self) -> None:
-        trial, recipe, directory = self.trial, self.recipe, self.directory
+        trial = self.trial
+        recipe = self.recipe
+        directory = self.directory
         checkpoint = checkpoint_of(directory)
         name = new_run_name(f"{recipe.name[:48]}-trial{trial.number}")
         self._result = Result(checkpoint.spec.name if checkpoint else name, recipe.name)
@@ -182,7 +184,8 @@ class Attempt(ProgressDisplay):
                 with abortable:
                     self._session.prepare(self.recipe, dataset=dataset, slot=slot)
                 self._cleanup = stack.pop_all()
-            name, arguments = self._result.run, (self._train, dataset)
+            name = self._result.run
+            arguments = (self._train, dataset)
             threading.Thread(target=copy_context().run, args=arguments, name=name).start()
 
     def _train(self, dataset: Dataset) -> None:
@@ -225,19 +228,22 @@ class Attempt(ProgressDisplay):
             TryAgain: The attempt was stopped or lost its peers, so the trial has no outcome yet.
             ParamserverError: The attempt failed for a reason that would affect other trials too.
         """
-        result, metric = self._result, self.recipe.early_stopping.metric
+        result = self._result
+        metric = self.recipe.early_stopping.metric
         scores = zip(
             result.history.get("epoch", ()), result.history.get(f"val_{metric}", ()), strict=False
         )
         curve = {epoch: one for epoch, one in scores if one is not None and is_compared(epoch)}
         trial = replace(self.trial, epochs=result.epochs, seconds=result.seconds, curve=curve)
         if self._error is None and result.status == "done":
-            if (metrics := self._model_metrics()) is None:
+            metrics = self._model_metrics()
+            if metrics is None:
                 return replace(trial, status="failed", error="it ended before its first validation")
             score = metrics[metric] if metric == self.metric else self._model_score
             if score is None:
                 return replace(trial, status="failed", error=f"its model has no {self.metric}")
-            loss, test = metrics["loss"], scalar_metrics(result.metrics)
+            loss = metrics["loss"]
+            test = scalar_metrics(result.metrics)
             return replace(trial, status="done", score=score, loss=loss, test=test)
         if self.pruned_at is not None:
             last, score = self.pruned_at

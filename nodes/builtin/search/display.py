@@ -30,7 +30,10 @@ class Display:
     """
 
     def __init__(self, trials: int, metric: str, *, maximize: bool, live: bool) -> None:
-        self._trials, self._metric, self._maximize, self._live = trials, metric, maximize, live
+        self._trials = trials
+        self._metric = metric
+        self._maximize = maximize
+        self._live = live
         self._written_at = self._drawn_at = time.monotonic()
         self._notes: set[str] = set()
 

@@ -14,14 +14,14 @@ from pydantic import TypeAdapter
 from nodes.builtin.search.records import Settings, Trial
 from paramserver.base import StoredFormat, open_file
 from paramserver.errors import NotReady, UserError
-from paramserver_kernels.operating_system import sync_to_disk
+from paramserver.operating_system import sync_to_disk
 
 FORMAT = StoredFormat("paramserver-search", version=3, oldest=3)
 JOURNAL_FILE = "search.jsonl"
 _RECORD = TypeAdapter[Settings | Trial](Settings | Trial)
 
 
-class Journal:
+class SearchJournal:
     """The journal in a search's directory, which the caller has locked.
 
     Attributes:
@@ -63,7 +63,8 @@ class Journal:
         return settings
 
     def _fits(self, trial: Trial, settings: Settings) -> bool:
-        space, params = settings.space, trial.params
+        space = settings.space
+        params = trial.params
         inside = params.keys() == space.keys() and all(params[key] in space[key] for key in space)
         scored = trial.status != "done" or trial.score is not None
         return inside and scored and trial.number <= len(self.trials) + 1

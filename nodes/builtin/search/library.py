@@ -6,15 +6,15 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from nodes.builtin.data.readers.in_memory import InMemoryData
-from nodes.builtin.driver.arguments import (
+from nodes.builtin.api.arguments import (
     RecipeArguments,
     RecipeSource,
     keyword_flags,
     sort_sources,
     source_name,
 )
-from nodes.builtin.driver.notebook import reporting
+from nodes.builtin.api.notebook import reporting
+from nodes.builtin.data.readers.in_memory import InMemoryData
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.search.report import SearchResult
 from nodes.builtin.search.session import SearchSession

@@ -64,7 +64,8 @@ def draw_plot(trials: Sequence[Trial], space: Space, metric: str, curve_metric: 
 def _draw_curves(panel: Any, groups: Groups, metric: str) -> None:
     for name, trials in groups.items():
         for trial in trials:
-            marker, width = "o" if len(trial.curve) == 1 else "", 2.2 if name == "best" else 1.0
+            marker = "o" if len(trial.curve) == 1 else ""
+            width = 2.2 if name == "best" else 1.0
             points = list(trial.curve), list(trial.curve.values())
             panel.plot(*points, marker=marker, linewidth=width, **STYLES[name])
     panel.xaxis.get_major_locator().set_params(integer=True)

@@ -38,7 +38,8 @@ def check_metric(metric: str, dataset: Dataset) -> None:
     """Raise `UserError` unless ``metric`` is defined on the dataset's validation rows."""
     if metric == "loss" or (metric == "accuracy" and dataset.task == "classification"):
         return
-    if metric not in (defined := scalar_metrics(evaluate_validation(dataset, None))):
+    defined = scalar_metrics(evaluate_validation(dataset, None))
+    if metric not in defined:
         raise UserError(
             f"--metric {metric}: not defined for the validation rows of this {dataset.task} task: "
             f"use one of {', '.join(defined)}"
@@ -56,7 +57,8 @@ def find_idle_keys(trials: Iterable[Trial], keys: Iterable[str]) -> list[str]:
     Only trials that are equal in all other keys are compared, so a search that varies several keys at
     random usually allows no conclusion.
     """
-    done, lines = [trial for trial in trials if trial.status == "done"], []
+    done = [trial for trial in trials if trial.status == "done"]
+    lines = []
     for key in keys:
         groups: dict[str, list[Trial]] = {}
         for trial in done:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 
 from nodes.builtin.search.attempt import Attempt, delete_weights, place, trial_directory
 from nodes.builtin.search.display import Display
-from nodes.builtin.search.journal import Journal
+from nodes.builtin.search.journal import SearchJournal
 from nodes.builtin.search.records import Settings, Trial, ranked
 from nodes.builtin.search.study import Study
 from nodes.builtin.search.variants import TrialRecipes
@@ -47,14 +47,16 @@ class SearchRunner:
 
     settings: Settings
     variants: TrialRecipes
-    journal: Journal
+    journal: SearchJournal
     display: Display
     parallel: int
     on_start: Callable[[], None]
 
     def __post_init__(self) -> None:
-        trials, seed = self.journal.trials.values(), self.variants.recipe.seed
-        maximize, rise = self.variants.maximize, self.variants.curves_rise
+        trials = self.journal.trials.values()
+        seed = self.variants.recipe.seed
+        maximize = self.variants.maximize
+        rise = self.variants.curves_rise
         self._study = Study(self.settings, trials, maximize=maximize, seed=seed, curves_rise=rise)
         self._directory = self.journal.path.parent
         self._waiting = [one for one in trials if one.status == "unfinished"]

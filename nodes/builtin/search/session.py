@@ -14,7 +14,7 @@ from nodes.builtin.models.file import MODEL_FILE
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.search.attempt import TRIALS_DIR, trial_directory
 from nodes.builtin.search.display import Display
-from nodes.builtin.search.journal import JOURNAL_FILE, Journal
+from nodes.builtin.search.journal import JOURNAL_FILE, SearchJournal
 from nodes.builtin.search.plot import draw_plot
 from nodes.builtin.search.ranking import EPOCH_METRICS, find_idle_keys
 from nodes.builtin.search.records import Settings, Trial, choose_sampler, ranked
@@ -38,9 +38,14 @@ from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver.training import RESULT_FILE, RUNS, RunDirectory, link, new_run_name
 from paramserver_kernels.errors import KernelError
 
-BEST_RECIPE_FILE, TABLE_FILE, PLOT_FILE = "best.toml", "trials.csv", "search.png"
+BEST_RECIPE_FILE = "best.toml"
+TABLE_FILE = "trials.csv"
+PLOT_FILE = "search.png"
 MAX_PARALLEL = 64
-"""Each running trial has a driver with several threads and sockets in this process."""
+"""The maximum number of trials that run at the same time.
+
+Each running trial has a driver with several threads and sockets in this process.
+"""
 
 
 class SearchSession:
@@ -84,10 +89,11 @@ class SearchSession:
             raise UserError(f"{resume}: not the directory of a search: it has no {JOURNAL_FILE}")
         for package in ("optuna", "matplotlib"):
             import_optional(package, "a search", "search")
-        self.result, self._parallel = result, parallel
+        self.result = result
+        self._parallel = parallel
         self.signals: list[signal.Signals] = []
         self.lock = RunDirectory(self.directory, resuming=resume is not None)
-        self._journal = Journal(self.directory)
+        self._journal = SearchJournal(self.directory)
         self._prepared: tuple[Settings, TrialRecipes] | None = None
 
     def check_unused(self) -> None:
@@ -101,7 +107,8 @@ class SearchSession:
                 f"with --resume {shlex.quote(str(self.directory))}"
             )
         for name in (BEST_FILE, BEST_RECIPE_FILE, TABLE_FILE, PLOT_FILE, RESULT_FILE):
-            if (path := self.directory / name).exists():
+            path = self.directory / name
+            if path.exists():
                 raise UserError(f"{path} would be overwritten: choose another --output")
 
     def create(
@@ -191,8 +198,10 @@ class SearchSession:
         """
         if self._prepared is None:
             raise ValueError("create or resume the search first")
-        (settings, variants), journal = self._prepared, self._journal
-        metric, maximize = settings.metric, variants.maximize
+        settings, variants = self._prepared
+        journal = self._journal
+        metric = settings.metric
+        maximize = variants.maximize
         self.result.metric = metric
         self.result.keys = list(settings.space)
         self._announce(settings, variants)
@@ -242,7 +251,8 @@ class SearchSession:
             echo(f"{recipe.consistency} depends on timing, so a recipe's score varies between runs")
 
     def _write_results(self, settings: Settings, variants: TrialRecipes) -> None:
-        result, recipe = self.result, variants.recipe
+        result = self.result
+        recipe = variants.recipe
         trials = ranked(self._journal.trials.values(), maximize=variants.maximize)
         result.trials = list(map(row_of, trials))
         result.warnings += find_idle_keys(trials, settings.space)
@@ -266,10 +276,13 @@ class SearchSession:
             echo(str(error))
 
     def _write_best(self, best: Trial, variants: TrialRecipes) -> None:
-        result, model = self.result, self.directory / BEST_FILE
-        result.best, result.test_metrics = row_of(best), best.test
+        result = self.result
+        model = self.directory / BEST_FILE
+        result.best = row_of(best)
+        result.test_metrics = best.test
         recipe, _ = variants.build(best.params)
-        result.settings, document = recipe.dump(), recipe.dump_explicit()
+        result.settings = recipe.dump()
+        document = recipe.dump_explicit()
         document.pop("launch", None)  # the recipe gives the same model wherever it runs
         header = f"# Trial {best.number}: validation {result.metric} {format_score(best.score)}.\n"
         result.recipe_file = self._write(BEST_RECIPE_FILE, (header + to_toml(document)).encode())
@@ -295,7 +308,8 @@ def record_error(result: SearchResult) -> Iterator[None]:
     try:
         yield
     except (ParamserverError, KernelError) as error:
-        result.status, result.error = "failed", str(error)
+        result.status = "failed"
+        result.error = str(error)
         raise
     except Interrupted:
         result.status = "stopped"

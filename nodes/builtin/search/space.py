@@ -95,8 +95,10 @@ def parse_space(over: Mapping[str, object]) -> Space:
 
 
 def _parse(key: str, text: str) -> Dimension:
-    if (match := _RANGE.fullmatch(text)) is None:
-        annotation, parts = annotation_at(Recipe, split_key(key)), _split(text)
+    match = _RANGE.fullmatch(text)
+    if match is None:
+        annotation = annotation_at(Recipe, split_key(key))
+        parts = _split(text)
         if "" in parts:
             raise ValueError("a value is missing: write a list such as 16,32, or a range: 16:64")
         if len(parts) > 1 and any(map(_RANGE.fullmatch, parts)):
@@ -116,7 +118,8 @@ def _parse(key: str, text: str) -> Dimension:
 
 def _split(text: str) -> list[str]:
     """Split a text at the commas that are outside brackets, braces and quotes."""
-    parts, depth = [""], 0
+    parts = [""]
+    depth = 0
     for token in _TOKEN.findall(text):
         if token in ("[", "{"):
             depth += 1

@@ -26,7 +26,7 @@ WARMUP_FRACTION = 0.2
 A low learning rate looks bad early on, even if it wins in the end.
 """
 MAX_DRAWS = 10
-"""The draws that may repeat earlier points before the search falls back to random sampling."""
+"""The number of times that the sampler may repeat an earlier trial before random sampling is used."""
 
 
 class Study:
@@ -53,7 +53,8 @@ class Study:
         curves_rise: bool | None = None,
     ) -> None:
         self._optuna = optuna = import_optional("optuna", "a search", "search")
-        self._settings, self._seed = settings, seed
+        self._settings = settings
+        self._seed = seed
         self._distributions = {key: self._distribution(one) for key, one in settings.space.items()}
         self._open: dict[int, tuple[Any, set[int]]] = {}
         self._tried: set[str] = set()
@@ -74,7 +75,8 @@ class Study:
 
     def ask(self) -> Trial:
         """Return the next trial, with hyperparameter values that no other trial has."""
-        number, space = self._count + 1, self._settings.space
+        number = self._count + 1
+        space = self._settings.space
         with self._quiet():
             if self._settings.sampler == "grid":
                 point = grid_point(space, number - 1)
@@ -107,7 +109,9 @@ class Study:
                 self._study.tell(asked, state=self._optuna.trial.TrialState.PRUNED)
 
     def _sample(self, number: int) -> tuple[Point, Any]:
-        optuna, settings, space = self._optuna, self._settings, self._settings.space
+        optuna = self._optuna
+        settings = self._settings
+        space = self._settings.space
         # A seed per trial, so that a resumed search does not draw the same points again.
         seed = (self._seed * 1_000_003 + number) % 2**32
         self._study.sampler = optuna.samplers.RandomSampler(seed=seed)

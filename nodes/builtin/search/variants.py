@@ -22,7 +22,7 @@ from paramserver.config import COMMAND_LINE, CosineDecay, EarlyStoppingSpec
 from paramserver.errors import ConfigurationError, UserError
 
 DEFAULT_VALIDATION = 0.2
-"""The share of the training rows that ranks the trials, if the recipe holds none out."""
+"""The share of the training rows to hold out for validation, if the recipe has no such split."""
 FEATURE_KEYS = (
     *("standardize", "rescale_pixels", "image_size", "augment", "columns", "drop", "pipeline"),
     "windows_per_epoch",
@@ -75,7 +75,8 @@ def resumed_recipe(
     before = load_recipe(stored, environ={}).config
     document = restorable_keys(before.dump_explicit(), flags)
     recipe = load_recipe(document, sets=sets, flags=flags).config
-    old, new = flatten(before.dump_for_model()), flatten(recipe.dump_for_model())
+    old = flatten(before.dump_for_model())
+    new = flatten(recipe.dump_for_model())
     for key in sorted(old.keys() | new.keys()):
         if old.get(key) != new.get(key):
             raise ConfigurationError(
@@ -156,7 +157,8 @@ class TrialRecipes:
     """
 
     def __init__(self, recipe: Recipe, workers: int, metric: str | None = None) -> None:
-        self.recipe, self._workers = recipe, workers
+        self.recipe = recipe
+        self._workers = workers
         stopping = recipe.early_stopping
         self.metric = metric or stopping.metric
         self.curves_rise = EarlyStoppingSpec(metric=stopping.metric, mode=stopping.mode).maximizes
@@ -216,7 +218,8 @@ class TrialRecipes:
 
         Otherwise the recipe's own epochs and batch size would have an advantage.
         """
-        key, rate = "train.learning_rate.steps", recipe.train.learning_rate
+        key = "train.learning_rate.steps"
+        rate = recipe.train.learning_rate
         if not isinstance(rate, CosineDecay) or _is_within(key, point):
             return {}
         ratio = _count_steps(recipe, dataset) / _count_steps(self.recipe, self.dataset)

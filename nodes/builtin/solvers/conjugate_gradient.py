@@ -80,13 +80,16 @@ class ConjugateGradient:
         ):
             self._previous = step.direction, beta
         else:
-            self._previous, self._steps = None, 0
+            self._previous = None
+            self._steps = 0
         self._slope = step.slope_after
         self._expected_decrease = step.length * step.slope_before
 
     def restart(self) -> bool:
         """Discard the previous direction, and return True if there was one."""
-        previous, self._previous, self._steps = self._previous, None, 0
+        previous = self._previous
+        self._previous = None
+        self._steps = 0
         return previous is not None
 
     def save(self) -> Any:

@@ -91,7 +91,8 @@ class Lbfgs:
 
     def accept(self, step: AcceptedStep, products: Mapping[Pair, float]) -> None:
         """Store the step's correction pair, unless its curvature is too small."""
-        before, after = step.before, step.after
+        before = step.before
+        after = step.after
         new = _CorrectionPair(
             f"{after.position}-{before.position}", f"{after.gradient}-{before.gradient}"
         )

@@ -97,7 +97,9 @@ class LineSearch:
         self.status = self._advance(trial)
 
     def _advance(self, trial: _Trial) -> SearchStatus:
-        start, low, high = self._start, self._low, self._high
+        start = self._start
+        low = self._low
+        high = self._high
         if self._final_trial:
             return SearchStatus.ACCEPTED if trial.value < start.value else SearchStatus.FAILED
         armijo_bound = start.value + SUFFICIENT_DECREASE * trial.step * start.slope
@@ -108,7 +110,8 @@ class LineSearch:
         else:
             if trial.slope * (high.step - low.step) >= 0:
                 self._high = low
-            self._before, self._low = low, trial
+            self._before = low
+            self._low = trial
         return self._choose_step()
 
     def _effective_value(self, objective: float, slope: float) -> float:
@@ -120,7 +123,8 @@ class LineSearch:
         """
         if not math.isfinite(objective) or not math.isfinite(slope):
             return math.inf
-        start, rounding = self._start.value, self.ceiling - self._start.value
+        start = self._start.value
+        rounding = self.ceiling - self._start.value
         change = self.step * (self._start.slope + slope) / 2
         if max(abs(objective - start), abs(change)) <= rounding:
             return start + change
@@ -136,7 +140,8 @@ class LineSearch:
         if self._trials_left == 0 or (closed and self._low is self._start):
             return SearchStatus.FAILED
         if closed or (self._trials_left == 1 and self._low is not self._start):
-            self.step, self._final_trial = self._low.step, True
+            self.step = self._low.step
+            self._final_trial = True
         elif math.isinf(self._high.step):
             self.step = self._extrapolate()
         else:
@@ -153,7 +158,8 @@ class LineSearch:
         )
 
     def _interpolate(self) -> float:
-        low, width = self._low.step, self._high.step - self._low.step
+        low = self._low.step
+        width = self._high.step - self._low.step
         before_last, last = self._widths
         self._widths = last, abs(width)
         if math.isinf(self._high.value):

@@ -38,7 +38,9 @@ class Solver:
     def __init__(
         self, vectors: Vectors, objective: Objective, method: Method, point: Point, prefix: str
     ) -> None:
-        self._vectors, self._objective, self._method = vectors, objective, method
+        self._vectors = vectors
+        self._objective = objective
+        self._method = method
         self._prefix = prefix
         self.point = point
         self.passes = 1
@@ -161,7 +163,8 @@ class Solver:
         Returns:
             True if `point` has moved, and False if a line search failed or the steps ran out.
         """
-        origin, self._saved = self.point, self.live_vectors
+        origin = self.point
+        self._saved = self.live_vectors
         for _ in range(MAX_STEPS_PER_ITERATION):
             step = await self._search(origin)
             if step is None and self._method.restart():
@@ -226,7 +229,8 @@ class Solver:
         Returns:
             The step if the line search accepts it, and None otherwise.
         """
-        position, gradient = f"{self._prefix}x{self._trials}", f"{self._prefix}g{self._trials}"
+        position = f"{self._prefix}x{self._trials}"
+        gradient = f"{self._prefix}g{self._trials}"
         objective = await self._objective.evaluate(position, gradient)
         self.passes += 1
         self._allocated.append(gradient)

@@ -66,10 +66,11 @@ class Accumulation(NamedTuple):
         """
         if passes == 1:
             return [self]
-        first, middle = Accumulation(self.held, 0, True), Accumulation(self.held + 1, 1, True)
+        first = Accumulation(self.held, 0, True)
+        middle = Accumulation(self.held + 1, 1, True)
         last = Accumulation(self.held + 1, self.added + 1, self.keep)
         return [first, *[middle] * (passes - 2), last]
 
 
 ALONE = Accumulation()
-"""The accumulation of a gradient that is downloaded by itself."""
+"""The `Accumulation` of a gradient that is downloaded at once, without being added to another."""

@@ -66,7 +66,9 @@ class RecipeBackend:
             DeviceError: No device matches the configuration, or the device fails its self-test.
         """
         info = select_device(self.config.select, self.config.target_cpu, self.on_progress)
-        self.device, self.kind = info.label, info.kind  # known before the slow compilation
+        # known before the slow compilation
+        self.device = info.label
+        self.kind = info.kind
         self._needs_trial = not info.is_host
         if info.is_host:
             self._use(info)
@@ -75,7 +77,8 @@ class RecipeBackend:
         """Open an engine on a device, unless the previous run used the same device."""
         if self._engine is None or self._engine.info != info:
             config = self.config
-            self.device, self.kind = info.label, info.kind
+            self.device = info.label
+            self.kind = info.kind
             self._engine = open_engine(
                 info.selector, config.memory, autotune=config.tune, on_progress=self.on_progress
             )
@@ -85,7 +88,8 @@ class RecipeBackend:
     ) -> tuple[Compute, str]:
         """Open the run's data and allocate its model on the device; see `Backend.build`."""
         recipe = parse_strict(Recipe, spec.recipe)
-        train, fingerprint = recipe.train, spec.data_fingerprint
+        train = recipe.train
+        fingerprint = spec.data_fingerprint
         location = self.shared_cache or recipe.cluster.shared_cache
         shared = SharedCache(location, fingerprint) if location is not None else None
 

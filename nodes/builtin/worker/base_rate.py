@@ -18,8 +18,10 @@ from nodes.builtin.models.layers.sparse import SparseBag
 from nodes.builtin.models.model import TensorSpec
 from paramserver.base import Doubles, Floats
 
-SAMPLE_ROWS, SAMPLE_VALUES = 1 << 16, 1 << 24
-"""The most rows, and the most values in them, from which the mean of each target is estimated."""
+SAMPLE_ROWS = 1 << 16
+"""The most rows in the sample from which the mean of each target is estimated."""
+SAMPLE_VALUES = 1 << 24
+"""The most feature and target values in the sample, which bounds its memory if rows are wide."""
 
 
 def set_base_rate(
@@ -69,7 +71,8 @@ def _mean_targets(dataset: Dataset) -> Doubles:
     """Return the mean of each target, [outputs], in a random sample of the training rows."""
     fitting = max(SAMPLE_VALUES // (dataset.features + dataset.outputs), 1)
     count = min(dataset.examples, SAMPLE_ROWS, fitting)
-    (x, y), sample_weights = dataset.buffers(count), np.ones(count, np.float32)
+    x, y = dataset.buffers(count)
+    sample_weights = np.ones(count, np.float32)
     dataset.minibatch(0, 0, 0, count, x, y, sample_weights)
     means: Doubles = np.average(y.astype(np.float64), 0, sample_weights)
     return means

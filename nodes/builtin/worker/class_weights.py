@@ -30,7 +30,8 @@ def resolve_class_weights(
         raise ConfigurationError(
             "train.class_weights: applies only to classification with one class per row"
         )
-    names, counts = dataset.schema.labels, dataset.train.class_totals()
+    names = dataset.schema.labels
+    counts = dataset.train.class_totals()
     if isinstance(setting, str):
         weights = 1 / np.where(counts > 0, counts, 1)
     else:

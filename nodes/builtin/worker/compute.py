@@ -94,16 +94,16 @@ class ModelCompute:
         self._class_weights = class_weights
         reads_ahead = has_spare_core and dataset.schema.ids is None
         self._read_ahead = ReadAhead(dataset, seed) if reads_ahead else None
-        held = max(len(dataset.test), len(dataset.validation), 1)
-        held = held if fetch_files is None else EVAL_BATCH_SIZE
-        self._fetch_files, self._test = fetch_files, dataset.test
+        eval_rows = EVAL_BATCH_SIZE
+        if fetch_files is None:  # the sizes of a follow run's later files are unknown
+            eval_rows = min(eval_rows, max(len(dataset.test), len(dataset.validation), 1))
+        self._fetch_files = fetch_files
+        self._test = dataset.test
         self._gradient_chunks = gradient_chunks
         self._splits_to_fit = splits_to_fit
         self._is_full = False
         self._partial: Floats | None = None
-        self._rows = max(
-            -(-max_batch // gradient_chunks), model.max_batch_rows(min(EVAL_BATCH_SIZE, held))
-        )
+        self._rows = max(-(-max_batch // gradient_chunks), model.max_batch_rows(eval_rows))
         self._pass_rows = self._rows
         self._learner = Learner(
             engine,
@@ -119,12 +119,11 @@ class ModelCompute:
         if gradient_chunks > 1:  # the passes of a microbatch take one of them
             spare_vectors -= 1
         self.max_subtree = 1 << max(spare_vectors, 0)
-        wanted = (
-            min(max_batch * local.local_steps, MAX_STAGED_BYTES // (4 * dataset.features))
-            if local
-            else 0
-        )
-        self._x, self._y, self._w = self._buffers(max(self._rows, wanted))
+        staged_rows = 0
+        if local is not None:
+            row_bytes = 4 * dataset.features
+            staged_rows = min(max_batch * local.local_steps, MAX_STAGED_BYTES // row_bytes)
+        self._x, self._y, self._w = self._buffers(max(self._rows, staged_rows))
 
     def _buffers(self, rows: int) -> tuple[Floats, Labels, Floats]:
         """Allocate arrays for the features, the labels and the sample weights of ``rows`` examples."""
@@ -150,7 +149,9 @@ class ModelCompute:
 
     def initial_weights(self, seed: int) -> Floats:
         """Return the model's initial weights for a seed."""
-        return (self._pretraining or self._model).initial_weights(seed)
+        if self._pretraining is not None:
+            return self._pretraining.initial_weights(seed)
+        return self._model.initial_weights(seed)
 
     def gradient(
         self,
@@ -176,7 +177,11 @@ class ModelCompute:
             return self._sum_passes(weights, epoch, start, stop, out, info)
 
     def _passes(self, examples: int) -> int:
-        """Return the number of passes for a microbatch, which gets larger when workers are lost."""
+        """Return the number of passes in which to compute a microbatch with this many ``examples``.
+
+        Microbatches grow when workers are lost. This method then enlarges the device's buffers or, if
+        the device has no room, chooses more passes.
+        """
         rows = -(-examples // self._gradient_chunks)
         if rows <= self._pass_rows or not self._splits_to_fit:
             return self._gradient_chunks
@@ -257,7 +262,9 @@ class ModelCompute:
         rows = len(span)
         if rows > len(self._x):
             self._x, self._y, self._w = self._buffers(rows)
-        x, y, w = self._learner.input_buffer(rows), self._y[:rows], self._w[:rows]
+        x = self._learner.input_buffer(rows)
+        y = self._y[:rows]
+        w = self._w[:rows]
         self._read(split, epoch, span, x, y, w)
         return x, y, w, None
 
@@ -312,19 +319,23 @@ class ModelCompute:
         The minibatches share one host buffer. Before reusing a part of it, the method waits until the
         device has finished reading that part.
         """
-        used = ahead = 0
+        used = 0
+        enqueued = 0
         for span in batches:
             rows = len(span)
-            if used + rows > len(self._x) or ahead == MAX_ENQUEUED_STEPS:
+            if used + rows > len(self._x) or enqueued == MAX_ENQUEUED_STEPS:
                 self._learner.wait()
-                used = ahead = 0
+                used = 0
+                enqueued = 0
             if rows > len(self._x):
                 self._x, self._y, self._w = self._buffers(rows)
             part = slice(used, used + rows)
-            x, y, w = self._x[part], self._y[part], self._w[part]
+            x = self._x[part]
+            y = self._y[part]
+            w = self._w[part]
             self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y, w)
             used += rows
-            ahead += 1
+            enqueued += 1
             yield x, y, BatchPosition(self._seed, epoch, span.start), w
 
     def evaluate(
@@ -343,7 +354,9 @@ class ModelCompute:
             weights = None
             if outputs is not None and np.isfinite(outputs).all():
                 states.append(self._metric_state(outputs, y, w))
-        return replace(total, measured=serialize_state(merge_states(states))) if states else total
+        if not states:
+            return total
+        return replace(total, measured=serialize_state(merge_states(states)))
 
     def _metric_state(
         self, outputs: npt.NDArray[Any], targets: npt.NDArray[Any], w: Floats
@@ -356,7 +369,8 @@ class ModelCompute:
         if schema.task == "regression":
             outputs = self._model.predictions(outputs)
         if schema.target is not None:
-            outputs, targets = schema.target.inverse(outputs), schema.target.inverse(targets)
+            outputs = schema.target.inverse(outputs)
+            targets = schema.target.inverse(targets)
         test = self._test
         return compute_state(schema, outputs, targets, len(test), w if test.weighted else None)
 

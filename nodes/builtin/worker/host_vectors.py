@@ -199,7 +199,8 @@ class HostVectors:
 
         The result is None if the array cannot be mapped, and must be copied instead.
         """
-        if (last := self._last_mapped.get(written)) is not None and last[0] is host:
+        last = self._last_mapped.get(written)
+        if last is not None and last[0] is host:
             return last[1]  # looking up an array's address is slow
         if host.shape != (self._model.size,):
             raise ModelError(f"expected shape ({self._model.size},), got {host.shape}")

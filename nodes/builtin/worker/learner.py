@@ -98,7 +98,8 @@ class Learner:
         sample_weighted: bool = False,
     ) -> None:
         self._engine = engine
-        self._class_weights, self._sample_weighted = class_weights, sample_weighted
+        self._class_weights = class_weights
+        self._sample_weighted = sample_weighted
         self._pretraining = pretraining
         self._model = model
         self._stochastic = model.is_stochastic
@@ -196,8 +197,13 @@ class Learner:
         """
         rows = self._load(x, y, sample_weights, sparse)
         self._seed_rng(0, position)
-        pushed, square_sum = (None, None) if accumulation.keep else (out, self._square_sum)
-        if (transfers := position.microbatch.transfers) is not None:
+        pushed = None
+        square_sum = None
+        if not accumulation.keep:
+            pushed = out
+            square_sum = self._square_sum
+        transfers = position.microbatch.transfers
+        if transfers is not None:
             if self._overlaps:
                 self._run_segments(weights, rows, out, transfers, accumulation)
                 return self._finish(rows, 1, pushed, position, square_sum)
@@ -212,8 +218,8 @@ class Learner:
             if not accumulation.keep:
                 self._enqueue_square_sum(total)
 
-        what = self._pretrainer.replay_key(self._stage_at(position), position.microbatch)
-        self._replay(("gradient", what, rows, id(given), id(gradient), accumulation), compute)
+        stage_key = self._pretrainer.replay_key(self._stage_at(position), position.microbatch)
+        self._replay(("gradient", stage_key, rows, id(given), id(gradient), accumulation), compute)
         if not accumulation.keep:
             self._host.download(total, out)
         if sparse is None or self._activations.sparse is None:
@@ -261,23 +267,26 @@ class Learner:
         Returns:
             The metrics summed over all minibatches.
         """
-        engine, local = self._engine, self._local
+        engine = self._engine
+        local = self._local
         assert local is not None
-        given, result = self._host.upload(weights), self._host.result(out)
+        given = self._host.upload(weights)
+        result = self._host.result(out)
         if local.mode != "diloco" or not self._earlier_steps:
             self._optimizer.reset()
             self._earlier_steps = 0
         # Downpour accumulates into `result` during the steps. The other modes write their result only
         # at the end, so until then they use it for each step's gradient, which saves a vector.
-        sums = local.mode == "downpour"
-        gradient = self._gradient if sums else result
-        if sums and not add:
+        is_downpour = local.mode == "downpour"
+        gradient = self._gradient if is_downpour else result
+        if is_downpour and not add:
             vectors.fill(engine, result.flat, 0.0)
-        current = self._trained if sums and weights is None else given
-        examples = steps = 0
+        current = self._trained if is_downpour and weights is None else given
+        examples = 0
+        steps = 0
         for minibatch in minibatches:
             rows = self._local_step(current, gradient, steps, minibatch, rate, momentum)
-            if sums:
+            if is_downpour:
                 vectors.affine(engine, gradient.flat, result.flat, scale=1 / rows, accumulate=True)
             examples += rows
             steps += 1
@@ -286,7 +295,10 @@ class Learner:
         if local.mode == "delta":
             factor = examples if local.weighted else 1.0
             vectors.difference(engine, given.flat, current.flat, result.flat, factor=factor)
-        self._host.download(result, out, None if sums or local.mode == "delta" else current.flat)
+        if local.mode in ("downpour", "delta"):
+            self._host.download(result, out)
+        else:
+            self._host.download(result, out, current.flat)
         return self._finish(examples, steps, out, minibatch[2])
 
     def evaluate(
@@ -305,7 +317,8 @@ class Learner:
         If ``outputs`` [rows, width] is given, it receives the model's outputs. The class weights apply
         only if ``weighted`` is True. The other arguments are as in `gradient`.
         """
-        rows, given = self._load(x, y, sample_weights, sparse), self._host.upload(weights)
+        rows = self._load(x, y, sample_weights, sparse)
+        given = self._host.upload(weights)
 
         def compute() -> None:
             self._forward(given, rows, 0, training=False, weighted=weighted)
@@ -344,7 +357,9 @@ class Learner:
     ) -> tuple[Parameters, Parameters]:
         """Return the device vectors for a pass's gradient, and for the sum that ``out`` receives."""
         total = self._host.result(out)
-        return self._host.stack_vector(accumulation.held) if accumulation.held else total, total
+        if accumulation.held:
+            return self._host.stack_vector(accumulation.held), total
+        return total, total
 
     def _run_segments(
         self,
@@ -360,7 +375,9 @@ class Learner:
         During the forward pass, the device computes one segment while the host waits for the next one's
         weights. During the backward pass, the host waits for each segment's part of the result.
         """
-        host, activations, segments = self._host, self._activations, self._segments
+        host = self._host
+        activations = self._activations
+        segments = self._segments
         given = host.upload(weights, by_range=True)
         gradient, total = self._gradient_vectors(out, accumulation)
         x = self._inputs(rows)
@@ -421,16 +438,17 @@ class Learner:
         if step == self._local.local_steps:
             raise ModelError(f"more minibatches than local_steps ({step})")
         x, y, position = minibatch[:3]
-        rows, stage = (
-            self._load(x, y, minibatch[3] if len(minibatch) == 4 else None),
-            self._stage_at(position),
-        )
+        rows = self._load(x, y, minibatch[3] if len(minibatch) == 4 else None)
+        stage = self._stage_at(position)
         self._seed_rng(step, position)
-        what = self._pretrainer.replay_key(stage, position.microbatch)
+        stage_key = self._pretrainer.replay_key(stage, position.microbatch)
         self._replay(
-            ("local", what, rows, step, id(current), id(gradient)),
+            ("local", stage_key, rows, step, id(current), id(gradient)),
             lambda: self._enqueue_gradient(current, rows, step, gradient, position),
         )
+        trainable = None
+        if self._pretraining is not None:
+            trainable = self._pretraining.trainable_spans(stage)
         self._optimizer(
             current.flat,
             self._trained.flat,
@@ -439,9 +457,7 @@ class Learner:
             rate=rate,
             step=self._earlier_steps + step + 1,
             momentum=momentum,
-            trainable=None
-            if self._pretraining is None
-            else self._pretraining.trainable_spans(stage),
+            trainable=trainable,
         )
         return rows
 
@@ -453,7 +469,9 @@ class Learner:
         gradient: Parameters,
         position: BatchPosition,
     ) -> None:
-        stage, x = self._stage_at(position), self._inputs(rows)
+        """Enqueue the computation and the clipping of the loaded minibatch's gradient."""
+        stage = self._stage_at(position)
+        x = self._inputs(rows)
         if stage is not None:
             stats = self._stats_of(step)
             self._pretrainer.enqueue(
@@ -517,13 +535,15 @@ class Learner:
         sample_weights: Floats | None,
         sparse: SparseInput | None = None,
     ) -> int:
+        """Validate a minibatch, upload it to the device, and return its number of examples."""
         rows = len(x)
         if not rows:
             raise ModelError("the minibatch is empty")
         if len(y) != rows:
             raise ModelError(f"{rows} rows of inputs with {len(y)} of targets")
         self._reserve(rows)
-        if (buffers := self._activations.sparse) is not None:
+        buffers = self._activations.sparse
+        if buffers is not None:
             if sparse is None or len(sparse.batch) != rows:
                 raise ModelError(f"the model needs the ids of all {rows} examples")
             if buffers.load(sparse):
@@ -563,7 +583,8 @@ class Learner:
 
     def _allocate(self, rows: int) -> None:
         """Allocate the buffers for minibatches of up to ``rows`` examples."""
-        engine, model = self._engine, self._model
+        engine = self._engine
+        model = self._model
         self._replays.clear()
         self._max_batch = 0  # nothing fits if one of these allocations fails
         self._input = engine.staging((rows, model.inputs))
@@ -583,7 +604,8 @@ class Learner:
 
     def _enqueue_loss(self, rows: int, step: int, *, weighted: bool) -> None:
         """Enqueue the loss of the forward pass's outputs, and its gradient with respect to them."""
-        outputs, stats = self._activations.outputs(rows), self._stats_of(step)
+        outputs = self._activations.outputs(rows)
+        stats = self._stats_of(step)
         self._targets.compute_loss(outputs, self._activations, stats, weighted=weighted)
 
     def _inputs(self, rows: int) -> Array:
@@ -622,12 +644,13 @@ class Learner:
             norm = math.sqrt(square_sum.host[0]) if self._engine.info.type == "cpu" else None
         elif pushed is not None:
             norm = euclidean_norm(pushed)
-        finite = math.isfinite(loss) and not (norm is not None and math.isnan(norm))
-        sums, second = {"loss": loss}, sum(step[0][1] for step in stats)
+        finite = math.isfinite(loss) and (norm is None or not math.isnan(norm))
+        sums = {"loss": loss}
+        score = sum(step[0][1] for step in stats)
         stage = None if position is None else self._stage_at(position)
         if stage is None:
             if self._model.loss in CLASSIFICATION_LOSSES:  # averaged over a sequence's positions
-                sums["accuracy"] = second / self._model.positions
+                sums["accuracy"] = score / self._model.positions
         elif self._pretraining is not None and self._pretraining.stages[stage].is_binary:
-            sums["pseudo_likelihood"] = -second  # the kernel sums the negative log
+            sums["pseudo_likelihood"] = -score  # the kernel sums the negative log
         return StepResult(examples, sums, finite, norm=norm)

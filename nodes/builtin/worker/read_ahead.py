@@ -20,12 +20,20 @@ import numpy.typing as npt
 from nodes.builtin.data import Dataset
 from paramserver.base import Span
 
-MAX_CHUNK_ROWS, MAX_CHUNK_BYTES = 8192, 32 << 20
-"""The limits of a chunk. Two chunks exist at a time."""
+MAX_CHUNK_ROWS = 8192
+"""The most examples in a chunk that is read ahead."""
+MAX_CHUNK_BYTES = 32 << 20
+"""The maximum size of a chunk. Two chunks exist at a time."""
 MIN_READS_PER_CHUNK = 16
-"""With fewer reads from a chunk, passing the GIL between the threads costs more than they save."""
+"""The fewest minibatches that a chunk must hold for reading ahead to be used.
+
+With fewer, passing the GIL between the threads costs more time than the second thread saves.
+"""
 MIN_TIME_SHARE = 0.03
-"""Gathering must take this share of the time, or the gain is not worth the chunks' memory."""
+"""The share of a worker's time that loading examples must take before reading ahead starts.
+
+Below it, the gain is not worth the memory for the chunks.
+"""
 
 Arrays = tuple[npt.NDArray[Any], npt.NDArray[Any], npt.NDArray[Any]]
 """The features, labels and sample weights of some examples, as in `Dataset.minibatch`."""
@@ -41,7 +49,9 @@ class _Chunk(NamedTuple):
     gathered: Future[Any]
 
     def wait(self) -> bool:
-        """Wait for the thread, whose fetches of blocks have timeouts; return True if it succeeded.
+        """Wait until the background thread has loaded this chunk, and return True if it succeeded.
+
+        The wait is bounded, because each fetch of a block has a timeout.
 
         After a failure, the reader gathers the examples itself, and raises the error then.
         """
@@ -55,7 +65,8 @@ class ReadAhead:
     """
 
     def __init__(self, dataset: Dataset, seed: int) -> None:
-        self._dataset, self._seed = dataset, seed
+        self._dataset = dataset
+        self._seed = seed
         self._thread_dataset = replace(dataset)  # a dataset's cached order is not thread-safe
         # The thread starts with the first chunk, and ends when this object is collected.
         self._thread = ThreadPoolExecutor(1, "read-ahead")
@@ -92,13 +103,14 @@ class ReadAhead:
 
     def _start_measuring(self) -> None:
         self._measuring_since = time.perf_counter()
-        self._measured_rows, self._gathering_seconds = 0, 0.0
+        self._measured_rows = 0
+        self._gathering_seconds = 0.0
 
     def _wrap(self, epoch: int, position: int) -> tuple[int, int]:
         return (epoch, position) if position < self._examples else (epoch + 1, 0)
 
     def _gather(self, epoch: int, start: int, reused: _Chunk | None) -> _Chunk:
-        """Start to gather a chunk, into the arrays of ``reused`` if there is one."""
+        """Start to load a chunk in the background, in the arrays of ``reused`` if it is given."""
         if reused is not None:
             arrays = reused.arrays
         else:
@@ -110,12 +122,16 @@ class ReadAhead:
         return _Chunk(epoch, start, stop, arrays, gathered)
 
     def _copy(self, epoch: int, span: Span, out: Arrays) -> bool:
-        """Copy the examples that follow the last read; return False if their chunk has failed."""
+        """Copy the prefetched examples ``span`` to ``out``; return False if prefetching has failed.
+
+        ``span`` must start where the previous read ended.
+        """
         start = span.start
         while start < span.stop:
             chunk = self._current
             if chunk is None or chunk.epoch != epoch or start >= chunk.stop:
-                used, chunk = chunk, self._next
+                used = chunk
+                chunk = self._next
                 if chunk is None or not chunk.wait():
                     return False
                 self._current = chunk

@@ -97,5 +97,6 @@ class SparseModelCompute(ModelCompute):
     def _examples(self, split: Split | Literal["train"], epoch: int, span: Span) -> Examples:
         assert self._gathered is not None
         (_, _, first, _), x, y, w, _ = self._gathered
-        start, stop = span.start - first, span.stop - first
+        start = span.start - first
+        stop = span.stop - first
         return x[start:stop], y[start:stop], w[start:stop], self._sparse.select(start, stop)

@@ -73,14 +73,18 @@ class Targets:
         ``stats`` [heads, 2] receives each head's summed loss and its number of correct predictions.
         The class weights apply only if ``weighted`` is True, whereas sample weights always apply.
         """
-        engine, rows, start = self._engine, outputs[0].shape[0], 0
-        given, staged = self._staged.array, self._sample_weights
+        engine = self._engine
+        rows = outputs[0].shape[0]
+        start = 0
+        given = self._staged.array
+        staged = self._sample_weights
         for index, (head, output) in enumerate(zip(self._model.heads, outputs, strict=True)):
             units = output.shape[-1]
             count = rows * self._model.positions
             target = given.view(0, (rows, given.shape[1]))
             if self._per_head:
-                whole, target = target, self._per_head[index].view(0, (rows, units))
+                whole = target
+                target = self._per_head[index].view(0, (rows, units))
                 copy_columns(engine, whole, target, start)
                 start += units
             elif head.loss in CLASSIFICATION_LOSSES:

@@ -43,8 +43,10 @@ TRIAL_TIMEOUT = 180.0
 """The timeout of a trial, in seconds. Most of a trial's time goes to compiling kernels."""
 FAILURE_TTL = 24 * 3600.0
 """Seconds for which "auto" skips a device that failed, before it gives the device another trial."""
-MAX_ROWS, MAX_MULTIPLY_ADDS = 1024, 10**10
-"""The limits of a trial's minibatch, which keep the reference within seconds."""
+MAX_ROWS = 1024
+"""The most examples in the minibatch with which a device is tested."""
+MAX_MULTIPLY_ADDS = 10**10
+"""The most multiply-adds in a trial's forward pass, so that the reference takes only seconds."""
 TIMED_STEPS = 5
 TOLERANCE = 0.03
 """The largest relative error of a tensor's gradient.
@@ -53,7 +55,7 @@ Rounding alone gives about 1e-6. But where it moves a value across the kink of a
 maximum of a pooling window, a whole term of the gradient appears or vanishes.
 """
 NOISE = 1e-3
-"""A tensor's error is relative to at least this fraction of the whole gradient's norm.
+"""The smallest denominator of a tensor's relative error, as a fraction of the gradient's norm.
 
 Some gradients consist of nothing but rounding errors, such as that of a bias before a batch norm.
 """
@@ -97,7 +99,8 @@ def choose_device(
                 'set device.select = "auto" or "cpu"'
             )
         return best
-    cpu, since = best_cpu(config.target_cpu), time.time() - FAILURE_TTL
+    cpu = best_cpu(config.target_cpu)
+    since = time.time() - FAILURE_TTL
     candidates = working_devices(best.type, config.target_cpu)
     for kind in dict.fromkeys(info.kind for info in candidates):
         info = next(info for info in candidates if info.kind == kind)
@@ -149,8 +152,12 @@ def _cached_trial(
 
 
 def _trial_rows(recipe: Recipe, model: Model, dataset: Dataset) -> int:
-    """Return the number of examples in a trial: those of one pass in training, within the limits."""
-    train, per_row = recipe.train, sum(layer.multiply_adds for layer in model.layers)
+    """Return the size of the minibatch with which a device is tested.
+
+    It is the size of one pass in training, limited by `MAX_ROWS` and `MAX_MULTIPLY_ADDS`.
+    """
+    train = recipe.train
+    per_row = sum(layer.multiply_adds for layer in model.layers)
     rows = train.batch_size // ((train.microbatches or 1) * train.gradient_chunks)
     rows = min(rows, dataset.examples, MAX_ROWS, MAX_MULTIPLY_ADDS // max(per_row, 1))
     return max(rows, model.min_batch_rows)
@@ -181,7 +188,8 @@ class _Step:
     def __init__(self, engine: Engine, recipe: Recipe, dataset: Dataset) -> None:
         pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
         self._model = model = pretraining.model
-        self._epoch, self._rows = pretraining.epochs, _trial_rows(recipe, model, dataset)
+        self._epoch = pretraining.epochs
+        self._rows = _trial_rows(recipe, model, dataset)
         self._compute = (SparseModelCompute if model.sparse_tables else ModelCompute)(
             engine,
             model,
@@ -193,10 +201,12 @@ class _Step:
         )
         if isinstance(self._compute, SparseModelCompute):
             self._compute.use_rows(self)
-        weights, self._gradient = aligned(model.size), aligned(model.size)
+        weights = aligned(model.size)
+        self._gradient = aligned(model.size)
         weights[:] = pretraining.initial_weights(0)
         # A layer that starts with zeros would hide errors in the gradients of the layers before it.
-        self._weights, zeros = weights, weights == 0
+        self._weights = weights
+        zeros = weights == 0
         weights[zeros] = _small_values(int(zeros.sum()))
 
     def read(self, table: str, ids: Ids) -> Floats:
@@ -215,7 +225,8 @@ def _small_values(*shape: int) -> Floats:
 
 def _check(step: _Step, reference: _Step) -> None:
     """Raise `DeviceError` unless a step's loss and gradients are those of the reference."""
-    (loss, gradients), (expected_loss, expected) = step(), reference()
+    loss, gradients = step()
+    expected_loss, expected = reference()
     norm = float(np.linalg.norm([np.linalg.norm(one) for one in expected.values()]))
     errors = {"the loss": verify.relative_error(np.array(loss), np.array(expected_loss))}
     for name, one in expected.items():
@@ -232,7 +243,8 @@ def _kernel_checks(recipe: Recipe) -> list[str]:
 
     The codecs are left out, because `CodecRunner` checks each of them before its first use.
     """
-    train, names = recipe.train, ["affine", "fill"]  # these two add up microbatches
+    train = recipe.train
+    names = ["affine", "fill"]  # these two add up microbatches
     if train.clip_value is not None or train.clip_norm is not None:
         names += "clip_value", "clip_norm"
     if recipe.mode != "gradient":
@@ -245,7 +257,8 @@ def _kernel_checks(recipe: Recipe) -> list[str]:
 def _check_kernels(engine: Engine, recipe: Recipe) -> None:
     """Raise `DeviceError` unless an engine passes the `_kernel_checks` of a recipe."""
     for name in _kernel_checks(recipe):
-        if (error := verify.check(engine, name)) > verify.TOLERANCE:
+        error = verify.check(engine, name)
+        if error > verify.TOLERANCE:
             raise DeviceError(f"wrong result: {name} differs from NumPy's by {error:.2%}")
 
 
@@ -253,7 +266,8 @@ def _run_trial(directory: str, digest: str, *device: str) -> dict[str, object]:
     """Check and time a device in this process. The arguments are those that `_cached_trial` passes."""
     info = probe.find_device(*device)
     document = json.loads(Path(directory, RECIPE_FILE).read_text(encoding="utf-8"))
-    recipe, store = parse_strict(Recipe, document), BlockStore(Cache(Path(directory)), digest)
+    recipe = parse_strict(Recipe, document)
+    store = BlockStore(Cache(Path(directory)), digest)
     dataset = _FirstRows("data", store.manifest.data_schema, store)
     memory = None if info.is_host else recipe.device.memory
     engine = open_engine(info.selector, memory, autotune=recipe.device.tune)

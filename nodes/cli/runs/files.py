@@ -140,9 +140,11 @@ def export(
     location = parse_path(run) if "/" in run or Path(run).is_dir() else parse_run(run)[1]
     checkpoint = load_latest(location) if version is None else VersionReader(location).open(version)
     # After a rollback, several versions have the same step.
-    unit, number = "step", checkpoint.step
+    unit = "step"
+    number = checkpoint.step
     if checkpoint.version is not None:
-        unit, number = "version", checkpoint.version.number
+        unit = "version"
+        number = checkpoint.version.number
     # The default is never the run's own model file, which stands for a run that has ended.
     home = Path() if isinstance(checkpoint.home, ObjectUrl) else checkpoint.home
     path = parse_path(output or home / f"{unit}-{number}.safetensors")

@@ -85,7 +85,8 @@ def list_runs(
             echo(f"cluster {target.cluster.name} has no runs")
         print_result(rows, format_columns([_cluster_cells(row) for row in rows]), json_=json_)
         return
-    if isinstance(directory := parse_path(directory), ObjectUrl):
+    directory = parse_path(directory)
+    if isinstance(directory, ObjectUrl):
         raise UserError(f"{directory}: only local directories and clusters can be listed")
     if directory != RUNS and not directory.is_dir():
         raise UserError(f"{directory}: no such directory")
@@ -115,7 +116,10 @@ def list_runs(
 
 
 def _add_runs_on_hosts(rows: dict[Path, dict[str, Any]], *, anywhere: bool) -> None:
-    """Update the rows of the runs that SSH hosts still have, and add those from ``anywhere`` else."""
+    """Update ``rows`` with the current state of the runs that are still on SSH hosts.
+
+    If ``anywhere`` is True, such runs are also added if their directories are not in ``rows`` yet.
+    """
     records = [
         record
         for record in find_records()
@@ -172,12 +176,10 @@ def _local_row(path: Path) -> dict[str, Any]:
     outcome = _outcome(path, running)
     recipe = _recipe(path)
     command = None
-    if (
-        not running
-        and outcome.status not in ("done", "detached")
-        and (spec := read_checkpoint_spec(path))
-    ):
-        command = spec.RESUME_COMMAND.format(shlex.quote(str(path)))
+    if not running and outcome.status not in ("done", "detached"):
+        spec = read_checkpoint_spec(path)
+        if spec is not None:
+            command = spec.RESUME_COMMAND.format(shlex.quote(str(path)))
     if command is not None and recipe.get(AUTH_KEY):  # a checkpoint has no credentials
         command += f" --set {AUTH_FILE}=FILE"
     manager = recipe.get(("launch", "on"))

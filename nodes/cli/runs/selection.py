@@ -38,7 +38,7 @@ from paramserver.client import Operator
 from paramserver.cluster import is_name
 from paramserver.config import RunSpec
 from paramserver.errors import NotReady, ParamserverError, UserError
-from paramserver.peer import find_local_run
+from paramserver.launch import find_local_run
 from paramserver.training import RUNS, ClusterRuns, RunState, connect_stored_runs, read_submitted
 
 T = TypeVar("T")
@@ -134,7 +134,7 @@ def _on_hosts(records: Iterable[RunRecord]) -> list[RunRecord]:
 
 
 def _select_record(record: RunRecord, output: Path | None) -> SelectedRun:
-    """Return the run of a record, to be reached on its hosts."""
+    """Return the `SelectedRun` for the record of a run that is still on its SSH hosts."""
     if output is not None:
         record.relocate(output)
     info = record.read()
@@ -150,7 +150,10 @@ def _select_record(record: RunRecord, output: Path | None) -> SelectedRun:
 def find_own_run(
     run: str | None, cluster: ClusterOptions, output: Path | None
 ) -> SelectedRun | None:
-    """Return the detached run that RUN selects without any cluster, if there is one."""
+    """Look up the argument RUN among this user's runs over SSH and completely downloaded runs.
+
+    The result is None if there is no such run, or if the options name a cluster.
+    """
     if cluster.join or cluster.zookeeper or cluster.config:
         return None
     if run is None:
@@ -171,7 +174,7 @@ def find_own_run(
 
 
 async def read_hosted_row(record: RunRecord) -> dict[str, object]:
-    """Describe a run over SSH like `stored_row`, with the step that its standby has copied."""
+    """Ask the hosts of a run over SSH for its state, and return its row for ``runs list``."""
     with contextlib.suppress(ParamserverError, TimeoutError):
         async with SshRun.connect(record) as run, asyncio.timeout(LISTING_TIMEOUT):
             await run.wait_for_driver_host()
@@ -250,8 +253,10 @@ def parse_run(run: str) -> tuple[str, Path]:
     path = Path(run)
     marker = read_marker(path)
     name = marker.run if marker is not None else _recipe_run(path)
-    if not name and (spec := read_checkpoint_spec(path)) is not None:
-        name = spec.name
+    if not name:
+        spec = read_checkpoint_spec(path)
+        if spec is not None:
+            name = spec.name
     if not name and path.parent == RUNS:  # it has no files yet, or is about to be downloaded
         name = path.name
     if not is_name(name or run) or (name or run).startswith("."):
@@ -271,7 +276,8 @@ def _recipe_run(directory: Path) -> str:
 def read_checkpoint_spec(directory: Path) -> RunSpec | None:
     """Return a run's specification from a checkpoint in its directory; None without one."""
     with contextlib.suppress(OSError, ParamserverError):
-        if (manifest := newest_manifest(directory)) is not None and manifest.run is not None:
+        manifest = newest_manifest(directory)
+        if manifest is not None and manifest.run is not None:
             return manifest.run.spec
     return None
 

@@ -1,4 +1,4 @@
-"""The subcommands of ``paramserver runs`` that list a follow run's versions, and return to one."""
+"""The subcommands of ``paramserver runs`` for a follow run's versions and held files."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import typer
 
 from nodes.cli.runs.selection import parse_run
 from nodes.run import parse_path
-from paramserver.base import echo, format_columns, run_loop
+from paramserver.base import echo, escape_controls, format_columns, run_loop
 from paramserver.checkpoint import (
     Checkpoint,
     ListedVersion,
@@ -71,7 +71,10 @@ def rollback(
     to: Annotated[int, typer.Option("--to", metavar="N", help="The version to return to.")],
     exclude: Annotated[
         list[str] | None,
-        typer.Option("--exclude", metavar="FILE", help="Never learn this file again. Repeatable."),
+        typer.Option(
+            metavar="PATH",
+            help="Never learn this file, or the files now in this folder. Repeatable.",
+        ),
     ] = None,
     timeout: Annotated[
         float, typer.Option(min=0, help="Seconds to wait for a run in progress to end its file.")
@@ -85,6 +88,7 @@ def rollback(
 
     Examples:
         paramserver runs rollback clicks --to 41 --exclude events/day-42.csv
+        paramserver runs rollback clicks --to 41 --exclude events/dt=2026-03-02
     """
     from nodes.builtin import FileFeed, name_in, save_recipe_model, stored_recipe
     from paramserver.training import roll_back
@@ -105,3 +109,49 @@ def rollback(
     if names:
         line += f", and excludes {', '.join(names)}"
     print_result({"version": number, "restored_from": to, "excluded": names}, [line], json_=json_)
+
+
+def review(
+    run: FollowRun,
+    accept: Annotated[
+        list[str] | None,
+        typer.Option(metavar="PATH", help="Learn this held file, or this folder's. Repeatable."),
+    ] = None,
+    exclude: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PATH", help="Never learn this held file, or this folder's. Repeatable."
+        ),
+    ] = None,
+    json_: Json = False,
+) -> None:
+    """List the files that a run with --follow has held back as unusual, and accept or exclude them.
+
+    The run may be in progress or stopped. It learns accepted files next, and no longer holds files
+    that resemble them.
+
+    Examples:
+        paramserver runs review clicks
+        paramserver runs review clicks --accept events/dt=2026-03-02
+    """
+    from nodes.builtin import FileFeed, name_in, stored_recipe
+
+    location, _ = _list_versions(run)
+    recipe = stored_recipe(load_latest(location))
+
+    def name_of(path: str) -> str:
+        assert recipe.data.path is not None
+        name = name_in(recipe.data.path, parse_path(path))
+        return path if name is None else name
+
+    accepted, excluded, left = FileFeed(recipe, location).review(
+        [name_of(path) for path in accept or ()], [name_of(path) for path in exclude or ()]
+    )
+    files = [{"file": name, "state": "accepted", "reason": ""} for name in accepted]
+    files += [{"file": name, "state": "excluded", "reason": ""} for name in excluded]
+    for name, verdict in left.items():
+        state = "held" if verdict.is_held else "learned"
+        files.append({"file": name, "state": state, "reason": str(verdict.anomaly)})
+    rows = [[escape_controls(cell) for cell in file.values()] for file in files]
+    lines = format_columns([["FILE", "STATE", "REASON"], *rows], "<<<")
+    print_result({"files": files}, lines if files else ["no file awaits a review"], json_=json_)

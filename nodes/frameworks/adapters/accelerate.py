@@ -25,7 +25,7 @@ from nodes.frameworks.loop.run import IsMain, Iterations
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import Attributes
 from nodes.frameworks.torch.run import TorchRun
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from nodes.frameworks.versions import warn_if_untested
 from nodes.frameworks.worker import host_first
 from paramserver.errors import UserError
@@ -49,7 +49,11 @@ _set_up = contextlib.ExitStack()
 
 
 class _Prepared(NamedTuple):
-    """What a script has given to accelerate. The ``others`` have a ``state_dict`` too."""
+    """The objects that a script has registered with accelerate.
+
+    ``others`` are those with a ``state_dict`` that are neither models nor loaders, such as
+    optimizers.
+    """
 
     models: list[Any]
     others: list[Any]
@@ -243,7 +247,7 @@ class Accelerator(accelerate.Accelerator):
         return Iterations(lambda: self._take_steps(loader, steps), steps.__len__)
 
     def _take_steps(self, loader: Any, steps: Iterations[Batch]) -> Iterator[Batch]:
-        """Yield the steps, and do what a prepared loader would do in a pass."""
+        """Yield the steps. Like a prepared loader, set the epoch and move the batches to the device."""
         device = None
         if _is_prepared(loader):
             self._loader_epochs.add(loader)
@@ -389,7 +393,10 @@ class Accelerator(accelerate.Accelerator):
             self._has_trackers = True
 
     def _move_trackers(self) -> None:
-        """Restart the trackers that a successor has started before it knew the run's directory."""
+        """Restart the trackers that write files, so that they use the run's logging directory.
+
+        A new main worker starts its trackers before it learns which directory the run has been using.
+        """
         assert self._init_trackers is not None
         kinds = self.log_with
         kept = []
@@ -444,7 +451,8 @@ class Accelerator(accelerate.Accelerator):
         should_save = self._should_save()
         if is_numbered:
             parent = Path(self.project_dir, "checkpoints")
-            if should_save and (numbers := _checkpoint_numbers(parent)):
+            numbers = _checkpoint_numbers(parent) if should_save else []
+            if numbers:
                 # An earlier main worker may have counted alone, and `load_state` takes the highest.
                 project.iteration = max(project.iteration, numbers[-1] + 1)
             output_dir = parent / f"checkpoint_{project.iteration}"
@@ -486,7 +494,10 @@ def _only_if(condition: IsMain, function: Callable[..., Any]) -> Callable[..., A
 
 @contextlib.contextmanager
 def _writing(directory: Path) -> Iterator[Path]:
-    """Yield a stand-in for a directory. A new one appears whole; an old one keeps its other files."""
+    """Yield a temporary path whose content is moved to ``directory`` if the block succeeds.
+
+    A new directory appears atomically. An existing one keeps the files that were not rewritten.
+    """
     if directory.exists():
         with files.staged(directory) as new:
             yield new

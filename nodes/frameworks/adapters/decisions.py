@@ -2,7 +2,7 @@
 
 A callback may read the clock, or run only in rank zero. Its flags decide what the library does next,
 so they are exchanged after every step. The same collective has a hash of the callbacks' attributes.
-If those differ, the workers take the main worker's values, so that a successor can continue.
+If those differ, the workers take the main worker's values, so that a new main worker can continue.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from typing import Any, NamedTuple
 
 import xxhash
 
-from nodes.frameworks.loop.budget import Budget
+from nodes.frameworks.loop.checks.budget import Budget
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.state import Attributes, Framework
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 
 NEGLIGIBLE_SECONDS = 0.005
-"""Attributes that take less CPU time are compared at every decision, and others within a `Budget`."""
+"""The CPU time up to which a comparison of the attributes is not charged to the `Budget`."""
 
 
 class HookAttributes(Attributes):
@@ -122,7 +122,7 @@ class Decisions:
             script.main.depends_on = None
             if (seconds := time.thread_time() - started) > NEGLIGIBLE_SECONDS:
                 self._budget.spend("callbacks", seconds)
-        script.main.note_meeting()
+        script.main.note_step_barrier()
         self._compares = decision.has_time
         return decision.flags
 

@@ -25,7 +25,7 @@ PIECE_BYTES = 16 << 20
 
 
 def in_main_worker(script: Script, label: str, work: Callable[[], object]) -> None:
-    """Call ``work`` in the main worker, and again in its successor if that worker fails meanwhile.
+    """Call ``work`` in the main worker, and again in its replacement if that worker fails meanwhile.
 
     All workers must call this function at the same place, which ``label`` names. They return once the
     work is done. While there is no main worker, the oldest one does it. The work does not advance the
@@ -45,7 +45,7 @@ def in_main_worker(script: Script, label: str, work: Callable[[], object]) -> No
 def continue_directories(script: Script, attributes: Mapping[str, tuple[object, str]]) -> bool:
     """Make a library write to the directories of the run's first main worker.
 
-    A directory's name often contains the time at which the process has started, so each successor
+    A directory's name often contains the time at which the process has started, so each new main worker
     would begin another one. A directory that the command line names stays as it is, so that a resumed
     run can be given a new one. All workers must call this function right after a ``prepare``.
 
@@ -78,7 +78,8 @@ def copy_to_all_hosts(script: Script, path: Path) -> None:
     All workers must call this function at the same place. They get the main worker's file, or else that
     of the oldest worker that has one. If that worker fails meanwhile, they get none.
     """
-    label, token = f"the copying of {path.name}", os.urandom(8)
+    label = f"the copying of {path.name}"
+    token = os.urandom(8)
     with path.open("rb") if path.is_file() else io.BytesIO() as file:
         own = hashlib.file_digest(file, xxhash.xxh3_128).digest(), file.seek(0, os.SEEK_END)
         workers = script.exchange(label, (script.is_main, token, own)).values()
@@ -112,12 +113,15 @@ def staged(directory: str | os.PathLike[str], *, updated: Iterable[str] = ()) ->
     Raises:
         NotReady: Another worker has become the main one, while this one was frozen.
     """
-    (target := Path(directory)).mkdir(parents=True, exist_ok=True)
+    target = Path(directory)
+    target.mkdir(parents=True, exist_ok=True)
     for left in target.glob(_PREFIX + 16 * "[0-9a-f]"):
         shutil.rmtree(left, ignore_errors=True)
-    (work := target / f"{_PREFIX}{os.urandom(8).hex()}").mkdir()
+    work = target / f"{_PREFIX}{os.urandom(8).hex()}"
+    work.mkdir()
     try:
-        new, old = work / "new", work / "old"
+        new = work / "new"
+        old = work / "old"
         new.mkdir()
         old.mkdir()
         for name in updated:
@@ -127,7 +131,8 @@ def staged(directory: str | os.PathLike[str], *, updated: Iterable[str] = ()) ->
         if not old.exists():  # the block may have created `new` again, without its first files
             raise NotReady(f"another worker has taken over the writing of {target}")
         for entry in sorted(new.iterdir()):
-            if (path := target / entry.name).is_dir():
+            path = target / entry.name
+            if path.is_dir():
                 path.rename(old / entry.name)
             entry.replace(path)
     finally:

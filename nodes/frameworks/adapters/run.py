@@ -54,7 +54,7 @@ class AdapterRun(TorchRun):
         return self._context.require_microbatch("the training step")
 
     def start_at(self, step: int) -> None:
-        """Count the steps from that of the library's own checkpoint, since they seed the microbatches.
+        """Set the step counter to that of the library's own checkpoint, as it seeds microbatches.
 
         A worker that is catching up keeps the run's count instead.
         """

@@ -10,7 +10,7 @@ import torch
 
 from nodes.frameworks.state.variables import MAX_ELEMENTS, fingerprint
 from nodes.frameworks.torch.internals import CHILD_TABLE, TENSOR_TABLES
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.errors import UserError
 
 Key = tuple[Any, ...]
@@ -34,7 +34,8 @@ class Tallies:
     """
 
     def __init__(self, owners: Mapping[str, Any], counters: Collection[str]) -> None:
-        self._root, self._counters = {name: vars(one) for name, one in owners.items()}, counters
+        self._root = {name: vars(one) for name, one in owners.items()}
+        self._counters = counters
         self._before = {key: (value, mark) for key, _, value, mark in _walk(self._root, ())}
 
     def take_back(self) -> list[tuple[Key, bool, Any]]:
@@ -81,7 +82,11 @@ class Tallies:
 
 
 def _walk(parent: dict[Any, Any], path: Key) -> Iterator[tuple[Key, dict[Any, Any], Any, Any]]:
-    """Yield the key, parent and value of all that may be a tally, and a mark that changes with it."""
+    """Yield the lists, numbers and metrics in ``parent``, and in the dicts nested in it.
+
+    Each item has the value's key, the dict that holds it, the value, and a summary for detecting
+    changes, such as a list's length.
+    """
     for name, value in parent.items():
         if name == CHILD_TABLE:  # whose metrics the adapter combines
             continue

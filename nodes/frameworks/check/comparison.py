@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
-from nodes.frameworks.check.journal import JournalEntry, Kind
+from nodes.frameworks.check.journal import CheckEvent, Kind
 from nodes.frameworks.check.noise import (
     Agreement,
     TensorSummary,
@@ -54,7 +54,10 @@ class Content(NamedTuple):
     tensors: Mapping[str, TensorSummary] = {}
 
     def distances(self, other: Content) -> dict[str, float]:
-        """Return the distance from each part that ``other`` lacks to its nearest part of that name."""
+        """Return a relative distance for each part of this file that ``other`` does not contain.
+
+        A tensor is compared with the most similar tensor of the same name. Any other part gets 1.
+        """
         candidates = defaultdict(list)
         for part, tensor in other.tensors.items():
             candidates[_name_of(part)].append(tensor)
@@ -77,14 +80,14 @@ class Observation:
         restarts: How often the run has returned to a checkpoint by itself.
     """
 
-    records: Sequence[JournalEntry] = ()
+    records: Sequence[CheckEvent] = ()
     weights: Mapping[str, TensorSummary] = field(default_factory=dict)
     files: Mapping[str, Content] = field(default_factory=dict)
     error: str | None = None
     exit_code: int = 0
     restarts: int = 0
 
-    def select(self, *kinds: Kind) -> list[JournalEntry]:
+    def select(self, *kinds: Kind) -> list[CheckEvent]:
         """Return the records of the given kinds, in order."""
         return [record for record in self.records if record.kind in kinds]
 
@@ -175,7 +178,7 @@ class Comparison:
         return names
 
     def _repeatable_variables(self) -> dict[tuple[int, str], set[str]]:
-        """Return the baseline's values of the variables that are equal in all steps of the repeats."""
+        """Return the baseline's variables, except for timers and those that vary without a fault."""
         values = self.baseline.values("variables")
         noisy = set()
         for repeat in self._repeats:
@@ -232,8 +235,10 @@ class Comparison:
     def _printed(self, actual: Observation) -> Iterator[Finding]:
         repeated = [repeat.printed() for repeat in self._repeats]
         mismatches = compare_lines(self.baseline.printed(), repeated, actual.printed(), self.noise)
-        had_fault, steps = bool(actual.select("fault")), actual.steps
-        lasting, passing = [], []
+        had_fault = bool(actual.select("fault"))
+        steps = actual.steps
+        lasting = []
+        passing = []
         for mismatch in mismatches:
             is_result = mismatch.expected.step == steps
             if mismatch.found is None:
@@ -247,7 +252,11 @@ class Comparison:
         yield from _describe("the output", lasting, passing)
 
     def _lasts(self, mismatch: Mismatch, actual: Observation) -> bool:
-        """Return True if a line is still wrong at the end, although it had the time to recover."""
+        """Return True if a mismatch in the output is permanent, and not a passing effect of a fault.
+
+        Only the last line of its kind can be permanent. It is excused if it recurs and the fault was
+        in the last epoch, because a running average has then had no time to recover.
+        """
         if not mismatch.is_last:
             return False
         last_epoch = self.baseline.select("step")[-1].epoch
@@ -276,7 +285,7 @@ class Comparison:
         )
 
     def _repeated(self, name: str) -> list[Content]:
-        """Return a file's counterpart in each repeat, or nothing if one of them lacks it."""
+        """Return the file ``name`` from each repeat of the baseline; empty if one lacks it."""
         files = [self._counterpart(name, repeat) for repeat in self._repeats]
         written = [file for file in files if file is not None]
         return written if len(written) == len(files) else []
@@ -294,7 +303,8 @@ class Comparison:
             if not repeated or found is None:
                 continue
             yield from self._parts(name, repeated, found)
-            lasting, passing = [], []
+            lasting = []
+            passing = []
             lines = [file.lines for file in repeated]
             for mismatch in compare_lines(expected.lines, lines, found.lines, self.noise):
                 if mismatch.found is None:  # a killed process loses the lines in its buffer
@@ -379,7 +389,7 @@ def _amount(distance: float, noise: float) -> str:
 
 
 def _worst(agreements: Mapping[str, Agreement]) -> tuple[Agreement, list[str]]:
-    """Return the worst disagreement, and the names that have it. There are none if all agree."""
+    """Return the worst of ``agreements`` and the names that have it; no names if all agree."""
     worst = max([Agreement.UNDECIDED, *agreements.values()])
     return worst, [name for name, agreement in agreements.items() if agreement is worst]
 

@@ -27,7 +27,7 @@ def environment(variables: Mapping[str, str], *, is_strict: bool) -> dict[str, s
 
 
 def configure_torch(*, is_strict: bool) -> None:
-    """Make the request to PyTorch, if the script has imported it."""
+    """Turn on PyTorch's deterministic algorithms, if the script has imported PyTorch."""
     torch = sys.modules.get("torch")
     if torch is None:
         return
@@ -42,5 +42,8 @@ def configure_torch(*, is_strict: bool) -> None:
 
 
 def is_refusal(output: str) -> bool:
-    """Return True if a failed run's output may blame the request. No error class tells that."""
+    """Return True if a failed run's output suggests that an operator has no deterministic form.
+
+    The frameworks have no exception class for that, so the text has to be searched.
+    """
     return "determinis" in output.lower()

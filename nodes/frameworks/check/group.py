@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Literal
 
 from nodes.frameworks.check import determinism
-from nodes.frameworks.check.journal import VARIABLE, JournalEntry, Kind, RehearsalJournal
+from nodes.frameworks.check.journal import VARIABLE, CheckEvent, Kind, RehearsalJournal
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Place, SaveState, StepSummary
 from nodes.frameworks.messages import SETUP, ReportScript, ScriptDirective
@@ -34,7 +34,10 @@ POLL_INTERVAL = 0.05
 PAUSE = 1.5
 """The seconds of a pause. It changes even a duration that is printed in whole seconds."""
 MAX_LOOPS_PER_EPOCH = 16
-"""Bounds the steps of a script whose outer loop is a plain one, which cannot be cut."""
+"""A check ends a script after this many times the number of steps that it has asked for.
+
+The limit is needed if the outer loop does not use ``run.epochs``, and so cannot be shortened.
+"""
 
 
 def create_group(worker: WorkerPeer) -> ClusterGroup:
@@ -65,7 +68,8 @@ class RehearsalGroup(ClusterGroup):
         self._journal = journal
         self._instructions = journal.instructions()
         self._state: ScriptState | None = None
-        self._epoch = self._phase = 0
+        self._epoch = 0
+        self._phase = 0
         self._has_stepped = False  # since the last boundary
         self._is_new = False  # True if this process has started after the fault
         self._fault_is_pending = False
@@ -101,7 +105,7 @@ class RehearsalGroup(ClusterGroup):
         return ()
 
     def configure_framework(self) -> None:
-        """Ask for determinism. A script may undo that, so each loop asks again."""
+        """Turn on deterministic algorithms. Each loop repeats this, as a script may turn them off."""
         determinism.configure_torch(is_strict=self._instructions.is_strict)
 
     def begin_phase(self, state: ScriptState) -> None:
@@ -128,7 +132,7 @@ class RehearsalGroup(ClusterGroup):
     # Recording
 
     def _record(self, kind: Kind, text: str = "", values: Mapping[str, float] = {}) -> None:
-        record = JournalEntry(
+        record = CheckEvent(
             kind, self._pid, self.step, self._epoch, self._phase, text, dict(values)
         )
         self._journal.append(record)
@@ -136,7 +140,7 @@ class RehearsalGroup(ClusterGroup):
     def _record_report(self, report: ReportScript, directive: ScriptDirective) -> None:
         for line in report.lines:
             if line.step != SETUP:
-                self._journal.append(JournalEntry("line", self._pid, line.step, text=line.text))
+                self._journal.append(CheckEvent("line", self._pid, line.step, text=line.text))
         if report.end is not None and report.end.is_out_of_memory:
             self._record("out_of_memory", report.end.error)
         elif report.end is not None and report.end.exit_code:
@@ -174,7 +178,7 @@ class RehearsalGroup(ClusterGroup):
     def report_metrics(self, metrics: Mapping[str, float]) -> None:
         """See `Group.report_metrics`."""
         super().report_metrics(metrics)
-        if self._replica.speaks:
+        if self._member.shows_output:
             self._record("metrics", values=metrics)
 
     # Faults

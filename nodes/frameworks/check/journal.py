@@ -55,7 +55,7 @@ class Instructions:
 
 
 @dataclass(frozen=True, slots=True)
-class JournalEntry:
+class CheckEvent:
     """An event that a worker records for ``paramserver check``, such as a step or a printed line.
 
     Attributes:
@@ -81,7 +81,7 @@ class RehearsalJournal:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._file = directory / "journal.jsonl"
-        self._records: list[JournalEntry] = []
+        self._records: list[CheckEvent] = []
         self._offset = 0
         self._grown_at = time.monotonic()
 
@@ -95,19 +95,19 @@ class RehearsalJournal:
         """Return the instructions that were passed to `create`."""
         return Instructions(**json.loads((self.directory / "instructions.json").read_bytes()))
 
-    def append(self, record: JournalEntry) -> None:
+    def append(self, record: CheckEvent) -> None:
         """Add a record in a single write, so that it mixes with no other, and survives a kill."""
         with self._file.open("ab", buffering=0) as file:
             file.write(json.dumps(asdict(record)).encode() + b"\n")
 
-    def read(self, *kinds: Kind) -> list[JournalEntry]:
+    def read(self, *kinds: Kind) -> list[CheckEvent]:
         """Return the records of all workers in order: those of the given kinds, or else all."""
         with self._file.open("rb") as file:
             file.seek(self._offset)
             for line in file:
                 if not line.endswith(b"\n"):
                     break
-                self._records.append(JournalEntry(**json.loads(line)))
+                self._records.append(CheckEvent(**json.loads(line)))
                 self._offset += len(line)
                 self._grown_at = time.monotonic()
         return [record for record in self._records if not kinds or record.kind in kinds]

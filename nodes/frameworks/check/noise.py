@@ -20,17 +20,17 @@ import numpy as np
 import numpy.typing as npt
 
 SAME_FACTOR = 10.0
+"""Two values count as equal if they differ by at most this multiple of the noise."""
 DIFFERENT_FACTOR = 100.0
+"""Two values count as different if they differ by more than this multiple of the noise."""
 MIN_NOISE = float(np.finfo(np.float32).eps)
 """A value that varies at all may vary by this much."""
 MAX_NOISE = 1e-3
 """More noise than this would hide a defect."""
 MAX_ROUNDING = 1e-4
+"""The relative noise above which a number is taken for something like a timer, and not a result."""
 MAX_PROPAGATED_ROUNDING = 0.1
-"""A number that varies by more is probably no result, but something like a timer.
-
-The first limit applies if the weights are identical, and the second if they are noisy.
-"""
+"""Replaces `MAX_ROUNDING` if the weights themselves differ between undisturbed runs."""
 
 
 class Agreement(enum.IntEnum):

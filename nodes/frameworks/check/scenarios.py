@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from nodes.frameworks.check.comparison import Comparison, Finding, Observation
-from nodes.frameworks.check.journal import Fault, JournalEntry
+from nodes.frameworks.check.journal import CheckEvent, Fault
 from nodes.frameworks.check.noise import MAX_NOISE
 from paramserver.base import pluralize
 
@@ -189,7 +189,7 @@ def _members(run: Observation) -> set[int]:
 def _incidents(run: Observation) -> list[Finding]:
     """Return what the run itself has reported, without repetitions."""
 
-    def describe(record: JournalEntry) -> Finding:
+    def describe(record: CheckEvent) -> Finding:
         if record.kind == "warning":
             return Finding("warning", record.text)
         if record.kind == "undecided":
@@ -222,7 +222,10 @@ def _unfinished(
 
 
 def _out_of_memory(scenario: Scenario, run: Observation) -> ScenarioResult:
-    """Judge a run only up to its lack of memory, which is no defect, and may cause further errors."""
+    """Return the result of a scenario that has run out of memory, which leaves it undecided.
+
+    Later incidents are ignored, because the lack of memory may have caused them.
+    """
     first = run.select("out_of_memory")[0]
     earlier = Observation(run.records[: run.records.index(first)])
     remedy = "give the script a smaller model or batch for the check"

@@ -17,15 +17,15 @@ from pathlib import Path
 from nodes.frameworks.check import determinism, scenarios
 from nodes.frameworks.check.comparison import Comparison, Observation
 from nodes.frameworks.check.contents import read_content, read_weights
-from nodes.frameworks.check.journal import VARIABLE, Instructions, JournalEntry, RehearsalJournal
+from nodes.frameworks.check.journal import VARIABLE, CheckEvent, Instructions, RehearsalJournal
 from nodes.frameworks.check.scenarios import SCENARIOS, Scenario, ScenarioResult
 from nodes.frameworks.check.workspace import Workspace, absolute
 from nodes.frameworks.command import ScriptCommand
 from paramserver.base import draw_status, echo
 from paramserver.checkpoint import MODEL_FILE
 from paramserver.errors import ParamserverError, UserError, error_class
+from paramserver.operating_system import allowed_cores, find_gpus
 from paramserver.training import Result
-from paramserver_kernels.operating_system import allowed_cores, find_gpus
 
 POLL_INTERVAL = 0.2
 NOTICE_INTERVAL = 30.0
@@ -118,7 +118,10 @@ class CheckSession:
                 yield scenarios.judge(scenario, disturbed, comparison, healthy)
 
     def _observe_baseline(self) -> Observation:
-        """Run the script alone, with the strictest request for determinism that it can meet."""
+        """Run the script on one worker with deterministic algorithms, and return what it produced.
+
+        If an operator has no deterministic form, the script runs again with that operator allowed.
+        """
         run = self._observe(scenarios.ALONE, 0)
         if run.error is None or not determinism.is_refusal("".join(self._log(scenarios.ALONE))):
             return run
@@ -127,7 +130,7 @@ class CheckSession:
         return self._observe(scenarios.ALONE, 0)
 
     def _observe_two_workers(self) -> Observation:
-        """Run the script on two workers, which get a GPU each only if those round alike."""
+        """Run the script on two workers. If their GPUs differ in kind, repeat that on one GPU."""
         run = self._observe(scenarios.TWO_WORKERS, 0)
         variable, gpus = find_gpus()
         if gpus is None or len(gpus) < 2 or len(run.devices) < 2:
@@ -143,7 +146,10 @@ class CheckSession:
         return (self._folder(scenario) / "driver.log").read_text(errors="replace").splitlines()
 
     def _has_finished(self, scenario: Scenario, run: Observation) -> bool:
-        """Return False if an undisturbed run has lacked memory, and raise any other error of it."""
+        """Return True if an undisturbed run has finished, or False if it has run out of memory.
+
+        Any other failure is raised as an error, because the script then fails even without a fault.
+        """
         if run.error is None or run.select("out_of_memory"):
             return run.error is None
         advice = ""
@@ -172,12 +178,12 @@ class CheckSession:
             draw_status("")
         for line in self._log(scenario):
             if line.startswith("warning: "):  # the driver's own, which no worker has recorded
-                journal.append(JournalEntry("warning", text=line.removeprefix("warning: ")))
+                journal.append(CheckEvent("warning", text=line.removeprefix("warning: ")))
         if journal.read("out_of_memory"):
             return Observation(journal.read(), error="a worker has run out of memory")
         if not journal.read("turned_away", "deferred", "failed"):  # a crash leaves no record
             for name, reason in result.turned_away.items():
-                journal.append(JournalEntry("undecided", text=f"{name} was given up: {reason}"))
+                journal.append(CheckEvent("undecided", text=f"{name} was given up: {reason}"))
         if result.status != "done":
             error = result.error or f"the run has stopped: {result.stopped_because}"
             return Observation(journal.read(), error=error, exit_code=result.exit_code)
@@ -244,7 +250,8 @@ class CheckSession:
         Raises:
             TimeoutError: The workers have recorded nothing for too long.
         """
-        started = noticed_at = time.monotonic()
+        started = time.monotonic()
+        noticed_at = started
         title = f"[{SCENARIOS.index(scenario) + 1}/{len(SCENARIOS)}] {scenario.name}"
         timeout = self._instructions.timeout
         while driver.poll() is None and not journal.read("out_of_memory"):

@@ -133,7 +133,7 @@ def _compare_rows(
         return max(judged, default=Agreement.SAME)
 
     def key(row: _Row) -> tuple[object, ...]:
-        """Return what a line shares with its counterpart, so that a search need not try all lines."""
+        """Return a line's step and noise-free numbers, by which matching lines are looked up."""
         columns = zip(row.numbers, noises, strict=True)
         stable = [number for number, noise in columns if not noise]
         return row.line.step, *(number for number in stable if number.isdigit() or not floor)

@@ -66,7 +66,11 @@ class Workspace:
         return self._root / path.relative_to(path.anchor)
 
     def _add(self, path: Path, parents: dict[Path, Path]) -> None:
-        """Plan the copy of a path. ``parents`` has the copies of its directories, by real path."""
+        """Add a path to what `reset` will copy or link.
+
+        ``parents`` maps the real paths of the enclosing directories to their copies, to detect
+        cycles.
+        """
         copy = self._copy_of(path)
         if path in self._excluded or copy in self._links or copy in self._files:
             return

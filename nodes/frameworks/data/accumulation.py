@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Any
 
 from nodes.frameworks.data.batches import Part, StepExamples
-from nodes.frameworks.data.probes import Probe
+from nodes.frameworks.data.probes import BatchSummary
 from nodes.frameworks.data.sources import BatchSource
 
 
@@ -21,7 +21,8 @@ class JoinedBatches:
     """
 
     def __init__(self, batches: Sequence[StepExamples]) -> None:
-        self._batches, self.counts = batches, [batch.count for batch in batches]
+        self._batches = batches
+        self.counts = [batch.count for batch in batches]
         self.count = sum(self.counts)
         self.checksum = hash(tuple(batch.checksum for batch in batches)) % (1 << 63)
 
@@ -31,11 +32,12 @@ class JoinedBatches:
         for batch in self._batches:
             if start < batch.count:
                 break
-            start, stop = start - batch.count, stop - batch.count
+            start = start - batch.count
+            stop = stop - batch.count
         assert stop <= batch.count
         return batch.load(Part(start, stop, seed))
 
-    def probe(self, seed: int) -> Probe:
+    def probe(self, seed: int) -> BatchSummary:
         """Summarize the first batch, with which workers check that they have the same data."""
         return self._batches[0].probe(seed)
 
@@ -44,7 +46,8 @@ class AccumulatingSource:
     """Wraps a `BatchSource` for gradient accumulation, so that each step gets ``batches`` batches."""
 
     def __init__(self, source: BatchSource, batches: int) -> None:
-        self._source, self._batches = source, batches
+        self._source = source
+        self._batches = batches
         self.length = None if source.length is None else -(-source.length // batches)
         self.data = source.data
         self.state = source.state

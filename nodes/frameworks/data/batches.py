@@ -15,7 +15,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from typing import Any, NamedTuple, Protocol
 
-from nodes.frameworks.data.probes import Probe, children, summarize
+from nodes.frameworks.data.probes import BatchSummary, children, summarize
 from nodes.frameworks.state import Framework, Generators
 from paramserver.errors import UserError
 
@@ -48,7 +48,7 @@ class StepExamples(Protocol):
             UserError: The batch cannot be split.
         """
 
-    def probe(self, seed: int) -> Probe:
+    def probe(self, seed: int) -> BatchSummary:
         """Return a summary of the batch, with which workers check that they have the same data.
 
         The batch is loaded with the random ``seed``, possibly several times.
@@ -62,7 +62,8 @@ class Uncollated:
     """
 
     def __init__(self, collate: Callable[[Any], Any], examples: list[Any]) -> None:
-        self.collate, self.examples = collate, examples
+        self.collate = collate
+        self.examples = examples
 
 
 def split_batch(batch: Any, framework: Framework) -> StepExamples:
@@ -72,11 +73,13 @@ def split_batch(batch: Any, framework: Framework) -> StepExamples:
 
 class _Listed:
     def __init__(self, batch: Uncollated, framework: Framework) -> None:
-        self._batch, self._framework = batch, framework
+        self._batch = batch
+        self._framework = framework
         self._probe = summarize(batch.examples, framework)
-        self.count, self.checksum = len(batch.examples), self._probe.checksum or 0
+        self.count = len(batch.examples)
+        self.checksum = self._probe.checksum or 0
 
-    def probe(self, seed: int) -> Probe:
+    def probe(self, seed: int) -> BatchSummary:
         return self._probe
 
     def load(self, part: Part) -> Any:
@@ -113,13 +116,14 @@ def copy_batch(batch: Any, framework: Framework) -> Any:
 
 class _Collated:
     def __init__(self, batch: Any, framework: Framework) -> None:
-        self._batch, self._framework = batch, framework
+        self._batch = batch
+        self._framework = framework
         self._probe = summarize(batch, framework)
         self.checksum = self._probe.checksum or 0
         self._lengths = dict(_lengths(batch, "batch"))
         self.count = next((n for n in self._lengths.values() if isinstance(n, int)), 1)
 
-    def probe(self, seed: int) -> Probe:
+    def probe(self, seed: int) -> BatchSummary:
         return self._probe
 
     def load(self, part: Part) -> Any:

@@ -26,7 +26,7 @@ _SIGNS = np.random.PCG64(0).random_raw(MAX_FLOATS) % 2 * 2.0 - 1
 _EXACT = {int, bool, str, bytes, type(None)}
 
 
-class Probe(NamedTuple):
+class BatchSummary(NamedTuple):
     """A summary of a batch, which workers compare to check that they have the same data.
 
     A field is None if its value changes each time that the batch is loaded.
@@ -40,7 +40,7 @@ class Probe(NamedTuple):
     checksum: int | None
     floats: Sequence[Sequence[float]] | None
 
-    def matches(self, other: Probe) -> bool:
+    def matches(self, other: BatchSummary) -> bool:
         """Return True unless the two batches are known to differ by more than rounding."""
         pairs = zip(self.floats or (), other.floats or (), strict=False)
         return len({self.checksum, other.checksum} - {None}) < 2 and all(
@@ -48,12 +48,14 @@ class Probe(NamedTuple):
         )
 
 
-def summarize(batch: Any, framework: Framework) -> Probe:
-    """Return the `Probe` of a collated batch, with which workers compare their data.
+def summarize(batch: Any, framework: Framework) -> BatchSummary:
+    """Return the `BatchSummary` of a collated batch, with which workers compare their data.
 
     For an object whose content cannot be read, only the type is hashed.
     """
-    digest, sums, count = xxhash.xxh3_64(), np.zeros((GROUPS, 2)), 0
+    digest = xxhash.xxh3_64()
+    sums = np.zeros((GROUPS, 2))
+    count = 0
     for leaf in _leaves(batch, framework):
         if isinstance(leaf, str):
             digest.update(copy_location.strip(leaf).encode(errors="replace"))
@@ -69,10 +71,10 @@ def summarize(batch: Any, framework: Framework) -> Probe:
         sums[count % GROUPS] += values @ values, values @ _SIGNS[: values.size]
         count += 1
     floats = [(math.sqrt(squares), product) for squares, product in sums[:count].tolist()]
-    return Probe(digest.intdigest() >> 1, floats)
+    return BatchSummary(digest.intdigest() >> 1, floats)
 
 
-def probe_repeated(probes: Sequence[Probe], earlier: Probe) -> Probe:
+def probe_repeated(probes: Sequence[BatchSummary], earlier: BatchSummary) -> BatchSummary:
     """Combine the summaries of several loads of one batch, with None for each field that varies.
 
     All loads must use the same seed. A field that is None in the ``earlier`` result for the same
@@ -85,7 +87,7 @@ def probe_repeated(probes: Sequence[Probe], earlier: Probe) -> Probe:
     ]
     if None in kept:
         _warn_once()
-    return Probe(*kept)
+    return BatchSummary(*kept)
 
 
 @functools.cache

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from nodes.frameworks.data.batches import Part, StepExamples, split_batch
-from nodes.frameworks.data.probes import Probe
+from nodes.frameworks.data.probes import BatchSummary
 from nodes.frameworks.state import Framework, Generators, decode, encode, is_generator
 from paramserver.errors import UserError
 
@@ -38,7 +38,11 @@ Predict = Callable[[int, int], Sequence[Part]]
 
 
 class _Mark(NamedTuple):
-    """The encoded state before a batch. ``position`` is the data's ``state_dict``, if it is usable."""
+    """A saved point in a pass over the data, from which a replay can start.
+
+    It lies after ``drawn`` batches. ``private`` is the encoded state of the data's own generators and
+    samplers, and ``position`` is the data's encoded ``state_dict``, if that is usable.
+    """
 
     drawn: int
     private: bytes = b""
@@ -60,13 +64,15 @@ class BatchSource:
     """
 
     def __init__(self, data: Any, framework: Framework, generators: Generators) -> None:
-        self.data, self._framework, self._generators = data, framework, generators
+        self.data = data
+        self._framework = framework
+        self._generators = generators
         self.length = length_of(data)
         self.is_exhausted = False
         self._iterator: Iterator[StepExamples] | None = None
         self.drawn = 0
         self._marks: list[_Mark] = []  # the start, and the last two
-        self._recent: deque[Probe] = deque(maxlen=2 * MAX_MARK_INTERVAL)
+        self._recent: deque[BatchSummary] = deque(maxlen=2 * MAX_MARK_INTERVAL)
         self._seeds = generators.new_seeds()
         # With worker processes, the dataset in this process stays at its start.
         dataset = None if getattr(data, "num_workers", 0) else getattr(data, "dataset", None)
@@ -122,7 +128,7 @@ class BatchSource:
         """Begin to iterate."""
         return (split_batch(batch, self._framework) for batch in self.data)
 
-    def _identify(self, examples: StepExamples) -> Probe:
+    def _identify(self, examples: StepExamples) -> BatchSummary:
         """Return the summary by which a replay is verified. It is computed for every batch."""
         return examples.probe(0)
 
@@ -146,7 +152,8 @@ class BatchSource:
         return examples
 
     def _mark(self) -> _Mark:
-        framework, position = self._framework, None
+        framework = self._framework
+        position = None
         private = encode([_private(*one, framework) for one in _owners(self.data)], framework)
         if self._stateful is not None:
             with contextlib.suppress(UserError):  # skipping needs no state
@@ -154,7 +161,7 @@ class BatchSource:
         return _Mark(self.drawn, private, position)
 
     def _replay(
-        self, marks: Sequence[_Mark], drawn: int, recent: Sequence[Probe]
+        self, marks: Sequence[_Mark], drawn: int, recent: Sequence[BatchSummary]
     ) -> Generator[None, None, bool]:
         """Like `_draw_until`, but start from the latest of ``marks`` that gives the right batches."""
         start, *later = marks
@@ -190,7 +197,9 @@ class BatchSource:
                 self._generators.seed(self._seeds.derive(0))
                 self._iterator = self._open()
 
-    def _draw_until(self, drawn: int, recent: Sequence[Probe]) -> Generator[None, None, bool]:
+    def _draw_until(
+        self, drawn: int, recent: Sequence[BatchSummary]
+    ) -> Generator[None, None, bool]:
         """Draw up to batch ``drawn``. Return True if the last ones match ``recent``."""
         while self.drawn < drawn:
             missing = drawn - self.drawn
@@ -205,7 +214,7 @@ class BatchSource:
                     return False
             yield
         # This also covers the batches that were drawn before the call.
-        return all(map(Probe.matches, reversed(self._recent), reversed(recent)))
+        return all(map(BatchSummary.matches, reversed(self._recent), reversed(recent)))
 
 
 def length_of(data: Any) -> int | None:
@@ -247,7 +256,7 @@ def _is_indices(value: Any) -> bool:
 
 
 _iterators: deque[BatchSource] = deque(maxlen=2)
-"""The sources of the last iterators. A later pass over one of them continues to count its batches."""
+"""The sources of the most recent iterators, so that a later loop over one keeps its batch count."""
 
 
 def open_source(

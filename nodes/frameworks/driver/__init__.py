@@ -1,7 +1,7 @@
 """The driver of a run whose workers execute a training script.
 
 The driver never imports the script or its framework. It learns what the script trains from the workers'
-reports. Starting the cluster and driving the run are inherited from `nodes.run.session`.
+reports. Starting the cluster and driving the run are inherited from `nodes.run.driver.session`.
 
 - `session` leads a run from the start of its workers to the end of the script. Start reading there.
 - `successor` is that session on an SSH host, for a script that was submitted there.

@@ -1,12 +1,12 @@
 """Tracks a script's workers: whose output the user sees, and which failures end the run. No I/O.
 
-All workers print nearly the same lines, so the user sees those of one *speaker*. That is the first
+All workers print nearly the same lines, so the user sees those of one worker. That is the first
 launched worker that prints anything, and later the main worker, or the oldest while there is none. Each
 line has a position, which consists of the script's step and the line's number within that step. A line
-is shown only if it comes after the last one that was shown. A new speaker therefore neither repeats its
+is shown only if it comes after the last one that was shown. The next worker thus neither repeats its
 predecessor, nor what it has printed on its own way from the script's top.
 
-For example, the main worker prints line 0 of step 40 and dies. Its successor has kept its own recent
+For example, the main worker prints line 0 of step 40 and dies. Its replacement has kept its own recent
 lines, and sends them all. Those up to line 0 of step 40 are dropped, and the rest are shown.
 
 A worker that is not admitted never fails the run. The older workers may be about to make the same
@@ -31,7 +31,7 @@ from nodes.frameworks.messages import (
     SizeLimit,
 )
 from paramserver.errors import NotReady, ParamserverError, TryAgain, UserError, error_class
-from paramserver.peer import Verdict
+from paramserver.launch import Verdict
 from paramserver.scheduler import RunDocument
 
 MAX_FAILURES = 3
@@ -85,7 +85,7 @@ class ScriptWorker:
 
 
 class _Rejection(NamedTuple):
-    """The ``end`` of a ``worker`` that was not admitted, and the run's ``step`` at that time."""
+    """A worker that was not admitted, how its script ended, and the run's step at that time."""
 
     worker: ScriptWorker
     end: ScriptEnd
@@ -119,7 +119,8 @@ class Roster:
         preferred_to: Callable[[str], Collection[str]] = lambda _: (),
     ) -> None:
         self._preferred_to = preferred_to
-        self._run, self._launched = run, launched
+        self._run = run
+        self._launched = launched
         self.workers: dict[str, ScriptWorker] = {}
         self.description: Description | None = None
         self.messages: list[Line] = []
@@ -129,7 +130,7 @@ class Roster:
         self._kept_out: dict[str, str] = {}  # these count as turned away unless they take a step
         self._steps: int | None = None  # None until the run has started
         self._is_done = False
-        self._speaker: ScriptWorker | None = None
+        self._shown_worker: ScriptWorker | None = None
         self._position = SETUP, -1  # of the last line that was shown
         self._shown: deque[str] = deque(maxlen=MAX_KEPT_LINES)
         self._exceptions: deque[tuple[str, int, bool]] = deque(maxlen=MAX_WORKERS)
@@ -148,35 +149,49 @@ class Roster:
         Raises:
             NotReady: There are too many workers.
         """
-        if (worker := self._find(report, now)) is None:
+        worker = self._find(report, now)
+        if worker is None:
             replaced = ScriptEnd(TryAgain.exit_code, f"another {report.name} has started")
             return ScriptDirective(end=replaced)
         if not worker.gone:
-            promoted = report.speaks and not worker.report.speaks
+            promoted = report.shows_output and not worker.report.shows_output
             if worker.worked or SETUP < worker.report.step < report.step:
                 self._kept_out.pop(report.name, None)
-            worker.report, worker.seen_at = report, now
+            worker.report = report
+            worker.seen_at = now
             self._record_lines(worker, promoted=promoted)
             if description is not None and worker.accepted_at is None:
                 self._record_description(worker, description, now)
-            if report.end is not None and report.end.is_out_of_memory:
-                self._record_shortage(worker, report.end, now)
-            elif report.end is not None and report.rejection is not None:
-                self._record_rejection(worker, report.end, now)
-            elif report.end is not None and worker.dismissal is None:
-                worker.dismissal, worker.final = report.end, not report.end.exit_code
-                if report.end.exit_code:
-                    self._record_failure(worker, report.end, now)
+            if report.end is not None:
+                self._record_end(worker, report.end, now)
         end = worker.dismissal or self._dismissal
-        worker.gone = worker.gone or report.last or end is not None
-        grants_main = self._answer_claim(worker, now) if report.claims_main and not end else None
+        if report.last or end is not None:
+            worker.gone = True
+        grants_main = None
+        if report.claims_main and end is None:
+            grants_main = self._answer_claim(worker, now)
         limits = list(self._size_limits.values())
         return ScriptDirective(
             worker.accepted_at is not None, end, grants_main, limits, self._is_done
         )
 
+    def _record_end(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
+        """Handle a worker's report that its script has ended, successfully or not."""
+        if end.is_out_of_memory:
+            self._record_shortage(worker, end, now)
+        elif worker.report.rejection is not None:
+            self._record_rejection(worker, end, now)
+        elif worker.dismissal is None:
+            worker.dismissal = end
+            worker.final = not end.exit_code
+            if end.exit_code:
+                self._record_failure(worker, end, now)
+
     def _answer_claim(self, worker: ScriptWorker, now: float) -> bool | None:
-        """Say whether a worker is to run the main worker's set-up; None while another is running it."""
+        """Answer a worker that asks, before it joins, whether it will be the main worker.
+
+        None means that it must ask again, for example because another worker is still in its set-up.
+        """
         for other in self.live(now, CLAIM_TIMEOUT):
             is_setting_up = other.has_claim and other.report.step == SETUP
             if other is not worker and other.is_in_run and (other.report.main or is_setting_up):
@@ -207,7 +222,9 @@ class Roster:
         earlier: list[int] = []
         if old is not None:
             old.gone = True
-            earlier = [*old.predecessors, old.report.incarnation, *filter(None, [old.joined_as])]
+            earlier = [*old.predecessors, old.report.incarnation]
+            if old.joined_as:
+                earlier.append(old.joined_as)
         elif len(self.workers) >= MAX_WORKERS:
             recent = {name: one for name, one in self.workers.items() if now - one.seen_at < RECENT}
             self.workers = {
@@ -215,22 +232,24 @@ class Roster:
             }
             if len(self.workers) >= MAX_WORKERS:
                 raise NotReady(f"run {self._run} already has {MAX_WORKERS} workers")
-        worker = self.workers[report.name] = ScriptWorker(replace(report, speaks=False), now)
+        worker = ScriptWorker(replace(report, shows_output=False), now)
+        self.workers[report.name] = worker
         worker.predecessors = [n for n in earlier if n != report.incarnation][-MAX_PREDECESSORS:]
         return worker
 
     def _record_lines(self, worker: ScriptWorker, *, promoted: bool) -> None:
         """Queue a worker's new lines for the user, or keep them in case it fails or takes over."""
-        report, speaker = worker.report, self._speaker
-        vacant = (speaker is None or speaker.gone) and self._position[0] == SETUP
-        is_silent = speaker is None or speaker.gone or not speaker.report.speaks
+        report = worker.report
+        current = self._shown_worker
+        vacant = (current is None or current.gone) and self._position[0] == SETUP
+        is_silent = current is None or current.gone or not current.report.shows_output
         if (
             promoted
-            or (report.speaks and is_silent)
+            or (report.shows_output and is_silent)
             or (vacant and report.name in self._launched and report.lines)
         ):
-            self._speaker = worker
-        if worker is not self._speaker:
+            self._shown_worker = worker
+        if worker is not self._shown_worker:
             worker.unshown.extend(report.lines)
             return
         for line in (*worker.unshown, *report.lines):
@@ -247,7 +266,7 @@ class Roster:
         Before training has begun, they may come from any worker that has one.
         """
         others = self.workers.values() if self._steps is None else ()
-        bars = (one.report.status for one in (self._speaker, *others) if one and not one.gone)
+        bars = (one.report.status for one in (self._shown_worker, *others) if one and not one.gone)
         return next(filter(None, bars), "")
 
     def begin_attempt(self) -> None:
@@ -260,10 +279,13 @@ class Roster:
     def _record_description(self, worker: ScriptWorker, new: Description, now: float) -> None:
         if self.description is None and worker.report.name not in self._launched:
             return  # the worker sends its description again with its next report
-        known = self.description = self.description or new
+        if self.description is None:
+            self.description = new
+        known = self.description
         differences = new.identity.differences(known.identity)
         for key in ("framework", "parameters", "microbatches", "rows"):
-            own, expected = getattr(new, key), getattr(known, key)
+            own = getattr(new, key)
+            expected = getattr(known, key)
             if own != expected:
                 differences.append(f"it has {key} = {own}, and the run has {expected}")
         if differences:
@@ -277,15 +299,18 @@ class Roster:
                 self._name_in_result(worker.report.name, error)
             return
         for package, version in new.identity.versions.items():
-            if version != (expected := known.identity.versions.get(package, version)):
+            expected = known.identity.versions.get(package, version)
+            if version != expected:
                 self._say_once(
                     f"warning: {worker.report.name} has {package} {version}, and the run has "
                     f"{expected}: install the same version if their results must be identical"
                 )
-        worker.accepted_at, worker.accepted_step = now, self._steps or 0
+        worker.accepted_at = now
+        worker.accepted_step = self._steps or 0
 
     def _turn_away(self, worker: ScriptWorker, end: ScriptEnd) -> None:
-        worker.dismissal, worker.final = end, True
+        worker.dismissal = end
+        worker.final = True
         if worker.report.name in self._launched:
             self.last_failure = error_class(end.exit_code, end.cause)(
                 f"{worker.report.name}: {end.error}"
@@ -297,7 +322,9 @@ class Roster:
             self.turned_away[name] = reason
 
     def _record_shortage(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
-        """Keep the limit of a worker that has run out of memory. Without one, it must leave.
+        """Handle a worker that has run out of memory.
+
+        If it reports a smaller microbatch size, it restarts with that limit. Otherwise it must leave.
 
         A worker that has trained for long starts again all the same, because a new process cures a leak
         or fragmented memory. It leaves if that process gets no further than the last one.
@@ -350,8 +377,10 @@ class Roster:
                 self._name_in_result(worker.report.name, end.error)
 
     def _record_failure(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
-        name, mistake = worker.report.name, end.exit_code == UserError.exit_code
-        own, accepted = name in self._launched, worker.accepted_at is not None
+        name = worker.report.name
+        mistake = end.exit_code == UserError.exit_code
+        own = name in self._launched
+        accepted = worker.accepted_at is not None
         if self.error is not None or self._dismissal is not None:
             worker.final = True
             return
@@ -369,7 +398,8 @@ class Roster:
         if not own:
             self._say(f"{name} has left the run: {end.error}")
         elif is_fatal:
-            worker.final, self.error = True, error
+            worker.final = True
+            self.error = error
         else:
             if worker.worked and now - (worker.accepted_at or 0.0) >= HEALTHY_AFTER:
                 self._failures[name] = 0
@@ -388,7 +418,8 @@ class Roster:
         That is the case if the script has failed in the same place and step before, and either no other
         worker is left, or both failures were in a main worker, which runs code that the others skip.
         """
-        report, place = worker.report, _place_of(end)
+        report = worker.report
+        place = _place_of(end)
         if end.traceback and all(place != one[0] for one in self._exceptions):
             self._say(f"{report.name}: {end.traceback.rstrip()}")
         earlier = [main for *where, main in self._exceptions if where == [place, report.step]]
@@ -448,7 +479,8 @@ class Roster:
             return None
         if worker is None:
             return "crashed"
-        worked, worker.worked = worker.worked, False  # its replacement may die before it reports
+        worked = worker.worked
+        worker.worked = False  # its replacement may die before it reports
         return "healthy" if worked else "crashed"
 
     def live(self, now: float, within: float = RECENT) -> list[ScriptWorker]:
@@ -466,7 +498,8 @@ class Roster:
 
     def dismiss(self, end: ScriptEnd) -> None:
         """Make the driver answer all further reports of workers with an instruction to exit."""
-        self._dismissal = self._dismissal or end
+        if self._dismissal is None:
+            self._dismissal = end
         self._announce_rejections(math.inf)
         if self.error is None:
             self.turned_away |= self._kept_out

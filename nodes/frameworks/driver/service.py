@@ -20,13 +20,16 @@ from nodes.frameworks.messages import (
 from paramserver.base import LEAVE_TIMEOUT, Notifier, PauseAwareClock, echo
 from paramserver.config import parse_strict
 from paramserver.errors import BadMessage, InvalidDocument, Unsupported
+from paramserver.launch import Supervisor
 from paramserver.monitor import ProgressDisplay
-from paramserver.peer import Peer, Supervisor
+from paramserver.peer import Peer
 from paramserver.rpc import Request, Response, collect_handlers, handles
 
 CHECK_INTERVAL = 0.1
-FIRST_NOTICE_AFTER, NOTICE_INTERVAL = 10.0, 30.0
-"""Seconds until the first notice that a script has not called ``prepare``, and between such notices."""
+FIRST_NOTICE_AFTER = 10.0
+"""Seconds until the first notice that a script has not called ``prepare``."""
+NOTICE_INTERVAL = 30.0
+"""Seconds between later notices that a script has not called ``prepare``."""
 EXIT_TIMEOUT = 30.0
 """The seconds for which the driver waits for the workers to exit after their scripts have ended.
 
@@ -60,8 +63,13 @@ class ScriptService:
         show: Callable[[Line], None],
         progress: ProgressDisplay,
     ) -> None:
-        self._roster, self._setup, self._peer, self._progress = roster, setup, peer, progress
-        self._supervisor, self._launched, self._show = supervisor, launched, show
+        self._roster = roster
+        self._setup = setup
+        self._peer = peer
+        self._progress = progress
+        self._supervisor = supervisor
+        self._launched = launched
+        self._show = show
         self._showing = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
         self._clock = PauseAwareClock(self._loop.time(), peer.config.cluster.timeout)
@@ -93,7 +101,8 @@ class ScriptService:
 
     async def _flush(self) -> None:
         async with self._showing:
-            lines, self._roster.messages = self._roster.messages, []
+            lines = self._roster.messages
+            self._roster.messages = []
             if lines:
                 await asyncio.to_thread(self._write, lines)
 
@@ -131,8 +140,10 @@ class ScriptService:
         Raises:
             ParamserverError: A worker or a shard failed, or two workers have different models.
         """
-        roster, started = self._roster, self._now()
-        notice_at, notices = started + FIRST_NOTICE_AFTER, 0
+        roster = self._roster
+        started = self._now()
+        notice_at = started + FIRST_NOTICE_AFTER
+        notices = 0
         while True:
             self.check()
             self._supervisor.check()
@@ -159,7 +170,8 @@ class ScriptService:
 
     async def finish(self) -> None:
         """Wait until the workers of a completed script have exited, for at most `EXIT_TIMEOUT`."""
-        roster, deadline = self._roster, self._now() + EXIT_TIMEOUT
+        roster = self._roster
+        deadline = self._now() + EXIT_TIMEOUT
         ending = [one for one in roster.workers.values() if one.report.step != SETUP]
         while self._now() < deadline and any(
             one in roster.live(self._now())

@@ -55,8 +55,9 @@ from paramserver.errors import (
     TryAgain,
     UserError,
 )
+from paramserver.launch import BootstrapInfo, Supervisor, Verdict
 from paramserver.monitor import RunPage
-from paramserver.peer import BootstrapInfo, Peer, Supervisor, Verdict
+from paramserver.peer import Peer
 from paramserver.rpc import collect_handlers
 from paramserver.scheduler import RunDocument
 from paramserver.training import (
@@ -113,7 +114,8 @@ class ScriptSession(Session[ScriptPlan]):
                 raise UserError(
                     "--listen needs --secret-file: cluster.tls is for standing clusters"
                 )
-            config = self._config = config.model_copy(update={"cluster": cluster})
+            config = config.model_copy(update={"cluster": cluster})
+            self._config = config
         join = to_options({"--join": self._join}) if self._joined else None
         self._project = self._take_project()
         plan = partial(self._plan_peers, join=join)
@@ -169,7 +171,8 @@ class ScriptSession(Session[ScriptPlan]):
     def _describe(self, config: ScriptConfig, script: Sequence[str]) -> None:
         self._config = config
         self._script = script
-        if (saved := self._checkpoint) is not None and STATE_FILE not in saved.manifest.opaque:
+        saved = self._checkpoint
+        if saved is not None and STATE_FILE not in saved.manifest.opaque:
             raise BadCheckpoint(f"checkpoint {saved.directory} has no {STATE_FILE}")
         self._hash_seed = hash_seed(saved)
         self.result.settings = {
@@ -185,7 +188,7 @@ class ScriptSession(Session[ScriptPlan]):
         self._track(config.tracking, parameters)
 
     def _take_project(self) -> DriverProject | None:
-        """Take the project's snapshot, unless only the pods' image has the script."""
+        """Take the project's snapshot, or return None if the script is only in a Kubernetes image."""
         config = self._config
         if config.launch.on == "kubernetes" and ScriptCommand.parse(self._script).find() is None:
             return None
@@ -198,7 +201,9 @@ class ScriptSession(Session[ScriptPlan]):
         return DriverProject(config, self._script, self.directory, resumed)
 
     async def _train(self, stream: EventStream, page: RunPage) -> None:
-        config, result, launch = self._config, self.result, self._launched
+        config = self._config
+        result = self.result
+        launch = self._launched
         assert launch is not None
         states = StateService(self.directory)
         settings = config.model_dump_json()
@@ -315,7 +320,9 @@ class ScriptSession(Session[ScriptPlan]):
 
     def _make_plan(self, description: Description, peer: Peer) -> ScriptPlan:
         """Plan the run of the script that the workers have described, and print a summary."""
-        config, checkpoint, run = self._config, self._checkpoint, self.result.run
+        config = self._config
+        checkpoint = self._checkpoint
+        run = self.result.run
         resumed = checkpoint.spec_as(ScriptRunSpec) if checkpoint is not None else None
         code = self._project.snapshot.manifest.code_hash() if self._project is not None else None
         if resumed is not None and resumed.recipe.get("code_hash") != code:
@@ -366,7 +373,8 @@ class ScriptSession(Session[ScriptPlan]):
         """Return the text that tells the user where and how to start another worker."""
         if self._daemons is not None:
             return f"with: paramserver runs add-host {self.result.run} HOST"
-        cluster, options = self._config.cluster, ["--run", self.result.run]
+        cluster = self._config.cluster
+        options = ["--run", self.result.run]
         shared = self._joined or cluster.secret_file is not None or cluster.insecure
         if shared:
             options += join_options(cluster, self._join if self._joined else peer.address)
@@ -392,7 +400,8 @@ class ScriptSession(Session[ScriptPlan]):
                 try:
                     service.check()
                 except ParamserverError as error:
-                    failures[:] = failures or [error]
+                    if not failures:
+                        failures.append(error)
                     if self._driver is not None and self._driver.may_have_trained:
                         self._driver.stop("the script has failed")
                     elif self._task is not None:

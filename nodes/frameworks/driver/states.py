@@ -1,8 +1,8 @@
 """The driver's end of a script's `StateStore`: it tracks the states, and commits the checkpoints.
 
-The source registers each state that it has saved. For a state that joiners need, the driver normally
+The source registers each state that it has saved. For a state that newcomers need, the driver normally
 only tells them which workers have it. It asks the source for a copy if the state is a checkpoint, or if
-a joiner can connect to none of those workers. A registration is a lease: if the source stops renewing
+a newcomer can connect to none of those workers. A registration is a lease: if the source stops renewing
 it, the driver deletes its copy, whether or not that is complete.
 
 All files are in one private folder of the run's directory. A worker that sees this folder writes its
@@ -23,11 +23,11 @@ from nodes.frameworks.messages import (
     MAX_HOLDERS,
     CommitState,
     FindState,
-    Holder,
     ReadState,
     RegisterState,
     ReleaseState,
     RenewState,
+    StateHolder,
     StateInfo,
     StateLocation,
     StateStatus,
@@ -43,22 +43,22 @@ from paramserver.training import ScriptDriver, StateKey
 PREFIX = ".states-"
 
 
-def choose_holders(earlier: Sequence[Holder], joiner: Holder) -> list[Holder]:
-    """Return the workers from which a joiner should fetch a state, the best one first.
+def choose_holders(earlier: Sequence[StateHolder], newcomer: StateHolder) -> list[StateHolder]:
+    """Return the workers from which a newcomer should fetch a state, the best one first.
 
-    The joiners form a chain, in which each passes the ranges on as they arrive. Every host then sends
-    the state once, so that any number of joiners take about as long as one. With the source A and the
-    joiners B, C and D, the state flows A → B → C → D. If C fails, D continues with B, and then with A.
-    A joiner depends only on workers that have asked before it, so the chain has no cycle.
+    The newcomers form a chain, in which each passes the ranges on as they arrive. Every host then sends
+    the state once, so that any number of newcomers take about as long as one. With the source A and the
+    newcomers B, C and D, the state flows A → B → C → D. If C fails, D continues with B, and then with
+    A. A newcomer depends only on workers that have asked before it, so the chain has no cycle.
 
     Args:
-        earlier: The source, followed by the joiners that have asked before this one.
-        joiner: The joiner.
+        earlier: The source, followed by the newcomers that have asked before this one.
+        newcomer: The newcomer.
     """
-    first_on_host: dict[str, Holder] = {}
+    first_on_host: dict[str, StateHolder] = {}
     for holder in earlier:
         first_on_host.setdefault(holder.host, holder)
-    neighbors = [holder for holder in earlier if holder.host == joiner.host]
+    neighbors = [holder for holder in earlier if holder.host == newcomer.host]
     nearest = [*reversed(neighbors), *reversed(first_on_host.values())]
     return [*dict.fromkeys([*nearest[: MAX_HOLDERS - 1], earlier[0]])]
 
@@ -71,7 +71,7 @@ class _State:
         info: What identifies it.
         file: The driver's copy, which stays empty unless it is wanted.
         key: The key by which workers find it, or None for a checkpoint.
-        holders: Its source, followed by the joiners that have asked for it.
+        holders: Its source, followed by the newcomers that have asked for it.
         is_wanted: True if the source must upload it.
         idle: The seconds since its source has renewed the lease.
     """
@@ -79,7 +79,7 @@ class _State:
     info: StateInfo
     file: StateFile
     key: StateKey | None = None
-    holders: list[Holder] = field(default_factory=list)
+    holders: list[StateHolder] = field(default_factory=list)
     is_wanted: bool = False
     idle: float = 0.0
 
@@ -133,7 +133,7 @@ class StateService:
 
     @property
     def _wait(self) -> float:
-        """The seconds for which a request may be held."""
+        """The longest time for which a long poll waits before it replies, in seconds."""
         assert self._driver is not None
         return LONG_POLL_FRACTION * self._driver.spec.timeout
 
@@ -151,7 +151,10 @@ class StateService:
             task.exception()
 
     async def _is_pending(self, task: asyncio.Task[Any]) -> bool:
-        """Wait for ``task`` for as long as a request may be held, and raise its error if it has one."""
+        """Wait for ``task`` during one long poll, and return True if it is still running.
+
+        If the task has failed, its error is raised.
+        """
         await asyncio.wait({task}, timeout=self._wait)
         if task.done():
             task.result()
@@ -193,7 +196,11 @@ class StateService:
         return Response(StateStatus(is_wanted=self._states[info.name].is_wanted))
 
     def _open(self, info: StateInfo) -> StateFile:
-        """Return the source's own file if that is in this folder, or else an empty copy."""
+        """Return the driver's file for a state.
+
+        If the worker has saved the state in the driver's folder, that file is used. Otherwise the
+        result is an empty file, into which the state can be uploaded.
+        """
         path = self.folder / info.name
         with storing_state(self.folder.parent):
             if path.exists() and path.stat().st_size == info.size:
@@ -201,7 +208,7 @@ class StateService:
             return StateFile(self.folder / f"copy-{info.name}", info.size, is_complete=False)
 
     def _drop_uploads_before(self, step: int) -> None:
-        """Delete the uploads of older checkpoints, which a source finishes unless it is lost."""
+        """Delete the uploads of checkpoints before ``step``, which a lost worker has left behind."""
         for name, state in list(self._states.items()):
             if state.holders and state.key is None and state.info.step < step:
                 self._drop(name)
@@ -269,10 +276,12 @@ class StateService:
             return Response(await self._find_checkpoint(driver))
         for state in reversed(self._states.values()):
             if state.key == message.key:
-                if message.joiner not in state.holders[1:]:
-                    state.holders.append(message.joiner)
-                earlier = state.holders[: state.holders.index(message.joiner, 1)]
-                return Response(StateLocation(state.info, choose_holders(earlier, message.joiner)))
+                if message.newcomer not in state.holders[1:]:
+                    state.holders.append(message.newcomer)
+                earlier = state.holders[: state.holders.index(message.newcomer, 1)]
+                return Response(
+                    StateLocation(state.info, choose_holders(earlier, message.newcomer))
+                )
         raise BlobUnavailable(f"no worker offers the state for {message.key}")
 
     async def _find_checkpoint(self, driver: ScriptDriver) -> StateLocation:

@@ -28,22 +28,22 @@ from nodes.frameworks.jax.state import (
 from nodes.frameworks.jax.variables import Changes
 from nodes.frameworks.loop import (
     ROUNDING,
-    Backend,
+    FrameworkBackend,
     Microbatch,
     ModelTensors,
 )
 from nodes.frameworks.state import Variables, contents, discover
 from paramserver.errors import UserError
-from paramserver_kernels.operating_system import allowed_cores, apple_chip
+from paramserver.operating_system import allowed_cores, apple_chip
 
 MATMUL_TYPES = {"gpu": "tfloat32", "tpu": "bfloat16"}
 """The type in which each platform multiplies float32 matrices by default."""
 MAX_PERTURBED_ELEMENTS = 1 << 25
-"""A perturbed probe copies at most so many parameters."""
+"""The maximum number of parameter elements that a perturbed probe copies and changes."""
 
 
-class JaxBackend(Backend):
-    """The `Backend` of JAX.
+class JaxBackend(FrameworkBackend):
+    """The `FrameworkBackend` of JAX.
 
     Args:
         objects: The positional arguments of `paramserver.jax.prepare`.
@@ -115,7 +115,7 @@ class JaxBackend(Backend):
 
     @contextlib.contextmanager
     def probing(self, probe: Microbatch) -> Iterator[None]:
-        """Note what may disturb a probe, and let the block compute it."""
+        """Set up the precision and the perturbation that ``probe`` asks for, within a block."""
         probe.has_batch_statistics = self.description.uses_batch_statistics
         with contextlib.ExitStack() as stack:
             if probe.is_precise:
@@ -158,7 +158,7 @@ class JaxBackend(Backend):
             )
 
     def memory_use(self) -> float:
-        """See `Backend.memory_use`."""
+        """See `FrameworkBackend.memory_use`."""
         if jax.default_backend() == "cpu":
             return super().memory_use()
         stats = jax.local_devices()[0].memory_stats() or {}
@@ -179,7 +179,8 @@ class JaxBackend(Backend):
         if not trained:
             raise UserError("DiLoCo needs the parameters in run.state.params, or in an NNX module")
         for name, leaf in named_leaves(self._tree).items():
-            if not JAX.is_tensor(value := value_of(leaf)) or is_kind(leaf, "OptState", "RngState"):
+            value = value_of(leaf)
+            if not JAX.is_tensor(value) or is_kind(leaf, "OptState", "RngState"):
                 continue
             if is_kind(leaf, "Param") or re.match(r"run\.state\.(\w+\.)?params\b", name):
                 tensors[name] = value, "trained" if id(value) in trained else "averaged"
@@ -199,11 +200,13 @@ class JaxBackend(Backend):
 
     def _swap(self, name: str, new: Any) -> Callable[[], None]:
         """Replace an array, and return a function that undoes that."""
-        if is_variable(leaf := named_leaves(self._tree)[name]):
+        leaf = named_leaves(self._tree)[name]
+        if is_variable(leaf):
             undo = partial(leaf.set_raw_value, value_of(leaf))
             leaf.set_raw_value(new)
             return undo
-        old = self._state[key := name.split(".")[2]]
+        key = name.split(".")[2]
+        old = self._state[key]
         leaves = named_leaves({"run.state": {key: old}}) | {name: new}
         self._state[key] = jax.tree.unflatten(jax.tree.structure(old, is_variable), leaves.values())
         return partial(self._state.__setitem__, key, old)

@@ -23,7 +23,7 @@ from nodes.frameworks.jax.statistics import (
     match_state,
 )
 from nodes.frameworks.jax.variables import Changes, are_equal, mean_of
-from nodes.frameworks.loop import ROUNDING, Microbatch, SubtreeSum
+from nodes.frameworks.loop import ROUNDING, Microbatch, SubtreeAccumulator
 from paramserver.errors import UserError
 from paramserver.shard import STORAGE_TYPES
 from paramserver.shard.reducer.messages import FloatType
@@ -92,7 +92,9 @@ class JaxGradients:
     def __init__(
         self, changes: Changes, structure: Structure | None, *, stays_on_device: bool
     ) -> None:
-        self._changes, self.structure, self._stays_on_device = changes, structure, stays_on_device
+        self._changes = changes
+        self.structure = structure
+        self._stays_on_device = stays_on_device
         self.sizes = [int(np.prod(shape)) for shape, _ in structure.leaves] if structure else []
         self.dtypes = [dtype.name for _, dtype in structure.leaves] if structure else []
         self._leaves = len(self.sizes)
@@ -111,7 +113,7 @@ class JaxGradients:
         self.result: tuple[Any, Any] | None = None
         self._copying: list[tuple[Collective, int, Any]] = []
 
-    def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
+    def start(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> None:
         """Begin a microbatch: clear its gradient, and seed the NNX random streams for it."""
         # The gradient is these leaves times the factor. Scaling all at once would take a further copy.
         self._fresh: list[Any] = []
@@ -121,7 +123,8 @@ class JaxGradients:
 
     def add(self, microbatch: Microbatch, grads: Any, aux: Any, factor: float) -> None:
         """Add ``grads`` times ``factor`` to the current microbatch's gradient."""
-        (leaves, tree), (self._aux, aux_tree) = jax.tree.flatten(grads), jax.tree.flatten(aux)
+        leaves, tree = jax.tree.flatten(grads)
+        self._aux, aux_tree = jax.tree.flatten(aux)
         if wrong := [one for one in leaves if str(getattr(one, "dtype", "")) not in FLOAT_TYPES]:
             kind = getattr(wrong[0], "dtype", type(wrong[0]).__name__)
             raise UserError(f"a gradient is of type {kind}, but gradients are added in float32")
@@ -141,13 +144,15 @@ class JaxGradients:
                 self._fresh[index] = self._take(index) + _flatten(leaf, np.float32(factor))
             self._factor = 1.0
         elif factor:
-            self._fresh, self._factor = leaves, factor
+            self._fresh = leaves
+            self._factor = factor
 
     def _take(self, index: int) -> Any:
-        leaf, self._fresh[index] = self._fresh[index], None
+        leaf = self._fresh[index]
+        self._fresh[index] = None
         return _flatten(leaf, np.float32(self._factor))
 
-    def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
+    def stop(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> Any:
         """End a microbatch, and add its gradient to ``sums``.
 
         The result, for `apply`, has its number of examples, whether its statistics are in the sums,
@@ -174,7 +179,8 @@ class JaxGradients:
         for collective, index, array in self._copying:
             on_host = np.asarray(array)
             collective.send(index, on_host.view(STORAGE_TYPES[array.dtype.name]))
-        self._fresh, self._copying = [], []
+        self._fresh = []
+        self._copying = []
         return microbatch.examples, is_summed, aux, changed
 
     def widen(self, array: Any) -> Any:
@@ -233,7 +239,8 @@ class JaxGradients:
 
     def close(self) -> None:
         """Drop the partial sums."""
-        self._fresh, self._copying = [], []
+        self._fresh = []
+        self._copying = []
 
 
 def _mean(values: Sequence[Any], weights: Sequence[int]) -> Any:

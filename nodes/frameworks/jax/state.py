@@ -13,11 +13,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from nodes.frameworks.state import Framework, Layout, Variables
+from nodes.frameworks.state import Framework, TensorLayout, Variables
 from nodes.frameworks.state.framework import LOCAL, Bytes, Role
 
-_ARRAY, _WEAK = "jax", "jax, weakly typed"
-"""The `Layout.device` of an array. That of a random key is the name of its algorithm."""
+_ARRAY = "jax"
+"""The `TensorLayout.device` of an ordinary array. A random key has its algorithm's name instead."""
+_WEAK = "jax, weakly typed"
+"""The `TensorLayout.device` of a weakly typed array, which takes the type of the other operand."""
 
 
 def is_variable(value: Any) -> bool:
@@ -121,12 +123,13 @@ class _Jax(Framework):
     def is_tensor(self, value: object) -> bool:
         return isinstance(value, jax.Array) or super().is_tensor(value)
 
-    def layout(self, tensor: Any) -> Layout:
+    def layout(self, tensor: Any) -> TensorLayout:
         if not isinstance(tensor, jax.Array):
             return super().layout(tensor)
         device = _WEAK if getattr(tensor, "weak_type", False) else _ARRAY
-        device, data = str(jax.random.key_impl(tensor)) if is_key(tensor) else device, _data(tensor)
-        return Layout(data.dtype.name, list(data.shape), device, data.nbytes)
+        device = str(jax.random.key_impl(tensor)) if is_key(tensor) else device
+        data = _data(tensor)
+        return TensorLayout(data.dtype.name, list(data.shape), device, data.nbytes)
 
     def address(self, tensor: Any) -> Hashable:
         return id(tensor) if isinstance(tensor, jax.Array) else super().address(tensor)
@@ -134,7 +137,7 @@ class _Jax(Framework):
     def to_bytes(self, tensor: Any) -> Bytes:
         return super().to_bytes(_data(tensor))
 
-    def from_bytes(self, data: Bytes, layout: Layout, into: Any = None) -> Any:
+    def from_bytes(self, data: Bytes, layout: TensorLayout, into: Any = None) -> Any:
         if layout.device == "numpy":
             return super().from_bytes(data, layout, into)
         values = super().from_bytes(data, layout)

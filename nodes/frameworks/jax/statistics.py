@@ -31,7 +31,11 @@ def find_in_aux(aux: Any) -> AuxStatistics:
 
 
 def match_state(statistics: AuxStatistics, state: Mapping[str, Any]) -> dict[int, Any]:
-    """Return by index the leaf of ``state`` whose name ends most like a statistic's, if any does."""
+    """Find each statistic's current value in ``state``, and return the values by index in ``aux``.
+
+    The match is the leaf of the same shape whose dotted name shares the longest suffix with the
+    statistic's. Statistics without a match are left out.
+    """
     if not statistics:
         return {}
     known = {
@@ -54,7 +58,7 @@ def _is_named(name: str, leaf: Any) -> bool:
 
 
 def _endings(name: str) -> Iterator[str]:
-    """Yield "mean", "norm.mean" and so on, up to the whole name."""
+    """Yield the suffixes of a dotted name, shortest first: "mean", "norm.mean", and so on."""
     keys = name.split(".")
     return (".".join(keys[start:]) for start in reversed(range(len(keys))))
 
@@ -72,7 +76,10 @@ class SummedStatistics:
         self.size = sum(array.size for array in before.values())
 
     def term(self, after: Mapping[Any, Any], examples: int) -> Any:
-        """Return a microbatch's term of the sum, or None for zeros. ``after`` has its new values."""
+        """Return a microbatch's changes to the statistics as one vector, multiplied by ``examples``.
+
+        ``after`` has the new values. The result is None if it has none of the statistics.
+        """
         if self.before.keys().isdisjoint(after):
             return None
         pairs = jax.device_get([(after.get(key, old), old) for key, old in self.before.items()])
@@ -80,7 +87,7 @@ class SummedStatistics:
         return jnp.asarray(np.concatenate(changes) * np.float32(examples))
 
     def means(self, total: Any, examples: int) -> dict[Any, Any]:
-        """Return the means over the microbatches, whose terms have this total and so many examples."""
+        """Return the new statistics, given the sum of all `term` results and of their examples."""
         if total is None or not examples:
             return dict(self.before)
         changes = np.asarray(total) / np.float32(examples)

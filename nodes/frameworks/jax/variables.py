@@ -29,7 +29,10 @@ from nodes.frameworks.state import encode
 from paramserver.errors import UserError
 
 UNIFORM = 0.4
-"""What a key without noise draws from [0, 1). Dropout keeps all units, and normal noise is not 0."""
+"""The constant that replaces uniform random numbers in a probe without noise.
+
+With this value, dropout keeps all units, and normal noise is not 0.
+"""
 
 
 def _constant_bits(key: Any, width: int, shape: Sequence[int]) -> Any:
@@ -117,10 +120,12 @@ class Changes:
 
         ``nnx.jit`` replaces the arrays that it has not changed too, so their values are compared.
         """
-        leaves, arrays = self._find(), {}
+        leaves = self._find()
+        arrays = {}
         changed = dict.fromkeys(sorted(leaves.keys() ^ self._leaves.keys()))
         for name, old in self.before.items():
-            if (new := value_of(leaves.get(name))) is old or is_kind(leaves.get(name), *ignored):
+            new = value_of(leaves.get(name))
+            if new is old or is_kind(leaves.get(name), *ignored):
                 continue
             if isinstance(old, jax.Array) and old.is_deleted():
                 raise UserError(f"{name} was donated, but the step's next microbatch needs it")
@@ -156,7 +161,9 @@ class Changes:
     def apply(self, changes: Sequence[dict[str, Any]], examples: Sequence[int]) -> None:
         """Update the variables from the results of `take` for all microbatches, in order."""
         for name in dict.fromkeys(name for changed in changes for name in changed):
-            variable, old, role = self._leaves[name], self.before[name], name.rpartition(".")[2]
+            variable = self._leaves[name]
+            old = self.before[name]
+            role = name.rpartition(".")[2]
             values = [changed.get(name, old) for changed in changes]
             is_metric = is_kind(variable, "MetricState")
             is_counter = (

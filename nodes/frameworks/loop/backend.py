@@ -1,4 +1,4 @@
-"""How a framework and a training library plug into a `Run`: `Backend` and `AdapterOptions`."""
+"""How a framework and a training library plug into a `Run`: `FrameworkBackend` and `AdapterOptions`."""
 
 from __future__ import annotations
 
@@ -10,13 +10,17 @@ from typing import Any, Literal
 
 from nodes.frameworks.data import BatchSource, Predict, open_source
 from nodes.frameworks.description import Description
-from nodes.frameworks.loop.scaling import LossScaling
-from nodes.frameworks.loop.sums import Gradients, Microbatch
+from nodes.frameworks.loop.step.scaling import LossScaling
+from nodes.frameworks.loop.step.sums import Gradients, Microbatch
 from nodes.frameworks.memory import host_memory_use
 from nodes.frameworks.state import Framework, Generators, is_generator
 
 TensorRole = Literal["trained", "averaged", "buffer"]
-"""Only a trained parameter gets the outer optimizer. A buffer is never compressed."""
+"""How DiLoCo merges a tensor at the end of a round.
+
+A "trained" tensor is updated by the outer optimizer. The other two kinds take the workers' mean, and
+a "buffer" is never compressed.
+"""
 ModelTensors = dict[str, tuple[Any, TensorRole]]
 
 
@@ -49,7 +53,7 @@ class AdapterOptions:
     )
 
 
-class Backend(ABC):
+class FrameworkBackend(ABC):
     """Gives a `Run` access to the models and optimizers of one call of ``prepare``.
 
     Each framework has a subclass. It never communicates with the other workers.

@@ -52,8 +52,10 @@ class SharedEvaluation:
             return b""
 
         collective = script.group.begin(label, len(batches), ())
-        while not isinstance(work := collective.next(), Total):
+        work = collective.next()
+        while not isinstance(work, Total):
             collective.finish([attempt(index) for index in batches[work.start : work.stop]], 0)
+            work = collective.next()
         results = dict(zip(batches, work.parts, strict=True))
         for index in batches:
             while not results[index]:

@@ -8,15 +8,15 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 from nodes.frameworks.group import Group
-from nodes.frameworks.loop.budget import Budget
+from nodes.frameworks.loop.checks.budget import Budget
 from nodes.frameworks.loop.phase import PhaseState
-from nodes.frameworks.loop.workers import Workers, oldest
+from nodes.frameworks.loop.workers import WorkerExchange, oldest
 from nodes.frameworks.state import ScriptState, decode, encode, suspects
 
 log = logging.getLogger(__name__)
 
 SMALL_BYTES = 64 << 10
-"""The largest variable that the workers compare whenever they meet after a step."""
+"""The largest variable that the workers compare in the barrier after a step."""
 FETCH_INTERVAL = 1.0
 """The seconds between two collectives while the workers fetch the main worker's files."""
 
@@ -29,7 +29,8 @@ def fetch_together(group: Group, exchange: Callable[[bool], Mapping[str, bool]])
     """
     has_files = group.fetch_files(FETCH_INTERVAL)
     while not all(exchange(has_files).values()):
-        has_files = has_files or group.fetch_files(FETCH_INTERVAL)
+        if not has_files:
+            has_files = group.fetch_files(FETCH_INTERVAL)
 
 
 class MainWorker:
@@ -54,19 +55,22 @@ class MainWorker:
         flush_logs: A weak reference to a method that writes what a library's loggers hold in memory.
     """
 
-    def __init__(self, group: Group, workers: Workers, state: ScriptState) -> None:
-        self._group, self._workers, self._state = group, workers, state
+    def __init__(self, group: Group, workers: WorkerExchange, state: ScriptState) -> None:
+        self._group = group
+        self._workers = workers
+        self._state = state
         self.is_repeating = False
         self.in_setup = True
         self.private: set[str] = set()
         self.depends_on: str | None = None
         self.flush_logs: Callable[[], Callable[[], None] | None] = lambda: None
-        self._has_skipped = self._has_skipped_setup = False
+        self._has_skipped = False
+        self._has_skipped_setup = False
         self._was_read = False  # since the current step began
-        self._has_met = False  # in the current step
+        self._has_passed_barrier = False  # in the current step
         self._budget = Budget()
         self._large_budget = Budget()  # one large comparison must not suspend the small ones
-        self._compares = True  # at the next meeting
+        self._compares = True  # at the next barrier
         self._initial_suspects: dict[str, int] | None = None
 
     @property
@@ -100,18 +104,19 @@ class MainWorker:
         self.in_setup = False
         self._has_skipped = self._has_skipped_setup
         self._was_read = False
-        self._has_met = False
+        self._has_passed_barrier = False
 
     def end_step(self) -> None:
         """Note that the code of a step has ended. Call this before the step is reported."""
         self.note_hidden_code()
         if self._was_read and self._state.may_have_variables:
-            self._group.request_meetings()
+            self._group.request_step_barriers()
 
     def note_hidden_code(self) -> None:
-        """Note that the code up to here may have had a part that only the main worker runs.
+        """Report that the main worker may just have run code that this worker has skipped.
 
-        A script with such a set-up need not read ``is_main`` again: it may test ``if writer:``.
+        That applies if this worker has read ``is_main`` as false in its set-up. The script need not
+        read it again to branch on it: it may test ``if writer:``, for example.
         """
         if self._has_skipped_setup and not self.in_setup:
             self._workers.group.note_main_code(has_variables=self._state.may_have_variables)
@@ -121,22 +126,22 @@ class MainWorker:
         if not self.in_setup:
             self._workers.group.note_main_code()
 
-    def note_meeting(self) -> None:
-        """Note that an adapter has made a collective which stands in for this step's `meet`."""
-        self._has_met = True
+    def note_step_barrier(self) -> None:
+        """Skip the next `step_barrier`, because an adapter has already synchronized the workers."""
+        self._has_passed_barrier = True
         self._workers.group.note_variables_shared()
 
-    def meet(self) -> None:
+    def step_barrier(self) -> None:
         """After a step, wait for the main worker and take its variables, if the script needs that.
 
         The workers thus learn of its loss before they begin the next step, whose code they would have
-        to skip. And a successor's ``run.state.best`` is that of the ``best.pt`` which it finds.
+        to skip. And a new main worker's ``run.state.best`` is that of the ``best.pt`` which it finds.
         The small variables are compared first, and if one differs, all are shared. A large one may also
         change alone, as a copy of the best weights does. Each comparison has a `Budget`. If either is
         left out, the main worker's code counts as incomplete, so that its loss would be named.
         """
         workers = self._workers
-        if workers.is_alone or self._has_met or not self._group.meets:
+        if workers.is_alone or self._has_passed_barrier or not self._group.has_step_barriers:
             return
         started = time.thread_time()
         own = self._state.small_variable_checksums(SMALL_BYTES) if self._compares else None
@@ -159,20 +164,20 @@ class MainWorker:
             self._large_budget.spend("large variables", time.monotonic() - started)
 
     def switch(self) -> None:
-        """Call `Group.switch`, once nothing exists only in the main worker's memory."""
+        """Flush the main worker's logs and share its variables, and then call `Group.switch`."""
         flush_logs = self.flush_logs()
         if flush_logs is not None and self.is_main:
             flush_logs()
         self.share_state()
-        survivors = self._workers.exchange("a switch", None)
-        if self.depends_on in survivors:
+        remaining = self._workers.exchange("a switch", None)
+        if self.depends_on in remaining:
             self.depends_on = None
         if self._group.gives_up_main:
             self._warn_of_variables()
         self._group.switch()
 
     def _warn_of_variables(self) -> None:
-        """Name what a successor may lack, such as a best loss that guards the best model's file."""
+        """Warn of changed variables that are not registered, and that a new main worker would lack."""
         current = suspects.fingerprints(self._state)
         names = suspects.differing(self._initial_suspects or {}, current)
         if names:
@@ -197,7 +202,8 @@ class MainWorker:
         """
         workers = self._workers
         data = workers.send(label, produce() if self.is_main else None)
-        data = workers.from_oldest(label, produce) if data is None else data
+        if data is None:
+            data = workers.from_oldest(label, produce)
         assert data is not None
         return data
 
@@ -207,7 +213,8 @@ class MainWorker:
         Only a worker that has not skipped that code may call ``produce``. If no such worker is left,
         the run returns to its last checkpoint, and so repeats that code.
         """
-        workers, is_informed = self._workers, not self._has_skipped
+        workers = self._workers
+        is_informed = not self._has_skipped
         data = workers.send(label, produce() if self.is_main and is_informed else None)
         if data is None:
             data = workers.from_oldest(label, produce if is_informed else None)
@@ -225,12 +232,14 @@ class MainWorker:
         weights since the last loop, or drawn random numbers, as every pass over a ``DataLoader``
         does.
         """
-        state, label = self._state, "a further prepare()"
+        state = self._state
+        label = "a further prepare()"
         own = {} if self._workers.is_alone else state.checksums()
         decision = self.decide(label, lambda: encode((phase.save(), own), state.framework))
         saved, checksums = decode(decision, state.framework)
         differing = [name for name in checksums if own.get(name) != checksums[name]]
-        if names := set().union(*self._workers.exchange(label, differing).values()):
+        names = set().union(*self._workers.exchange(label, differing).values())
+        if names:
             state.load_values(self.decide(label, lambda: state.pack_leaves(names)))
         return PhaseState.load(saved)
 
@@ -239,7 +248,9 @@ class MainWorker:
 
         If ``owners`` is given, only the attributes of those plain objects are shared.
         """
-        workers, state, label = self._workers, self._state, "the sharing of run.state"
+        workers = self._workers
+        state = self._state
+        label = "the sharing of run.state"
         if workers.is_alone:
             return
         own = {k: v for k, v in state.variable_checksums(owners).items() if k not in self.private}

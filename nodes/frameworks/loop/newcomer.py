@@ -29,11 +29,13 @@ from paramserver.errors import UserError
 WATCH_SECONDS = 1.0
 """The time for which a newcomer measures the members' speed, before it opens their epoch."""
 MIN_SECONDS_LEFT = 5.0
+"""A newcomer opens the members' epoch only if their loop is expected to last this many seconds."""
 MIN_BOUNDARIES_LEFT = 3
-"""It opens that epoch only if their loop will have so many boundaries left after so many seconds."""
+"""The number of boundaries that the members' loop must still have after `MIN_SECONDS_LEFT`."""
 FRESH_SECONDS = 1.0
-"""A newcomer that has reached a preview within this time is ready, even if the members are some loops
-further. Those loops are then short, and they would be past the next preview too.
+"""The age, in seconds, up to which a preview is used although the members have left its loop.
+
+Their loops are then so short that they would have left the next preview's loop too.
 """
 
 
@@ -171,7 +173,11 @@ class Newcomer:
             record()
 
     def _fall_behind(self, lag: int) -> None:
-        """Wait for the next epoch if that helps. Otherwise go on, in case the members slow down."""
+        """Handle a newcomer that is too slow to catch up, and lags by ``lag`` batches.
+
+        If another epoch follows, the script restarts and waits for it. Otherwise the newcomer keeps
+        reading, in case the members slow down.
+        """
         reason = f"is {lag:,} batches behind, and cannot catch up with the other workers"
         if self._script.has_next_epoch(self._loop):
             self._script.start_again(reason, self._loop)

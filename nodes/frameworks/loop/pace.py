@@ -9,10 +9,13 @@ MAX_LAG = 0.1
 MIN_GAIN = 0.1
 """In a loop of unknown length, a newcomer must be faster than the members by this fraction."""
 MIN_SECONDS = 5.0
+"""The minimum time for which a newcomer observes the members before it gives up, in seconds."""
 MIN_BATCHES = 4
+"""The minimum number of batches that the members must draw before a newcomer gives up."""
 MIN_FRACTION = 0.1
-"""A newcomer gives up only after it has watched the members for so many seconds and batches, and for
-this fraction of their remaining batches. They may pause now and then, as for a validation.
+"""The fraction of the members' remaining batches that a newcomer observes before it gives up.
+
+The members may pause now and then, as for a validation, so a short sample could mislead.
 """
 
 

@@ -91,7 +91,10 @@ class Counters:
         }
 
     def adopt_phases(self, earlier: Counters) -> None:
-        """Move the values of the phases into the objects of ``earlier``, to which each `Run` refers."""
+        """Copy the phases into the `PhaseState` objects of ``earlier``, and use those from now on.
+
+        Each existing `Run` holds a reference to one of them, so they must be updated in place.
+        """
         for position, phase in earlier.phases.items():
             vars(phase).update(vars(self.phases[position]), marked_step=phase.marked_step)
             self.phases[position] = phase

@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from typing import Any
 
 from nodes.frameworks.data import AccumulatingSource, BatchSource, Part
-from nodes.frameworks.loop.context import StepContext
 from nodes.frameworks.loop.newcomer import Newcomer
 from nodes.frameworks.loop.position import END, Loop, Position
+from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.state import decode, encode
 
 

@@ -25,12 +25,12 @@ from numpy.linalg import norm
 
 from nodes.frameworks.data import StepExamples
 from nodes.frameworks.group import Total
-from nodes.frameworks.loop.admission import compare_examples, note_examples
 from nodes.frameworks.loop.backend import ModelTensors
-from nodes.frameworks.loop.context import StepContext
-from nodes.frameworks.loop.drift import OVERRIDE, differing
-from nodes.frameworks.loop.drift_bounds import are_close
-from nodes.frameworks.loop.sums import add_metrics, means_of
+from nodes.frameworks.loop.checks.admission import compare_examples, note_examples
+from nodes.frameworks.loop.checks.drift import OVERRIDE, differing
+from nodes.frameworks.loop.checks.drift_bounds import are_close
+from nodes.frameworks.loop.step.context import StepContext
+from nodes.frameworks.loop.step.sums import add_metrics, means_of
 from nodes.frameworks.state import NUMPY, decode, encode
 from nodes.frameworks.state.frozen import MAX_COPIED_BYTES
 from paramserver.base import Floats
@@ -51,7 +51,9 @@ class OuterOptimizer:
     """SGD with Nesterov momentum on the workers' mean change. It is saved with the script's objects."""
 
     def __init__(self, settings: Optimizer) -> None:
-        self._settings, self.rounds, self._velocities = settings, 0, dict[str, Floats]()
+        self._settings = settings
+        self.rounds = 0
+        self._velocities = dict[str, Floats]()
 
     def update(self, name: str, change: Floats) -> Floats:
         """Advance a parameter's momentum, and return the amount to subtract from the parameter.
@@ -62,7 +64,8 @@ class OuterOptimizer:
         velocity = self._velocities.get(name)
         if velocity is None or velocity.shape != change.shape:
             velocity = np.zeros_like(change)
-        self._velocities[name] = velocity = np.float32(momentum) * velocity + change
+        velocity = np.float32(momentum) * velocity + change
+        self._velocities[name] = velocity
         return np.float32(rate) * (change + np.float32(momentum) * velocity)
 
     def state_dict(self) -> dict[str, Any]:
@@ -71,7 +74,8 @@ class OuterOptimizer:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from the result of `state_dict`."""
-        self.rounds, self._velocities = state["rounds"], state["velocities"]
+        self.rounds = state["rounds"]
+        self._velocities = state["velocities"]
 
 
 class _Note(NamedTuple):
@@ -113,10 +117,14 @@ class LocalRounds:
         self._work = 0, 0.0
         self._start: dict[str, Any] | None = None  # the tensors' values, while a round is open
         self._base: dict[str, int] = {}  # the checksums of those that `_start` lacks
-        self._first = self._path = self._examples = self._due = 0
+        self._first = 0
+        self._path = 0
+        self._examples = 0
+        self._due = 0
         self._sums: dict[str, _Sums] = {}
         self._probe: Any = None
-        self._is_spare, self._began = False, 0.0
+        self._is_spare = False
+        self._began = 0.0
 
     @property
     def is_due(self) -> bool:
@@ -141,7 +149,8 @@ class LocalRounds:
             self._path = 0
             self._examples = 0
             self._due = 0
-            self._sums, self._probe = {}, None
+            self._sums = {}
+            self._probe = None
         elif self._context.step == 1:  # some copies move away from the weights later
             self._refuse_copies(self._context.backend.tensors())
 
@@ -153,7 +162,10 @@ class LocalRounds:
         return {name: checksum for name, checksum in checksums.items() if checksum is not None}
 
     def _average(self, name: str, tensor: Any, weight: float) -> None:
-        """Give a frozen tensor the workers' mean value, because the round has no copy of its start."""
+        """Set a frozen tensor that has changed to the weighted mean of the workers' values.
+
+        Its changes cannot be averaged instead, because the round has kept no copy of its old value.
+        """
         own = self._script.framework.to_numpy(tensor)
         mean = np.empty(own.size, own.dtype)
         start = 0
@@ -185,15 +197,19 @@ class LocalRounds:
         A worker without a share repeats another's microbatch, because its optimizer needs a gradient.
         """
         own = self._script.group.share(parts)
-        self._is_spare, self._began = not own, time.monotonic()
+        self._is_spare = not own
+        self._began = time.monotonic()
+        if own:
+            return own
         merged = self._script.group.merged
-        return own or [
-            merged.index(min(merged)) if len(merged) == parts else self._context.step % parts
-        ]
+        if len(merged) == parts:
+            return [merged.index(min(merged))]  # the smallest part
+        return [self._context.step % parts]
 
     def pop_work(self) -> tuple[int, float]:
         """Return the examples and seconds of this worker's microbatches since the last call."""
-        work, self._work = self._work, (0, 0.0)
+        work = self._work
+        self._work = (0, 0.0)
         return work
 
     def end_microbatches(
@@ -217,7 +233,8 @@ class LocalRounds:
             self._path, script.loops[-1].position, place, examples.checksum
         )
         self._work = self._work[0] + own, self._work[1] + time.monotonic() - self._began
-        self._examples += 0 if self._is_spare else own  # another worker has the same examples
+        if not self._is_spare:  # otherwise another worker has the same examples
+            self._examples += own
         self._due += examples.count
         if probes:
             self._probe = note_examples(context, examples)
@@ -241,7 +258,8 @@ class LocalRounds:
         """
         if self._error is not None:
             raise self._error
-        if (start := self._start) is None:
+        start = self._start
+        if start is None:
             return
         context = self._context
         script = self._script
@@ -256,13 +274,7 @@ class LocalRounds:
         for name, values in now.items():
             if name not in start or start[name].shape != values.shape:
                 raise UserError(f"in DiLoCo, create or resize {name} between two loops over steps")
-        notes = self._meet(self._note(tensors, start, now))
-        if unequal := differing(*(note.start for note in notes.values())):
-            for name in unequal:
-                if not all(name in note.start for note in notes.values()):
-                    raise UserError(f"only some workers have {name} at step {self._first}")
-                self._resynchronize(name, tensors[name][0], start, now)
-            notes = self._meet(self._note(tensors, start, now))
+        notes = self._agree_on_start(tensors, start, now)
         own = notes[script.group.name]
         changed = [name for name in own.changed if name in now]
         compare_examples(context, {name: note.compared for name, note in notes.items()})
@@ -304,6 +316,20 @@ class LocalRounds:
             self.synchronize()
         except (ParamserverError, SystemExit) as error:
             self._error = error
+
+    def _agree_on_start(
+        self, tensors: ModelTensors, start: dict[str, Any], now: dict[str, Any]
+    ) -> dict[str, _Note]:
+        """Return all workers' notes, after resynchronizing tensors that began the round unequal."""
+        notes = self._meet(self._note(tensors, start, now))
+        unequal = differing(*(note.start for note in notes.values()))
+        if not unequal:
+            return notes
+        for name in unequal:
+            if not all(name in note.start for note in notes.values()):
+                raise UserError(f"only some workers have {name} at step {self._first}")
+            self._resynchronize(name, tensors[name][0], start, now)
+        return self._meet(self._note(tensors, start, now))
 
     def _note(self, tensors: ModelTensors, start: dict[str, Any], now: dict[str, Any]) -> _Note:
         changed = [name for name in now if not np.array_equal(now[name], start[name])]
@@ -376,14 +402,22 @@ class LocalRounds:
         start[name] = values
 
     def _add(self, changes: Sequence[Floats], data: bytes) -> Total:
-        """Add up the workers' changes. Each sends its own with its first part, and then zeros."""
-        group, sizes = self._script.group, [change.size for change in changes]
+        """Sum the workers' ``changes``, and gather their ``data``, in one collective.
+
+        A worker may be assigned several ranges of parts. It contributes only to the first of them, so
+        that it counts once.
+        """
+        group = self._script.group
+        sizes = [change.size for change in changes]
         collective = group.begin("the sum of a round", group.microbatches, sizes, stream="rounds")
-        while not isinstance(work := collective.next(), Total):
+        work = collective.next()
+        while not isinstance(work, Total):
             for index, change in enumerate(changes):
                 collective.send(index, change)
             collective.finish([data] + [b""] * (len(work) - 1), 0)
-            changes, data = (), b""
+            changes = ()
+            data = b""
+            work = collective.next()
         return work
 
     def _apply(
@@ -394,14 +428,19 @@ class LocalRounds:
         changes: dict[str, Floats | None],
         parts: Sequence[tuple[float, dict[str, Any]]],
     ) -> None:
-        """Set the named tensors to the round's result. ``parts`` are workers' weights and buffers."""
+        """Update the tensors ``names`` from their values at the ``start`` and the summed ``changes``.
+
+        ``parts`` has each worker's weight and changed buffers, from which the buffers are averaged.
+        """
         weights = sum(weight for weight, _ in parts) or 1.0
         for name in names:
-            (tensor, role), old = tensors[name], start[name]
+            tensor, role = tensors[name]
+            old = start[name]
             if role == "buffer":
                 terms = [w / weights * own.get(name, old).astype(float) for w, own in parts if w]
                 new = sum(terms) if terms else old
-                new = np.rint(new) if old.dtype.kind in "biu" else new
+                if old.dtype.kind in "biu":
+                    new = np.rint(new)
             else:
                 change = changes[name]
                 if change is None or not is_finite(change):

@@ -19,18 +19,18 @@ from nodes.frameworks.data import (
     split_batch,
 )
 from nodes.frameworks.group import Place
-from nodes.frameworks.loop.backend import AdapterOptions, Backend
-from nodes.frameworks.loop.batch import Batch
-from nodes.frameworks.loop.context import StepContext
-from nodes.frameworks.loop.drift import CHECK_EVERY, is_due
+from nodes.frameworks.loop.backend import AdapterOptions, FrameworkBackend
+from nodes.frameworks.loop.checks.drift import CHECK_EVERY, is_due
 from nodes.frameworks.loop.evaluation import SharedEvaluation
 from nodes.frameworks.loop.newcomer import Newcomer
 from nodes.frameworks.loop.position import END, Loop
 from nodes.frameworks.loop.reading import DataReader
 from nodes.frameworks.loop.rounds import LocalRounds, OuterOptimizer
 from nodes.frameworks.loop.script import Script, script_of
-from nodes.frameworks.loop.splitting import StepSplitter
-from nodes.frameworks.loop.sums import add_metrics, means_of
+from nodes.frameworks.loop.step.batch import Batch
+from nodes.frameworks.loop.step.context import StepContext
+from nodes.frameworks.loop.step.splitting import StepSplitter
+from nodes.frameworks.loop.step.sums import add_metrics, means_of
 from nodes.frameworks.state import Placement
 from paramserver.base import to_scalar
 from paramserver.config import MAX_MICROBATCHES
@@ -60,7 +60,8 @@ class Iterations(Generic[T]):
     """The iterable of ``run.epochs`` or ``run.steps``, with a length for progress bars if known."""
 
     def __init__(self, start: Callable[[], Iterator[T]], length: Callable[[], int]) -> None:
-        self._start, self._length = start, length
+        self._start = start
+        self._length = length
 
     def __iter__(self) -> Iterator[T]:
         return self._start()
@@ -111,7 +112,7 @@ class Run:
 
     def __init__(
         self,
-        backend: Backend,
+        backend: FrameworkBackend,
         options: AdapterOptions,
         *,
         seed: int,
@@ -168,7 +169,8 @@ class Run:
             self._context.logged.warn_of_repeats(
                 name for name in metrics if name in microbatch.metrics
             )
-            weight = microbatch.examples if weight is None else weight
+            if weight is None:
+                weight = microbatch.examples
             microbatch.metrics |= {name: (value, weight) for name, value in metrics.items()}
             return
         if weight is not None:
@@ -187,7 +189,8 @@ class Run:
 
     def epochs(self, epochs: int | Sequence[int]) -> Iterations[int]:
         """Iterate over ``range(epochs)`` or a given range. A joining worker skips finished epochs."""
-        values = range(epochs) if isinstance(epochs := to_scalar(epochs), int) else epochs
+        epochs = to_scalar(epochs)
+        values = range(epochs) if isinstance(epochs, int) else epochs
         return Iterations(partial(self._epochs, values), values.__len__)
 
     def steps(
@@ -196,7 +199,7 @@ class Run:
         *,
         accumulate: int = 1,
         start: int = 0,
-        until: Callable[[], bool] = bool,
+        until: Callable[[], bool] = lambda: False,
     ) -> Iterations[Any]:
         """Iterate over the steps of one pass over ``data``. A joining worker skips the finished steps.
 
@@ -212,7 +215,8 @@ class Run:
         Returns:
             An iterable with a `Batch` for each batch of ``data``.
         """
-        data = range(data) if isinstance(data := to_scalar(data), int) else data
+        given = to_scalar(data)
+        data = range(given) if isinstance(given, int) else given
         if accumulate < 1 or start < 0 or (accumulate > 1 and isinstance(data, range)):
             raise UserError("run.steps() needs start >= 0, and accumulate >= 1 with batches")
         steps = partial(self._steps, data, accumulate, start, until)
@@ -282,7 +286,8 @@ class Run:
         """
         self._context.require_whole_step("run.evaluate()")
         self._end_round()
-        script, outputs = self._script, list[T]()
+        script = self._script
+        outputs = list[T]()
         if not self._rounds:  # a score must not mix two models
             script.compare(always=len(script.loops) == 1)
         limit = EVALUATED_PER_MICROBATCH * script.group.microbatches
@@ -302,9 +307,8 @@ class Run:
             with script.generators.seeded(whole.seed + 1):
                 return function(loaded)
 
-        with script.generators.seeded(
-            self._context.phase.derive_seed("evaluate", "data", self.step)
-        ):
+        data_seed = self._context.phase.derive_seed("evaluate", "data", self.step)
+        with script.generators.seeded(data_seed):
             source = self._context.backend.open_source(data, script.generators, predict)
         with contextlib.closing(source), self._context.backend.evaluating():
             while batches := list(itertools.islice(iter(source.next, None), limit)):
@@ -319,7 +323,9 @@ class Run:
     def _epochs(self, values: Sequence[int]) -> Iterator[int]:
         script = self._script
         self._context.require_whole_step("run.epochs()")
-        values, first = _extend_to_zero(values) if isinstance(values, range) else (values, 0)
+        first = 0
+        if isinstance(values, range):
+            values, first = _extend_to_zero(values)
         with script.open_loop(first) as loop:
             if script.rehearsal is not None:
                 loop.stop = script.rehearsal.cut(loop.position, first, "epochs")
@@ -332,7 +338,8 @@ class Run:
                 self._enter(loop, "epoch_start")
                 script.mark((*loop.position, loop.index), opens_epoch=True)
                 script.seed(script.iteration)
-                self.epoch, self._epochs_left = values[loop.index], len(values) - loop.index
+                self.epoch = values[loop.index]
+                self._epochs_left = len(values) - loop.index
                 try:
                     yield self.epoch
                 finally:
@@ -350,7 +357,8 @@ class Run:
     def _steps(
         self, data: Iterable[Any], accumulate: int, start: int, until: Callable[[], bool]
     ) -> Iterator[Any]:
-        script, first = self._script, 0
+        script = self._script
+        first = 0
         self._context.require_whole_step("run.steps()")
         self._context.splitter.accumulate = accumulate
         self._end_round()
@@ -400,24 +408,32 @@ class Run:
         them. The code after the loop has often left them in evaluation mode.
         """
         script = self._script
-        with (
-            contextlib.nullcontext()
-            if script.was_saved_in_loop
-            else self._context.backend.keeping_modes()
-        ):
+        with contextlib.ExitStack() as stack:
+            if not script.was_saved_in_loop:
+                stack.enter_context(self._context.backend.keeping_modes())
             is_final = place == "loop_end" and self._epochs_left == 1 and len(loop.position) > 1
             script.boundary((*loop.position, loop.index), place, checkpoint=is_final)
 
-    def _take_steps(
-        self, loop: Loop, source: BatchSource, until: Callable[[], bool]
-    ) -> Iterator[Any]:
-        script, progress, started = self._script, self._script.progress, time.monotonic()
+    def _report_length(self, loop: Loop, source: BatchSource) -> None:
+        """Report the expected total of steps and epochs, assuming that all epochs are this long."""
+        progress = self._script.progress
         total_steps = source.length
         if source.length:
             left = source.length * self._epochs_left - loop.index
             total_steps = progress.steps + left if left else 0
-        script.group.report_length(total_steps, progress.epochs + self._epochs_left)
-        while loop.index < loop.stop and not until() and (drawn := source.next()) is not None:
+        self._script.group.report_length(total_steps, progress.epochs + self._epochs_left)
+
+    def _take_steps(
+        self, loop: Loop, source: BatchSource, until: Callable[[], bool]
+    ) -> Iterator[Any]:
+        """Yield a loop's remaining steps, with the checks and the boundary that follow each."""
+        script = self._script
+        started = time.monotonic()
+        self._report_length(loop, source)
+        while loop.index < loop.stop and not until():
+            drawn = source.next()
+            if drawn is None:
+                return
             self._context.begin_step()
             script.main.begin_step()
             script.seed(script.iteration)
@@ -425,11 +441,10 @@ class Run:
                 self._rounds.open()
             compares = not loop.index or self.step % COMPARE_DATA_EVERY == 0
             try:
-                yield (
-                    drawn
-                    if isinstance(drawn, int)
-                    else Batch(self._context, drawn, self._rounds, compares_content=compares)
-                )
+                if isinstance(drawn, int):
+                    yield drawn
+                else:
+                    yield Batch(self._context, drawn, self._rounds, compares_content=compares)
             finally:
                 script.main.end_step()
                 self._end_step()
@@ -465,12 +480,11 @@ class Run:
         )
 
     def _is_near_end(self, length: int | None, index: int) -> bool:
-        """Return True if no boundary follows the one before step ``index`` of a loop."""
+        """Return True if the boundary before step ``index`` is the last one in its loop."""
         if length is None or self._context.options.saves_after_last_step:
             return False
-        return (
-            0 < length - index <= (self._script.settings.train.local_steps if self._rounds else 1)
-        )
+        steps_per_boundary = self._script.settings.train.local_steps if self._rounds else 1
+        return 0 < length - index <= steps_per_boundary
 
     def _check_after_step(self) -> None:
         """Compare the workers' state if that is due, and admit the newcomers that are still here."""
@@ -482,7 +496,7 @@ class Run:
             script.compare(always=admits)
             script.share_state()
         elif not self._rounds:
-            script.main.meet()
+            script.main.step_barrier()
         if admits:
             script.admit()
 
@@ -496,9 +510,9 @@ class Run:
                 if name == "loss" or math.isfinite(value):
                     weight = summary.weights.get(name, summary.examples)
                     add_metrics(progress.epoch_sums, {name: value}, weight)
-            self._script.group.report_step(
-                summary._replace(local=self._rounds.pop_work()) if self._rounds else summary
-            )
+            if self._rounds:
+                summary = summary._replace(local=self._rounds.pop_work())
+            self._script.group.report_step(summary)
 
     def _end_round(self) -> None:
         """In DiLoCo, give all workers the same model. The rest of a step belongs to the next round."""
@@ -519,7 +533,10 @@ class Run:
 
 def _count_steps(data: Iterable[Any], accumulate: int) -> int | None:
     """Return the number of steps in a pass over the data, if the data tells its length."""
-    return (batches := length_of(data)) and -(-batches // accumulate)
+    batches = length_of(data)
+    if batches is None:
+        return None
+    return -(-batches // accumulate)
 
 
 def _extend_to_zero(values: range) -> tuple[range, int]:

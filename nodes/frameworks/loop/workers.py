@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 PIECE_BYTES = 16 << 20
 """The most bytes of a value in one collective."""
 NEWCOMER = sys.maxsize
-"""The `Workers.joined_at` of a worker that has not passed the admission check yet."""
+"""The `WorkerExchange.joined_at` of a worker that has not passed the admission check yet."""
 
 
 def next_work(collective: Collective) -> Span | Total:
@@ -34,11 +34,11 @@ def next_work(collective: Collective) -> Span | Total:
 
 
 def oldest(joined: Mapping[str, int]) -> str:
-    """Return the name of the worker that joined first, given each one's `Workers.joined_at`."""
+    """Return the name of the worker that joined first, given each one's `WorkerExchange.joined_at`."""
     return min(joined, key=joined.__getitem__)
 
 
-class Workers:
+class WorkerExchange:
     """Exchanges values between this worker and the other workers of a script.
 
     All workers must call the exchanging methods at the same place in the script, which ``label``
@@ -50,7 +50,8 @@ class Workers:
     """
 
     def __init__(self, group: Group, framework: Framework) -> None:
-        self.group, self._framework = group, framework
+        self.group = group
+        self._framework = framework
         self.joined_at = 0
 
     @property
@@ -61,9 +62,11 @@ class Workers:
     def exchange(self, label: str, value: Any) -> dict[str, Any]:
         """Send a small ``value`` to all workers, and return each worker's value by its name."""
         collective = self.group.begin(label, 1, (), encode(value, self._framework))
-        while not isinstance(total := next_work(collective), Total):
+        work = next_work(collective)
+        while not isinstance(work, Total):
             collective.finish([b""], 0)
-        return {name: decode(note, self._framework) for name, note in total.workers.items()}
+            work = next_work(collective)
+        return {name: decode(note, self._framework) for name, note in work.workers.items()}
 
     def send(self, label: str, data: bytes | None) -> bytes | None:
         """Broadcast bytes of any size from one worker, and return them in every worker.

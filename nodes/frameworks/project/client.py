@@ -12,9 +12,9 @@ from nodes.frameworks.project.messages import (
     FileList,
     ListProject,
     ListShared,
+    MainWorkerTerm,
     PutBatch,
     ReturnFiles,
-    Term,
 )
 from nodes.frameworks.project.store import BlobStore
 from paramserver.base import content_hash
@@ -52,7 +52,7 @@ class ProjectClient:
             raise BadMessage("the driver offers other code than this worker was started for")
         return await asyncio.to_thread(ProjectManifest.decode, text)
 
-    async def begin_term(self, term: Term) -> FileChanges:
+    async def begin_term(self, term: MainWorkerTerm) -> FileChanges:
         """Announce this worker as the main one, and return the files that its predecessors wrote.
 
         From then on, the driver refuses files from those workers. The method raises `Fenced` if there
@@ -66,8 +66,9 @@ class ProjectClient:
         return await self._list(ListShared(at_barrier))
 
     async def _list(self, message: RequestMessage[FileList]) -> FileList:
-        while (reply := await self._request(message)).pending:
-            pass
+        reply = await self._request(message)
+        while reply.pending:
+            reply = await self._request(message)
         return reply
 
     async def read_list(self, reply: FileList) -> bytes:
@@ -103,10 +104,14 @@ class ProjectClient:
             body = await asyncio.to_thread(b"".join, (store.read(blob.digest) for blob in batch))
             await self._request(PutBatch(message.term, batch), body)
 
-        sizes, text = blob_sizes(changes.files.values()), changes.encode()
-        while (reply := await self._request(message, text)).pending or reply.missing:
+        sizes = blob_sizes(changes.files.values())
+        text = changes.encode()
+        while True:
+            reply = await self._request(message, text)
+            if not reply.pending and not reply.missing:
+                break
             await transfer_in_batches({digest: sizes[digest] for digest in reply.missing}, put)
 
-    async def send_heartbeat(self, term: Term) -> None:
+    async def send_heartbeat(self, term: MainWorkerTerm) -> None:
         """Tell the driver that more files are coming."""
         await self._request(PutBatch(term, []))

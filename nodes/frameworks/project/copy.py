@@ -26,14 +26,14 @@ from nodes.frameworks.project.manifest import (
     is_code,
     path_in,
 )
-from nodes.frameworks.project.messages import Term
+from nodes.frameworks.project.messages import MainWorkerTerm
 from nodes.frameworks.project.reuse import FILES, record_files, reuse_files
 from nodes.frameworks.project.snapshot import ByteProgress, ProjectSnapshot
 from nodes.frameworks.project.store import PARTIAL_PREFIX, BlobStore, leads_through_link
 from nodes.run import NESTED_SIZE_FILE, TEMPORARY_PREFIX, Cache
 from paramserver.base import content_hash, join_first
 from paramserver.errors import BlobUnavailable, TryAgain
-from paramserver_kernels.operating_system import files_being_written
+from paramserver.operating_system import files_being_written
 
 LOCK_INTERVAL = 0.05
 MISSING_PACKAGE = (
@@ -48,14 +48,16 @@ def complete_snapshot(
     snapshot: ProjectSnapshot, cache: Cache, download: Download, show: Callable[[str], None]
 ) -> int:
     """Download the blobs of a snapshot that this host lacks, and return their size in bytes."""
-    manifest, store = snapshot.manifest, snapshot.store
+    manifest = snapshot.manifest
+    store = snapshot.store
     if missing := store.missing(blob_sizes(manifest.files.values())):
         key = content_hash(os.fsencode(f"received project {manifest.root}"))
         if (previous := cache.recall(key)) is not None:
             store.adopt(BlobStore(cache.path(previous[0])), missing)
         cache.remember(key, snapshot.digest, b"")
         missing = store.missing(missing)
-        cache.make_room(total := sum(missing.values()))
+        total = sum(missing.values())
+        cache.make_room(total)
         progress = ByteProgress("receiving the project", total, show)
         download(missing, BlobStore(store.directory, progress).add)
     return sum(missing.values())
@@ -82,7 +84,7 @@ class WorkingCopy:
         self._root = str(self.folder / FILES)
         self.shared_record = self.folder / "shared.json"
 
-    def outputs_folder(self, term: Term) -> Path:
+    def outputs_folder(self, term: MainWorkerTerm) -> Path:
         """Return the directory for a main worker's blobs, which exists only in that worker's copy."""
         return self.folder / f"outputs-{content_hash(repr(tuple(term)).encode())[:16]}"
 
@@ -118,7 +120,8 @@ class WorkingCopy:
             TryAgain: That worker has made no progress for ``patience`` seconds.
             OSError: The disk is full.
         """
-        manifest, marker = snapshot.manifest, self.folder / NESTED_SIZE_FILE
+        manifest = snapshot.manifest
+        marker = self.folder / NESTED_SIZE_FILE
 
         def report(text: str) -> None:
             self.note_progress()
@@ -180,7 +183,7 @@ class WorkingCopy:
         raise TryAgain(f"the worker that writes {self.folder} hangs for {patience:g} s")
 
     def note_progress(self, _size: int = 0) -> None:
-        """Show the workers that wait for the copy that this one does not hang."""
+        """Touch the copy's folder, so that the workers that wait for this one see its progress."""
         os.utime(self.folder)
 
     def find_stale(self, files: Mapping[str, FileVersion | None]) -> dict[str, FileVersion | None]:
@@ -215,7 +218,8 @@ class WorkingCopy:
 
     def scan(self, on_directory: Callable[[str], None] = lambda _: None) -> dict[str, Stamp]:
         """Return the stamp of each regular file, by the driver's path. No link is followed."""
-        stamps, directories = {}, [self._root]
+        stamps = {}
+        directories = [self._root]
         while directories:
             entries = []
             with contextlib.suppress(FileNotFoundError, NotADirectoryError):

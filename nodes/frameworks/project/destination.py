@@ -11,9 +11,9 @@ from functools import partial
 from pathlib import Path
 
 from nodes.frameworks.project.manifest import (
-    Document,
     DriverPath,
     FileVersion,
+    ProjectDocument,
     ProjectManifest,
     Stamp,
     is_code,
@@ -26,7 +26,9 @@ from paramserver.checkpoint import MODEL_FILE
 from paramserver.errors import BadMessage, StorageFailed
 from paramserver.training import EVENTS_FILE, RESULT_FILE, link
 
-DIVERTED, REPLACED, RETURNED_FILE = "diverted", "replaced", "returned.json"
+DIVERTED = "diverted"
+REPLACED = "replaced"
+RETURNED_FILE = "returned.json"
 _RUN_FILES = {
     "checkpoints",
     MODEL_FILE,
@@ -44,7 +46,7 @@ _TOOL_NAMES = re.compile(
 """Matches the names of the files and directories from which common tools take commands."""
 
 
-class _Record(Document):
+class _Record(ProjectDocument):
     """The content of `RETURNED_FILE`.
 
     Attributes:
@@ -144,7 +146,7 @@ class Destination:
             self._notes.clear()
 
     def report(self) -> None:
-        """Tell the user which files in the project are from the run, and which only seem to be."""
+        """List the returned files for the user, and warn of paths whose new version was diverted."""
         label = self._manifest.label
         own = self.written.keys() - self.diverted - self.displaced()
         if own:
@@ -189,7 +191,7 @@ class Destination:
     def _update(
         self, path: str, version: FileVersion, store: BlobStore, make_way: Callable[[], None]
     ) -> None:
-        """Replace a file, unless it has the right content, or is a log that only lacks its end."""
+        """Bring the file at ``path`` to ``version``: keep it, append to it, or else replace it."""
         last = self._logs.pop(path, None)
         known = None
         if last is not None and os.path.lexists(path) and last[0] == Stamp.of(os.lstat(path)):
@@ -262,7 +264,11 @@ class Destination:
             self.diverted.remove(path)
 
     def _aside(self, folder: str, path: str) -> Path:
-        """Return a file's place in a folder of the run's directory, where git sees no repository."""
+        """Return the path under ``folder`` in the run's directory for a diverted or replaced file.
+
+        Components named ``..`` or ``.git`` get an underscore, so that the file can neither leave the
+        folder nor create a repository.
+        """
         parts = Path(os.path.relpath(path, self._manifest.root)).parts
         names = [f"_{name}" if name.lower() in ("..", ".git") else name for name in parts]
         return self._output.joinpath(folder, *names)

@@ -101,7 +101,7 @@ def blob_sizes(files: Iterable[FileVersion | None]) -> dict[str, int]:
     return {digest: size for file in files if file is not None for digest, _, size in file.layout()}
 
 
-class Document(BaseModel):
+class ProjectDocument(BaseModel):
     """The base class of the file lists that a driver and its workers exchange as JSON.
 
     The standard library encodes them instead of pydantic, because a file's name need not be UTF-8.
@@ -124,7 +124,7 @@ class Document(BaseModel):
             raise BadMessage(f"invalid list of files: {error}") from None
 
 
-class ProjectManifest(Document):
+class ProjectManifest(ProjectDocument):
     """Lists the files and directories of a project snapshot.
 
     Attributes:
@@ -175,7 +175,7 @@ class ProjectManifest(Document):
         return os.path.relpath(path, self.directory).encode(errors="replace").decode()
 
 
-class FileChanges(Document):
+class FileChanges(ProjectDocument):
     """The files that a main worker has written or deleted in its working copy.
 
     Attributes:

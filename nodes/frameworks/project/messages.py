@@ -13,14 +13,16 @@ from paramserver.training.blobs.messages import Batch, BlobDigest
 
 MAX_MISSING = 10_000
 SETUP_ATTEMPT = 0
-"""The attempt in the `Term` of a worker that has run the main worker's set-up before ``prepare``."""
+"""The attempt in the `MainWorkerTerm` of a worker that has claimed the role before ``prepare``."""
 Stage = Literal["running", "paused", "ended", "exited"]
-"""How far a main worker is: its script is running, has paused to give up the role with all files
-flushed, or has ended, or its process has exited too.
+"""The state of a main worker when it uploads files.
+
+Its script is "running", is "paused" with all files flushed so that the role can move, or has "ended".
+"exited" means that its process is gone too.
 """
 
 
-class Term(NamedTuple):
+class MainWorkerTerm(NamedTuple):
     """Identifies one period in which ``worker`` is the main worker, to fence its predecessors.
 
     ``generation`` is that of the scheduler's plan that gave it the role.
@@ -42,7 +44,7 @@ class FileList:
     size: Annotated[int, Field(ge=0, le=MAX_DOCUMENT_BYTES)]
     blobs: list[BlobDigest]
     pending: bool = False
-    term: Term | None = None
+    term: MainWorkerTerm | None = None
 
 
 @message(7501)
@@ -54,7 +56,7 @@ class ListProject(RequestMessage[FileList]):
     fences those workers. ``host`` is the name of its machine.
     """
 
-    term: Term | None = None
+    term: MainWorkerTerm | None = None
     host: Annotated[str, Field(max_length=255)] = ""
 
 
@@ -80,7 +82,7 @@ class ReturnFiles(RequestMessage[FileReceipt]):
     ``sequence`` counts these requests within one process, from 1.
     """
 
-    term: Term
+    term: MainWorkerTerm
     sequence: Count
     stage: Stage
 
@@ -89,7 +91,7 @@ class ReturnFiles(RequestMessage[FileReceipt]):
 class PutBatch(RequestMessage[FileReceipt]):
     """Upload the blobs in the body. A request without blobs is a heartbeat."""
 
-    term: Term
+    term: MainWorkerTerm
     blobs: Batch
 
 

@@ -19,14 +19,14 @@ from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.project.copy import WorkingCopy
 from nodes.frameworks.project.logs import FollowedLog, is_log
 from nodes.frameworks.project.manifest import (
-    Document,
     FileChanges,
     FileVersion,
+    ProjectDocument,
     ProjectManifest,
     Stamp,
     blob_sizes,
 )
-from nodes.frameworks.project.messages import ReturnFiles, Stage, Term
+from nodes.frameworks.project.messages import MainWorkerTerm, ReturnFiles, Stage
 from nodes.frameworks.project.snapshot import wait_for_tick
 from nodes.frameworks.project.store import BlobStore, starts_with
 from paramserver.base import POLL_INTERVAL
@@ -39,10 +39,10 @@ SWEEP_INTERVAL = 1.0
 SWEEP_SHARE = 0.02
 """The largest share of a core that those searches take."""
 _UNKNOWN = Stamp(-1, 0)
-"""Differs from the stamp of every file."""
+"""A stamp that matches no real file, and so makes a file count as changed."""
 
 
-class Baseline(Document):
+class Baseline(ProjectDocument):
     """The sizes and modification times against which a main worker detects changed files.
 
     Attributes:
@@ -54,7 +54,7 @@ class Baseline(Document):
         protected: The files whose changes are not returned; see `Outputs.protect`.
     """
 
-    term: Term
+    term: MainWorkerTerm
     stamps: dict[str, Stamp]
     logs: dict[str, FollowedLog] = {}  # noqa: RUF012
     directories: list[str] = []  # noqa: RUF012
@@ -69,8 +69,10 @@ class Outputs:
     """
 
     def __init__(self, copy: WorkingCopy, client: ProjectClient, baseline: Baseline) -> None:
-        self._copy, self._client = copy, client
-        self._term, self._stamps = baseline.term, dict(baseline.stamps)
+        self._copy = copy
+        self._client = client
+        self._term = baseline.term
+        self._stamps = dict(baseline.stamps)
         self._store = BlobStore(copy.outputs_folder(self._term), copy.note_progress)
         with copy.cache.writing():
             self._store.directory.mkdir(exist_ok=True)
@@ -121,10 +123,10 @@ class Outputs:
                 await asyncio.to_thread(self._begin, manifest, files, stale, own_since_ns)
 
     def protect(self) -> None:
-        """Return no change to the predecessors' closed files until `repair` is called.
+        """Until `repair` is called, upload no changes to the files that earlier main workers closed.
 
-        A successor repeats the script's set-up, which may clear its output directory, or write the
-        header of a table with the mode "w". That must not erase what the run has written since.
+        A new main worker repeats the script's set-up, which may clear its output directory, or write
+        the header of a table with the mode "w". That must not erase what the run has written since.
         """
         self._protected = dict(self._complete)
 
@@ -296,7 +298,7 @@ class Outputs:
                 await asyncio.to_thread(self._collect, changes.files)
 
     def _collect(self, acknowledged: Mapping[str, FileVersion | None]) -> FileChanges:
-        """Forget the versions that are ``acknowledged`` or outdated, and return the others."""
+        """Drop the captured files that the driver has ``acknowledged``; return those left to upload."""
         with self._capturing, self._copy.cache.writing():
             for path, version in acknowledged.items():
                 if path in self._captured and self._captured[path] == version:

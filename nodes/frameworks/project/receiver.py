@@ -20,9 +20,9 @@ from pathlib import Path
 
 from nodes.frameworks.project.destination import Destination
 from nodes.frameworks.project.manifest import (
-    Document,
     FileChanges,
     FileVersion,
+    ProjectDocument,
     ProjectManifest,
     Stamp,
     blob_sizes,
@@ -35,16 +35,16 @@ from nodes.run import Cache
 from paramserver.base import gather_or_cancel, write_atomic
 from paramserver.errors import BlobUnavailable, StorageFailed, UserError
 from paramserver.training import MAX_REQUESTS, RETURNED_PREFIX
-from paramserver.training.detached.messages import Part
+from paramserver.training.detached.messages import FilePart
 
 MANIFEST_FILE = "project.json"
 STATE_FILE = "received.json"
 BLOBS_FOLDER = "blobs"
 
-ReadPart = Callable[[Part], Awaitable[bytes | bytearray]]
+ReadPart = Callable[[FilePart], Awaitable[bytes | bytearray]]
 
 
-class _State(Document):
+class _State(ProjectDocument):
     """What a receiver keeps between commands.
 
     Attributes:
@@ -89,7 +89,9 @@ class FileReceiver:
         self._store = BlobStore(
             private / BLOBS_FOLDER
         )  # with the downloaded parts, and their blobs
-        self._listing: Sequence[Part] | None = None  # None unless the state is loaded and applied
+        self._listing: Sequence[FilePart] | None = (
+            None  # None unless the state is loaded and applied
+        )
         self._manifest: ProjectManifest
         self._state: _State
         self._destination: Destination
@@ -102,7 +104,7 @@ class FileReceiver:
                 "it, and attach again"
             )
 
-    async def receive(self, files: Mapping[str, Sequence[Part]], read: ReadPart) -> None:
+    async def receive(self, files: Mapping[str, Sequence[FilePart]], read: ReadPart) -> None:
         """Bring the project up to date with the run's stored ``files``, whose parts ``read`` fetches.
 
         Raises:
@@ -125,7 +127,10 @@ class FileReceiver:
         self._listing = listing
 
     def finish(self) -> None:
-        """Restore and report the run's files, because all other copies are now deleted. This blocks."""
+        """Write any returned files again that have since been displaced, and list them. This blocks.
+
+        It is the last chance to do so, because the stored run is deleted next.
+        """
         if self._listing is not None:
             self._destination.apply(self._displaced(self._state), self._store)
             self._destination.report()
@@ -152,14 +157,14 @@ class FileReceiver:
         return {path: state.applied[path] for path in paths if state.applied.get(path) is not None}
 
     def _was_written(self, path: str, version: FileVersion, started_ns: int) -> bool:
-        """Return True if a file has got this version during the run, or the start of it."""
+        """Return True if ``path`` was written during the run, and is ``version`` or a prefix of it."""
         if not os.path.isfile(path) or os.stat(path).st_ctime_ns < started_ns:
             return False
         with open(path, "rb") as file:
             blobs = map(self._store.read, version.blobs)
             return all(blob.startswith(file.read(len(blob))) for blob in blobs) and not file.read(1)
 
-    async def _update(self, files: Mapping[str, Sequence[Part]], read: ReadPart) -> None:
+    async def _update(self, files: Mapping[str, Sequence[FilePart]], read: ReadPart) -> None:
         def content(name: str) -> bytes:
             return b"".join(self._store.read(part.digest) for part in files.get(name, ()))
 
@@ -191,7 +196,7 @@ class FileReceiver:
 
         await _to_the_end(apply)
 
-    async def _fetch(self, parts: Iterable[Part], read: ReadPart) -> None:
+    async def _fetch(self, parts: Iterable[FilePart], read: ReadPart) -> None:
         missing = (part for part in parts if self._store.missing({part.digest: part.size}))
 
         async def fetch() -> None:

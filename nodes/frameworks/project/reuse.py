@@ -14,20 +14,25 @@ import socket
 from collections.abc import Callable
 from pathlib import Path
 
-from nodes.frameworks.project.manifest import Document, DriverPath, FileVersion, ProjectManifest
+from nodes.frameworks.project.manifest import (
+    DriverPath,
+    FileVersion,
+    ProjectDocument,
+    ProjectManifest,
+)
 from nodes.frameworks.project.snapshot import wait_for_tick
 from nodes.frameworks.project.store import leads_through_link, starts_with
 from nodes.run import NESTED_SIZE_FILE, Cache
 from paramserver.base import content_hash
 from paramserver.errors import BadMessage, NotReady
-from paramserver_kernels.operating_system import boot_id, files_being_written
+from paramserver.operating_system import boot_id, files_being_written
 
 FILES = "files"
 """The directory of a cache entry that stands for ``/`` on the driver's machine."""
 _RECORD = "extracted.json"
 
 
-class _Record(Document):
+class _Record(ProjectDocument):
     """The files of a copy of the project ``root``, each with its ``st_ctime_ns``.
 
     Any write changes that time, and no tool can set it back. A power failure may damage a file without

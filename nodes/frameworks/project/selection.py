@@ -126,8 +126,11 @@ class FileSelection:
         self.omitted.discard(path)
         if not os.access(path, os.R_OK):
             self.omitted.add(path)
-        elif stat.S_ISDIR((status := os.stat(path)).st_mode):
-            if (real := os.path.realpath(path)) not in parents:  # links may form a cycle
+            return
+        status = os.stat(path)
+        if stat.S_ISDIR(status.st_mode):
+            real = os.path.realpath(path)
+            if real not in parents:  # links may form a cycle
                 self._add_directory(path, project, (*parents, real))
         elif stat.S_ISREG(status.st_mode):
             self.files[path] = status

@@ -1,10 +1,10 @@
 """The driver's RPC service that serves a project's snapshot, and receives the main worker's files.
 
-Only the worker with the newest `Term` may return files. For example, worker-0 freezes while it uploads
-``best.pt``. worker-1 begins its term, receives what was returned so far, and returns a better model.
-When worker-0 wakes up, its upload is refused.
+Only the worker with the newest `MainWorkerTerm` may return files. For example, worker-0 freezes while
+it uploads ``best.pt``. worker-1 begins its term, receives what was returned so far, and returns a
+better model. When worker-0 wakes up, its upload is refused.
 
-A term whose script has ended has no successor in its attempt. The other workers have skipped the code
+A term whose script has ended is the last in its attempt. The other workers have skipped the code
 under ``is_main``, so they could only report that no file is missing, while the last ones are lost.
 """
 
@@ -30,10 +30,10 @@ from nodes.frameworks.project.messages import (
     FileReceipt,
     ListProject,
     ListShared,
+    MainWorkerTerm,
     PutBatch,
     ReturnFiles,
     Stage,
-    Term,
 )
 from nodes.frameworks.project.snapshot import ProjectSnapshot
 from nodes.frameworks.project.store import BlobStore
@@ -79,10 +79,12 @@ class ProjectService:
         attempt: Callable[[], int | None],
         timeout: float,
     ) -> None:
-        self._snapshot, self._destination = snapshot, destination
-        self._attempt, self._timeout = attempt, timeout
+        self._snapshot = snapshot
+        self._destination = destination
+        self._attempt = attempt
+        self._timeout = timeout
         self._store = BlobStore(folder)
-        self._term: Term | None = None
+        self._term: MainWorkerTerm | None = None
         self._stage: Stage = "running"
         self._sequence = 0
         self._returned: dict[str, FileVersion | None] = {}
@@ -126,7 +128,7 @@ class ProjectService:
             self._problem = problem
             raise StorageFailed(problem) from None
 
-    def _check(self, term: Term) -> None:
+    def _check(self, term: MainWorkerTerm) -> None:
         if term != self._term:
             raise Fenced(f"{term.worker} is no longer the main worker")
         self._progress += 1
@@ -141,7 +143,7 @@ class ProjectService:
         return self._applying is not None and not self._applying.done()
 
     async def _is_pending(self) -> bool:
-        """Wait for the files that are being written, for as long as a request may be held."""
+        """Wait during one long poll, and return True if returned files are still being written."""
         if self._applying is not None:
             await asyncio.wait({self._applying}, timeout=LONG_POLL_FRACTION * self._timeout)
         return self._is_applying
@@ -161,8 +163,11 @@ class ProjectService:
                     f"{term.worker} continues with the files that were returned so far: what "
                     f"{self._term.worker} had open, or wrote in its last seconds, is lost"
                 )
-            self._term, self._stage, self._sequence = term, "running", 0
-            self._awaited, self.has_ended = [], False
+            self._term = term
+            self._stage = "running"
+            self._sequence = 0
+            self._awaited = []
+            self.has_ended = False
             self._note_host(term.worker, request.message.host)
         self._check(term)
         changes = FileChanges.model_construct(
@@ -200,7 +205,7 @@ class ProjectService:
             self._shared_list = self._store.add_bytes(shared.encode())
             self._shared = shared
 
-    def _succeeds(self, term: Term) -> bool:
+    def _succeeds(self, term: MainWorkerTerm) -> bool:
         if self._destination is None:
             return False
         if term.attempt == SETUP_ATTEMPT:
@@ -251,8 +256,10 @@ class ProjectService:
             with self._storage():
                 missing = await asyncio.to_thread(self._write, changes)
         if not missing:
-            self._stage, self._sequence = message.stage, message.sequence
-            self._awaited, self._problem = changes.unfinished, None
+            self._stage = message.stage
+            self._sequence = message.sequence
+            self._awaited = changes.unfinished
+            self._problem = None
             self.has_ended |= message.stage == "ended"
         return FileReceipt(missing)
 
@@ -284,14 +291,18 @@ class ProjectService:
         """
         if self._term is None or self._term.attempt == SETUP_ATTEMPT:
             return None
-        loop, worker = asyncio.get_running_loop(), self._term.worker
-        heard_at = noted_at = loop.time()
-        clock, progress = PauseAwareClock(heard_at, self._timeout), self._progress
+        loop = asyncio.get_running_loop()
+        worker = self._term.worker
+        heard_at = loop.time()
+        noted_at = heard_at
+        clock = PauseAwareClock(heard_at, self._timeout)
+        progress = self._progress
         reason = "a process was still writing, or a file is unreadable"
         while self._stage != "exited":
             now = clock.read(loop.time())
             if self._is_applying or progress != self._progress:
-                heard_at, progress = now, self._progress
+                heard_at = now
+                progress = self._progress
             elif not is_running(worker) or now - heard_at > patience:
                 reason = f"it was silent for {patience:g} s" if is_running(worker) else "it is gone"
                 break

@@ -1,7 +1,7 @@
 """Brings the main worker's files into the working copies of the other hosts.
 
 At a barrier, the main worker returns its files, and the driver *shares* those that are closed. One
-worker of each host then downloads them. A late joiner gets the files of the last barrier.
+worker of each host then downloads them. A newcomer gets the files of the last barrier.
 """
 
 from __future__ import annotations

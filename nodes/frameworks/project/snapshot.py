@@ -18,8 +18,8 @@ from pathlib import Path
 
 from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.project.manifest import (
-    Document,
     FileVersion,
+    ProjectDocument,
     ProjectManifest,
     Stamp,
     blob_sizes,
@@ -53,7 +53,9 @@ class ByteProgress:
     """A callback that counts processed bytes, and periodically passes a progress line to ``show``."""
 
     def __init__(self, activity: str, total: int, show: Callable[[str], object]) -> None:
-        self._activity, self._total, self._show = activity, total, show
+        self._activity = activity
+        self._total = total
+        self._show = show
         self._done = 0
         self._shown_at = time.monotonic()
 
@@ -89,8 +91,8 @@ class ProjectSnapshot:
         return ["--snapshot", self.digest, "--copy", secrets.token_hex(8)]
 
 
-class _Index(Document):
-    """The files of the previous snapshot, each with its ``st_ctime_ns``, which no tool can preserve."""
+class _Index(ProjectDocument):
+    """The previous snapshot's files, each with its ``st_ctime_ns``, which reveals any later write."""
 
     files: dict[str, tuple[int, FileVersion]] = {}  # noqa: RUF012
 
@@ -115,7 +117,8 @@ def take_snapshot(
         UserError: The project is too large or is being written, or an included path is missing.
         NotReady: The cache is not writable.
     """
-    cache, command = Cache.default(), ScriptCommand.parse(script)
+    cache = Cache.default()
+    command = ScriptCommand.parse(script)
     file = command.require_file().resolve()
     named = [_normalize(path) for path in config.project.include]
     for path in named:
@@ -128,7 +131,8 @@ def take_snapshot(
     selection = FileSelection(
         excluded, _credentials(config), ".py" if config.works_in_place else ""
     )
-    root, code = os.getcwd(), _code_directory(command, file)
+    root = os.getcwd()
+    code = _code_directory(command, file)
     libraries = _libraries(config, file)
     try:
         root = str(find_root(Path(root)))
@@ -145,7 +149,8 @@ def take_snapshot(
         echo(f"do not edit the script's modules during this run, as they have no snapshot: {error}")
         selection.files.clear()
     if config.works_in_place:
-        named, returned = [], ()
+        named = []
+        returned = ()
     if code is not None:
         named.append(str(file))
     for path in (*named, *returned):
@@ -193,17 +198,19 @@ def _libraries(config: ScriptConfig, script: Path) -> dict[str, str]:
     """Return the directory of each local package that SSH hosts need, and its entry of ``sys.path``."""
     if config.launch.on != "ssh" or config.works_in_place:
         return {}
-    from paramserver.peer import ProjectDependencies  # slow to import
+    from paramserver.launch import ProjectDependencies  # slow to import
 
     libraries = ProjectDependencies(config.launch.ssh, script).libraries
     return {str(one.directory): str(one.search_path) for one in libraries.values()}
 
 
 def _normalize(path: str | Path) -> str:
-    """Return an absolute path as the snapshot spells it, also if it starts with a linked ``$PWD``."""
-    absolute, directory = Path(os.path.abspath(path)), os.getcwd()
+    """Make a path absolute, and resolve the links that lead to the working directory or its parents."""
+    absolute = Path(os.path.abspath(path))
+    directory = os.getcwd()
     for parent in (absolute, *absolute.parents):
-        if is_within(directory, real := os.path.realpath(parent)):
+        real = os.path.realpath(parent)
+        if is_within(directory, real):
             return str(real / absolute.relative_to(parent))
     return str(absolute)
 
@@ -225,7 +232,8 @@ def _editable_directories(files: Collection[str]) -> Iterator[str]:
 
 
 def _credentials(config: ScriptConfig) -> set[str]:
-    cluster, zookeeper = config.cluster, config.cluster.zookeeper
+    cluster = config.cluster
+    zookeeper = config.cluster.zookeeper
     files = [cluster.secret_file, cluster.tls.key_file, config.status.token_file]
     files += [zookeeper.auth_file, zookeeper.key_file, *config.launch.env_files]
     return {os.path.realpath(file) for file in files if file is not None}
@@ -262,14 +270,16 @@ def _store_files(
     selection: FileSelection, named: Collection[str], cache: Cache, key: str, directory: Path
 ) -> dict[str, FileVersion]:
     """Put the blobs of the selected files into ``directory``, and omit unnamed private keys."""
-    store, files = BlobStore(directory), dict[str, FileVersion]()
+    store = BlobStore(directory)
+    files = dict[str, FileVersion]()
     if (previous := cache.recall(key)) is not None:
         earlier = BlobStore(cache.path(previous[0]))
         with contextlib.suppress(BadMessage):
             for path, (changed_ns, version) in _Index.decode(previous[1]).files.items():
                 status = selection.files.get(path)
                 if status and (status.st_ctime_ns, Stamp.of(status)) == (changed_ns, version.stamp):
-                    store.adopt(earlier, sizes := blob_sizes([version]))
+                    sizes = blob_sizes([version])
+                    store.adopt(earlier, sizes)
                     if not store.missing(sizes):
                         files[path] = version
     new = {path: Stamp.of(status) for path, status in selection.files.items() if path not in files}
@@ -297,7 +307,7 @@ def _store_file(store: BlobStore, path: str) -> FileVersion:
 
 
 def _locate_arguments(command: ScriptCommand, file: Path, sent: Sequence[str]) -> dict[str, str]:
-    """Return `ProjectManifest.arguments`. A path may reach the ``sent`` ones through a link."""
+    """Map the command's paths that lie within ``sent`` to their normalized forms, following links."""
     located = {} if command.is_module else {command.target: str(file)}
     for path in filter(os.path.isabs, map(path_in, command.arguments)):
         for form in (os.path.realpath(path), os.path.normpath(path)):
@@ -307,7 +317,7 @@ def _locate_arguments(command: ScriptCommand, file: Path, sent: Sequence[str]) -
 
 
 def _paths_outside(command: ScriptCommand, located: Collection[str]) -> list[str]:
-    """Return `ProjectManifest.outside`. A shell does not expand the tilde in ``--out=~/results``."""
+    """Return the script's arguments that are absolute paths, or start with ``~/``, and are not sent."""
     paths = [one if one.startswith("~/") else path_in(one) for one in command.arguments]
     return [
         path

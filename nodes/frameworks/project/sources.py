@@ -63,7 +63,7 @@ class SnapshotSources:
 
 
 class _Finder(machinery.FileFinder):
-    """Finds the modules of one directory as Python does, except for edited and deleted ones."""
+    """Finds a directory's modules like Python's own finder, but prefers the snapshot's sources."""
 
     def __init__(self, directory: str, sources: SnapshotSources) -> None:
         super().__init__(
@@ -92,7 +92,7 @@ class _Finder(machinery.FileFinder):
 
 
 class _Loader(machinery.SourceFileLoader):
-    """Loads a module from ``source``, without the cached bytecode, which belongs to the file."""
+    """Loads a module from ``source``. It ignores cached bytecode, which may be of an edited file."""
 
     def __init__(self, name: str, path: str, source: bytes) -> None:
         super().__init__(name, path)

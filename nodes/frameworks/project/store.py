@@ -15,7 +15,7 @@ from typing import BinaryIO
 from nodes.frameworks.project.manifest import BLOB_BYTES, FileVersion, Stamp, blob_spans
 from paramserver.base import content_hash
 from paramserver.errors import BlobUnavailable
-from paramserver_kernels.operating_system import sync_to_disk
+from paramserver.operating_system import sync_to_disk
 
 PARTIAL_PREFIX = ".partial-"
 """Starts the names of incomplete files and directories, which are neither sent nor returned."""
@@ -152,7 +152,7 @@ class BlobStore:
             os.utime(file.fileno(), ns=(version.modified_ns, version.modified_ns))
 
     def complete(self, version: FileVersion, path: str, known: FileVersion | None) -> bool:
-        """Return True if the file at ``path`` has a version's content, or has got it by an append.
+        """Try to bring a file to ``version`` without replacing it, and return True on success.
 
         Only a log is appended to. ``known`` is the file's present content, which need not be read, if
         the caller knows it.

@@ -22,13 +22,13 @@ from nodes.frameworks.state.framework import (
     NUMPY,
     Framework,
     Generators,
-    Layout,
     Seeds,
+    TensorLayout,
     is_generator,
 )
 from nodes.frameworks.state.paths import copy_location
 from nodes.frameworks.state.placement import Placement
-from nodes.frameworks.state.script import ScriptState, Snapshot
+from nodes.frameworks.state.script import OpenState, ScriptState
 from nodes.frameworks.state.trees import decode, encode
 from nodes.frameworks.state.variables import Attributes, Variables
 
@@ -37,11 +37,11 @@ __all__ = [
     "Attributes",
     "Framework",
     "Generators",
-    "Layout",
+    "OpenState",
     "Placement",
     "ScriptState",
     "Seeds",
-    "Snapshot",
+    "TensorLayout",
     "Variables",
     "contents",
     "copy_location",

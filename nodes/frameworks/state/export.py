@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from nodes.frameworks.state.framework import ELEMENTS, NUMPY, Layout
-from nodes.frameworks.state.script import Snapshot, numbered
+from nodes.frameworks.state.framework import ELEMENTS, NUMPY, TensorLayout
+from nodes.frameworks.state.script import OpenState, numbered
 from paramserver.checkpoint import TensorInfo, stream_safetensors
 
 log = logging.getLogger(__name__)
 
-_Tensors = dict[str, tuple[Layout, str]]
+_Tensors = dict[str, tuple[TensorLayout, str]]
 """The layout of each of a model's tensors, and its name in the state file."""
 _SAFETENSORS_TYPES = {
     **{
@@ -46,7 +46,7 @@ def export_model(state_file: Path, model_file: Path, *, has_rows: bool = False) 
         BadCheckpoint: The state file is corrupt.
         NotReady: The model file cannot be written.
     """
-    snapshot = Snapshot(state_file, NUMPY)
+    snapshot = OpenState(state_file, NUMPY)
     latest: dict[int, tuple[str, _Tensors]] = {}
     earlier: dict[int, tuple[str, _Tensors]] = {}
     for _, _, is_latest, node in snapshot.tree["objects"]:
@@ -82,19 +82,19 @@ def _find_models(node: Any) -> Iterator[tuple[int, str, _Tensors]]:
                 yield identity, label, found
 
 
-def _find_tensors(mapping: Any, prefix: str) -> Iterator[tuple[str, tuple[Layout, str]]]:
+def _find_tensors(mapping: Any, prefix: str) -> Iterator[tuple[str, tuple[TensorLayout, str]]]:
     """Yield the stored tensors in the packed state of a model, or of a tensor that has parts."""
     _, _, (_, _, keys), entries = mapping
     for key, entry in zip(keys, entries, strict=True):
         name = prefix if key == ELEMENTS else f"{prefix}.{key}"
         match entry:
             case ["tensor", _, layout, str(stored)]:
-                yield name, (Layout(*layout), stored)
+                yield name, (TensorLayout(*layout), stored)
             case ["object", _, ["tensor" | "quantized", _], [parts]]:
                 yield from _find_tensors(parts, name)
 
 
-def _info(layout: Layout) -> TensorInfo:
+def _info(layout: TensorLayout) -> TensorInfo:
     """Return a tensor's entry in a model file. A type that the format lacks is written as bytes."""
     dtype = _SAFETENSORS_TYPES.get(layout.dtype)
     return TensorInfo(dtype, tuple(layout.shape)) if dtype else TensorInfo("U8", (layout.size,))

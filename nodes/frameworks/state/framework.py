@@ -20,13 +20,16 @@ LOCAL = "(local)"
 ELEMENTS = "(elements)"
 """The key of a tensor's own elements, if `Framework.capture` takes it apart."""
 RANDOM_STATE = "random state on "
-"""Precedes a kind of device in the key of a generator's state. Other kinds lack that key."""
+"""The prefix of the key of a generator's state. The kind of device follows, such as "cuda"."""
 ACCELERATOR = "accelerator"
-"""The `Layout.device` of a tensor on the accelerator on which its worker trains."""
+"""The `TensorLayout.device` of a tensor on the accelerator on which its worker trains."""
 HOST = "host"
-"""That of a tensor which such a worker keeps on its CPU."""
+"""The `TensorLayout.device` of a CPU tensor in a worker that trains on an accelerator."""
 CPU = "cpu"
-"""That of a tensor in a worker that trains on its CPU. It stands for either; see `Placement`."""
+"""The `TensorLayout.device` of a tensor in a worker that trains on its CPU.
+
+Another worker may load it as `ACCELERATOR` or as `HOST`; see `Placement`.
+"""
 PIECE_BYTES = 8 << 20
 """Tensors are hashed, saved and loaded in pieces of at most this size."""
 
@@ -38,7 +41,7 @@ class StoredBytes(NamedTuple):
     name: str
 
 
-class Layout(NamedTuple):
+class TensorLayout(NamedTuple):
     """Everything about a tensor except its elements.
 
     Attributes:
@@ -75,11 +78,11 @@ class Framework:
         """Return True for a tensor that its layout and bytes describe. `capture` takes the others."""
         return self.is_tensor(value)
 
-    def layout(self, tensor: Any) -> Layout:
+    def layout(self, tensor: Any) -> TensorLayout:
         """Describe a tensor without reading it."""
         dtype = tensor.dtype
         name = dtype.str if dtype.kind in "SU" or not dtype.isnative else dtype.name
-        return Layout(name, list(tensor.shape), "numpy", tensor.nbytes)
+        return TensorLayout(name, list(tensor.shape), "numpy", tensor.nbytes)
 
     def uses_accelerator(self) -> bool:
         """Return True if this worker trains on a device whose tensors must not meet the CPU's."""
@@ -108,7 +111,7 @@ class Framework:
         """Return a tensor's exact bytes in row-major order, if possible without a copy."""
         return np.ascontiguousarray(tensor).reshape(-1).view(np.uint8)
 
-    def from_bytes(self, data: Bytes, layout: Layout, into: Any = None) -> Any:
+    def from_bytes(self, data: Bytes, layout: TensorLayout, into: Any = None) -> Any:
         """Return a tensor with a copy of ``data``, which must be writable.
 
         ``into`` is None, or a tensor of that type and shape. It is overwritten and returned, unless it
@@ -120,7 +123,7 @@ class Framework:
         into[...] = values
         return into
 
-    def from_file(self, stored: StoredBytes, layout: Layout, into: Any = None) -> Any:
+    def from_file(self, stored: StoredBytes, layout: TensorLayout, into: Any = None) -> Any:
         """Like `from_bytes`, but a framework with mutable tensors may read one piece at a time."""
         return self.from_bytes(stored.file.read_bytes(stored.name), layout, into)
 
@@ -155,7 +158,7 @@ class Framework:
         """Return a copy of a tensor. An immutable tensor may be returned as it is."""
         return tensor.copy("K") if isinstance(tensor, np.ndarray) else tensor
 
-    def alias(self, tensor: Any, layout: Layout) -> Any:
+    def alias(self, tensor: Any, layout: TensorLayout) -> Any:
         """Return a tensor that shares the memory of ``tensor``, for state that had two views of it.
 
         ``layout`` says whether the result is trainable. On another device, the result is a copy.
@@ -213,9 +216,11 @@ class Framework:
             into = into or np.random.Generator(known[tree["bit_generator"]]())
             into.bit_generator.state = tree
         elif kind == "numpy.RandomState":
-            (into := into or np.random.RandomState()).set_state(tree)
+            into = into or np.random.RandomState()
+            into.set_state(tree)
         elif kind == "Random":
-            (into := into or random.Random()).setstate(tree)
+            into = into or random.Random()
+            into.setstate(tree)
         elif into is not None:
             into.load_state_dict(tree)
         return into
@@ -318,7 +323,8 @@ class Generators:
     @contextlib.contextmanager
     def seeded(self, seed: int | Seeds, own: Sequence[Any] = ()) -> Iterator[None]:
         """Seed the global and the script's ``own`` generators for a block, and then restore them."""
-        before, states = self.get(), [self._framework.capture(one) for one in own]
+        before = self.get()
+        states = [self._framework.capture(one) for one in own]
         self.seed(seed, own)
         try:
             yield

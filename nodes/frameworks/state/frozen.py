@@ -22,7 +22,7 @@ from nodes.frameworks.state.trees import Packer
 from paramserver.errors import UserError
 
 MAX_COPIED_BYTES = 32 << 20
-"""A worker keeps copies of at most so many bytes of original tensors."""
+"""The maximum total size of the copies that a worker keeps of original tensors, in bytes."""
 
 
 class _Initial(NamedTuple):
@@ -35,7 +35,7 @@ class _Initial(NamedTuple):
 
 
 class FrozenBase(NamedTuple):
-    """The checksum and the projection of each of the frozen ``tensors`` that a ``device`` created."""
+    """The checksum and the projection of each frozen tensor, and the device that created them."""
 
     device: str
     tensors: list[tuple[int, Sequence[Any] | None]]
@@ -70,7 +70,7 @@ class FrozenTensors:
             self._addresses.add(framework.address(tensor))
 
     def _find(self, values: Mapping[Any, Any]) -> Iterator[tuple[str, Any, str, Any]]:
-        """Yield each frozen tensor after its model's name, its model, and the rest of its own name."""
+        """Yield (model's name, model, name within the model, tensor) for each frozen tensor."""
         framework = self._framework
         for name, value in values.items():
             if isinstance(value, dict | UserDict):

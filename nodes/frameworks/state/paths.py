@@ -45,4 +45,4 @@ class CopyLocation:
 
 
 copy_location = CopyLocation()
-"""That of this process, which a worker sets before its script starts."""
+"""The location of this process's working copy, which a worker sets before its script starts."""

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgpack
 
-from nodes.frameworks.state.framework import ACCELERATOR, CPU, HOST, Framework, Layout
+from nodes.frameworks.state.framework import ACCELERATOR, CPU, HOST, Framework, TensorLayout
 from nodes.frameworks.state.trees import Packer, Unpacker
 from nodes.frameworks.state.variables import MAX_ELEMENTS
 
@@ -61,7 +61,7 @@ class Placement:
             self._devices.clear()
         self._devices.update(found)
 
-    def place(self, layout: Layout, name: str, alias: Any) -> Layout:
+    def place(self, layout: TensorLayout, name: str, alias: Any) -> TensorLayout:
         """Return the layout with which this worker creates the tensor ``name`` of another worker.
 
         ``alias`` is the same tensor if it has been loaded under another name, or else None. The

@@ -19,7 +19,7 @@ MAX_ENTRIES = 1000
 
 
 class _SharingUnpacker(Unpacker):
-    """Rebuilds a node that holds the tensors themselves, so that none is copied."""
+    """An `Unpacker` for nodes that contain tensors instead of their bytes. It copies no tensor."""
 
     def _unpack_tensor(self, detail: Any, stored: Any, into: Any, name: str) -> Any:
         return stored
@@ -107,7 +107,7 @@ def _stand_in(value: Any, copies: dict[int, Any]) -> Any:
 
 
 def _is_plain_class(cls: Any) -> bool:
-    """Return True if an instance is no more than its attributes, and closes none when it is freed."""
+    """Return True if instances can be copied by their ``__dict__``, and have no ``__del__``."""
     return (cls.__new__ is object.__new__ or cls in NAMESPACES) and not (
         hasattr(cls, "__del__") or getattr(cls, "__slots__", False)
     )

@@ -47,12 +47,12 @@ from paramserver.errors import BadCheckpoint, UserError
 
 FORMAT = StoredFormat("paramserver-script-state", version=6, oldest=6)
 MAX_LIGHT_BYTES = 4 << 20
-"""The most bytes of a model, an optimizer or a variable of each step that a light file includes."""
+"""The size in bytes above which a light file omits a model, an optimizer or a rebound variable."""
 MAX_TREE_BYTES = 4 << 30
 _RUN_STATE = "run.state"
 
 
-class Snapshot:
+class OpenState:
     """A state file that is open for reading. It stays readable if the file is deleted.
 
     Attributes:
@@ -64,7 +64,8 @@ class Snapshot:
     """
 
     def __init__(self, path: Path, framework: Framework) -> None:
-        self._framework, self.file = framework, TensorFile(path)
+        self._framework = framework
+        self.file = TensorFile(path)
         tag = self.file.metadata.get("format", "")
         if not tag.startswith(FORMAT.name):
             raise BadCheckpoint(f"{path} is not a script's state")
@@ -100,7 +101,8 @@ class ScriptState:
     """
 
     def __init__(self, framework: Framework) -> None:
-        self.framework, self.variables = framework, Variables(framework)
+        self.framework = framework
+        self.variables = Variables(framework)
         self._objects: dict[int, tuple[str, Callable[[], Any]]] = {}
         self._registrations = 0
         self._placement = Placement(framework)
@@ -119,7 +121,8 @@ class ScriptState:
         """
         plain = [self._attributes_of(one) for one in objects if self._is_plain(one)]
         objects = [one for one in objects if not self._is_plain(one)]
-        problems, is_first = [], not self._registrations
+        problems = []
+        is_first = not self._registrations
         for value in objects:
             label = self.framework.label(value)
             try:
@@ -294,7 +297,7 @@ class ScriptState:
     def _is_large(self, value: Any, name: str) -> bool:
         return sum(self._tensor_sizes(value, name).values()) > MAX_LIGHT_BYTES
 
-    def load(self, snapshot: Snapshot, *, final: bool) -> None:
+    def load(self, snapshot: OpenState, *, final: bool) -> None:
         """Load a snapshot, in place where possible.
 
         Args:
@@ -307,7 +310,8 @@ class ScriptState:
             UserError: At the boundary, this worker's objects do not match the snapshot's.
         """
 
-        tree, living = snapshot.tree, self._living()
+        tree = snapshot.tree
+        living = self._living()
         unpacker = self._unpacker(snapshot, final=final)
         unpacker.is_final = final
         saved = {key: label for key, label, latest, _ in tree["objects"] if latest}
@@ -331,7 +335,7 @@ class ScriptState:
                 attributes.reset_scalars(keep=[key for owner, key in names if owner == label])
             Generators(self.framework).set(decode(tree["generators"], self.framework))
 
-    def load_variables(self, snapshot: Snapshot, names: Collection[str]) -> None:
+    def load_variables(self, snapshot: OpenState, names: Collection[str]) -> None:
         """Load only the variables ``names`` from a snapshot, and skip any that cannot be loaded.
 
         A worker that is catching up calls this for the variables that `pack_small` has left out,
@@ -343,7 +347,7 @@ class ScriptState:
                 with contextlib.suppress(UserError):
                     self._load_variable(unpacker, name, node, in_place=in_place)
 
-    def preload_variables(self, snapshot: Snapshot) -> None:
+    def preload_variables(self, snapshot: OpenState) -> None:
         """Load the variables as the final `load` would, but skip any that cannot be loaded."""
         unpacker = self._unpacker(snapshot, self.tensor_addresses())
         for name, node, _ in snapshot.tree["variables"]:
@@ -353,7 +357,7 @@ class ScriptState:
                 )
 
     def _unpacker(
-        self, snapshot: Snapshot, protected: Collection[Hashable] = (), *, final: bool = True
+        self, snapshot: OpenState, protected: Collection[Hashable] = (), *, final: bool = True
     ) -> Unpacker:
         def fetch(stored: str | int, into: Any, name: str) -> Bytes | StoredBytes | None:
             if isinstance(stored, int):
@@ -365,7 +369,10 @@ class ScriptState:
         return Unpacker(self.framework, fetch, self.registered(), protected, self._placement.place)
 
     def _pack(self, packer: Packer, values: Mapping[str, Any]) -> list[Any]:
-        """Return the name and node of each value, and False if the script has rebound the name."""
+        """Return ``[name, packed value, is_initial]`` for each value.
+
+        ``is_initial`` is False if the script has since bound the name to another object.
+        """
         return [
             [name, packer.pack(value, name), self._initial_ids.get(name) == self._identity(value)]
             for name, value in values.items()
@@ -442,7 +449,8 @@ class ScriptState:
             only: The names of the tensors to include, as in `checksums`, or None for all but the
                 original frozen ones. The other workers keep their own values of the rest.
         """
-        framework, wanted = self.framework, None
+        framework = self.framework
+        wanted = None
         if only is not None:
             leaves = map(self.leaves().get, only)
             wanted = {framework.address(one) for one in leaves if framework.is_tensor(one)}
@@ -477,7 +485,10 @@ class ScriptState:
         )
 
     def copied_leaves(self, leaves: Mapping[str, Any]) -> set[str]:
-        """Return those of the `leaves` that are only copies, which a ``state_dict()`` has made."""
+        """Return the names of the ``leaves`` that cannot be overwritten in place.
+
+        Those are the tensors of which an object's ``state_dict()`` returns a new copy each time.
+        """
         address = self.framework.address
         return {
             name
@@ -522,7 +533,8 @@ class ScriptState:
             if not hasattr(value, "param_groups"):
                 with contextlib.suppress(OverflowError):
                     sizes[name] = self._tensor_sizes(value, name, MAX_ELEMENTS)
-        chosen, tensors = set(), dict[Hashable, int]()
+        chosen = set()
+        tensors = dict[Hashable, int]()
         for name in sorted(sizes, key=lambda name: sum(sizes[name].values())):
             if sum((tensors | sizes[name]).values()) <= max_bytes:
                 tensors |= sizes[name]
@@ -544,7 +556,8 @@ class ScriptState:
                 return self.frozen.fetch(index[0], into, name, final=False)
             return None if index is None else np.frombuffer(bytearray(tensors[index]), np.uint8)
 
-        objects, names = self.named_objects(), {name for name, _, _ in entries}
+        objects = self.named_objects()
+        names = {name for name, _, _ in entries}
         # Here a variable may still be another name for a model's tensor, as after `state_dict()`.
         protected = self.tensor_addresses() if names.isdisjoint(objects) else ()
         unpacker = Unpacker(
@@ -573,7 +586,8 @@ class ScriptState:
         return self._tensor_sizes(self.registered(), "prepare()")
 
     def _tensor_sizes(self, value: Any, name: str, limit: int = sys.maxsize) -> dict[Hashable, int]:
-        framework, tensors = self.framework, list[Any]()
+        framework = self.framework
+        tensors = list[Any]()
         Packer(framework, lambda one, _: tensors.append(one), limit=limit).pack(value, name)
         return {framework.address(tensor): framework.layout(tensor).size for tensor in tensors}
 
@@ -586,7 +600,8 @@ class ScriptState:
 
     def leaves(self) -> dict[str, Any]:
         """Return the tensors and scalars that `checksums` hashes, by name."""
-        framework, found = self.framework, {}
+        framework = self.framework
+        found = {}
         seen: set[Hashable] = set()
         for label, root in self.named_objects().items():
             for name, value in Packer(framework, lambda *_: None).leaves(root, label):

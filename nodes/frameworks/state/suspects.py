@@ -52,7 +52,8 @@ def fingerprints(state: ScriptState) -> dict[str, int]:
     A local variable has a name such as "train.iteration". The attributes of the user's own objects
     count as variables too. The objects and tensors that ``state`` saves are left out.
     """
-    reader, found = _Reader(state), {}
+    reader = _Reader(state)
+    found = {}
     for name, value in _variables():
         # The script's own code runs in here, as in a lazy module, and may raise anything.
         with contextlib.suppress(Exception):
@@ -142,7 +143,8 @@ class _Reader:
     """Reads a bounded part of any value."""
 
     def __init__(self, state: ScriptState) -> None:
-        self._framework, self._tensors = state.framework, state.tensor_addresses()
+        self._framework = state.framework
+        self._tensors = state.tensor_addresses()
         self._registered = {id(one) for one in state.registered()}
 
     def parts(self, value: Any) -> list[tuple[str, Any]]:
@@ -165,7 +167,8 @@ class _Reader:
         return xxhash.xxh32_intdigest(repr(list(pieces)).encode(errors="replace"))
 
     def _read(self, value: Any, depth: int) -> Iterator[object]:
-        framework, cls = self._framework, type(value)
+        framework = self._framework
+        cls = type(value)
         if id(value) in self._registered or depth > MAX_DEPTH:
             yield None
         elif cls is float and abs(value - time.time()) < _YEAR:
@@ -189,7 +192,7 @@ class _Reader:
 
 
 def _belongs_to_loop(value: Any) -> bool:
-    """Return True for a ``Run``, a ``Backend`` and the like, even of the user's own subclass."""
+    """Return True for a ``Run``, a ``FrameworkBackend`` and the like, even of a user's subclass."""
     return any(base.__module__.startswith("nodes.frameworks.loop.") for base in type(value).__mro__)
 
 

@@ -33,8 +33,8 @@ from nodes.frameworks.state.framework import (
     LOCAL,
     Bytes,
     Framework,
-    Layout,
     StoredBytes,
+    TensorLayout,
 )
 from nodes.frameworks.state.paths import copy_location
 from paramserver.errors import UserError
@@ -129,7 +129,9 @@ class Packer:
     ) -> None:
         self._left = limit
         self._devices = devices
-        self._framework, self._store, self._identities = framework, store, identities
+        self._framework = framework
+        self._store = store
+        self._identities = identities
         self._seen: dict[Hashable, tuple[int, object]] = {}  # keeps each address from being reused
 
     def pack(self, tree: Any, name: str) -> Any:
@@ -156,7 +158,8 @@ class Packer:
             return value
         key: Hashable = id(value)
         if self._framework.is_plain_tensor(value):
-            key, kind = self._framework.address(value), "tensor"
+            key = self._framework.address(value)
+            kind = "tensor"
             layout = self._framework.layout(value)
             if not self._devices and layout.device in (ACCELERATOR, HOST):
                 layout = layout._replace(device=CPU)
@@ -177,8 +180,10 @@ class Packer:
             raise OverflowError(name)
         if cls in _VALUES:
             return "value", cls.__name__, [("", part) for part in _VALUES[cls](value)]
-        if isinstance(value, np.generic) and self._framework.is_tensor(array := np.asarray(value)):
-            return "scalar", [list(self._framework.layout(array)), array.tobytes()], []
+        if isinstance(value, np.generic):
+            array = np.asarray(value)
+            if self._framework.is_tensor(array):
+                return "scalar", [list(self._framework.layout(array)), array.tobytes()], []
         if cls is np.ndarray and value.dtype == object:
             return "objects", value.shape, [(f".{i}", part) for i, part in enumerate(value.flat)]
         if isinstance(value, enum.Enum):
@@ -193,9 +198,12 @@ class Packer:
             return "sequence", detail, [(f".{i}", part) for i, part in enumerate(items)]
         if isinstance(value, dict | collections.UserDict):
             factory = value.default_factory if type(value) is collections.defaultdict else None
-            kind, entries = "mapping", dict(value)
+            kind = "mapping"
+            entries = dict(value)
         elif _is_record(cls):
-            kind, factory, entries = "record", None, _attributes(value)
+            kind = "record"
+            factory = None
+            entries = _attributes(value)
         else:
             raise UserError(f"{name} is a {cls.__name__}, which has no state_dict()")
         detail = [
@@ -243,13 +251,16 @@ class Unpacker:
         fetch: Callable[[Any, Any, str], Bytes | StoredBytes | None] = _inline,
         templates: Sequence[object] = (),
         protected: Collection[Hashable] = (),
-        place: Callable[[Layout, str, Any], Layout] = lambda layout, *_: layout,
+        place: Callable[[TensorLayout, str, Any], TensorLayout] = lambda layout, *_: layout,
     ) -> None:
         self._place = place
-        self._framework, self._fetch, self._templates = framework, fetch, templates
+        self._framework = framework
+        self._fetch = fetch
+        self._templates = templates
         self._done: dict[int, Any] = {}
         self._taken = set(protected)
-        self._overwrite = self.is_final = True
+        self._overwrite = True
+        self.is_final = True
 
     def unpack(self, node: Any, into: Any, name: str, *, overwrite: bool | None = None) -> Any:
         """Rebuild a packed value, reusing the parts of ``into`` that have the right type and shape.
@@ -271,13 +282,11 @@ class Unpacker:
             done = self._done[identity]
             if kind != "tensor":
                 return done
-            return self._framework.alias(done, self._place(Layout(*detail), name, done))
+            return self._framework.alias(done, self._place(TensorLayout(*detail), name, done))
         if self._key(into) in self._taken:
             into = None
-        outer, self._overwrite = (
-            self._overwrite,
-            self._overwrite if overwrite is None else overwrite,
-        )
+        outer = self._overwrite
+        self._overwrite = self._overwrite if overwrite is None else overwrite
         if not self._overwrite and (
             kind == "tensor" or (kind == "object" and detail[0] == "tensor")
         ):
@@ -301,7 +310,7 @@ class Unpacker:
         return [self.unpack(node, old[i], f"{name}.{i}") for i, node in enumerate(nodes)]
 
     def _unpack_tensor(self, detail: Any, stored: Any, into: Any, name: str) -> Any:
-        layout = self._place(Layout(*detail), name, None)
+        layout = self._place(TensorLayout(*detail), name, None)
         own = self._framework.layout(into) if self._framework.is_tensor(into) else None
         if (
             not own
@@ -337,9 +346,8 @@ class Unpacker:
     def _unpack_code(self, detail: Any, children: Any, into: Any, name: str) -> Any:
         if callable(into) and name_of(into) == detail:
             return into
-        if (found := find_definition(detail)) is None or not (
-            detail in _KNOWN or is_user_defined(found)
-        ):
+        found = find_definition(detail)
+        if found is None or not (detail in _KNOWN or is_user_defined(found)):
             raise _missing(name, detail)
         # As after `self.loss = self.second_loss`, the saved name may be that of another method.
         method = getattr(getattr(into, "__self__", None), detail.rpartition(".")[2], None)

@@ -75,7 +75,8 @@ class Attributes:
         self, owner: object, ignored: Collection[str] = (), max_bytes: int = MAX_ATTRIBUTE_BYTES
     ) -> None:
         self._max_bytes = max_bytes
-        self.owner, self._ignored = owner, ignored
+        self.owner = owner
+        self._ignored = ignored
         self._initial: dict[str, tuple[int, int | None]] | None = None  # identities and hashes
         self._initial_scalars: dict[str, Any] = {}
         self._samples: dict[str, set[tuple[str, int]]] = {}

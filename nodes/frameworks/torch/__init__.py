@@ -3,17 +3,15 @@
 The part that does not depend on the framework is in `nodes.frameworks.loop`.
 
 - `run` has `prepare` and `TorchRun`, which the script calls. Start reading there.
-- `backend` gives the run access to the script's models and optimizers.
-- `gradients` turns the microbatches' gradients into the step's, and `buffers` combines their buffers.
-- `statistics` combines the running statistics of normalization layers.
+- `backend` gives the run access to the script's models and optimizers, and `scalers` to its loss scale.
+- `gradients` turns the microbatches' gradients into the step's.
 - `transfers` moves gradients between a device and the host.
-- `buffer_watch` notices the changes to one buffer, and tells a cache from a counter.
+- `buffers/` combines the changes that the microbatches make to a model's buffers.
 - `loading` loads this worker's microbatches with the settings of the script's ``DataLoader``.
-- `state` converts tensors, modules and optimizers for the state file. `tensors` takes subclasses
-  apart for it, and `frozen` and `spent_gradients` find what it can leave out.
+- `state/` converts tensors, modules and optimizers for the state file.
 - `devices` translates between the workers' devices, and has their random generators.
-- `embedding` has the modules whose rows are on the shards. `row_sources` and `sparse_tables` supply
-  those rows and collect their gradients.
+- `noise` and `precision` control the random numbers and the rounding in the probes of a check.
+- `sparse/` has the embedding modules, whose rows are on the shards.
 - `model_file` loads a trained model from its file.
 - `internals` has every use of PyTorch's private names.
 """

@@ -12,36 +12,36 @@ import xxhash
 
 from nodes.frameworks.data import BatchSource, Predict
 from nodes.frameworks.description import Description
-from nodes.frameworks.loop import ROUNDING, Backend, Microbatch, ModelTensors
-from nodes.frameworks.loop.context import StepContext
-from nodes.frameworks.loop.scaling import LossScaling
+from nodes.frameworks.loop import ROUNDING, FrameworkBackend, Microbatch, ModelTensors
 from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.loop.step.context import StepContext
+from nodes.frameworks.loop.step.scaling import LossScaling
 from nodes.frameworks.memory import find_memory_error
 from nodes.frameworks.state import Generators, contents, discover, encode, is_generator
 from nodes.frameworks.state.trees import Packer
 from nodes.frameworks.torch import devices, internals
-from nodes.frameworks.torch.buffers import Buffers
+from nodes.frameworks.torch.buffers.combining import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.loading import open_source
 from nodes.frameworks.torch.noise import rounding_of, without_noise
 from nodes.frameworks.torch.precision import precisely
 from nodes.frameworks.torch.scalers import GradScalers
-from nodes.frameworks.torch.sparse_tables import GradientsWithRows, tables_of
-from nodes.frameworks.torch.state import TORCH, attributes_of
+from nodes.frameworks.torch.sparse.tables import GradientsWithRows, tables_of
+from nodes.frameworks.torch.state.conversion import TORCH, attributes_of
 from nodes.frameworks.versions import warn_if_untested
 from paramserver.errors import UserError
-from paramserver_kernels.operating_system import apple_chip
+from paramserver.operating_system import apple_chip
 
 FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The types of parameter whose gradients float32 represents exactly."""
 WATCHED_STEPS = 16
-"""For so many steps, the run checks that the script changes no tensor without the run's knowledge."""
+"""The number of initial steps in which the run checks that no unregistered tensor is trained."""
 MAX_PROBE_SCALE = 1024.0
 """The largest loss scale in a probe. A GradScaler starts with one that is meant to overflow."""
 
 
-class TorchBackend(Backend):
-    """The `Backend` of PyTorch. Its arguments are those of `paramserver.torch.prepare`."""
+class TorchBackend(FrameworkBackend):
+    """The `FrameworkBackend` of PyTorch. Its arguments are those of `paramserver.torch.prepare`."""
 
     def __init__(self, objects: Sequence[Any], microbatches: int | None, row_slices: int) -> None:
         warn_if_untested("torch", torch.__version__)
@@ -245,7 +245,8 @@ class TorchBackend(Backend):
         if self._optimized != self._count_optimized():
             self._find_tensors()
         for key, (reference, values) in list(self._unknown.items()):
-            if (tensor := reference()) is None or tensor in self._names or step > WATCHED_STEPS:
+            tensor = reference()
+            if tensor is None or tensor in self._names or step > WATCHED_STEPS:
                 del self._unknown[key]
             elif step and not torch.equal(_sample(tensor), values):
                 raise UserError(
@@ -264,7 +265,7 @@ class TorchBackend(Backend):
         return self._collecting
 
     def memory_use(self) -> float:
-        """See `Backend.memory_use`."""
+        """See `FrameworkBackend.memory_use`."""
         device = self._device()
         if device.type == "cpu":
             return super().memory_use()

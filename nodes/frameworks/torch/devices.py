@@ -25,7 +25,7 @@ _model = SimpleNamespace(reference=lambda: None)
 
 
 def follow_model(method: Callable[[], Any]) -> None:
-    """Let a method tell the `model_device` from now on, without keeping its object alive."""
+    """Make `model_device` call ``method`` from now on. Only a weak reference to it is kept."""
     _model.reference = weakref.WeakMethod(method)
 
 
@@ -49,7 +49,7 @@ def is_name(text: str) -> bool:
 
 
 def describe(device: Any) -> str:
-    """Return the `Layout.device` for one of this worker's devices."""
+    """Return the `TensorLayout.device` for one of this worker's devices."""
     own = model_device()
     if device == _CPU:
         return CPU if own == _CPU else HOST

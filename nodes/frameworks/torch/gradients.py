@@ -17,10 +17,10 @@ import numpy as np
 import torch
 
 from nodes.frameworks.group import Collective, Total
-from nodes.frameworks.loop import Microbatch, SubtreeSum
+from nodes.frameworks.loop import Microbatch, SubtreeAccumulator
 from nodes.frameworks.torch import internals
-from nodes.frameworks.torch.buffers import Buffers
-from nodes.frameworks.torch.statistics import RunningStatistics
+from nodes.frameworks.torch.buffers.combining import Buffers
+from nodes.frameworks.torch.buffers.statistics import RunningStatistics
 from nodes.frameworks.torch.transfers import SLICE_SIZE, HostTransfers
 from paramserver.errors import UserError
 from paramserver.shard.reducer.messages import FloatType
@@ -49,7 +49,9 @@ class TorchGradients:
         expects_overflow: bool,
         stays_on_device: bool,
     ) -> None:
-        self._names, self._buffers, self._stays_on_device = names, buffers, stays_on_device
+        self._names = names
+        self._buffers = buffers
+        self._stays_on_device = stays_on_device
         self._flags = self._read_flags()
         self._parameters = [parameter for parameter in reversed(names) if parameter.requires_grad]
         self.sizes: Sequence[int] = [parameter.numel() for parameter in self._parameters]
@@ -69,7 +71,7 @@ class TorchGradients:
         self._sent: list[Any] = [None] * len(self.sizes)
         self._transfers = HostTransfers()
         self._microbatch: Microbatch | None = None
-        self._sums: SubtreeSum | None = None
+        self._sums: SubtreeAccumulator | None = None
         buffers.begin()
 
     def _read_flags(self) -> list[tuple[bool, int]]:
@@ -77,9 +79,10 @@ class TorchGradients:
             (parameter.requires_grad, internals.version_of(parameter)) for parameter in self._names
         ]
 
-    def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
+    def start(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> None:
         """Begin to collect the gradient of a microbatch, just before the script computes it."""
-        self._microbatch, self._sums = microbatch, sums
+        self._microbatch = microbatch
+        self._sums = sums
         self._fresh: list[Any] = [None] * len(self._parameters)
         self._kinds = bytearray(len(self._parameters))
 
@@ -90,7 +93,8 @@ class TorchGradients:
         is_last = self._microbatch.calls == self._microbatch.expected_calls
         hooks = []
         for index, parameter in enumerate(self._parameters):
-            parameter.grad, self._fresh[index] = self._fresh[index], None
+            parameter.grad = self._fresh[index]
+            self._fresh[index] = None
             if is_last and not self._stays_on_device and parameter.requires_grad:
                 hooks.append(
                     parameter.register_post_accumulate_grad_hook(partial(self._take, index))
@@ -101,10 +105,12 @@ class TorchGradients:
             for hook in hooks:
                 hook.remove()
             for index, parameter in enumerate(self._parameters):
-                self._fresh[index], parameter.grad = parameter.grad, self._earlier[index]
+                self._fresh[index] = parameter.grad
+                parameter.grad = self._earlier[index]
 
     def _take(self, index: int, parameter: Any) -> None:
-        grad, parameter.grad = parameter.grad, None
+        grad = parameter.grad
+        parameter.grad = None
         self._add(index, grad)
 
     def _add(self, index: int, grad: Any) -> None:
@@ -143,14 +149,15 @@ class TorchGradients:
                     "before that loop, and clip the gradients after it"
                 )
 
-    def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
+    def stop(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> Any:
         """End a microbatch, and add the rest of its gradient to ``sums``.
 
         The result, for `apply`, says which parameters got a gradient of which kind, and how the
         buffers have changed.
         """
         self._check_untouched()
-        if (flags := self._read_flags()) != self._flags:
+        flags = self._read_flags()
+        if flags != self._flags:
             changed = zip(self._names.values(), flags, self._flags, strict=True)
             raise UserError(
                 f"{next(name for name, new, old in changed if new != old)} was written to, frozen or "
@@ -230,11 +237,15 @@ class TorchGradients:
                 grad = grad.to(parameter.dtype).to_sparse(1)
             elif grad.dtype != parameter.dtype or not parameter.is_contiguous():
                 grad = torch.empty_like(parameter).copy_(grad)
-            parameter.grad = (
-                grad if self._earlier[index] is None else self._earlier[index].add_(grad)
-            )
+            if self._earlier[index] is None:
+                parameter.grad = grad
+            else:
+                parameter.grad = self._earlier[index].add_(grad)
 
     def close(self) -> None:
         """Drop the partial sums."""
-        self._sent, self._fresh, self._earlier = [], [], []
-        self._microbatch = self._sums = None
+        self._sent = []
+        self._fresh = []
+        self._earlier = []
+        self._microbatch = None
+        self._sums = None

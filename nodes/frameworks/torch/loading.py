@@ -19,12 +19,12 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
 
 from nodes.frameworks import data
-from nodes.frameworks.data import BatchSource, Part, Predict, Probe, StepExamples
+from nodes.frameworks.data import BatchSource, BatchSummary, Part, Predict, StepExamples
 from nodes.frameworks.state import Framework, Generators
 from nodes.frameworks.torch import internals
 
 PROBED_EXAMPLES = 32
-"""A small batch is probed repeatedly, until so many examples have had the chance to differ."""
+"""The number of examples that are loaded again to detect randomness, by repeating a small batch."""
 
 _Request = tuple["_Indices", Part, int]
 """A batch, the part of it to load, and how often to load that part."""
@@ -42,10 +42,11 @@ def open_source(
 
 
 class _Microbatches:
-    """A dataset that maps indices, a seed and a count to so many copies of a microbatch."""
+    """A dataset that loads the microbatch with the key ``(indices, seed, count)`` repeatedly."""
 
     def __init__(self, loader: Any, generators: Generators) -> None:
-        self.dataset, self._collate = loader.dataset, loader.collate_fn
+        self.dataset = loader.dataset
+        self._collate = loader.collate_fn
         self._generators = generators
 
     def __getitem__(self, key: tuple[Any, int, int]) -> list[Any]:
@@ -70,9 +71,13 @@ def _initialize_worker(user_function: Any, worker: int) -> None:
 
 
 def _keys(wanted: deque[_Request], sent: deque[_Request | None]) -> Iterator[tuple[Any, int, int]]:
-    """Yield the key of the next wanted request, or an empty key, since a sampler cannot pause."""
+    """Act as the inner loader's sampler: move each request from ``wanted`` to ``sent``; yield its key.
+
+    A sampler cannot pause, so it yields a key that loads nothing while there is no request.
+    """
     while True:
-        sent.append(request := wanted.popleft() if wanted else None)
+        request = wanted.popleft() if wanted else None
+        sent.append(request)
         if request is None:
             yield (), 0, 0
         else:
@@ -111,7 +116,7 @@ class _Prefetcher:
             self._iterator = iter(inner)
 
     def load(self, request: _Request, predicted: list[_Request]) -> Any:
-        """Return the result of a request. Only those of ``predicted`` requests are kept for later."""
+        """Return the microbatches for ``request``, and prefetch the ``predicted`` ones."""
         keep = dict.fromkeys([request, *predicted])
         self._ready = {key: value for key, value in self._ready.items() if key in keep}
         self._wanted.clear()
@@ -125,7 +130,8 @@ class _Prefetcher:
                     raise  # no key was sent in place of the result, so a process has failed
                 result = error  # the script may never ask for this microbatch
             self._ready[self._sent.popleft()] = result
-        if isinstance(result := self._ready.pop(request), Exception):
+        result = self._ready.pop(request)
+        if isinstance(result, Exception):
             raise result
         return result
 
@@ -135,7 +141,7 @@ class _Prefetcher:
 
 _persistent: weakref.WeakKeyDictionary[Any, _Prefetcher] = weakref.WeakKeyDictionary()
 """The processes of each loader with ``persistent_workers``. They keep their copy of the dataset."""
-_probes: weakref.WeakKeyDictionary[Any, Probe] = weakref.WeakKeyDictionary()
+_probes: weakref.WeakKeyDictionary[Any, BatchSummary] = weakref.WeakKeyDictionary()
 """The last probe of each loader, which tells whether its dataset has a generator of its own."""
 
 
@@ -148,7 +154,8 @@ class _Indices:
     """
 
     def __init__(self, source: _Sampled, number: int, indices: Any, framework: Framework) -> None:
-        self._source, self.number = weakref.proxy(source), number
+        self._source = weakref.proxy(source)
+        self.number = number
         self.indices = list(indices)  # a sampler may reuse its list
         self.count = len(self.indices)
         self.checksum = data.summarize(self.indices, framework).checksum or 0
@@ -166,8 +173,8 @@ class _Indices:
         self.loaded[part] = microbatch if source.keeps else None
         return data.copy_batch(microbatch, self._framework) if source.keeps else microbatch
 
-    def probe(self, seed: int) -> Probe:
-        probe: Probe = self._source.probe(self, seed)
+    def probe(self, seed: int) -> BatchSummary:
+        probe: BatchSummary = self._source.probe(self, seed)
         return probe
 
 
@@ -183,7 +190,8 @@ class _Sampled(BatchSource):
         self, loader: Any, framework: Framework, generators: Generators, predict: Predict
     ) -> None:
         super().__init__(loader, framework, generators)
-        self._predict, self._stateful = predict, None
+        self._predict = predict
+        self._stateful = None
         self._depth = loader.num_workers * (loader.prefetch_factor or 0)
         self._prefetcher = _persistent.get(loader)
         self._last: _Indices | None = None
@@ -220,16 +228,19 @@ class _Sampled(BatchSource):
             batch = batch.following
         return self._prefetcher.load(request, predicted)
 
-    def probe(self, batch: _Indices, seed: int) -> Probe:
-        """Load a batch repeatedly in one process, where a private generator must move on."""
+    def probe(self, batch: _Indices, seed: int) -> BatchSummary:
+        """Load a batch several times with one seed, and return a summary of what stays the same.
+
+        All loads happen in one process, so that a dataset's own generator shows as a difference.
+        """
         times = 1 + -(-PROBED_EXAMPLES // max(batch.count, 1))
         loaded = self.load((batch, Part(0, batch.count, seed), times))
         probes = [data.summarize(one, self._framework) for one in loaded]
         _probes[self.data] = data.probe_repeated(probes, _probes.get(self.data, probes[0]))
         return _probes[self.data]
 
-    def _identify(self, examples: StepExamples) -> Probe:
-        return Probe(examples.checksum, None)
+    def _identify(self, examples: StepExamples) -> BatchSummary:
+        return BatchSummary(examples.checksum, None)
 
     def _open(self) -> Iterator[StepExamples]:
         """Use the sampler and the generators in the same order as PyTorch's iterators do.

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 
 from nodes.frameworks.state.framework import ELEMENTS, LOCAL
-from nodes.frameworks.torch.embedding import row_modules
-from nodes.frameworks.torch.row_sources import StoredRows
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.sparse.embedding import row_modules
+from nodes.frameworks.torch.sparse.row_sources import StoredRows
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.checkpoint import MappedRows, TensorFile, row_tensors
 from paramserver.errors import BadCheckpoint
 
@@ -27,7 +27,10 @@ def _read(file: TensorFile, name: str) -> torch.Tensor:
 
 
 def _assemble(own: Any, name: str, stored: dict[str, Any]) -> Any:
-    """Take the parts of a tensor like ``own`` out of ``stored``, and return that tensor, or None."""
+    """Remove the tensor ``name`` from ``stored`` and return it, or return None if it is missing.
+
+    If the model's ``own`` tensor is quantized or a subclass, it is rebuilt from its stored parts.
+    """
     captured = None
     if isinstance(own, torch.Tensor) and not (own.is_sparse or TORCH.is_plain_tensor(own)):
         captured = TORCH.capture(own)
@@ -63,7 +66,8 @@ def load_model(model: torch.nn.Module, path: str | os.PathLike[str]) -> list[str
     """
     path = Path(path)
     file = TensorFile(path)
-    tables, modules = MappedRows.open(file, writable=True), row_modules(model)
+    tables = MappedRows.open(file, writable=True)
+    modules = row_modules(model)
     for name, module in modules.items():
         if name not in tables and not any(map(len, module.source.tensors().values())):
             raise BadCheckpoint(f"{path} has no rows for {name}")

@@ -16,12 +16,14 @@ import torch
 from nodes.frameworks.loop import ROUNDING, Microbatch
 from nodes.frameworks.torch import internals
 
-UNIFORM, NORMAL = 0.55, 0.5
-"""What replaces uniform and normal noise. Zero would hide the terms that the noise multiplies."""
+UNIFORM = 0.55
+"""The constant that replaces uniform random numbers from [0, 1)."""
+NORMAL = 0.5
+"""The constant that replaces standard normal noise. Zero would hide the terms that it multiplies."""
 MAX_CHOICES = 1 << 24
 """An integer from a larger range stays random. It may seed other noise, which must be recognized."""
 MAX_CONSTANT_DRAWS = 10_000
-"""After so many draws, the numbers are random again, so that a script's rejection sampling ends."""
+"""The number of draws after which numbers are random again, so that rejection sampling ends."""
 
 
 @contextlib.contextmanager

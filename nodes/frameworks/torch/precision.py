@@ -1,4 +1,4 @@
-"""Makes PyTorch round as little as it can in a probe, or differently; see `loop.rounding`.
+"""Makes PyTorch round as little as it can in a probe, or differently; see `loop.checks.rounding`.
 
 Tensors keep their types, and autocast stays on. In float32, the activations might not fit in memory,
 and kernels such as FlashAttention would refuse them.
@@ -16,14 +16,19 @@ import numpy as np
 import torch
 
 from nodes.frameworks.loop import Microbatch
-from nodes.frameworks.loop.measurements import MIN_DISTINCT, MISSING_BITS, ROUNDING, original_type
+from nodes.frameworks.loop.checks.measurements import (
+    MIN_DISTINCT,
+    MISSING_BITS,
+    ROUNDING,
+    original_type,
+)
 from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.noise import rounding_of
 
 MAX_ELEMENTS = 1 << 25
 """A product with a larger factor is not perturbed, because that copies its factors."""
 SUMMATION_BITS = 4
-"""So many last bits of float32 are perturbed, since a long sum has larger errors than its terms."""
+"""The number of low bits of float32 to perturb. A long sum has larger errors than its terms."""
 _FIRST_FACTOR = {"mm": 0, "bmm": 0, "convolution": 0, "addmm": 1, "baddbmm": 1}
 """The operators that multiply two consecutive arguments, and the position of the first."""
 _TYPES = (torch.float32, torch.bfloat16, torch.float16)

@@ -14,9 +14,9 @@ from nodes.frameworks.loop import (
     Run,
     check_sizes,
 )
-from nodes.frameworks.loop.context import StepContext
+from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.torch.backend import TorchBackend
-from nodes.frameworks.torch.spent_gradients import history_of
+from nodes.frameworks.torch.state.spent_gradients import history_of
 from paramserver.errors import UserError
 
 

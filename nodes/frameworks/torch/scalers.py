@@ -9,8 +9,8 @@ import torch
 
 from nodes.frameworks.state.framework import LOCAL
 from nodes.frameworks.torch import internals
-from nodes.frameworks.torch.sparse_tables import SparseTables
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.sparse.tables import SparseTables
+from nodes.frameworks.torch.state.conversion import TORCH
 
 
 class OptionalScaler:

@@ -26,7 +26,10 @@ _ASYNCHRONOUS = ("cuda", "xpu")
 
 
 class _Copy(NamedTuple):
-    """A slice on its way to ``target``. The last slice of a tensor has ``on_arrival``."""
+    """An unfinished copy of a slice from the device, through ``pinned`` memory, to ``target``.
+
+    ``on_arrival`` is set for a tensor's last slice, and is called once that has been copied.
+    """
 
     event: Any
     pinned: Any
@@ -61,7 +64,7 @@ class HostTransfers:
             self._copying_bytes += target.nbytes
 
     def finish(self, leaving: int = 0) -> None:
-        """Deliver what has arrived, and wait until at most ``leaving`` bytes are on their way."""
+        """Complete the finished downloads, and wait until at most ``leaving`` bytes are in flight."""
         while self._copies and (self._copying_bytes > leaving or self._copies[0].event.query()):
             copy = self._copies.popleft()
             self._copying_bytes -= copy.target.nbytes
@@ -71,7 +74,7 @@ class HostTransfers:
                 copy.on_arrival()
 
     def upload(self, array: Any, device: Any) -> Any:
-        """Return `Elements` or a tensor on a device. The transfer overlaps with pinning the next."""
+        """Copy an array or a tensor to ``device``, asynchronously if enough pinned memory is left."""
         tensor = torch.from_numpy(array) if isinstance(array, np.ndarray) else array
         if tensor.dtype == torch.uint16:
             tensor = tensor.view(torch.bfloat16)

@@ -1,10 +1,10 @@
 """A worker that executes the user's script: its process, its peer and its `Group`.
 
 The script keeps the main thread, and the peer runs in a background thread. Nothing here depends on a
-framework. Adding the workers' gradients is the job of `paramserver.training.replica`.
+framework. Adding the workers' gradients is the job of `paramserver.training.member`.
 
 - `process` executes the script, and handles signals, forks and the exit. Start reading there.
-- `cluster_group` passes the script's calls to the replica on the peer's thread.
+- `cluster_group` passes the script's calls to the member on the peer's thread.
 - `peer` runs the peer, and reports to the driver through `link`.
 - `states` serves, fetches and uploads state files, and `routes` chooses the peer to fetch from.
 - `membership` finds the cluster, and `restart` executes the process again.

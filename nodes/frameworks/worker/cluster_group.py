@@ -1,6 +1,6 @@
-"""The `Group` of a run on a cluster, which passes the script's calls to the replica's event loop.
+"""The `Group` of a run on a cluster, which passes the script's calls to the member's event loop.
 
-The script's thread posts its calls to one queue, so the replica sees them in order. Waking the other
+The script's thread posts its calls to one queue, so the member sees them in order. Waking the other
 thread is what costs time, so only a call that needs an answer waits, and a call that can be late does
 not even wake the loop. A step therefore takes three round trips: its boundary, the request for the
 worker's microbatches, and the wait for the total.
@@ -33,7 +33,7 @@ from paramserver.config import Keys, RowBlock, Rows
 from paramserver.errors import NotReady, RunEnded, TryAgain, UserError
 from paramserver.shard import Elements
 from paramserver.shard.reducer.messages import FloatType, Weighting
-from paramserver.training import Collective, ScriptReplica, StepSummary, Total
+from paramserver.training import MemberCollective, ScriptMember, StepSummary, Total
 
 T = TypeVar("T")
 
@@ -61,12 +61,18 @@ class ClusterGroup:
     """
 
     def __init__(self, worker: WorkerPeer) -> None:
-        self._worker, self._output, self._pid = worker, worker.output, os.getpid()
-        self.settings, self.seed = worker.settings, worker.settings.seed
-        self.lock_file, self.in_host_first, self.joined = worker.files.lock, False, False
+        self._worker = worker
+        self._output = worker.output
+        self._pid = os.getpid()
+        self.settings = worker.settings
+        self.seed = worker.settings.seed
+        self.lock_file = worker.files.lock
+        self.in_host_first = False
+        self.joined = False
         self.memory = worker.memory
         self._calls: deque[Callable[[], object]] = deque()
-        self._is_awake = self.is_exiting = False
+        self._is_awake = False
+        self.is_exiting = False
         self._unsent = 0  # the elements that were posted since the event loop last ran
         self._error: BaseException | None = None  # of a call for which nobody has waited
         self._tasks: set[asyncio.Task[None]] = set()
@@ -79,43 +85,43 @@ class ClusterGroup:
         self._noted: set[bool] = set()  # the calls of `note_main_code` since the last other call
         self.erasures = Erasures()
         self.code: UserCode
-        self._replica: ScriptReplica
-        self._collective: Collective
+        self._member: ScriptMember
+        self._collective: MemberCollective
 
     @property
     def is_main(self) -> bool:
         """See `Group.is_main`."""
-        return self._replica.is_main if self.joined else bool(self._worker.has_claim)
+        return self._member.is_main if self.joined else bool(self._worker.has_claim)
 
     @property
     def name(self) -> str:
         """See `Group.name`."""
-        return self._replica.me.name
+        return self._member.me.name
 
     @property
     def members(self) -> Sequence[str]:
         """See `Group.members`."""
-        return [f"{peer.name}#{peer.incarnation}" for peer in self._replica.members]
+        return [f"{peer.name}#{peer.incarnation}" for peer in self._member.members]
 
     @property
     def microbatches(self) -> int:
         """See `Group.microbatches`."""
-        return self._replica.microbatches
+        return self._member.microbatches
 
     @property
     def initial_microbatches(self) -> int:
         """See `Group.initial_microbatches`."""
-        return self._replica.spec.microbatches
+        return self._member.spec.microbatches
 
     @property
     def merged(self) -> Sequence[int]:
         """See `Group.merged`."""
-        return self._replica.merged
+        return self._member.merged
 
     @property
     def out_of_memory_at(self) -> int | None:
         """See `Group.out_of_memory_at`."""
-        return self._replica.out_of_memory_at
+        return self._member.out_of_memory_at
 
     @property
     def step(self) -> int:
@@ -124,10 +130,10 @@ class ClusterGroup:
 
     def share(self, parts: int) -> Sequence[int]:
         """See `Group.share`."""
-        return self._replica.share(parts)
+        return self._member.share(parts)
 
     def configure_framework(self) -> None:
-        """Change the settings of a framework that the script has imported. Only a check does so."""
+        """Do nothing. Under ``paramserver check``, a subclass turns on deterministic algorithms."""
 
     def claim_main(self) -> bool:
         """See `Group.claim_main`."""
@@ -137,38 +143,37 @@ class ClusterGroup:
         """See `Group.join`."""
         self.joined = True
         description = description.model_copy(update={"identity": self.code.identify()})
-        self._worker.standing.find_restart_obstacle = self.code.describe_edit
+        self._worker.join_status.find_restart_obstacle = self.code.describe_edit
         if self._shares_setup and self._worker.has_claim:
             self._call(partial(self._worker.project.share_setup, self._worker.name))
-        self._replica = self._call(partial(self._worker.join, description))
-        self._start = self._replica.start
-        if self._replica.has_preview:
-            self.joining = ClusterJoining(self._replica, self._call, self._replace_start)
+        self._member = self._call(partial(self._worker.join, description))
+        self._start = self._member.start
+        if self._member.has_preview:
+            self.joining = ClusterJoining(self._member, self._call, self._replace_start)
         self._worker.on_join()
         if self._start is None:
             self._output.step = 0
         return self._start
 
     def _replace_start(self, file: Path) -> None:
-        """Delete the last preview, because ``file`` is a newer one, or the state."""
+        """Delete the previous preview, and start from ``file``, a newer preview or the full state."""
         assert self._start is not None
         self._start.unlink(missing_ok=True)
         self._start = file
-        if not self._replica.has_preview:
+        if not self._member.has_preview:
             self.joining = None
 
     def start_again(self, reason: str, *, waits_for_epoch: bool) -> NoReturn:
         """See `Group.start_again`."""
-        self._call(
-            partial(self._replica.joins.start_again, reason, waits_for_epoch=waits_for_epoch)
-        )
-        raise AssertionError("the replica has not ended")
+        self._call(partial(self._member.joins.start_again, reason, waits_for_epoch=waits_for_epoch))
+        raise AssertionError("the member has not ended")
 
     def arrive(self) -> None:
         """See `Group.arrive`."""
         if self._start is not None:
             self._start.unlink(missing_ok=True)
-            self._start, self._output.step = None, self._worker.files.fetched_step
+            self._start = None
+            self._output.step = self._worker.files.fetched_step
             if self._worker.project.copy is not None:  # the run may have passed further barriers
                 self._call(self._worker.project.fetch)
                 self._call(self._worker.project.repair)
@@ -177,55 +182,55 @@ class ClusterGroup:
         """See `Group.confirm`."""
         if not self._is_confirmed:
             self._is_confirmed = True
-            self._post(self._replica.confirm)
+            self._post(self._member.confirm)
 
     def require_main_setup(self) -> None:
         """See `Group.require_main_setup`."""
         if self.joined:
-            self._post(self._replica.require_main_setup)
+            self._post(self._member.require_main_setup)
         elif not self._worker.has_claim:
-            self._worker.standing.skipped_setup = True
+            self._worker.join_status.skipped_setup = True
 
     def note_main_code(self, *, has_variables: bool = False) -> None:
         """See `Group.note_main_code`."""
         if has_variables not in self._noted:  # a script may read is_main in a tight loop
-            note = partial(self._replica.main_role.note_code, has_variables=has_variables)
+            note = partial(self._member.main_role.note_code, has_variables=has_variables)
             self._calls.append(note)
             self._noted.add(has_variables)
 
     def note_variables_shared(self) -> None:
         """See `Group.note_variables_shared`."""
-        self._post(self._replica.main_role.note_variables_shared, wake=False)
+        self._post(self._member.main_role.note_variables_shared, wake=False)
 
     def require_main_at_end(self) -> None:
         """See `Group.require_main_at_end`."""
         self._needs_main = True
 
-    def request_meetings(self) -> None:
-        """See `Group.request_meetings`."""
-        self._post(self._replica.main_role.request_meetings, wake=False)
+    def request_step_barriers(self) -> None:
+        """See `Group.request_step_barriers`."""
+        self._post(self._member.main_role.request_step_barriers, wake=False)
 
     @property
-    def meets(self) -> bool:
-        """See `Group.meets`."""
-        return self._replica.main_role.meets
+    def has_step_barriers(self) -> bool:
+        """See `Group.has_step_barriers`."""
+        return self._member.main_role.has_step_barriers
 
     @property
     def must_switch(self) -> bool:
         """See `Group.must_switch`."""
-        return self._replica.must_switch
+        return self._member.must_switch
 
     @property
     def gives_up_main(self) -> bool:
         """See `Group.gives_up_main`."""
-        return self.is_main and self._replica.restarts_in_switch
+        return self.is_main and self._member.restarts_in_switch
 
     def switch(self) -> None:
         """See `Group.switch`."""
         worker = self._worker
         was_main = self.is_main
         obstacle = None
-        if self._replica.restarts_in_switch:
+        if self._member.restarts_in_switch:
             in_place = worker.project.copy is None
             if was_main or in_place:  # no other worker's files are kept
                 obstacle = flush_open_files(in_place=in_place)
@@ -235,7 +240,7 @@ class ClusterGroup:
                 stage: Stage = "paused" if obstacle is None else "running"
                 self._call(partial(worker.project.upload, stage))
                 self._call(worker.send_output)
-        self._call(partial(self._replica.switch, obstacle))
+        self._call(partial(self._member.switch, obstacle))
         if self.is_main != was_main:  # the driver must know before a new script claims the role
             self._call(worker.send_output)
 
@@ -264,18 +269,18 @@ class ClusterGroup:
 
     def roll_back(self, reason: str) -> NoReturn:
         """See `Group.roll_back`."""
-        self._call(partial(self._replica.roll_back, reason))
+        self._call(partial(self._member.roll_back, reason))
         raise AssertionError("the attempt has not ended")
 
     def boundary(self, save: SaveState, *, checkpoint: bool = False, place: Place = "step") -> None:
         """See `Group.boundary`."""
         self.arrive()
-        if self._call(partial(self._replica.boundary, checkpoint=checkpoint, place=place)):
+        if self._call(partial(self._member.boundary, checkpoint=checkpoint, place=place)):
             self._publish(save)
-        number = self._replica.joins.due_preview
+        number = self._member.joins.due_preview
         if number is not None and place != "prepare":
             file = self._write(save, preview=True)
-            self._call(partial(self._replica.joins.offer_preview, number, file))
+            self._call(partial(self._member.joins.offer_preview, number, file))
 
     def at_exit(self, save: SaveState) -> None:
         """See `Group.at_exit`."""
@@ -296,7 +301,7 @@ class ClusterGroup:
         self._call(partial(self._worker.project.upload, "ended"))
         # Only the main worker returns files, also those that every worker writes.
         needs_main = self._needs_main or self._worker.project.has_changed_files()
-        self._call(partial(self._replica.end, needs_main=needs_main))
+        self._call(partial(self._member.end, needs_main=needs_main))
         self._publish(self._save)
 
     def _write(self, save: SaveState, *, preview: bool) -> Path:
@@ -312,7 +317,7 @@ class ClusterGroup:
         self._worker.project.capture()
         if not self.is_main:  # the state may be for a main worker, whose output begins here
             self._call(self._worker.send_output)
-        self._call(partial(self._replica.saved, file))
+        self._call(partial(self._member.saved, file))
 
     def begin(
         self,
@@ -329,7 +334,7 @@ class ClusterGroup:
             self.erasures.end_setup()
 
         def begin() -> None:
-            self._collective = self._replica.begin(label, parts, sizes, note, stream, dtypes, exact)
+            self._collective = self._member.begin(label, parts, sizes, note, stream, dtypes, exact)
 
         self._post(begin, wake=False)
         return self
@@ -344,7 +349,8 @@ class ClusterGroup:
 
     def send(self, index: int, array: Elements | None) -> None:
         """See `Collective.send`."""
-        self._unsent += 0 if array is None else array.size
+        if array is not None:
+            self._unsent += array.size
         self._post(lambda: self._collective.send(index, array), wake=self._unsent >= WAKE_SIZE)
 
     def finish(self, parts: Sequence[bytes], examples: int) -> None:
@@ -352,46 +358,46 @@ class ClusterGroup:
         self._post(lambda: self._collective.finish(parts, examples))
 
     def pull_rows(self, step: int, table: int, keys: Keys, training: bool) -> Floats:
-        """See `ReplicaRows.pull_rows`."""
-        return self._call(partial(self._replica.rows.pull_rows, step, table, keys, training))
+        """See `MemberRows.pull_rows`."""
+        return self._call(partial(self._member.rows.pull_rows, step, table, keys, training))
 
     def push_rows(self, step: int, rows: Rows) -> None:
-        """See `ReplicaRows.push_rows`."""
-        self._call(partial(self._replica.rows.push_rows, step, rows))
+        """See `MemberRows.push_rows`."""
+        self._call(partial(self._member.rows.push_rows, step, rows))
 
     def all_rows(self, step: int, table: int) -> RowBlock:
-        """See `ReplicaRows.all_rows`."""
-        return self._call(partial(self._replica.rows.all_rows, step, table))
+        """See `MemberRows.all_rows`."""
+        return self._call(partial(self._member.rows.all_rows, step, table))
 
     def report_step(self, summary: StepSummary) -> None:
         """See `Group.report_step`."""
         self.erasures.end_setup()  # a worker that is alone sends no gradient
         self._output.step = summary.step + 1
-        self._post(partial(self._replica.report_step, summary), wake=False)
+        self._post(partial(self._member.report_step, summary), wake=False)
 
     def report_cursor(self, cursor: Cursor) -> None:
         """See `Group.report_cursor`."""
-        self._post(partial(self._replica.report_cursor, cursor), wake=False)
+        self._post(partial(self._member.report_cursor, cursor), wake=False)
 
     def report_seeking(self, is_seeking: bool) -> None:
         """See `Group.report_seeking`."""
-        self._post(partial(self._replica.report_seeking, is_seeking))
+        self._post(partial(self._member.report_seeking, is_seeking))
 
     def report_epoch(self, epoch: int, metrics: Mapping[str, float]) -> None:
         """See `Group.report_epoch`."""
-        self._post(partial(self._replica.report_epoch, epoch, dict(metrics)))
+        self._post(partial(self._member.report_epoch, epoch, dict(metrics)))
 
     def report_metrics(self, metrics: Mapping[str, float]) -> None:
         """See `Group.report_metrics`."""
-        self._post(partial(self._replica.report_metrics, dict(metrics)))
+        self._post(partial(self._member.report_metrics, dict(metrics)))
 
     def report_length(self, steps: int | None, epochs: int | None) -> None:
         """See `Group.report_length`."""
-        self._post(partial(self._replica.report_length, steps, epochs))
+        self._post(partial(self._member.report_length, steps, epochs))
 
     def report_inexact(self, reason: str) -> None:
         """See `Group.report_inexact`."""
-        self._post(partial(self._replica.report_inexact, reason))
+        self._post(partial(self._member.report_inexact, reason))
 
     def _post(self, call: Callable[[], object], *, wake: bool = True) -> None:
         self._calls.append(call)
@@ -407,7 +413,8 @@ class ClusterGroup:
             try:
                 self._calls.popleft()()
             except Exception as error:
-                self._error = self._error or error
+                if self._error is None:
+                    self._error = error
 
     def _call(self, work: Callable[[], Awaitable[T]]) -> T:
         """Await ``work`` on the event loop, after all calls that were posted before it."""
@@ -415,7 +422,8 @@ class ClusterGroup:
             raise UserError("a run can be used only in the script's own process, not in a child")
         if self.in_host_first:
             raise UserError("move this out of host_first(): the other workers wait for that block")
-        worker, result = self._worker, Future[T]()
+        worker = self._worker
+        result = Future[T]()
 
         async def run() -> None:
             try:
@@ -430,22 +438,25 @@ class ClusterGroup:
                 result.set_exception(error)
 
         def start() -> None:
-            self._tasks.add(task := asyncio.create_task(run()))
+            task = asyncio.create_task(run())
+            self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
         self._post(start)
         while worker.dismissal is None:
             with contextlib.suppress(TimeoutError):
-                if not isinstance(error := result.exception(CHECK_INTERVAL), RunEnded | TryAgain):
+                error = result.exception(CHECK_INTERVAL)
+                if not isinstance(error, RunEnded | TryAgain):
                     return result.result()
-                worker.on_replica_end(error)
+                worker.on_member_end(error)
                 break
         raise self.exit()
 
     def exit(self) -> SystemExit:
         """Return the exception that ends the script of a dismissed worker."""
         self.is_exiting = True
+        end = self._worker.dismissal
         # A script that has not joined must not unwind: a `finally` block might save its initial model.
-        if (end := self._worker.dismissal) is None or self.step == SETUP:
+        if end is None or self.step == SETUP:
             threading.Event().wait()  # the peer's thread restarts the process, or terminates it
         return SystemExit(end.exit_code if end is not None else 1)

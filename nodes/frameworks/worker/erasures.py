@@ -71,7 +71,7 @@ def _is_new_output_directory(path: Path) -> bool:
 
 
 def _files_at(path: str) -> set[tuple[str, int]]:
-    """Return the path and the size of each file at or below ``path``, unless it is empty.
+    """Return the path and the size of each nonempty file at or below ``path``.
 
     Times do not count, because every worker's set-up may write the same settings or lock files.
     """

@@ -17,7 +17,7 @@ from pathlib import Path
 from types import ModuleType
 
 from nodes.frameworks.command import ScriptCommand
-from nodes.frameworks.description import MAX_MODULES, MAX_NAME_CHARS, Digest, Identity
+from nodes.frameworks.description import MAX_MODULES, MAX_NAME_CHARS, Digest, ScriptIdentity
 from paramserver.base import content_hash
 
 FRAMEWORKS = ("torch", "jax", "flax", "optax", "transformers", "accelerate", "lightning", "numpy")
@@ -47,7 +47,7 @@ class UserCode:
         self._search_path = [Path(entry).absolute() for entry in sys.path]
         self._files: dict[Path, Digest] = {}
 
-    def identify(self) -> Identity:
+    def identify(self) -> ScriptIdentity:
         """Return the identity of the script, with the modules that it has imported so far."""
         text = "".join(linecache.getlines(str(self._script)))
         modules = {"__main__": Digest(label=self._script.name, hash=_hash(text))}
@@ -56,14 +56,15 @@ class UserCode:
             if (content := _hash_file(file, self._read)) is not None:
                 depth = name.count(".") + (2 if file.stem == "__init__" else 1)
                 label = "/".join(file.parts[-depth:])[-MAX_NAME_CHARS:]
-                modules[name] = self._files[file] = Digest(label=label, hash=content)
+                modules[name] = Digest(label=label, hash=content)
+                self._files[file] = modules[name]
         versions = {
             name: str(getattr(sys.modules[name], "__version__", ""))
             for name in FRAMEWORKS
             if name in sys.modules
         }
         arguments = _hash_arguments(self._arguments)
-        return Identity(modules=modules, arguments=arguments, versions=versions)
+        return ScriptIdentity(modules=modules, arguments=arguments, versions=versions)
 
     def describe_edit(self) -> str | None:
         """Return a message that names a file which has changed since `identify`, or None if none has.

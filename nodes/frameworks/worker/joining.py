@@ -1,4 +1,4 @@
-"""The `Joining` of a worker in a cluster, which passes the script's calls to the replica's loop."""
+"""The `Joining` of a worker in a cluster, which passes the script's calls to the member's loop."""
 
 from __future__ import annotations
 
@@ -9,26 +9,26 @@ from pathlib import Path
 from typing import Any
 
 from nodes.frameworks.group import Cursor, Readiness
-from paramserver.training import ScriptReplica
+from paramserver.training import ScriptMember
 
 
 class ClusterJoining:
-    """Implements `Joining` for a replica that has started from a preview.
+    """Implements `Joining` for a member that has started from a preview.
 
     Args:
-        replica: That replica.
-        call: Awaits a coroutine function on the replica's event loop, and returns its result.
+        member: That member.
+        call: Awaits a coroutine function on the member's event loop, and returns its result.
         on_file: Receives each newer preview, and finally the state.
     """
 
     def __init__(
         self,
-        replica: ScriptReplica,
+        member: ScriptMember,
         call: Callable[[Callable[[], Awaitable[Any]]], Any],
         on_file: Callable[[Path], None],
     ) -> None:
-        self._replica = replica
-        self._protocol = replica.joins
+        self._member = member
+        self._protocol = member.joins
         self._call = call
         self._on_file = on_file
         self._fetched_at = time.monotonic()
@@ -61,7 +61,7 @@ class ClusterJoining:
 
     def await_state(self, readiness: Readiness, known: Cursor | None) -> Path | None:
         """See `Joining.await_state`."""
-        file: Path | None = self._call(partial(self._replica.await_state, readiness, known))
+        file: Path | None = self._call(partial(self._member.await_state, readiness, known))
         if file is not None:
             self._on_file(file)
         return file

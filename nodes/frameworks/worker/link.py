@@ -45,7 +45,8 @@ class DriverConnection:
             TryAgain: The driver has exited, or was unreachable for ``cluster.recovery_timeout``.
         """
         loop = asyncio.get_running_loop()
-        cluster, backoff = self.cluster, Backoff()
+        cluster = self.cluster
+        backoff = Backoff()
         started = loop.time()
         clock = PauseAwareClock(started, 2 * cluster.timeout)
         while True:
@@ -99,7 +100,8 @@ class DriverLink:
         """
         peer = self.peer
         cluster = self._cluster
-        deadline, problem = self._loop.time() + cluster.timeout, ""
+        deadline = self._loop.time() + cluster.timeout
+        problem = ""
         while True:
             for member in [m for m in peer.coordinator.members.current.values() if m.driver]:
                 # A driver that hosts the coordinator may advertise an address of another network.

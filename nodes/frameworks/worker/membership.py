@@ -14,10 +14,10 @@ from paramserver.config import (
     TlsConfig,
     read_secret,
 )
-from paramserver.peer import BootstrapInfo, find_local_run, read_bootstrap_info
+from paramserver.launch import BootstrapInfo, find_local_run, read_bootstrap_info
 
 
-class Membership(NamedTuple):
+class JoinSettings(NamedTuple):
     """The settings and credentials with which a worker joins its run.
 
     Attributes:
@@ -47,7 +47,7 @@ def find_membership(
     run: str | None,
     lifeline: int | None,
     bootstrap: Path | None,
-) -> Membership:
+) -> JoinSettings:
     """Find the cluster and the run that the options of ``paramserver worker`` refer to.
 
     If a launcher started this worker, the function blocks until the launcher has sent the address.
@@ -56,20 +56,25 @@ def find_membership(
         NotReady: No cluster is given and there is no such local run, or its machine is unreachable.
         UserError: The secret is invalid, or several local runs match.
     """
-    me, run = new_identity(restarter.name or name, "worker"), restarter.run or run
+    me = new_identity(restarter.name or name, "worker")
+    run = restarter.run or run
     if (info := restarter.bootstrap) is None:
         info = read_bootstrap_info(lifeline) if lifeline is not None else None
         info = BootstrapInfo.read(bootstrap) if bootstrap is not None else info
-    restarter.name, restarter.bootstrap = me.name, info
+    restarter.name = me.name
+    restarter.bootstrap = info
     zookeeper = config.cluster.zookeeper.address
     if info is not None and info.join:
-        join, secret = info.join, info.secret
+        join = info.join
+        secret = info.secret
         config = _in_cluster(config, config.cluster.name)
     elif join is not None or zookeeper is not None:
         secret = read_secret(config, join)
     else:
         local = find_local_run(run)
-        join, secret, run = local.address, local.read_secret(), local.run
+        join = local.address
+        secret = local.read_secret()
+        run = local.run
         config = _in_cluster(config, local.cluster)
     if join is not None:
         config = without_zookeeper(config)
@@ -77,7 +82,7 @@ def find_membership(
     config = reachable_from_cluster(config, secret, join)
     if info is not None and info.tunneled:
         config = behind_tunnel(config)
-    return Membership(config, me, secret, join, run, lifeline, by_hand=info is None)
+    return JoinSettings(config, me, secret, join, run, lifeline, by_hand=info is None)
 
 
 def _in_cluster(config: PeerConfig, name: str) -> PeerConfig:

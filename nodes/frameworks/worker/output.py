@@ -26,7 +26,8 @@ A report then stays below 1 MiB, even with one more line, a traceback, and 4 byt
 """
 MAX_KEPT_LINES = 200
 """The recent lines that a worker keeps in case it becomes the main worker."""
-MAX_BARS, MAX_BAR_CHARS = 4, 300
+MAX_BARS = 4
+MAX_BAR_CHARS = 300
 
 _UP = b"\x1b[A"
 _MOVES = re.compile(rb"(\n|\r|\x1b\[A)")
@@ -45,12 +46,15 @@ class Output:
     """
 
     def __init__(self) -> None:
-        self.recording, self.step = True, SETUP
+        self.recording = True
+        self.step = SETUP
         self._lines: deque[Line] = deque()
         self._next = SETUP, 0  # the position of the next line
         # For each stream, the row with the cursor is last, and the rows below it come before.
         self._rows: dict[Stream, list[bytes]] = {"stdout": [b""], "stderr": [b""]}
-        self._written_chars = self._taken_chars = self._dropped = 0
+        self._written_chars = 0
+        self._taken_chars = 0
+        self._dropped = 0
 
     def __len__(self) -> int:
         return len(self._lines)
@@ -61,7 +65,8 @@ class Output:
         Output that native code writes directly to the file descriptors is not recorded.
         """
         for name in self._rows:
-            if isinstance(old := getattr(sys, name), io.TextIOWrapper):
+            old = getattr(sys, name)
+            if isinstance(old, io.TextIOWrapper):
                 old.flush()
                 tee: Any = _Tee(old.fileno(), name, self)
                 setattr(
@@ -79,7 +84,8 @@ class Output:
         rows = self._rows[stream]
         for piece in filter(None, _MOVES.split(data)):
             if piece == b"\n":
-                row, rows[-1] = rows[-1], b""
+                row = rows[-1]
+                rows[-1] = b""
                 del rows[max(len(rows) - 1, 1) :]
                 self._queue(stream, _text(row))
             elif piece == _UP:
@@ -135,7 +141,8 @@ class Output:
 
     def take(self) -> list[Line]:
         """Remove and return the oldest lines, as many as fit into a report."""
-        lines, chars = list[Line](), 0
+        lines = list[Line]()
+        chars = 0
         with contextlib.suppress(IndexError):
             while len(lines) < MAX_LINES and chars < MAX_REPORT_CHARS:
                 lines.append(self._lines.popleft())
@@ -171,7 +178,9 @@ class _Tee(io.FileIO):
 
     def __init__(self, descriptor: int, stream: Stream, output: Output) -> None:
         super().__init__(descriptor, "w", closefd=False)
-        self.name, self._stream, self._output = f"<{stream}>", stream, output
+        self.name = f"<{stream}>"
+        self._stream = stream
+        self._output = output
 
     def write(self, data: Any, /) -> int:
         content = bytes(data)

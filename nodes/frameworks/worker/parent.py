@@ -18,12 +18,12 @@ from nodes.frameworks.project.copy import WorkingCopy
 from nodes.frameworks.project.outputs import Baseline, Outputs
 from nodes.frameworks.project.reuse import keep_files
 from nodes.frameworks.worker.link import DriverConnection
-from nodes.frameworks.worker.membership import Membership
+from nodes.frameworks.worker.membership import JoinSettings
 from nodes.frameworks.worker.restart import Restarter
 from paramserver.base import TERMINATION_SIGNALS, echo, run_loop
 from paramserver.errors import Fenced, ParamserverError, TryAgain
+from paramserver.operating_system import die_with_parent
 from paramserver.rpc import ConnectionPool, Identity, TcpNetwork
-from paramserver_kernels.operating_system import die_with_parent
 
 FAILED_PATIENCE = 2.0
 """The seconds to wait for open files after a failure, during which the worker is not replaced."""
@@ -34,7 +34,7 @@ def baseline_file(copy: WorkingCopy, pid: int) -> Path:
     return copy.folder / f"baseline-{pid}.json"
 
 
-def fork_worker(copy: WorkingCopy, membership: Membership, restarter: Restarter) -> None:
+def fork_worker(copy: WorkingCopy, membership: JoinSettings, restarter: Restarter) -> None:
     """Fork, and return only in the child, which becomes the worker.
 
     The parent waits for the child to exit, and then uploads the script's last files to the driver.
@@ -46,7 +46,8 @@ def fork_worker(copy: WorkingCopy, membership: Membership, restarter: Restarter)
     """
     copy.cache.discard(copy.name)  # a copy without a worker may have been through a power failure
     entry = copy.cache.hold(copy.name)
-    parent, has_threads = os.getpid(), threading.active_count() > 1
+    parent = os.getpid()
+    has_threads = threading.active_count() > 1
     if (child := os.fork()) == 0:
         die_with_parent()
         if os.getppid() != parent:
@@ -86,7 +87,7 @@ def _wait(child: int) -> int:
 
 
 async def _return_last_files(
-    copy: WorkingCopy, membership: Membership, child: int, patience: float
+    copy: WorkingCopy, membership: JoinSettings, child: int, patience: float
 ) -> bool:
     assert membership.join is not None  # the driver of a run with copies hosts its coordinator
     cluster = membership.config.cluster

@@ -22,7 +22,7 @@ from nodes.frameworks.messages import MAX_LINES, SETUP, ReportScript, ScriptDire
 from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.settings import ScriptConfig
 from nodes.frameworks.worker.link import DriverLink
-from nodes.frameworks.worker.membership import Membership
+from nodes.frameworks.worker.membership import JoinSettings
 from nodes.frameworks.worker.output import Output
 from nodes.frameworks.worker.project import WorkerProject
 from nodes.frameworks.worker.restart import Restarter
@@ -30,8 +30,9 @@ from nodes.frameworks.worker.states import WorkerFiles, WorkerStore
 from paramserver.base import POLL_INTERVAL, echo, root_cause, run_loop
 from paramserver.config import SCRIPT_TASK, WorkerScope
 from paramserver.errors import Banned, ParamserverError, RunEnded, TryAgain
-from paramserver.peer import Peer, watch_lifeline
-from paramserver.training import CopyStore, ScriptReplica, ScriptRole
+from paramserver.launch import watch_lifeline
+from paramserver.peer import Peer
+from paramserver.training import CopyStore, ScriptMember, ScriptRole
 
 log = logging.getLogger(__name__)
 
@@ -61,17 +62,18 @@ class WorkerPeer:
         dismissal: How the script must end, once that has been decided.
         on_join: Called on the script's thread once it has joined the other workers.
         on_report: Called on the peer's thread with each report, and with the driver's reply.
-        standing: What this process knows about its admission.
+        join_status: What this process knows about its admission.
         has_claim: The result of `claim_main`, or None before there is one.
         settings: The run's settings; valid once `start` has returned.
         files: The worker's files; valid once `start` has returned.
     """
 
     def __init__(
-        self, membership: Membership, restarter: Restarter, project: WorkerProject
+        self, membership: JoinSettings, restarter: Restarter, project: WorkerProject
     ) -> None:
         self.project = project
-        self._membership, self._restarter = membership, restarter
+        self._membership = membership
+        self._restarter = restarter
         self.name = membership.me.name
         self.output = Output()
         self.memory = MemoryLimits()
@@ -81,7 +83,7 @@ class WorkerPeer:
         self.settings: ScriptConfig
         self.files: WorkerFiles
         self._description: Description | None = None
-        self._replica: ScriptReplica | None = None
+        self._member: ScriptMember | None = None
         self._end: ScriptEnd | None = None
         self._ended = False
         self._has_signed_off = False  # the driver has answered the last report
@@ -91,15 +93,16 @@ class WorkerPeer:
         self._connected: Future[str] = Future()
         self._thread = threading.Thread(target=self._main, name="paramserver", daemon=True)
         self._role = ScriptRole(membership.run or "")
-        self.standing = self._role.standing
-        self.standing.is_deferred = restarter.is_deferred
+        self.join_status = self._role.join_status
+        self.join_status.is_deferred = restarter.is_deferred
         self.has_claim: bool | None = None
         self.has_started = False
         self._differs = False
         self._sending = asyncio.Lock()  # the driver drops lines that arrive out of order
         self._loop: asyncio.AbstractEventLoop
         self._link: DriverLink
-        self._wake, self._accepted = asyncio.Event(), asyncio.Event()
+        self._wake = asyncio.Event()
+        self._accepted = asyncio.Event()
 
     def start(self) -> str:
         """Join the cluster, and return the run's name once its driver has replied.
@@ -124,9 +127,11 @@ class WorkerPeer:
             return
         self.output.close()
         self._differs = differs
-        self._end, self._ended = end, True
+        self._end = end
+        self._ended = True
         self.call_soon(self._wake.set)
-        cluster, reports = self._membership.config.cluster, -1
+        cluster = self._membership.config.cluster
+        reports = -1
         # Wait for as long as the thread keeps sending reports.
         while self._thread.is_alive() and reports != self._reports:
             reports = self._reports
@@ -139,15 +144,16 @@ class WorkerPeer:
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(callback)
 
-    def on_replica_end(self, reason: ParamserverError) -> None:
-        """Dismiss or restart the worker, whose replica has ended. Any thread may call this."""
+    def on_member_end(self, reason: ParamserverError) -> None:
+        """Dismiss or restart the worker, whose member has ended. Any thread may call this."""
         if isinstance(reason, RunEnded):
             status = reason.detail.get("status")
             if status == "left" and self._leave_code is not None:
                 self._dismiss(ScriptEnd(self._leave_code))
+            elif status in ("stopped", "failed"):
+                self._dismiss(ScriptEnd(TryAgain.exit_code, str(reason)))
             else:
-                code = TryAgain.exit_code if status in ("stopped", "failed") else 0
-                self._dismiss(ScriptEnd(code, str(reason) if code else ""))
+                self._dismiss(ScriptEnd(0))
         elif not isinstance(reason, TryAgain):
             return  # the script gets this error from its next call
         elif isinstance(reason, Banned) or self._leave_code is not None:
@@ -165,7 +171,8 @@ class WorkerPeer:
         """
         if self._ended or self.dismissal is not None:
             return
-        self.dismissal, self._restart_with = end, None
+        self.dismissal = end
+        self._restart_with = None
         if self.output.step == SETUP:
             exit_within(2 * REPORT_INTERVAL, end)
         elif end.exit_code:
@@ -187,22 +194,24 @@ class WorkerPeer:
         """Send the queued output lines to the driver, even if it now shows another worker's output."""
         await self._send(None, with_lines=True)
 
-    async def join(self, description: Description) -> ScriptReplica:
+    async def join(self, description: Description) -> ScriptMember:
         """Describe the script to the driver, and join the other workers once it has accepted that."""
         self._description = description
-        self._role.device, self._role.kind = description.device, description.kind
+        self._role.device = description.device
+        self._role.kind = description.kind
         self._wake.set()
         await self._accepted.wait()
-        replica = self._replica = await self._role.join(
+        member = await self._role.join(
             partial(WorkerStore, self._link, self.files, self.project.upload)
         )
+        self._member = member
         self._wake.set()
-        return replica
+        return member
 
     async def follow_role(self) -> None:
         """If this worker has just become the main one, wait for the files of its predecessors."""
-        if self._replica is not None:
-            await self.project.follow_role(self._replica)
+        if self._member is not None:
+            await self.project.follow_role(self._member)
 
     def _main(self) -> None:
         try:
@@ -243,7 +252,7 @@ class WorkerPeer:
                         await self._report(peer, group, tasks)
                         self._has_signed_off = True
                     except ParamserverError as error:
-                        # Stopping the peer ends the replica too, with a less specific reason.
+                        # Stopping the peer ends the member too, with a less specific reason.
                         self._dismiss(ScriptEnd(error.exit_code, str(error)))
                         raise
                     finally:
@@ -254,17 +263,19 @@ class WorkerPeer:
         except BaseExceptionGroup as errors:
             raise root_cause(errors) from errors
         if self._restart_with is not None:
-            self._restarter.is_deferred = self.standing.is_deferred
+            self._restarter.is_deferred = self.join_status.is_deferred
             self._restarter.restart(self._restart_with)
 
     async def _connect(self, peer: Peer, run: str | None) -> None:
         """Find the driver, and let the script start unless the process needs another hash seed."""
         self._link = DriverLink(peer, run)
-        setup, members = await self._link.connect(), peer.coordinator.members
-        self._restarter.run, self._role.scope = setup.run, WorkerScope(SCRIPT_TASK, setup.run)
+        setup = await self._link.connect()
+        members = peer.coordinator.members
+        self._restarter.run = setup.run
+        self._role.scope = WorkerScope(SCRIPT_TASK, setup.run)
         self.settings = ScriptConfig.model_validate_json(setup.settings)
         self.files = WorkerFiles(setup, peer.me.name)
-        self.standing.delivers_files = self.files.shared or not self._membership.by_hand
+        self.join_status.delivers_files = self.files.shared or not self._membership.by_hand
         self.project.connect(ProjectClient(self._link.request))
         if self.project.copy is not None:  # a new copy lacks what `host_first` has prepared
             self.files.lock = self.project.copy.folder / self.files.lock.name
@@ -279,62 +290,73 @@ class WorkerPeer:
         self, peer: Peer, group: asyncio.TaskGroup, tasks: list[asyncio.Task[None]]
     ) -> None:
         """Send reports to the driver and obey its replies, until the script ends or must restart."""
-        watching = draining = False
-        due, status = 0.0, ""
+        watching = False
+        draining = False
+        due = 0.0
+        status = ""
         while not self._ended and self._restart_with is None:
             woken = self._wake.is_set()
             self._wake.clear()
-            if self._replica is not None and not watching:
+            if self._member is not None and not watching:
                 watching = True
-                tasks.append(group.create_task(self._watch(self._replica)))
+                tasks.append(group.create_task(self._watch(self._member)))
             if self._leave_code is not None and not draining:
                 log.info("shutting down gracefully")
                 draining = True
                 tasks.append(group.create_task(self._drain(peer, ScriptEnd(self._leave_code))))
-            if not (speaks := self._speaks):
+            shows_output = self._shows_output
+            if not shows_output:
                 self.output.trim()
-            news = speaks and bool(self.output)
-            if speaks and not news:
-                previous, status = status, self.output.status
+            news = shows_output and bool(self.output)
+            if shows_output and not news:
+                previous = status
+                status = self.output.status
                 news = status != previous
             waiting = self._description is not None and not self._accepted.is_set()
             if woken or news or waiting or self._loop.time() >= due:
                 due = self._loop.time() + POLL_INTERVAL
-                if (await self._send(None)).end is not None:
+                directive = await self._send(None)
+                if directive.end is not None:
                     return
-            if not (speaks and len(self.output) > MAX_LINES):
+            if not (shows_output and len(self.output) > MAX_LINES):
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(REPORT_INTERVAL):
                         await self._wake.wait()
-        while self._speaks and self.output and (await self._send(None)).end is None:
-            pass
-        if self._replica is not None and self._end is not None:
+        await self._sign_off()
+
+    async def _sign_off(self) -> None:
+        """Send the remaining output and the last report, and decide whether the script restarts."""
+        while self._shows_output and self.output:
+            directive = await self._send(None)
+            if directive.end is not None:
+                break
+        if self._member is not None and self._end is not None:
             # An exception right after a loop must not lose the checkpoint with which that loop ended.
-            await self._replica.finish_upload()
+            await self._member.finish_upload()
             if self._end.is_out_of_memory:
-                await self._leave_for_memory(self._replica, self._end)
+                await self._leave_for_memory(self._member, self._end)
                 return
             if self._end.exit_code:
-                await self._replica.withdraw(self._end.error, differs=self._differs)
+                await self._member.withdraw(self._end.error, differs=self._differs)
         if self._connected.done():  # before a restart, this learns whether the run is over
             directive = await self._send(self._end, last=self._ended)
-            if self._end and self.standing.rejection == "deferred" and directive.end is None:
+            if self._end and self.join_status.rejection == "deferred" and directive.end is None:
                 echo(f"{self._end.traceback}{self._end.error}: trying again at the next epoch")
                 self._restart_with = {}
 
-    async def _leave_for_memory(self, replica: ScriptReplica, end: ScriptEnd) -> None:
+    async def _leave_for_memory(self, member: ScriptMember, end: ScriptEnd) -> None:
         """Leave the run, and restart the script unless the driver turns this worker away."""
         # The driver hears first, so that it begins no attempt for which no worker is left.
         directive = await self._send(end, last=True)
-        await replica.leave_for_memory()
+        await member.leave_for_memory()
         if directive.end is None:
             echo(end.error)
             self._restart_with = {}
 
     @property
-    def _speaks(self) -> bool:
+    def _shows_output(self) -> bool:
         """True if the driver may want this worker's output."""
-        return self._replica is None or self._replica.speaks
+        return self._member is None or self._member.shows_output
 
     async def _send(
         self,
@@ -345,20 +367,22 @@ class WorkerPeer:
         with_lines: bool = False,
     ) -> ScriptDirective:
         """Send one report, and dismiss the worker if the reply says so."""
-        output, speaks, body = self.output, self._speaks, b""
+        output = self.output
+        shows_output = self._shows_output
+        body = b""
         if self._description is not None and not self._accepted.is_set():
             body = self._description.model_dump_json(exclude_defaults=True).encode()
         report = ReportScript(
             self._link.run or "",
             *self._membership.me,
-            main=self._replica is not None and self._replica.is_main,
-            speaks=self._replica is not None and speaks,
+            main=self._member is not None and self._member.is_main,
+            shows_output=self._member is not None and shows_output,
             step=output.step,
-            lines=output.take() if speaks or with_lines else [],
-            status=output.status if speaks else "",
+            lines=output.take() if shows_output or with_lines else [],
+            status=output.status if shows_output else "",
             end=end,
             last=last,
-            rejection=self.standing.rejection,
+            rejection=self.join_status.rejection,
             claims_main=claims_main,
             has_started=self.has_started,
         )
@@ -373,16 +397,16 @@ class WorkerPeer:
             self._accepted.set()
         return directive
 
-    async def _watch(self, replica: ScriptReplica) -> None:
-        self.on_replica_end(await self.explain_end(await replica.ended()))
+    async def _watch(self, member: ScriptMember) -> None:
+        self.on_member_end(await self.explain_end(await member.ended()))
 
     async def explain_end(self, reason: ParamserverError) -> ParamserverError:
-        """Return why the replica has ended, which is ``reason`` unless the run has in fact succeeded.
+        """Return why the member has ended, which is ``reason`` unless the run has in fact succeeded.
 
         A run leaves the cluster as soon as it is done. A worker that asks the scheduler a moment later
         learns only that the attempt is over, so it asks the driver before it starts its script again.
         """
-        if isinstance(reason, TryAgain) and self._replica is not None and self._replica.is_at_end:
+        if isinstance(reason, TryAgain) and self._member is not None and self._member.is_at_end:
             with contextlib.suppress(ParamserverError):
                 if (await self._send(None)).is_done:
                     return RunEnded(f"run {self._link.run} is done", status="done")

@@ -26,7 +26,7 @@ from nodes.frameworks.messages import MAX_TRACEBACK_CHARS, ScriptEnd
 from nodes.frameworks.project.sources import compile_source
 from nodes.frameworks.worker.cluster_group import ClusterGroup
 from nodes.frameworks.worker.identity import UserCode
-from nodes.frameworks.worker.membership import Membership
+from nodes.frameworks.worker.membership import JoinSettings
 from nodes.frameworks.worker.output import OwnLineFormatter
 from nodes.frameworks.worker.peer import EXIT_TIMEOUT, WorkerPeer, exit_within
 from nodes.frameworks.worker.project import WorkerProject
@@ -44,7 +44,7 @@ from paramserver.errors import (
     ScriptFailed,
     UserError,
 )
-from paramserver_kernels.operating_system import die_with_parent
+from paramserver.operating_system import die_with_parent
 
 MAX_ERROR_CHARS = 16_000
 """The limit on an error message, which may list several findings with their remedies."""
@@ -56,7 +56,7 @@ _PACKAGES = tuple(
 
 
 def run_script(
-    membership: Membership,
+    membership: JoinSettings,
     restarter: Restarter,
     command: ScriptCommand,
     project: WorkerProject,
@@ -95,17 +95,12 @@ def run_script(
         return process.fail(ScriptEnd(error.exit_code, _line(str(error))))
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    worker.output.install()
-    adapters = logging.getLogger(
-        "nodes.frameworks"
-    )  # their warnings are part of the script's output
-    handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(OwnLineFormatter(worker.output))
-    adapters.addHandler(handler)
-    adapters.propagate = False
+    _record_output(worker)
     # Unlike with runpy, the module stays in place for the script's threads and exit handlers.
-    main = sys.modules["__main__"] = ModuleType("__main__")
-    main.__file__ = path = os.path.abspath(file)
+    main = ModuleType("__main__")
+    sys.modules["__main__"] = main
+    path = os.path.abspath(file)
+    main.__file__ = path
     group.code = UserCode(command, Path(path), project.read_source)
     set_up(group)
     if project.copy is None:
@@ -117,6 +112,16 @@ def run_script(
     except BaseException as error:
         return process.conclude(error)
     return process.conclude(None)
+
+
+def _record_output(worker: WorkerPeer) -> None:
+    """Record what the script prints, and make this package's warnings a part of that output."""
+    worker.output.install()
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(OwnLineFormatter(worker.output))
+    logger = logging.getLogger("nodes.frameworks")
+    logger.addHandler(handler)
+    logger.propagate = False
 
 
 def _import_package(main: ModuleType, name: str) -> None:
@@ -145,8 +150,11 @@ class _Process:
     """Manages a worker's process while it runs a script: its signal handlers, forks and exit."""
 
     def __init__(self, worker: WorkerPeer, group: ClusterGroup, script: str) -> None:
-        self._worker, self._script, self._pid = worker, script, os.getpid()
-        self._group, worker.on_join = group, self._handle_signals
+        self._worker = worker
+        self._script = script
+        self._pid = os.getpid()
+        self._group = group
+        worker.on_join = self._handle_signals
         self._handlers: dict[signal.Signals, Any] = {}
         self._requests = SignalDebouncer()
         self._signal: signal.Signals | None = None
@@ -157,7 +165,8 @@ class _Process:
     def _handle_signals(self) -> None:
         if threading.current_thread() is threading.main_thread():
             for number in TERMINATION_SIGNALS:
-                if (handler := signal.getsignal(number)) not in (signal.SIG_IGN, None):
+                handler = signal.getsignal(number)
+                if handler not in (signal.SIG_IGN, None):
                     self._handlers[number] = handler
                     signal.signal(number, self._on_signal)
 
@@ -210,15 +219,17 @@ class _Process:
                 self._group.end()
             except BaseException as reason:
                 error = reason
-        if isinstance(error, KeyboardInterrupt):
-            self._signal = self._signal or signal.SIGINT
+        if isinstance(error, KeyboardInterrupt) and self._signal is None:
+            self._signal = signal.SIGINT
         if worker.dismissal == ScriptEnd(0):
             with contextlib.suppress(OSError):
                 self._group.lock_file.unlink()
             return 0
         if worker.dismissal is None and self._signal is None:
-            if error is not None and (end := self._describe_shortage(error)) is not None:
-                return self.fail(end)
+            if error is not None:
+                shortage = self._describe_shortage(error)
+                if shortage is not None:
+                    return self.fail(shortage)
             end = describe_end(error, self._script, joined=self._group.joined)
             end = worker.project.explain(end)
             return self.fail(end, differs=isinstance(error, NotAdmitted))
@@ -254,7 +265,7 @@ class _Process:
         A worker that gets another try restarts instead. See `WorkerPeer.end` for ``differs``.
         """
         self._worker.end(end, differs=differs)
-        if self._worker.standing.rejection is not None:
+        if self._worker.join_status.rejection is not None:
             error = f"this worker was turned away: {end.error}"
             end = ScriptEnd(UserError.exit_code, error, end.traceback)
         echo(f"{end.traceback}paramserver: {end.error}")
@@ -277,18 +288,10 @@ def describe_end(error: BaseException | None, script: str, *, joined: bool) -> S
         script: Its path.
         joined: True if it has called ``prepare``.
     """
-    if error is None or isinstance(error, SystemExit):
-        code = (error.code if error is not None else 0) or 0
-        how = f"exited with code {code}" if isinstance(code, int) else f"exited ({code})"
-        if joined:
-            return ScriptEnd(1, _line(f"{script} {how}"), cause=ScriptFailed.__name__)
-        if not code:
-            how = f"ended without training: {ADD_PREPARE}"
-            return ScriptEnd(UserError.exit_code, _line(f"{script} {how}"))
-        usage = code == UserError.exit_code  # as from argparse
-        return ScriptEnd(
-            UserError.exit_code if usage else 1, _line(f"{script} {how} before it called prepare()")
-        )
+    if error is None:
+        return _describe_exit(0, script, joined=joined)
+    if isinstance(error, SystemExit):
+        return _describe_exit(error.code or 0, script, joined=joined)
     if isinstance(error, FaultyWorker):
         return ScriptEnd(1, _line(str(error)), cause=ScriptFailed.__name__, is_quarantined=True)
     trace = error.__traceback__
@@ -309,6 +312,21 @@ def describe_end(error: BaseException | None, script: str, *, joined: bool) -> S
     summary = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}".rstrip(": ")
     cause = Diverged if isinstance(error, Diverged) else ScriptFailed
     return ScriptEnd(1, _line(summary), _encodable(text)[-MAX_TRACEBACK_CHARS:], cause.__name__)
+
+
+def _describe_exit(code: int | str, script: str, *, joined: bool) -> ScriptEnd:
+    """Describe a script that has returned or called ``sys.exit(code)`` without completing its run."""
+    how = f"exited with code {code}" if isinstance(code, int) else f"exited ({code})"
+    if joined:
+        return ScriptEnd(1, _line(f"{script} {how}"), cause=ScriptFailed.__name__)
+    if not code:
+        return ScriptEnd(
+            UserError.exit_code, _line(f"{script} ended without training: {ADD_PREPARE}")
+        )
+    message = _line(f"{script} {how} before it called prepare()")
+    if code == UserError.exit_code:  # as from argparse
+        return ScriptEnd(UserError.exit_code, message)
+    return ScriptEnd(1, message)
 
 
 def _short(path: str) -> str:

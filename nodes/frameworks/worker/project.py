@@ -23,7 +23,7 @@ from nodes.frameworks.project.copy import (
     explain_omission,
 )
 from nodes.frameworks.project.manifest import ProjectManifest
-from nodes.frameworks.project.messages import SETUP_ATTEMPT, Stage, Term
+from nodes.frameworks.project.messages import SETUP_ATTEMPT, MainWorkerTerm, Stage
 from nodes.frameworks.project.outputs import Baseline, Outputs
 from nodes.frameworks.project.sharing import fetch_shared_files
 from nodes.frameworks.project.snapshot import ProjectSnapshot
@@ -33,7 +33,7 @@ from nodes.frameworks.worker.parent import baseline_file
 from nodes.run import Cache
 from paramserver.base import cancel_and_wait, echo, format_bytes
 from paramserver.errors import Fenced, NotReady, TryAgain
-from paramserver.training import ScriptReplica
+from paramserver.training import ScriptMember
 
 T = TypeVar("T")
 
@@ -71,7 +71,8 @@ class WorkerProject:
 
         Call this on the peer's event loop, once the worker has found its driver.
         """
-        self._client, self._loop = client, asyncio.get_running_loop()
+        self._client = client
+        self._loop = asyncio.get_running_loop()
 
     def enter(
         self, command: ScriptCommand, show: Callable[[str], None], patience: float
@@ -91,8 +92,10 @@ class WorkerProject:
         """
         if self._digest is None:
             return command, command.find()
-        manifest = self._manifest = self._wait(self._client.fetch_manifest(self._digest))
-        cache, copy = Cache.default(), self.copy
+        manifest = self._wait(self._client.fetch_manifest(self._digest))
+        self._manifest = manifest
+        cache = Cache.default()
+        copy = self.copy
         snapshot = ProjectSnapshot(manifest, cache)
         if copy is None:
             with cache.writing():
@@ -104,7 +107,8 @@ class WorkerProject:
         self._patience = patience
         self._wait(self.fetch())  # now, while no other worker waits for this one
         os.chdir(copy.locate(manifest.directory))
-        copy_location.root, copy_location.project = copy.locate(""), manifest.root
+        copy_location.root = copy.locate("")
+        copy_location.project = manifest.root
         os.environ["PWD"] = os.getcwd()
         echo(f"received {format_bytes(fetched)} of the project; working in {os.getcwd()}")
         sys.path[:0] = map(copy.locate, manifest.search_path)
@@ -114,7 +118,8 @@ class WorkerProject:
         return replace(command, arguments=arguments), command.find()
 
     def _enter_in_place(self, command: ScriptCommand, snapshot: ProjectSnapshot) -> Path | None:
-        directory, files = snapshot.manifest.directory, snapshot.manifest.files
+        directory = snapshot.manifest.directory
+        files = snapshot.manifest.files
         # The script's files would be stranded in another directory of the same name.
         if not os.access(directory, os.X_OK) or (files and not any(map(os.path.exists, files))):
             raise NotReady(
@@ -153,29 +158,30 @@ class WorkerProject:
         traceback = self.copy.with_driver_paths(end.traceback)
         return end._replace(error=end.error + advice, traceback=traceback)
 
-    async def follow_role(self, replica: ScriptReplica) -> None:
+    async def follow_role(self, member: ScriptMember) -> None:
         """Start or stop uploading the script's files, if this worker has gained or lost the main role.
 
         A new main worker first downloads its predecessors' files, so the script must wait for this
         call.
         """
-        if self.copy is None or replica.is_main == self._is_main:
+        if self.copy is None or member.is_main == self._is_main:
             return
         own_since_ns = self._started_ns if self._is_main is None else time.time_ns()
-        is_newcomer = self._is_main is None and replica.members[0] != replica.me
-        self._is_main, self._outputs = replica.is_main, None
+        is_newcomer = self._is_main is None and member.members[0] != member.me
+        self._is_main = member.is_main
+        self._outputs = None
         await cancel_and_wait(*self._sweeping)
-        if replica.is_main:
-            term = Term(replica.me.name, replica.spec.attempt, replica.role_generation)
+        if member.is_main:
+            term = MainWorkerTerm(member.me.name, member.spec.attempt, member.role_generation)
             outputs = Outputs(self.copy, self._client, Baseline(term=term, stamps={}))
-            replica.main_role.note_files_returned(replica.step)
+            member.main_role.note_files_returned(member.step)
             with contextlib.suppress(Fenced):
                 await outputs.take_over(self._manifest, own_since_ns, self._patience)
-                if is_newcomer and replica.start is not None:
+                if is_newcomer and member.start is not None:
                     outputs.protect()
                 self._outputs = outputs
                 sweep = outputs.sweep_periodically(
-                    lambda: replica.step, replica.main_role.note_files_returned
+                    lambda: member.step, member.main_role.note_files_returned
                 )
                 self._sweeping = [asyncio.create_task(sweep)]
 
@@ -188,7 +194,7 @@ class WorkerProject:
         """Share the files that ``worker`` has written in the main worker's set-up, before it joins."""
         if self.copy is None:
             return
-        baseline = Baseline(term=Term(worker, SETUP_ATTEMPT, 0), stamps={})
+        baseline = Baseline(term=MainWorkerTerm(worker, SETUP_ATTEMPT, 0), stamps={})
         outputs = Outputs(self.copy, self._client, baseline)
         with contextlib.suppress(Fenced):  # the run has begun with the set-up of another worker
             await outputs.take_over(self._manifest, self._started_ns, self._patience)
@@ -262,7 +268,8 @@ class WorkerProject:
         Call this after the script has ended. The parent uploads them once this process has exited; see
         `fork_worker`.
         """
-        if self.copy is not None and (outputs := self._outputs) is not None:
+        outputs = self._outputs
+        if self.copy is not None and outputs is not None:
             with contextlib.suppress(OSError):  # the driver reports that the last files are missing
                 baseline_file(self.copy, os.getpid()).write_bytes(outputs.baseline().encode())
 

@@ -16,8 +16,8 @@ from collections.abc import Collection, Mapping
 from typing import NoReturn
 
 from paramserver.base import pipe_with
-from paramserver.peer import BootstrapInfo
-from paramserver_kernels.operating_system import child_processes
+from paramserver.launch import BootstrapInfo
+from paramserver.operating_system import child_processes
 
 VARIABLE = "_PARAMSERVER_RESTART"
 
@@ -44,11 +44,13 @@ class Restarter:
         if (descriptor := os.environ.pop(VARIABLE, None)) is not None:
             with open(int(descriptor), "rb") as file:
                 inherited = json.load(file)
-            self.name, self.run = inherited["name"], inherited["run"]
+            self.name = inherited["name"]
+            self.run = inherited["run"]
             self.is_deferred = inherited["is_deferred"]
             line = inherited["bootstrap"]
             self.bootstrap = BootstrapInfo.decode(line.encode(), f"in {VARIABLE}") if line else None
-        self._environment, self._directory = dict(os.environ), os.getcwd()
+        self._environment = dict(os.environ)
+        self._directory = os.getcwd()
         self._inherited = child_processes()  # such as the `tee` of a shell's process substitution
 
     def restart(self, variables: Mapping[str, str]) -> NoReturn:

@@ -1,4 +1,4 @@
-"""Chooses the peer from which a joiner reads a state: another worker, or else the driver."""
+"""Chooses the peer from which a newcomer reads a state: another worker, or else the driver."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import logging
 from collections import Counter
 from collections.abc import Sequence
 
-from nodes.frameworks.messages import Holder, ReadState
+from nodes.frameworks.messages import ReadState, StateHolder
 from nodes.frameworks.state_files import StateFile
 from nodes.frameworks.worker.link import DriverLink
 from paramserver.base import MAX_FAILED_TRANSFERS, cancel_and_wait
@@ -31,7 +31,7 @@ class StateRoute:
     """
 
     def __init__(
-        self, driver: DriverLink, name: str, holders: Sequence[Holder], file: StateFile
+        self, driver: DriverLink, name: str, holders: Sequence[StateHolder], file: StateFile
     ) -> None:
         self._driver = driver
         self._pool = driver.peer.blob_pool
@@ -39,8 +39,8 @@ class StateRoute:
         self._name = name
         self._holders = list(holders)
         self._file = file
-        self._dials: dict[Holder, asyncio.Task[str | None]] = {}
-        self._failures = Counter[Holder]()  # since the holder's last range
+        self._dials: dict[StateHolder, asyncio.Task[str | None]] = {}
+        self._failures = Counter[StateHolder]()  # since the holder's last range
         self._choosing = asyncio.Lock()
 
     async def read(self, index: int, on_progress: OnProgress) -> Pending | None:
@@ -81,7 +81,7 @@ class StateRoute:
         await self._file.write(index, content, reply.checksum)
         return None
 
-    async def _choose(self) -> Holder | None:
+    async def _choose(self) -> StateHolder | None:
         """Return the best worker that accepts a connection, or None if there is none.
 
         All workers are dialed at once, so a firewall that drops packets costs one timeout in all.
@@ -97,7 +97,7 @@ class StateRoute:
                 self._give_up(holder, problem)
         return None
 
-    async def _dial(self, holder: Holder) -> str | None:
+    async def _dial(self, holder: StateHolder) -> str | None:
         """Connect to a worker, and return None, or else the reason why that has failed."""
         timeout = self._cluster.failure_timeout
         try:
@@ -108,7 +108,7 @@ class StateRoute:
             return f"{holder.address} leads to {channel.remote.name}"
         return None
 
-    def _give_up(self, holder: Holder, reason: str) -> None:
+    def _give_up(self, holder: StateHolder, reason: str) -> None:
         self._holders.remove(holder)
         if not self._holders:
             log.info("fetching the script's state through the driver (%s: %s)", holder.name, reason)

@@ -41,7 +41,7 @@ _ADVICE = {
     "pytorch_lightning.trainer.trainer": _ADD_STRATEGY,
     "accelerate.optimizer": "write `from paramserver.accelerate import Accelerator`",
 }
-"""What to change, by the first of these modules that is on the stack of an optimizer's step."""
+"""The advice for a script that has not joined, keyed by a module that calls the optimizer's step."""
 _group: ClusterGroup | None = None
 _blocks: Counter[str] = Counter()
 
@@ -71,7 +71,9 @@ class _SetUpTorch:
     """An import hook that sets up PyTorch once the script has imported it, which it may never do."""
 
     def __init__(self, group: ClusterGroup) -> None:
-        self._group, self._searching, self._has_told = group, False, False
+        self._group = group
+        self._searching = False
+        self._has_told = False
 
     def _before_step(self, *_: object) -> None:
         """Tell a script that trains alone which line it lacks.
@@ -132,7 +134,8 @@ def host_first() -> Iterator[bool]:
     Raises:
         NotReady: The lock file cannot be created in the temporary directory.
     """
-    if (group := _group) is None or group.in_host_first:
+    group = _group
+    if group is None or group.in_host_first:
         yield True
         return
     # A joining worker skips finished epochs, so a plain count of the blocks would differ from ours.

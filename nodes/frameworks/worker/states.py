@@ -1,4 +1,4 @@
-"""A worker's end of a script's `StateStore`: it serves states to joiners, and uploads checkpoints.
+"""A worker's end of a script's `StateStore`: it serves states to newcomers, and uploads checkpoints.
 
 `nodes.frameworks.driver.states` is the other end, and docs/concepts/scripts.md describes the routes.
 """
@@ -21,12 +21,12 @@ from typing import Any
 from nodes.frameworks.messages import (
     CommitState,
     FindState,
-    Holder,
     ReadState,
     RegisterState,
     ReleaseState,
     RenewState,
     ScriptSetup,
+    StateHolder,
     StateInfo,
     WriteState,
 )
@@ -106,13 +106,13 @@ def _is_own(folder: Path) -> bool:
 
 @dataclass(slots=True)
 class _Copy:
-    """A state that this worker serves to joiners.
+    """A state that this worker serves to newcomers.
 
     Attributes:
         key: The key by which they find it.
         file: The worker's copy.
         lease: If this worker is the state's source, the task that keeps it registered.
-        awaited_at: If the source has yet to send the whole state, when a joiner last showed interest.
+        awaited_at: If the source has yet to send the whole state, when a newcomer last showed interest.
     """
 
     key: StateKey
@@ -144,7 +144,7 @@ class WorkerStore:
         self._files = files
         self._return_outputs = return_outputs
         self._spec = spec
-        self._me = Holder(self._peer.me.name, self._peer.address)
+        self._me = StateHolder(self._peer.me.name, self._peer.address)
         self._loop = asyncio.get_running_loop()
         self._copies: dict[str, _Copy] = {}  # by the state's name
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -180,7 +180,7 @@ class WorkerStore:
             on_progress=on_progress,
         )
 
-    # Serving joiners
+    # Serving newcomers
 
     async def offer(self, key: StateKey, state: SavedState) -> None:
         """See `StateStore.offer`."""
@@ -212,7 +212,7 @@ class WorkerStore:
     async def _read(self, request: Request[ReadState]) -> Response:
         message = request.message
         wait = LONG_POLL_FRACTION * self._spec.timeout / 2
-        # The next joiner of the chain may get the driver's reply before this one does.
+        # The next newcomer of the chain may get the driver's reply before this one does.
         if not await self._changes.until(lambda: message.name in self._copies, wait):
             raise BlobUnavailable(f"{self._me.name} does not have this state of the script")
         copy = self._copies[message.name]
@@ -231,13 +231,13 @@ class WorkerStore:
         self._changes.notify()
 
     def _is_link_free(self) -> bool:
-        """Return True unless a joiner, and so the whole run, waits for bytes from this worker."""
+        """Return False while a newcomer downloads a state from this worker, which stalls the run."""
         recently = self._loop.time() - self._spec.timeout
         times = [copy.awaited_at for copy in self._copies.values()]
         return all(time is None or time < recently for time in times)
 
     async def _relay_on_demand(self, name: str, copy: _Copy) -> None:
-        """Keep an offer registered until cancelled, and upload it if a joiner asks the driver."""
+        """Keep an offer registered until cancelled, and upload it if a newcomer asks the driver."""
 
         async def send(index: int, on_progress: OnProgress) -> None:
             self._record_interest(copy)
@@ -343,7 +343,11 @@ class WorkerStore:
         return path
 
     async def _download(
-        self, name: str, holders: list[Holder], file: StateFile, on_progress: Callable[[], None]
+        self,
+        name: str,
+        holders: list[StateHolder],
+        file: StateFile,
+        on_progress: Callable[[], None],
     ) -> None:
         def record_progress(amount: int) -> None:
             file.record_progress(amount)

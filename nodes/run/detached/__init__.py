@@ -11,4 +11,5 @@ Start reading at `inputs` for the driver's side, and at `watcher` for the user's
     downloading  keeps the local directory equal to the stored run
     checkpoints  copies the newest checkpoint into that directory
     marker       tells a copy, which may be overwritten, from the user's own work
+    ssh/         hands a run to its SSH hosts, and reaches it there
 """

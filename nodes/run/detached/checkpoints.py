@@ -34,7 +34,11 @@ STAGING_DIR = ".checkpoint.part"
 
 
 def _owner(*origin: object) -> str:
-    """Return an ID for a submission, a driver and a checkpoint; fewer of them give a prefix of it."""
+    """Return the owner ID for a copied checkpoint's manifest, made of one hash for each argument.
+
+    The arguments identify the submission, the driver and the checkpoint, in that order. The first two
+    alone therefore give the prefix that all checkpoints of one driver share.
+    """
     return "".join(content_hash(str(one).encode())[:10] for one in origin)
 
 
@@ -64,7 +68,7 @@ async def copy_checkpoint(
 
 
 def _stage(manifest: Manifest, local: Manifest | None, directory: Path) -> list[str]:
-    """Stage the files of a checkpoint that are already here, and return the names of the others."""
+    """Fill `STAGING_DIR` from local files with the same hashes; return the names left to download."""
     (directory / STAGING_DIR).mkdir(exist_ok=True)
     present = {}
     if local is not None:

@@ -15,8 +15,8 @@ from typing import Self
 
 from nodes.run.detached.checkpoints import copy_checkpoint
 from nodes.run.detached.marker import MARKER_FILE, Marker, read_marker
+from nodes.run.driver.session import create_writers
 from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER
-from nodes.run.session import create_writers
 from paramserver.base import content_hash, echo, write_atomic
 from paramserver.checkpoint import (
     BEST_FILE,
@@ -28,6 +28,7 @@ from paramserver.checkpoint import (
 )
 from paramserver.errors import DirectoryInUse, NotReady, ParamserverError, UserError
 from paramserver.monitor import Tracker
+from paramserver.operating_system import sync_to_disk
 from paramserver.training import (
     EVENTS_FILE,
     LOG_FILE,
@@ -38,11 +39,13 @@ from paramserver.training import (
     RunState,
     RunView,
 )
-from paramserver.training.detached.messages import Part
-from paramserver_kernels.operating_system import sync_to_disk
+from paramserver.training.detached.messages import FilePart
 
 MAX_QUEUED_POINTS = 300_000
-"""The most points that wait for a tracker, which receives those of a whole weekend at once."""
+"""The most data points that may be queued for a tracker.
+
+The limit is high because a user who attaches after days downloads all missed points at once.
+"""
 
 
 class Download:
@@ -73,7 +76,7 @@ class Download:
         self._marker = self._read_marker()
         self._stack = contextlib.ExitStack()
         self._trackers: list[Tracker] | None = None
-        self._copied: dict[str, Sequence[Part]] = {}
+        self._copied: dict[str, Sequence[FilePart]] = {}
 
     def __enter__(self) -> Self:
         return self
@@ -109,7 +112,11 @@ class Download:
             raise NotReady(f"{self.directory} was moved or deleted")
 
     def begin(self, state: RunState) -> None:
-        """Prepare to copy a state; raise `UserError` if that would lose an earlier run's progress."""
+        """Prepare the directory for a download of the run whose state is ``state``.
+
+        The method raises `UserError` if the directory has a checkpoint from an earlier submission
+        that is ahead of the stored run, because the download would delete it.
+        """
         self.check_lock()
         marker = self._marker
         if marker.submitted != state.submitted:
@@ -126,7 +133,7 @@ class Download:
             (self.directory / RESULT_FILE).unlink(missing_ok=True)
 
     def _claim(self, name: str) -> Path:
-        """Return the path of a file that is about to be written, and remember if it is new."""
+        """Return the path for a downloaded file, and list it in the marker if it does not exist yet."""
         path = self.directory / name
         if not path.exists():
             self._marker.created.add(name)
@@ -142,7 +149,11 @@ class Download:
         await self._track()
 
     async def _copy_log(self, view: RunView, name: str) -> None:
-        """Extend a log in place, so that ``tail -f`` works. After a takeover, first cut it back."""
+        """Append the new part of a stored log to its local copy, so that ``tail -f`` works.
+
+        If the two differ, as they may after a new driver has taken over, the copy is first truncated
+        to the lines that they share.
+        """
         parts = view.files[name]
         copied = self._copied.pop(name, ())
         with self._claim(name).open("a+b") as file:
@@ -265,8 +276,8 @@ def _sync(path: Path) -> None:
         os.close(descriptor)
 
 
-def _must_stay(path: Path, parts: Sequence[Part]) -> bool:
-    """Return True if a file already consists of ``parts``, or is a recipe that the user wrote."""
+def _must_stay(path: Path, parts: Sequence[FilePart]) -> bool:
+    """Return True if a download must skip a file: it is up to date, or is the user's own recipe."""
     with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
         if path.name == RECIPE_FILE and not file.peek().startswith(RECIPE_HEADER.encode()):
             return True
@@ -284,7 +295,10 @@ def read_result(state: RunState, directory: Path) -> Result:
 
 
 def _localize(state: RunState, content: bytes, directory: Path, options: Sequence[str]) -> Result:
-    """Return the result in ``content``, or else that of ``state``, with the paths of this machine."""
+    """Parse a stored result file, and make its paths point into the local ``directory``.
+
+    If ``content`` is empty or invalid, the result is built from the run's ``state``.
+    """
     result = Result(state.run, "", epochs=state.epochs, steps=state.steps, loss=state.loss)
     with contextlib.suppress(ValueError, TypeError):
         result = Result(**json.loads(content))

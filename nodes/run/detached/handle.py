@@ -1,4 +1,4 @@
-"""What the commands need to know of a detached run, on a standing cluster or on SSH hosts."""
+"""The interface through which commands reach a detached run, on a cluster or on SSH hosts."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from typing import Protocol
 from nodes.run.options import join_options
 from paramserver.cli import ClusterTarget
 from paramserver.training import ClusterRuns, StoredRuns
-from paramserver.training.detached.messages import Part
+from paramserver.training.detached.messages import FilePart
 
 
-class Receiver(Protocol):
+class ProjectWriter(Protocol):
     """Writes the files that a script has returned into the user's project."""
 
     def require_project(self) -> None:
@@ -21,8 +21,8 @@ class Receiver(Protocol):
 
     async def receive(
         self,
-        files: Mapping[str, Sequence[Part]],
-        read: Callable[[Part], Awaitable[bytes | bytearray]],
+        files: Mapping[str, Sequence[FilePart]],
+        read: Callable[[FilePart], Awaitable[bytes | bytearray]],
     ) -> None:
         """Bring the project up to date with the run's stored ``files``."""
 
@@ -45,7 +45,7 @@ class DetachedRun(Protocol):
     directory: Path
     runs: StoredRuns
     options: Sequence[str]
-    receiver: Receiver | None
+    receiver: ProjectWriter | None
 
     async def operator_target(self) -> ClusterTarget:
         """Return the cluster that trains the run now. It is reachable while this connection is open."""
@@ -60,7 +60,7 @@ class DetachedRun(Protocol):
         """
 
     async def on_downloaded(self) -> None:
-        """React to the fact that the run has ended, and that all its files are safe in `directory`."""
+        """Clean up after the run has ended and all its files have been saved in `directory`."""
 
 
 OpenRun = contextlib.AbstractAsyncContextManager[DetachedRun]
@@ -77,7 +77,7 @@ class ClusterRun:
         self.directory = directory
         self.runs: StoredRuns = runs
         self.options: Sequence[str] = join_options(target.cluster, target.join)
-        self.receiver: Receiver | None = None
+        self.receiver: ProjectWriter | None = None
         self._target = target
 
     async def operator_target(self) -> ClusterTarget:

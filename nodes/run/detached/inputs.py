@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from nodes.run.progress_bar import Progress
+from nodes.run.progress_bar import ProgressMeter
 from nodes.run.settings import RunSettings
 from paramserver.checkpoint import Checkpoint, ObjectUrl, encode_manifest
 from paramserver.errors import BadCheckpoint, BlobUnavailable
@@ -85,8 +85,8 @@ def checkpoint_files(checkpoint: Checkpoint) -> InputFiles:
 
 
 async def submit(runs: StoredRuns, name: str, inputs: RunInputs) -> RunState:
-    """Hand the run ``name`` over, and show the progress; raises like `StoredRuns.submit`."""
-    with Progress("copying to the cluster", len(inputs.files), "files") as progress:
+    """Upload a run's inputs with `StoredRuns.submit`, and show the progress of the upload."""
+    with ProgressMeter("copying to the cluster", len(inputs.files), "files") as progress:
         return await runs.submit(name, inputs.recipe, inputs.files, lambda: progress.advance(1))
 
 
@@ -112,9 +112,10 @@ class StoredInputs:
         return b"".join(map(self.writer.read, self.files[name]))
 
     def extract(self, names: Iterable[str]) -> None:
-        """Write those of the named files that were submitted, unless the run's directory has them.
+        """Download the submitted files ``names`` into the run's directory, skipping those that exist.
 
-        The submitter must not choose the names, because that directory may link to other files.
+        The names must not come from the submitter, because the directory may have links to other
+        files.
         """
         absent = (name for name in names if not (self.writer.directory / name).exists())
         self.writer.download({name: self.files[name] for name in absent if name in self.files})

@@ -21,7 +21,9 @@ MARKER_FILE = ".detached.json"
 
 
 class Marker(BaseModel):
-    """What the commands that follow a run remember. The settings are never those of another machine.
+    """The content of the marker file: the settings and the progress of a run's download.
+
+    The settings come from a command on this machine, and never from the stored run.
 
     Attributes:
         run: The run's name.

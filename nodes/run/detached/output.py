@@ -27,7 +27,7 @@ from paramserver.training import LOG_FILE, PROGRESS_FILE, Event, RunView
 
 KINDS = ("stdout", "stderr", "progress")
 WRITE_INTERVAL = 0.5
-"""The least seconds between two versions of `PROGRESS_FILE`."""
+"""The minimum interval between two writes of `PROGRESS_FILE`, in seconds."""
 READ_BYTES = 4 << 20
 _LOG_NAME = re.compile(LOG_FILE.format("[0-9]+"))
 
@@ -41,7 +41,11 @@ def parse_line(line: str) -> tuple[str | None, str]:
 
 
 class DriverOutput(ProgressLines):
-    """The progress display of a driver whose stderr is its log, and whose run is in ``directory``."""
+    """The progress display of a detached driver, which writes to files instead of a terminal.
+
+    Lines go to stderr, which is the driver's log. The status goes to `PROGRESS_FILE` in
+    ``directory``.
+    """
 
     def __init__(self, directory: Path) -> None:
         super().__init__(write_status=lambda line: echo(f"[progress] {line}"))
@@ -119,7 +123,7 @@ class OutputReader:
                 self._display({"kind": "progress", "run": document["run"]})
 
     async def show_downloaded(self, directory: Path) -> None:
-        """Show the rest from the complete download of a run."""
+        """Show the output that has not been shown yet, reading it from the logs in ``directory``."""
 
         async def read(name: str, start: int, size: int) -> bytes:
             with (directory / name).open("rb") as file:

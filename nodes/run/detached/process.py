@@ -1,6 +1,6 @@
 """The main function of a driver's process, whose command-line arguments are ``JOB --lifeline FD``.
 
-`paramserver.peer.driver_process` starts that process.
+`paramserver.launch.driver_process` starts that process.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from nodes.run.detached.successor import Successor
 from paramserver.base import POLL_INTERVAL, cancel_and_wait, echo, new_identity, run_loop
 from paramserver.checkpoint import Manifest, attempt_and_step, open_directory
 from paramserver.cli import start_logging
+from paramserver.daemon.messages import DriverEndpoint, DriverRegistered, RegisterDriver
 from paramserver.errors import NotReady, ParamserverError
-from paramserver.peer import BootstrapInfo, HostedJob, die_with_launcher, read_bootstrap_info
-from paramserver.peer.daemon.messages import DriverEndpoint, DriverRegistered, RegisterDriver
+from paramserver.launch import BootstrapInfo, HostedJob, die_with_launcher, read_bootstrap_info
+from paramserver.operating_system import volunteer_for_oom_killer
 from paramserver.rpc import ConnectionPool, Identity, TcpNetwork
 from paramserver.training import RunWriter, StoredRun
-from paramserver_kernels.operating_system import volunteer_for_oom_killer
 
 
 def run_driver(drive: Callable[[bytes, BootstrapInfo], Awaitable[None]]) -> None:
@@ -49,7 +49,10 @@ def run_driver(drive: Callable[[bytes, BootstrapInfo], Awaitable[None]]) -> None
 async def drive_on_host(
     create: Callable[[RunWriter], Successor[Any]], document: bytes, daemon: BootstrapInfo
 ) -> None:
-    """Drive the run over SSH whose `HostedJob` is ``document``, with the session from ``create``."""
+    """Drive a run on an SSH host, and send heartbeats to that host's daemon meanwhile.
+
+    ``document`` is the run's `HostedJob` as JSON, and ``create`` returns the session that trains it.
+    """
     job = HostedJob.model_validate_json(document)
     with open(int(sys.argv[-1]), "rb", closefd=False) as lifeline:  # noqa: ASYNC230
         variables = json.loads(lifeline.readline())

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from nodes.run.detached.inputs import LOCATION_INPUT, StoredInputs
 from nodes.run.detached.output import DriverOutput
-from nodes.run.session import P, Session
+from nodes.run.driver.session import P, Session
 from nodes.run.settings import CheckpointConfig
 from paramserver.base import mute_announcements, replace_in_echo
 from paramserver.config import RunSpec
@@ -18,7 +18,7 @@ from paramserver.errors import BlobUnavailable, InvalidDocument, ParamserverErro
 from paramserver.training import Result, RunDirectory, RunState, RunWriter, StoredDriver
 
 if TYPE_CHECKING:
-    from nodes.run.launched import LaunchedPeers
+    from nodes.run.driver.launched import LaunchedPeers
     from paramserver.peer import Peer
 
 

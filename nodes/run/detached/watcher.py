@@ -18,7 +18,7 @@ from nodes.run.detached.downloading import Download, read_result
 from nodes.run.detached.handle import DetachedRun
 from nodes.run.detached.marker import final_state
 from nodes.run.detached.output import OutputReader
-from nodes.run.progress_bar import Progress
+from nodes.run.progress_bar import ProgressMeter
 from paramserver.base import cancel_and_wait, echo
 from paramserver.errors import (
     BadCheckpoint,
@@ -39,13 +39,16 @@ from paramserver.training import (
 
 POLL_INTERVAL = 0.4
 CHECK_INTERVAL = 0.05
-"""Seconds between two looks at what the other tasks have done."""
+"""Seconds between checks of the progress of the watcher's tasks."""
 NOTICE_AFTER = 3.0
 """Seconds for which a run must wait for the same thing before the user is told."""
 START_NOTICE_AFTER = 30.0
-"""The same for the waits of an ordinary start, in which imports alone take several seconds."""
+"""Replaces `NOTICE_AFTER` while a run starts, because its imports alone take several seconds."""
 MAX_STALE_READS = 10
-"""How often a file may be unavailable, unless the watcher can wait for a later version of it."""
+"""The number of failed reads after which the watcher gives up on a stored file.
+
+It does not give up while it can still expect a newer version of that file.
+"""
 
 CatchUp = Callable[[RunView], Awaitable[None]]
 
@@ -125,7 +128,11 @@ class RunWatcher:
             raise NotReady(f"cannot write {path}: {error.strerror}") from error
 
     async def _wait(self) -> RunView | RunState:
-        """Return the view that all tasks have reached, or the state that another command has copied."""
+        """Start the watcher's tasks, and wait until all have processed the same view of the run.
+
+        The result is that view. If another command completes the download first, the result is the
+        final state that it has recorded.
+        """
         earlier = final_state(self._directory, self._run.name)  # it may have been submitted again
         if self._receiver is not None:
             self._receiver.require_project()  # first, because the lock creates its parents
@@ -137,7 +144,7 @@ class RunWatcher:
             if not self._follow:
                 raise DirectoryInUse(notice)
             echo(f"{notice}: this one takes over if that one ends first")
-        with Progress("downloading the run", None, "MB") as progress:
+        with ProgressMeter("downloading the run", None, "MB") as progress:
             received = 0
             while True:
                 if not self._holds_lock:

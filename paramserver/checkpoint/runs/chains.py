@@ -121,15 +121,21 @@ def _read_layer(checkpoint: Checkpoint, index: int, store: int, layer: int) -> I
 
 
 def _merge(layers: Sequence[Iterator[RowBlock]]) -> Iterator[RowBlock]:
-    """Merge streams of ascending, non-empty blocks. The first stream that has a key decides."""
-    heads = {layer: block for layer in layers if (block := next(layer, None)) is not None}
+    """Merge streams of non-empty blocks with ascending keys into one such stream.
+
+    If several streams have a key, its record is taken from the first of them.
+    """
+    firsts = {layer: next(layer, None) for layer in layers}
+    heads = {layer: block for layer, block in firsts.items() if block is not None}
+    del firsts  # or the first blocks would stay in memory until the end
     while heads:
         # No stream has a key up to this one in a later block.
         last = min(block.keys[-1] for block in heads.values())
         ends = {layer: int(one.keys.searchsorted(last, "right")) for layer, one in heads.items()}
         yield merge_blocks([heads[layer].part(0, end) for layer, end in ends.items()])
         for layer, end in ends.items():
-            if end < (count := len(heads[layer].keys)):
+            count = len(heads[layer].keys)
+            if end < count:
                 heads[layer] = heads[layer].part(end, count)
             elif (block := next(layer, None)) is not None:
                 heads[layer] = block

@@ -85,7 +85,10 @@ class Checkpointer:
     def __init__(
         self, spec: RunSpec, router: Router, scheduler: Callable[[], str], scratch: Path
     ) -> None:
-        self._spec, self._router, self._scheduler, self._scratch = spec, router, scheduler, scratch
+        self._spec = spec
+        self._router = router
+        self._scheduler = scheduler
+        self._scratch = scratch
         self.snapshots = RunSnapshots(spec, router, scheduler)
         self._calls = StorageCalls(None, spec.recovery_timeout)
         self._slots = asyncio.Semaphore(THREADS)  # limits the files in this process's memory
@@ -131,7 +134,10 @@ class Checkpointer:
             ParamserverError: See `RunSnapshots.take`. A failover of a primary also makes this call
                 fail.
         """
-        run, spec, checkpoints, started = self._calls.run, self._spec, log.checkpoints, time.time()
+        run = self._calls.run
+        spec = self._spec
+        checkpoints = log.checkpoints
+        started = time.time()
         position, previous = await run(log.take_over)
         has_rows = spec.table is not None and bool(spec.table.rows)
         folders: list[str] = []
@@ -157,7 +163,8 @@ class Checkpointer:
                 writer = f"{log.owner}{next(self._tries):x}"
                 folders.append(folder_name(position, *moment, writer, number))
                 parent = previous if previous and previous.folder == self._last_folder else None
-                self._last_folder, increment = None, None
+                self._last_folder = None
+                increment = None
                 if parent is None:
                     await self._collect(log, keep)  # frees the room that a failed try's files take
                 elif has_rows and (training or version or script_step is not None):
@@ -202,7 +209,8 @@ class Checkpointer:
             record = version.model_copy(update={"number": number, "time": time.time()})
             manifest = manifest.model_copy(update={"version": record})
         await run(log.commit, position, manifest)
-        self._last_folder, self.relays_next = manifest.folder, False
+        self._last_folder = manifest.folder
+        self.relays_next = False
         if self._named is not None:
             await run(log.supersede_after, self._named)
         await self._collect(log, keep)
@@ -211,10 +219,11 @@ class Checkpointer:
     async def _plan_increment(
         self, log: RunLog, parent: Manifest, version: Version | None
     ) -> Increment | None:
-        """Decide whether the checkpoint after ``parent`` continues its chain, or starts another.
+        """Return the `Increment` for the checkpoint after ``parent``, or None if it needs none.
 
-        A chain grows only while an older one is there to fall back to. A ``version`` that starts a
-        chain has an increment beside its full copy, so that a service need not load all rows again.
+        A checkpoint is incremental only if an older, independent checkpoint exists to fall back to. A
+        follow run's ``version`` has an increment even if it is a full copy, so that a prediction
+        service need not load all rows again.
         """
         may_extend = self._has_two_chains and chains.can_extend(parent)
         if may_extend and (version is None or await self._has_intact_increment(log, parent)):
@@ -222,7 +231,10 @@ class Checkpointer:
         return Increment(parent.folder, None) if version else None
 
     async def _has_intact_increment(self, log: RunLog, manifest: Manifest) -> bool:
-        """Read back a checkpoint's increment. No service could get past a corrupt one in its chain."""
+        """Return True if a checkpoint's increment is intact; otherwise mark the checkpoint as damaged.
+
+        A prediction service could not load any later version that builds on a corrupt increment.
+        """
         files = FolderFiles(self._calls, log.checkpoints, manifest.folder)
 
         async def verify(index: int, stored: StoredSlice) -> None:
@@ -253,7 +265,8 @@ class Checkpointer:
         increment: Increment | None = None,
     ) -> list[StoredSlice]:
         """Have the primaries write a snapshot, and pass the files that they send to ``write``."""
-        spec, router = self._spec, self._router
+        spec = self._spec
+        router = self._router
 
         async def relay(address: str, file: PendingFile) -> None:
             async with self._slots:
@@ -299,7 +312,8 @@ class Checkpointer:
             RequestFailed, NotReady: A shard or the directory is unavailable.
             ShardFull: The rows exceed ``cluster.shard_memory``.
         """
-        folder, slices = checkpoint.manifest.folder, checkpoint.manifest.slices
+        folder = checkpoint.manifest.folder
+        slices = checkpoint.manifest.slices
         chain = checkpoint.manifest.chain
         read = FolderFiles(self._calls, checkpoint.log, folder, chain).read
         self._named = checkpoint if checkpoint.is_named else None
@@ -338,8 +352,10 @@ class Checkpointer:
         chain: tuple[str, ...] = (),
     ) -> None:
         """Have the primaries load ``slices``, and wait for as long as they make progress."""
-        spec, failed = self._spec, set[tuple[int, ...]]()
-        table, transfer = spec.table_name, f"load-{spec.attempt}"
+        spec = self._spec
+        failed = set[tuple[int, ...]]()
+        table = spec.table_name
+        transfer = f"load-{spec.attempt}"
 
         async def send(call: GroupCall) -> None:
             indices = call.group.indices
@@ -382,7 +398,10 @@ class Checkpointer:
 
 
 def _has_record(manifest: Manifest, version: Version) -> bool:
-    """Return True if an earlier try has committed ``version`` with this manifest."""
+    """Return True if ``manifest`` already records ``version``, apart from its number and time.
+
+    That is the case if an earlier try has committed the version.
+    """
     stamp = {"number": version.number, "time": version.time}
     return manifest.version is not None and manifest.version.model_copy(update=stamp) == version
 

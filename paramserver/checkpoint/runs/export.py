@@ -48,7 +48,9 @@ class ModelExport:
     """
 
     def __init__(self, spec: TableSpec, scratch: Path, calls: StorageCalls) -> None:
-        self._spec, self._scratch, self._calls = spec, scratch, calls
+        self._spec = spec
+        self._scratch = scratch
+        self._calls = calls
         self._spool = tempfile.SpooledTemporaryFile(MAX_IN_MEMORY, dir=str(scratch))  # noqa: SIM115
         self._lock = threading.Lock()
         self._end = 4 * spec.size
@@ -68,7 +70,8 @@ class ModelExport:
 
     async def read_from(self, checkpoint: Checkpoint, *, rows: bool) -> None:
         """Read a checkpoint's dense weights into this export, and its rows if ``rows`` is True."""
-        manifest, run = checkpoint.manifest, self._calls.run
+        manifest = checkpoint.manifest
+        run = self._calls.run
         self._spec = manifest.table_spec()  # an earlier attempt may have had other slices
         for index, stored in enumerate(manifest.slices):
             content = await run(checkpoint.read_slice_file, index, 0, size=stored.files[0].size)
@@ -176,7 +179,8 @@ async def export_model(
         BadCheckpoint: The checkpoint is damaged.
         NotReady: The checkpoint cannot be read, or the file cannot be written.
     """
-    manifest, calls = checkpoint.manifest, StorageCalls(None, checkpoint.spec.recovery_timeout)
+    manifest = checkpoint.manifest
+    calls = StorageCalls(None, checkpoint.spec.recovery_timeout)
     with (
         contextlib.closing(calls),
         ModelExport(manifest.table_spec(), path.parent, calls) as export,

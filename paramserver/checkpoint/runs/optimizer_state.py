@@ -26,8 +26,10 @@ from paramserver.errors import BadCheckpoint
 from paramserver.shard import COUNTER_WIDTH, ages, counter_stores, stamp, warm_records
 from paramserver_kernels.optimizer import state_count
 
-_DENSE, _STEPS = "state.", "steps."
-"""The prefixes of the dense arrays and of the step counts in a file."""
+_DENSE = "state."
+"""The prefix of the names under which a file stores the arrays of the dense optimizer."""
+_STEPS = "steps."
+"""The prefix of the names under which a file stores the optimizers' step counts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,8 +79,10 @@ class OptimizerState:
         for store, (name, old) in enumerate(spec.sparse_tables):
             if (new := tables.get(name)) is None:
                 continue
-            if name in optimizers and (columns := old.optimizer.state_columns(old.dim)):
-                parts[f"{name}/state"] = _Columns(checkpoint, store, old.dim, columns)
+            if name in optimizers:
+                columns = old.optimizer.state_columns(old.dim)
+                if columns:
+                    parts[f"{name}/state"] = _Columns(checkpoint, store, old.dim, columns)
             if old.expire_after is not None and new.expire_after is not None:
                 parts[f"{name}/stamps"] = _Columns(checkpoint, store, old.width - 1, 1, updates)
             if old.admit_after > 1 and new.admit_after > 1:
@@ -87,7 +91,8 @@ class OptimizerState:
                     checkpoint, counters, 0, COUNTER_WIDTH, updates
                 )
         with tempfile.TemporaryDirectory() as directory:
-            write_rows(path := Path(directory) / "state.safetensors", parts)
+            path = Path(directory) / "state.safetensors"
+            write_rows(path, parts)
             if dense:
                 _add_dense_state(path, checkpoint)
                 steps[""] = spec.optimizer.initial_step + updates
@@ -122,16 +127,15 @@ class OptimizerState:
         run, and so older than the checkpoint. A row that the checkpoint lacks has then expired in
         between, and stays expired.
         """
-        ids, state = ids_of(block.keys), self.rows.get(f"{name}/state")
+        ids = ids_of(block.keys)
+        state = self.rows.get(f"{name}/state")
         records = warm_records(spec, block)
         if state is not None:
             known = state.contains(ids)
             rows = RowBlock(block.keys[known], block.values[known])
             records[known] = warm_records(spec, rows, state.lookup(ids[known]))
-        if (
-            spec.expire_after is not None
-            and (stamps := self.rows.get(f"{name}/stamps")) is not None
-        ):
+        stamps = self.rows.get(f"{name}/stamps")
+        if spec.expire_after is not None and stamps is not None:
             age = np.where(stamps.contains(ids), ages(stamps.lookup(ids), 0), spec.expire_after)
             stamp(records, -age)
         return records
@@ -169,9 +173,10 @@ def _add_dense_state(path: Path, checkpoint: Checkpoint) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Columns:
-    """The `RowBlocks` of ``dim`` columns, from ``first`` on, of one row store in a checkpoint.
+    """Reads the columns ``[first, first + dim)`` of a row store in a checkpoint, as `RowBlocks`.
 
-    If ``updates`` is given, the last column is a stamp, and that update count becomes its zero.
+    If ``updates`` is given, the last column holds the update count at which each row was last written.
+    These counts are shifted, so that ``updates`` becomes 0.
     """
 
     checkpoint: Checkpoint

@@ -1,4 +1,4 @@
-"""A driver's right to add checkpoints to a run's log. All calls block."""
+"""Adds a driver's checkpoints to a run's log, and fences earlier drivers. All calls block."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ from paramserver.errors import BadCheckpoint, Fenced, LockLost, StorageFailed
 
 def digest_of(path: Path) -> FileDigest:
     """Return the size and the BLAKE3 hash of a local file, as a manifest lists them."""
-    hasher, size = blake3(), 0
+    hasher = blake3()
+    size = 0
     with path.open("rb") as file:
         while piece := file.read(READ_BYTES):
             hasher.update(piece)
@@ -64,7 +65,9 @@ class RunLog:
         since: int = 0,
         owner: str | None = None,
     ) -> None:
-        self.checkpoints, self.segment, self._since = checkpoints, segment, since
+        self.checkpoints = checkpoints
+        self.segment = segment
+        self._since = since
         self.owner = owner or secrets.token_hex(8)
         self.newest: Manifest | None = None
 
@@ -155,7 +158,8 @@ class RunLog:
         """
         assert old.version is not None
         position, previous = self.take_over()
-        number, manifest = self.next_version(previous), old.with_own_state()
+        number = self.next_version(previous)
+        manifest = old.with_own_state()
         folder = folder_name(position, old.spec.attempt, old.step, secrets.token_hex(8), number)
         try:
             sources = manifest.folders
@@ -169,7 +173,8 @@ class RunLog:
         stamp = {"number": number, "time": time.time(), "restored_from": old.version.number}
         record = old.version.model_copy(update=stamp)
         changes = {"folder": folder, "owner": self.owner, "version": record}
-        self.commit(position, copy := manifest.flattened().model_copy(update=changes))
+        copy = manifest.flattened().model_copy(update=changes)
+        self.commit(position, copy)
         positions = self.positions()
         for undone in positions:
             if old.position < undone < position:
@@ -191,12 +196,14 @@ class RunLog:
             LockLost: A later driver has taken over.
         """
         position, previous = self.take_over()
-        sources, manifest = manifest.folders, manifest.flattened()
+        sources = manifest.folders
+        manifest = manifest.flattened()
         same = previous and (previous.owner, previous.slices) == (self.owner, manifest.slices)
         if previous and same and (manifest.slices or previous.opaque == manifest.opaque):
             self.newest = previous
             return previous
-        version, number = manifest.version, 0
+        version = manifest.version
+        number = 0
         if version is not None:
             number = max(version.number, self.next_version(previous))
             version = version.model_copy(update={"number": number})

@@ -58,7 +58,7 @@ class Checkpoint:
         log: The checkpoint log in which the checkpoint is committed.
         manifest: Its manifest.
         spec: The run's specification.
-        run: The scheduler's state, from `paramserver.scheduler.machine.run.Run.progress`.
+        run: The scheduler's state, from `paramserver.scheduler.machine.run.BaseRun.progress`.
         home: The local directory with the run's other files, such as its events.
         older: The positions of the checkpoints to fall back to, the newest first.
         is_named: True if the user named this specific checkpoint, which need not be the newest.
@@ -79,7 +79,8 @@ class Checkpoint:
         """Build a `Checkpoint` from its manifest; raise `BadCheckpoint` if it is not that of a run."""
         if manifest.run is None:
             raise BadCheckpoint(f"{checkpoints.location} has the checkpoints of a table, not a run")
-        home, progress = parse_location(checkpoints.location).parent, manifest.run.progress
+        home = parse_location(checkpoints.location).parent
+        progress = manifest.run.progress
         return cls(checkpoints, manifest, manifest.run.spec, progress.to_dict(), home, older)
 
     def spec_as(self, kind: type[S]) -> S:
@@ -150,7 +151,8 @@ class Checkpoint:
 
     def verify(self) -> None:
         """Read all files that a run needs to resume; raises like `read`."""
-        files, folders = self.manifest.files, self.manifest.folders
+        files = self.manifest.files
+        folders = self.manifest.folders
         for name in sorted(files.keys() - {BEST_FILE}):
             deque(self.log.stream(folders[name], name, files[name]), maxlen=0)
 
@@ -241,24 +243,28 @@ def refuse_remains(run: Path, *, foreign: bool = False) -> None:
         StorageFailed: Its checkpoints cannot be listed, such as behind a link to a missing mount.
     """
     if not has_log(run):
-        if os.path.lexists(path := run / CHECKPOINTS_DIR):
+        path = run / CHECKPOINTS_DIR
+        if os.path.lexists(path):
             raise StorageFailed(f"{path} is not a folder: is the target of its link mounted?")
         return
-    where = (checkpoints := open_log(run)).location
+    checkpoints = open_log(run)
+    where = checkpoints.location
     if orphans := checkpoints.orphans():
         raise BadCheckpoint(
             f"{where} has {_some(orphans)}, but {where}/log does not list them: put back a copy of "
             "that folder, or choose another --output"
         )
-    if foreign and (files := checkpoints.foreign_files()):
-        raise BadCheckpoint(
-            f"{where} has {_some(files)}, which may be checkpoints in another format: use the version "
-            "that wrote them, move them away, or choose another --output"
-        )
+    if foreign:
+        files = checkpoints.foreign_files()
+        if files:
+            raise BadCheckpoint(
+                f"{where} has {_some(files)}, which may be checkpoints in another format: use the "
+                "version that wrote them, move them away, or choose another --output"
+            )
 
 
 def _some(names: Sequence[str]) -> str:
-    """Return the last few names, and the number of the others."""
+    """Join the last `MAX_NAMED` names for a message, followed by "and N more" if there are others."""
     more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
     return ", ".join(names[-MAX_NAMED:]) + more
 
@@ -284,17 +290,23 @@ def load_latest(location: Path) -> Checkpoint:
     if not isinstance(location, ObjectUrl) and not location.is_dir():
         raise BadCheckpoint(f"{location}: no such directory")
     checkpoints = open_log(run)
-    positions = (listing := checkpoints.listing()).lineage
-    if is_named := bool(_FOLDER.fullmatch(location.name)):
+    listing = checkpoints.listing()
+    positions = listing.lineage
+    is_named = bool(_FOLDER.fullmatch(location.name))
+    if is_named:
         positions = [one for one in listing.checkpoints if one == parse_position(location.name)[0]]
     checkpoint = newest_valid(checkpoints, positions)
     if checkpoint is None:
         refuse_remains(run)
-    elif not is_named and (orphans := checkpoints.orphans()):
-        log.warning(
-            "%s/log has lost the manifests of %s: falling back to the checkpoint of step %d",
-            *(checkpoints.location, _some(orphans), checkpoint.step),
-        )
+    elif not is_named:
+        orphans = checkpoints.orphans()
+        if orphans:
+            log.warning(
+                "%s/log has lost the manifests of %s: falling back to the checkpoint of step %d",
+                checkpoints.location,
+                _some(orphans),
+                checkpoint.step,
+            )
     # A writer that failed leaves a folder with the same position as the next checkpoint.
     if checkpoint is None or (is_named and checkpoint.manifest.folder != location.name):
         raise BadCheckpoint(
@@ -353,11 +365,13 @@ def _unusable(
     checkpoints: CheckpointLog, damage: Mapping[LogPosition, BadCheckpoint]
 ) -> BadCheckpoint:
     """Return the error for damaged checkpoints from which there is no automatic fallback."""
-    advice, listing = "because no older checkpoint can take its place", checkpoints.listing()
+    advice = "because no older checkpoint can take its place"
+    listing = checkpoints.listing()
     for position in reversed(listing.lineage):
         if position < min(damage) and position not in listing.damaged:
             with contextlib.suppress(BadCheckpoint):
-                _raise_if_shared(manifest := checkpoints.read(position), damage)
+                manifest = checkpoints.read(position)
+                _raise_if_shared(manifest, damage)
                 advice = f"or pass the older checkpoint {checkpoints.location}/{manifest.folder}"
     return BadCheckpoint(f"{_describe(damage)}: put back a copy, {advice}")
 
@@ -365,7 +379,10 @@ def _unusable(
 def _announce_fallback(
     checkpoint: Checkpoint, damage: Mapping[LogPosition, BadCheckpoint], *, has_settings: bool
 ) -> None:
-    """Warn that a run goes back to ``checkpoint``, and make the collector keep that checkpoint."""
+    """Warn that a run falls back to ``checkpoint``, and mark those in ``damage`` as damaged.
+
+    Garbage collection then keeps ``checkpoint`` in their place.
+    """
     checkpoints = checkpoint.log
     # The names of the folders tell the steps even if the manifests are lost.
     folders = {key.partition("/")[0] for key in checkpoints.directory.list("")}

@@ -104,13 +104,18 @@ class RunSnapshots:
         pinned: list[tuple[Primaries, str]] = []
 
         async def pin(step: int | None, *, overdue: Callable[[], bool] = lambda: False) -> Snapshot:
-            primaries, name = self._primaries(), f"{self.spec.tenure}-{next(self._numbers)}"
-            pinned[:], target = [(primaries, name)], step or 0  # each BSP step is one update
+            primaries = self._primaries()
+            name = f"{self.spec.tenure}-{next(self._numbers)}"
+            # each BSP step is one update
+            pinned[:] = [(primaries, name)]
+            target = step or 0
             while True:
                 last_round = overdue()
                 versions = await primaries.pin(name, target=target, export=export)
-                if step is not None and (highest := max(versions)[0]) > step:
-                    raise Rejected(f"a slice is at step {highest}, past {step}")
+                if step is not None:
+                    highest = max(versions)[0]
+                    if highest > step:
+                        raise Rejected(f"a slice is at step {highest}, past {step}")
                 if min(versions)[0] >= target:
                     return Snapshot(primaries, name, target, versions)
                 if last_round:
@@ -217,7 +222,8 @@ class RunSnapshots:
         This waits however long the run takes to reach the step. The shards normally reach it before the
         scheduler, so they are given only a limited time once the scheduler has reached it.
         """
-        now, timeout = asyncio.get_running_loop().time, self.spec.recovery_timeout
+        now = asyncio.get_running_loop().time
+        timeout = self.spec.recovery_timeout
         deadline = math.inf  # for the shards to reach the step; it does not limit the transfer
 
         async def scheduler_state() -> dict[str, object]:

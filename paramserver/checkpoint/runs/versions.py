@@ -54,9 +54,11 @@ class VersionReader:
         Manifests are cached, so it is cheap to call this repeatedly to watch for new versions.
         """
         if isinstance(self._run, Path) and not has_log(self._run):
-            self._records, self.unreadable = {}, ()
+            self._records = {}
+            self.unreadable = ()
             return []
-        listing, unreadable = self._log.listing(), []
+        listing = self._log.listing()
+        unreadable = []
         records = {at: self._records[at] for at in listing.checkpoints if at in self._records}
         if self._is_another_run(records):
             records = {}
@@ -73,11 +75,15 @@ class VersionReader:
                 if position in listing.damaged:
                     state = "damaged"
                 versions.append(ListedVersion(version, position, state))
-        self._records, self.unreadable = records, unreadable
+        self._records = records
+        self.unreadable = unreadable
         return versions
 
     def _is_another_run(self, records: Mapping[LogPosition, Version | None]) -> bool:
-        """Return True if the ``records``, newest first, may be those of a run that was replaced."""
+        """Return True if a new run may have replaced the one from which ``records`` were read.
+
+        The newest version in ``records`` is compared with the manifest that is now at its position.
+        """
         if not records:
             return False
         position = next((at for at, version in records.items() if version), max(records))
@@ -171,5 +177,8 @@ class VersionReader:
 
 @lru_cache(maxsize=1)
 def _version_in(manifest: bytes) -> Version | None:
-    """Return a manifest's record. It is cached, because decoding would take most of an idle poll."""
+    """Return the `Version` in an encoded manifest, or None if it has none.
+
+    The result is cached, because decoding would take most of the time of a poll that finds nothing new.
+    """
     return decode_manifest(manifest).version

@@ -38,7 +38,9 @@ class WarmStart:
         rows: Mapping[str, MappedRows],
         state: OptimizerState,
     ) -> None:
-        self._spec, self._weights, self._state = spec, weights, state
+        self._spec = spec
+        self._weights = weights
+        self._state = state
         self._stores = {
             store: rows[name]
             for store, (name, table) in enumerate(spec.sparse_tables)
@@ -53,7 +55,8 @@ class WarmStart:
             offsets = source.offsets(spec.slices)
             per_file = max(files.FILE_BYTES // (KEY_BYTES + 4 * store_widths(spec)[store]), 1)
             for index, stored in enumerate(self.slices):
-                for start in range(offsets[index], stop := offsets[index + 1], per_file):
+                stop = offsets[index + 1]
+                for start in range(offsets[index], stop, per_file):
                     self._starts[index, len(stored.files)] = start
                     stored.files.append(SliceFile(0, "", store, min(per_file, stop - start)))
 

@@ -80,7 +80,8 @@ class FolderFiles:
 
     async def read(self, index: int, number: int, file: SliceFile) -> bytes:
         """See `SliceFiles.read`."""
-        name, digest = slice_file_name(index, number), FileDigest(file.size, file.hash)
+        name = slice_file_name(index, number)
+        digest = FileDigest(file.size, file.hash)
         if file.age > len(self.chain):
             raise BadMessage(f"the chain of {self.folder} lacks the folder of {name}")
         folder = (self.folder, *self.chain)[file.age]
@@ -109,7 +110,8 @@ async def write_slice(
     Raises:
         StorageFailed, OutOfMemory: See `StorageCalls.run`.
     """
-    tensors, rows = snapshot.tensors, snapshot.rows
+    tensors = snapshot.tensors
+    rows = snapshot.rows
     if weights_only:
         tensors = {WEIGHTS_TENSOR: tensors[WEIGHTS_TENSOR]}
     pieces, file = await calls.run(_encode, tensors)
@@ -150,7 +152,8 @@ async def _has_mostly_changed(rows: RowSnapshot) -> bool:
 
 
 def _encode(tensors: Tensors, store: int = 0, rows: int = 0) -> tuple[Sequence[Content], SliceFile]:
-    pieces, hasher = encode_tensors(tensors), blake3()
+    pieces = encode_tensors(tensors)
+    hasher = blake3()
     for piece in pieces:
         hasher.update(piece)
     return pieces, SliceFile(sum(map(len, pieces)), hasher.hexdigest(), store, rows)
@@ -189,9 +192,11 @@ def decode_rows(content: bytes, stored: StoredSlice, file: SliceFile, width: int
     if found != expected or (tensors["keys"][1:] <= tensors["keys"][:-1]).any():
         raise BadCheckpoint("the stored rows of a slice do not match its table")
     records = tensors["records"]
-    if file.store < len(stored.expiry) and (expire_after := stored.expiry[file.store]):
-        expired = ages(records, stored.updates) >= expire_after
-        records = np.where(expired[:, np.newaxis], np.float32(np.nan), records)
+    if file.store < len(stored.expiry):
+        expire_after = stored.expiry[file.store]
+        if expire_after:
+            expired = ages(records, stored.updates) >= expire_after
+            records = np.where(expired[:, np.newaxis], np.float32(np.nan), records)
     return RowBlock(tensors["keys"], records)
 
 
@@ -262,7 +267,8 @@ async def restore_slice(
 async def _load_rows(
     table: ShardTable, slice_: Slice, rows: RowPartition, store: int, block: RowBlock
 ) -> None:
-    width, count = rows.widths[store], len(block.keys)
+    width = rows.widths[store]
+    count = len(block.keys)
     size = max(chunk_rows(width) // 4, 1)  # adding a row also moves several in a growing index
     for start in range(0, count, size):
         try:

@@ -135,8 +135,10 @@ class SliceLoader:
 
     @handles(LoadSlices)
     async def _load_run(self, request: Request[LoadSlices]) -> Response:
-        message, published = request.message, self.applier.published
-        table, run = self.store.table(message.table), self.view.map.run_of(message.table)
+        message = request.message
+        published = self.applier.published
+        table = self.store.table(message.table)
+        run = self.view.map.run_of(message.table)
         if request.attempt != table.attempt or run is None:
             raise WrongAttempt(f"table {table.name!r} has been replaced", attempt=table.attempt)
         slices = self.store.find(table, message.slices)
@@ -202,9 +204,11 @@ class SliceLoader:
         # A table in a map that was just merged lives on, even if a diverged copy of it was dropped.
         entries = self.view.map.tables.values() if self.view.map.restored else ()
         in_use = {entry.storage.folder for entry in entries if entry.storage is not None}
-        run, storage = self.calls.run, self.calls.storage
+        run = self.calls.run
+        storage = self.calls.storage
         # The holders come first, because a shard saves its tables before it deletes its record.
-        holders, saved = await run(list_holders, storage), await run(read_saved_map, storage)
+        holders = await run(list_holders, storage)
+        saved = await run(read_saved_map, storage)
         tables, errors = await run(list_tables, storage, in_use)
         document = saved.dump() if saved is not None else None
         return Response(ListStoredTablesReply(tables, errors[:MAX_ERRORS], document, holders))

@@ -75,7 +75,8 @@ class Primaries:
         """
 
         async def reserve(primary: Member) -> None:
-            message, left = ReserveBuffers(self._name), self.entry.slices + 1
+            message = ReserveBuffers(self._name)
+            left = self.entry.slices + 1
             while left:
                 reply = await self._pool.request(primary.address, message, timeout=self._timeout)
                 left = reply.slices if reply.slices < left else 0

@@ -75,7 +75,8 @@ class FileRelay:
         The call waits for a pending file that is not among those ``known`` to the driver. The wait also
         ends when ``has_ended()`` is True, and when the long poll times out.
         """
-        keys, now = [(*transfer, index) for index in slices], asyncio.get_running_loop().time
+        keys = [(*transfer, index) for index in slices]
+        now = asyncio.get_running_loop().time
 
         def new_files() -> list[PendingFile]:
             waiting = [self._waiting[key] for key in keys if key in self._waiting]
@@ -98,7 +99,8 @@ class FileRelay:
         Raises:
             NotReady: The driver has stopped polling.
         """
-        loop, key = asyncio.get_running_loop(), (*transfer, index)
+        loop = asyncio.get_running_loop()
+        key = (*transfer, index)
         file = PendingFile(index, number, sum(map(len, pieces)))
         waiting = self._waiting[key] = _Waiting(file, pieces, loop.create_future(), loop.time())
         self.changes.notify()
@@ -116,7 +118,8 @@ class FileRelay:
     def _move(self, request: Request[RelayFile]) -> Response:
         message = request.message
         key = message.table, message.checkpoint, message.file.slice
-        if (waiting := self._waiting.get(key)) is None or waiting.file != message.file:
+        waiting = self._waiting.get(key)
+        if waiting is None or waiting.file != message.file:
             raise NotReady(f"the transfer of table {message.table!r} was canceled: retry")
         del self._waiting[key]
         content = bytes(request.body)
@@ -163,10 +166,12 @@ async def follow_transfer(
 
     try:
         async with asyncio.TaskGroup() as group:
-            while (status := await poll([*moving])).written is None:
+            status = await poll([*moving])
+            while status.written is None:
                 for file in status.pending:
                     moving[file] = None
                     group.create_task(move_one(file))
+                status = await poll([*moving])
     except BaseExceptionGroup as errors:
         raise root_cause(errors) from None
     return status.written

@@ -162,12 +162,15 @@ class SliceWriter:
 
         The allocation happens on a thread here, whereas the push would do it on the event loop.
         """
-        table, now = self.store.table(request.message.table), asyncio.get_running_loop().time
-        slices, deadline = [*table.slices.values()], now() + self._wait
+        table = self.store.table(request.message.table)
+        now = asyncio.get_running_loop().time
+        slices = [*table.slices.values()]
+        deadline = now() + self._wait
         updates = sum(slice_.n for slice_ in slices)
         if self._pinned_at.get(table, updates) == updates:  # idle, so probably no push will come
             return Response(SlicesLeft(0))
-        reserve, wanted = table.buffers.reserve, Counter[int]()
+        reserve = table.buffers.reserve
+        wanted = Counter[int]()
         for done, slice_ in enumerate(slices):
             wanted[slice_.size] += 1 + len(slice_.state)
             while len(reserve.get(slice_.size, ())) < wanted[slice_.size]:
@@ -180,9 +183,11 @@ class SliceWriter:
 
     @handles(PinSlices)
     async def _pin(self, request: Request[PinSlices]) -> Response:
-        message, name = request.message, request.message.table
+        message = request.message
+        name = request.message.table
         table = self.store.table(name)
-        stored, run = self.view.map.tables[name].storage, self.view.map.run_of(name)
+        stored = self.view.map.tables[name].storage
+        run = self.view.map.run_of(name)
         if request.attempt != table.attempt or (stored is None and run is None):
             raise WrongAttempt(f"table {name!r} has been replaced", attempt=table.attempt)
         slices = self.store.find(table, message.slices)
@@ -207,7 +212,8 @@ class SliceWriter:
 
         The reply is sent when all slices are pinned, or when the long poll times out.
         """
-        message, published = request.message, self.applier.published
+        message = request.message
+        published = self.applier.published
         session = self._sessions.get(_Purpose(table.name, message.export))
         work = session.work if session and session.checkpoint == message.checkpoint else None
         if not isinstance(work, PinAtWork) or work.slices != slices:
@@ -228,7 +234,8 @@ class SliceWriter:
 
         Any earlier checkpoint of the table that is still in progress is ended first.
         """
-        self._end(key := _Purpose(message.table, message.export))
+        key = _Purpose(message.table, message.export)
+        self._end(key)
         now = asyncio.get_running_loop().time()
         self._sessions[key] = _Session(message.checkpoint, work, log, now)
         await self.applier.submit(work)
@@ -265,7 +272,8 @@ class SliceWriter:
             self._tasks[session.writing] = None
             session.writing.add_done_callback(self._tasks.pop)
             session.writing.add_done_callback(lambda _: self.relay.changes.notify())
-        transfer, slices = (message.table, message.checkpoint), session.work.slices
+        transfer = (message.table, message.checkpoint)
+        slices = session.work.slices
         indices = (slice_.index for slice_ in slices)
         pending = await self.relay.poll(transfer, indices, message.known, session.writing.done)
         if self._session(message.table, message.checkpoint) is not session:
@@ -277,7 +285,8 @@ class SliceWriter:
 
     @handles(EndCheckpoint)
     def _release(self, request: Request[EndCheckpoint]) -> Response:
-        message, name = request.message, request.message.table
+        message = request.message
+        name = request.message.table
         if (key := self._find(name, message.checkpoint)) is not None:
             self._end(key)
         if name in self.store.tables and _Purpose(name) not in self._sessions:
@@ -288,10 +297,11 @@ class SliceWriter:
 
     def _find(self, name: str, checkpoint: str) -> _Purpose | None:
         """Return the key of the table's session that has this ID, if it is still in progress."""
-        keys = (
-            key for export in (False, True) if (key := _Purpose(name, export)) in self._sessions
-        )
-        return next((key for key in keys if self._sessions[key].checkpoint == checkpoint), None)
+        for export in (False, True):
+            key = _Purpose(name, export)
+            if key in self._sessions and self._sessions[key].checkpoint == checkpoint:
+                return key
+        return None
 
     def _session(self, name: str, checkpoint: str) -> _Session:
         """Return the state of a checkpoint in progress, and postpone its expiry.
@@ -317,7 +327,8 @@ class SliceWriter:
 
         An error is returned rather than raised, because no request may be waiting for this task.
         """
-        work, written = session.work, {}
+        work = session.work
+        written = {}
         export = self._find(message.table, message.checkpoint) == _Purpose(message.table, True)
         files: SliceFiles = RelayedFiles(self.relay, (message.table, message.checkpoint))
         if (log := session.log or self.calls.run_log(message.path)) is not None:
@@ -396,13 +407,15 @@ class SliceWriter:
         *,
         saved: LastCheckpoint | None = None,
     ) -> None:
-        entry, pause = self.view.map.tables.get(name), self._pauses.get(name)
+        entry = self.view.map.tables.get(name)
+        pause = self._pauses.get(name)
         if entry is None or entry.attempt != attempt:
             return
         if pause is None or pause.attempt != attempt:
             pause = self._pauses[name] = _Pause(attempt)
         pause.leaving.add(leaving)
-        pause.limit, pause.saved = limit, saved or pause.saved
+        pause.limit = limit
+        pause.saved = saved or pause.saved
         self._apply_pauses()
 
     def _apply_pauses(self) -> None:
@@ -418,9 +431,8 @@ class SliceWriter:
             replicas = {member.id for chain in chains for member in chain.all_members}
             primaries = {chain.members[0].id for chain in chains}
             # This shard may stay paused while other primaries resume, or never were paused.
-            if (saved := pause.saved) and not (
-                saved.leaving in replicas and primaries.issubset(saved.primaries)
-            ):
+            saved = pause.saved
+            if saved and not (saved.leaving in replicas and primaries.issubset(saved.primaries)):
                 pause.saved = None
             holds = is_current and (self.shutting_down or bool(pause.leaving & replicas))
             if (table := self.store.tables.get(name)) is not None:

@@ -13,7 +13,8 @@ from paramserver.base import import_optional
 from paramserver.checkpoint.storage.credentials import profile_options
 from paramserver.errors import NotReady, UserError
 
-CONNECT_TIMEOUT, IDLE_TIMEOUT = timedelta(seconds=5), timedelta(seconds=30)
+CONNECT_TIMEOUT = timedelta(seconds=5)
+IDLE_TIMEOUT = timedelta(seconds=30)
 REQUEST_TIMEOUT = timedelta(days=7)
 """Replaces obstore's 30 s for a whole request: a slow download is not a failure."""
 STREAM_BYTES = 64 << 10
@@ -132,7 +133,8 @@ class Bucket:
         try:
             yield
         except (self._obstore.exceptions.BaseError, OSError, ValueError) as error:
-            where, advice = f"{self.url}/{key}", f"check {_VARIABLES[self.url[0]]}"
+            where = f"{self.url}/{key}"
+            advice = f"check {_VARIABLES[self.url[0]]}"
             text = str(error).partition("\n\nDebug source")[0]
             if "NoSuchBucket" in text or isinstance(error, FileNotFoundError):
                 raise UserError(f"{self.url}: no such bucket") from None

@@ -18,16 +18,22 @@ from paramserver.base import StoredFormat, content_hash, open_file
 from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.errors import ParamserverError, StorageFailed, storage_error
-from paramserver_kernels.operating_system import sync_to_disk
+from paramserver.operating_system import sync_to_disk
 
 Content = bytes | bytearray | memoryview
 OnProgress = Callable[[int], None]
 
 STORAGE_FORMAT = StoredFormat("paramserver-storage", version=1, oldest=1)
-MARKER, MAX_MARKER_BYTES = "paramserver.storage", 256
-"""The file in the root of an initialized storage that holds its ID, and a bound on its size."""
-PART_BYTES, MAX_PARTS, TRANSFERS = 16 << 20, 9000, 4
-"""A multipart upload's size and number of parts, and how many of them are in memory at a time."""
+MARKER = "paramserver.storage"
+"""The file in the root of an initialized storage that holds the storage's ID."""
+MAX_MARKER_BYTES = 256
+"""The most bytes that are read from the `MARKER` file."""
+PART_BYTES = 16 << 20
+"""The size of each part of a multipart upload, unless the file would exceed `MAX_PARTS`."""
+MAX_PARTS = 9000
+"""The number of parts beyond which a multipart upload uses larger parts instead of more."""
+TRANSFERS = 4
+"""The number of parts of a multipart upload that are in memory at a time."""
 PART_TIMEOUT = timedelta(seconds=120)
 """The time allowed for sending one part and receiving the reply.
 
@@ -88,7 +94,8 @@ class Directory(ABC):
         Raises:
             FileNotFoundError: ``source`` does not exist.
         """
-        self.write(key, content := source.read_bytes())
+        content = source.read_bytes()
+        self.write(key, content)
         on_progress(len(content))
 
     def link(self, key: str, new: str) -> None:
@@ -100,7 +107,7 @@ class Directory(ABC):
 
     def sub(self, prefix: str) -> Directory:
         """Return a view of the folder ``prefix``, which need not exist yet."""
-        return View(self, prefix)
+        return Subdirectory(self, prefix)
 
     @property
     def root(self) -> Directory:
@@ -117,7 +124,7 @@ class Directory(ABC):
             raise StorageFailed(f"cluster.storage: {error}") from None
 
 
-class View(Directory):
+class Subdirectory(Directory):
     """A folder of another directory, which may be the root of an initialized storage.
 
     A file system that is not mounted looks like an empty folder, and accepts writes. The view of a
@@ -132,7 +139,9 @@ class View(Directory):
     """
 
     def __init__(self, base: Directory, prefix: str, identity: str | None = None) -> None:
-        self._base, self.prefix, self._expected = base, prefix, identity
+        self._base = base
+        self.prefix = prefix
+        self._expected = identity
         self.identity = identity or base.identity
         self.location = _join(base.location, prefix)
 
@@ -172,12 +181,12 @@ class View(Directory):
 
     def sub(self, prefix: str) -> Directory:
         """See `Directory.sub`."""
-        return View(self._base, _join(self.prefix, prefix), self._expected)
+        return Subdirectory(self._base, _join(self.prefix, prefix), self._expected)
 
     @property
     def root(self) -> Directory:
         """See `Directory.root`."""
-        return View(self._base, "", self._expected)
+        return Subdirectory(self._base, "", self._expected)
 
     def _verify(self) -> None:
         if self._expected and self._base.read(MARKER, MAX_MARKER_BYTES) != marker(self._expected):
@@ -224,7 +233,8 @@ class LocalDirectory(Directory):
     """
 
     def __init__(self, root: Path, *, needs_links: bool = True) -> None:
-        self._root, self._needs_links = root, needs_links
+        self._root = root
+        self._needs_links = needs_links
         self.location = str(root)
 
     def write(self, key: str, *parts: Content) -> None:
@@ -426,7 +436,8 @@ class BucketDirectory(Directory):
     @_bucket_errors()
     def read(self, key: str, limit: int, offset: int = 0) -> bytes | None:
         """See `Directory.read`."""
-        pieces, size = [], 0
+        pieces = []
+        size = 0
         span = (offset, offset + max(limit, 1)) if offset else None
         try:
             for piece in self._bucket.read(self._prefix + key, span=span):

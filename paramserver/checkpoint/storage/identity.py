@@ -4,7 +4,7 @@ A mount point whose file system is missing is an empty folder, just like a stora
 used. A cluster that took one for the other would serve fresh weights under the name of a trained table,
 and acknowledge checkpoints that are gone once the mount is back. So, like a database's data directory,
 a storage is initialized once, by an operator. That writes a marker with a random ID, without which
-nothing is opened; `paramserver.checkpoint.storage.directory.View` then keeps checking it.
+nothing is opened; `paramserver.checkpoint.storage.directory.Subdirectory` then keeps checking it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from paramserver.checkpoint.storage.directory import (
     MAX_MARKER_BYTES,
     STORAGE_FORMAT,
     Directory,
-    View,
+    Subdirectory,
     marker,
     open_directory,
 )
@@ -73,7 +73,8 @@ def open_storage(cluster: ClusterConfig) -> Directory | None:
         return None
     path = _parse(cluster.storage)
     is_missing = not isinstance(path, ObjectUrl) and not os.path.exists(path)
-    if is_missing or (storage := _identify(open_directory(path))) is None:
+    storage = None if is_missing else _identify(open_directory(path))
+    if storage is None:
         raise StorageFailed(
             f"cluster.storage: {path} has no valid {MARKER}: either it is not mounted, or it was "
             f"never initialized; only if it is new, run `paramserver storage init {path}`"
@@ -90,8 +91,10 @@ def find_storage(location: Path) -> Directory | None:
     path = location if is_url else Path(os.path.realpath(location))
     with contextlib.suppress(NotReady, UserError):
         for root in [path, *path.parents[: -2 if is_url else None]]:  # a URL ends at its bucket
-            if (is_url or os.path.isdir(root)) and (storage := _identify(open_directory(root))):
-                return storage.sub("/".join(path.relative_to(root).parts))
+            if is_url or os.path.isdir(root):
+                storage = _identify(open_directory(root))
+                if storage:
+                    return storage.sub("/".join(path.relative_to(root).parts))
     return None
 
 
@@ -105,7 +108,7 @@ def _identify(base: Directory) -> Directory | None:
     if content != marker(identity, tag):
         return None
     STORAGE_FORMAT.check(tag, f"{base.location}/{MARKER}")
-    return View(base, "", identity)
+    return Subdirectory(base, "", identity)
 
 
 def _parse(location: str) -> Path:

@@ -41,19 +41,24 @@ def list_tables(storage: Directory, in_use: Collection[str]) -> tuple[list[Store
         storage: The cluster's storage.
         in_use: The folders of the tables in the cluster map, whose tombstones are still needed.
     """
-    tables, errors = [], []
+    tables = []
+    errors = []
     for folder in sorted({key.split("/")[1] for key in storage.list(ROOT) if key.count("/") > 2}):
         if not re.fullmatch(FOLDER_PATTERN, folder):
             continue
-        listing = (log := table_log(storage, folder)).listing()
+        log = table_log(storage, folder)
+        listing = log.listing()
         if listing.dropped and folder not in in_use:
             log.drop(fence=False)
-        if not listing.dropped and not listing.checkpoints and (orphans := log.orphans()):
-            errors.append(
-                f"{log.location} has {orphans[-1]}, but {log.location}/log does not list it: put back "
-                "a copy of that folder, or move the table's folder out of the storage"
-            )
-        if listing.dropped or (newest := listing.newest) is None:
+        if not listing.dropped and not listing.checkpoints:
+            orphans = log.orphans()
+            if orphans:
+                errors.append(
+                    f"{log.location} has {orphans[-1]}, but {log.location}/log does not list it: "
+                    "put back a copy of that folder, or move the table's folder out of the storage"
+                )
+        newest = listing.newest
+        if listing.dropped or newest is None:
             continue
         try:
             manifest = log.read(newest)
@@ -67,7 +72,7 @@ def list_tables(storage: Directory, in_use: Collection[str]) -> tuple[list[Store
             errors.append(str(with_advice(error, log)))
             continue
         found = listing.next.segment, str(newest), manifest.time, manifest.shards, spec
-        tables.append(StoredTable(manifest.table, folder, *found))
+        tables.append(StoredTable(manifest.table, folder, *found, manifest.shutdowns))
     return tables, errors
 
 
@@ -82,7 +87,8 @@ def roll_back(log: CheckpointLog) -> tuple[Manifest, list[str]]:
     Raises:
         UserError: The table has no intact checkpoint, or a newer one has another format.
     """
-    listing, damage = log.listing(), dict[LogPosition, str]()
+    listing = log.listing()
+    damage = dict[LogPosition, str]()
     for position in listing.checkpoints:
         try:
             manifest = log.read(position)

@@ -25,11 +25,11 @@ from paramserver.checkpoint.manifest import Manifest
 from paramserver.checkpoint.messages import ReportCheckpoints, StoredSlice, WriteSlices
 from paramserver.checkpoint.slices.primaries import Primaries
 from paramserver.cluster import ClusterMap, MapView
-from paramserver.cluster.messages import Problem
+from paramserver.cluster.messages import CleanShutdown, Problem
 from paramserver.errors import Moved, NotReady, ParamserverError, StorageFailed
 from paramserver.rpc import ConnectionPool, Request, Response, collect_handlers, handles
 from paramserver.shard import SliceStore, can_pin_previous
-from paramserver.shard.messages import CheckpointStatus, CheckpointTable
+from paramserver.shard.messages import COMMIT_SLICE, CheckpointStatus, CheckpointTable
 
 log = logging.getLogger(__name__)
 
@@ -40,6 +40,8 @@ MAX_EXACT_FAILURES = 5
 QUIET_FAILURES = 3
 """This many failures in a row cause no warning, because failovers and restores cause a few."""
 MAX_ABANDONED = 16
+MAX_SHUTDOWNS = 8
+"""The number of clean restarts of the cluster that an idle handle of a versioned table survives."""
 
 
 @dataclass(slots=True)
@@ -133,7 +135,8 @@ class TableCheckpointer:
         ]
 
     def _apply_map(self) -> None:
-        cluster_map, previous = self.view.map, self._schedules
+        cluster_map = self.view.map
+        previous = self._schedules
         self._schedules = {}
         for name, entry in cluster_map.tables.items():
             if entry.storage and cluster_map.members[entry.blocks[0].chain[0]].id == self.me:
@@ -156,7 +159,8 @@ class TableCheckpointer:
         issuer, number = message.ticket or (None, 0)
         # A number that was never issued would keep starting checkpoints until they had reached it.
         if issuer != self._id or number > schedule.requested:
-            number, schedule.leaving = next(self._numbers), message.leaving or schedule.leaving
+            number = next(self._numbers)
+            schedule.leaving = message.leaving or schedule.leaving
         schedule.requested = max(schedule.requested, number)
         self._wake()
         wait = min(message.wait, LONG_POLL_FRACTION * self.timeout)
@@ -183,7 +187,8 @@ class TableCheckpointer:
                     if schedule.requested > schedule.started or (is_due and self._is_set(name)):
                         running += 1
                         schedule.started = next(self._numbers)
-                        leaving, schedule.leaving = schedule.leaving, None
+                        leaving = schedule.leaving
+                        schedule.leaving = None
                         group.create_task(self._take(name, schedule, leaving))
                 await self._changes.until(lambda: self._dirty, min(POLL_INTERVAL, self.interval))
 
@@ -193,22 +198,25 @@ class TableCheckpointer:
 
     async def _take(self, name: str, schedule: _Schedule, leaving: PeerId | None) -> None:
         now = asyncio.get_running_loop().time
-        started, taken = now(), time.time()
+        started = now()
+        taken = time.time()
         try:
             if self._schedules.get(name) is not schedule:
                 raise Moved(f"{self.me.name} no longer checkpoints table {name!r}")
             checkpoint = _Checkpoint(
-                self.pool, self.calls, self.view.map, name, leaving, self.timeout
+                self.pool, self.calls, self.store, self.view.map, name, leaving, self.timeout
             )
             await checkpoint.take(schedule, f"{self._id:x}-{schedule.started}", taken)
         except ParamserverError as error:
-            schedule.error, schedule.failures = error.copy(), schedule.failures + 1
+            schedule.error = error.copy()
+            schedule.failures = schedule.failures + 1
             delay = POLL_INTERVAL * 2 ** min(schedule.failures - 1, 20)
             schedule.due = now() + min(delay, self.interval)
             level = logging.WARNING if schedule.is_failing else logging.DEBUG
             log.log(level, "cannot checkpoint table %s: %s", name, error)
         else:
-            schedule.succeeded, schedule.failures = schedule.started, 0
+            schedule.succeeded = schedule.started
+            schedule.failures = 0
             if leaving is not None:
                 schedule.saved = schedule.started
             schedule.due = started + self.interval
@@ -220,9 +228,13 @@ class TableCheckpointer:
         """Send the times of new checkpoints to the leader, at most once per second, until cancelled."""
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            if not self._unreported or (leader := self.leader()) is None:
+            if not self._unreported:
                 continue
-            tables, self._unreported = self._unreported, {}
+            leader = self.leader()
+            if leader is None:
+                continue
+            tables = self._unreported
+            self._unreported = {}
             message = ReportCheckpoints([(name, *rest) for name, rest in tables.items()])
             try:
                 await self.pool.request(leader, message, timeout=self.timeout)
@@ -238,12 +250,14 @@ class _Checkpoint:
         self,
         pool: ConnectionPool,
         calls: StorageCalls,
+        store: SliceStore,
         cluster_map: ClusterMap,
         name: str,
         leaving: PeerId | None,
         timeout: float,
     ) -> None:
         self._calls = calls
+        self._store = store
         self._name = name
         self._leaving = leaving
         self._primaries = Primaries(pool, cluster_map, name, timeout)
@@ -258,7 +272,9 @@ class _Checkpoint:
             writer: A unique ID for this checkpoint, which differs on each retry.
             started: The current Unix time.
         """
-        entry, primaries, run = self._entry, self._primaries, self._calls.run
+        entry = self._entry
+        primaries = self._primaries
+        run = self._calls.run
         assert entry.storage is not None
         stored = self._calls.log(entry.storage)
         owner = str(entry.attempt)
@@ -268,7 +284,12 @@ class _Checkpoint:
             if self._leaving is None:
                 await primaries.reserve()
             updates = await self._pin()
-            if previous is None or updates != [file.updates for file in previous.slices]:
+            shutdowns = self._shutdowns(max(updates))
+            if (
+                previous is None
+                or updates != [file.updates for file in previous.slices]
+                or (shutdowns and shutdowns != previous.shutdowns)
+            ):
                 files = await self._write(stored, schedule, max(updates))
                 manifest = Manifest(
                     table=self._name,
@@ -278,6 +299,7 @@ class _Checkpoint:
                     shards=len(primaries.replicas),
                     folder=self._id,
                     slices=tuple(files),
+                    shutdowns=shutdowns,
                 )
                 await run(stored.commit, position, manifest)
                 schedule.abandoned.clear()
@@ -289,6 +311,21 @@ class _Checkpoint:
                 await run(stored.abandon, [*schedule.abandoned])
             raise
         await primaries.end(self._id, self._leaving)
+
+    def _shutdowns(self, version: int) -> tuple[CleanShutdown, ...]:
+        """Return the table's recent clean shutdowns, including the current one at ``version``.
+
+        The result is empty unless this checkpoint saves a versioned table for a shutdown.
+        """
+        entry = self._entry
+        if self._leaving is None or entry.storage is None or not entry.spec.is_versioned:
+            return ()
+        table = self._store.tables.get(self._name)
+        if table is None or COMMIT_SLICE not in table.slices:
+            raise Moved(f"the first slice of table {self._name!r} has moved")
+        writer = table.slices[COMMIT_SLICE].vectors.owner or entry.storage.last_writer
+        shutdown = CleanShutdown(entry.attempt, version, writer)
+        return (*entry.storage.shutdowns, shutdown)[-MAX_SHUTDOWNS:]
 
     async def _pin(self) -> list[int]:
         """Pin the table's slices, and return their update counts.
@@ -303,14 +340,17 @@ class _Checkpoint:
         spec = self._entry.spec
         pin = partial(self._primaries.pin, self._id, leaving=self._leaving)
         versions = await pin()
-        (lowest, _), (highest, _) = min(versions), max(versions)
+        lowest, _ = min(versions)
+        highest, _ = max(versions)
         if spec.is_versioned:  # that version is published, so every slice has received it
             return [highest] * len(versions)
         may_catch_up = highest > lowest if spec.consistency == "bsp" else highest == lowest + 1
         if self._leaving is not None and may_catch_up:
             versions = await pin(catch_up=highest)
-        if can_pin_previous(spec) and max(versions)[1] == (step := min(versions)[1]) + 1:
-            versions = await pin(open_step=step)
+        if can_pin_previous(spec):
+            step = min(versions)[1]
+            if max(versions)[1] == step + 1:
+                versions = await pin(open_step=step)
         return [updates for updates, _ in versions]
 
     async def _write(

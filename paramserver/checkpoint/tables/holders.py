@@ -123,7 +123,9 @@ class HolderRecord:
             self._others = shards
 
     async def _write(self, me: Member, folders: list[str]) -> None:
-        now, storage, last = asyncio.get_running_loop().time(), self.calls.storage, self._written
+        now = asyncio.get_running_loop().time()
+        storage = self.calls.storage
+        last = self._written
         if last is not None and last.folders == folders and now < self._renew_at:
             return
         record = Holder(*me.id, me.address, folders, last.renewals + 1 if last else 0)

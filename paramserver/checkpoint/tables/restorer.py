@@ -97,7 +97,8 @@ class Restorer:
             NotReady, RequestFailed: No shard could delete them.
         """
         view = await self.leader.read_view()
-        entry, shards = view.map.tables.get(name), storage_shards(view)
+        entry = view.map.tables.get(name)
+        shards = storage_shards(view)
         if entry is None or entry.attempt != attempt or entry.storage is None:
             return
         if not shards:
@@ -129,7 +130,9 @@ class Restorer:
                     self._say([f"cannot restore tables: {error}"])
                 await asyncio.sleep(POLL_INTERVAL if self.view.map.restored else POLL_INTERVAL / 4)
             else:
-                self._silent_since, self._waiting, self._said = {}, None, []
+                self._silent_since = {}
+                self._waiting = None
+                self._said = []
                 await self.coordinator.changes.until(
                     lambda: self.leader.leads and bool(self._shards()), POLL_INTERVAL
                 )
@@ -149,7 +152,8 @@ class Restorer:
         shards = sorted(self._shards().values(), key=lambda shard: shard.address)
         conflicts = storage_conflicts(before, {shard.name: shard.storage for shard in shards})
         if conflicts or not shards or (before.restored == shards[0].storage and not absent):
-            self._waiting, self._silent_since = None, {}
+            self._waiting = None
+            self._silent_since = {}
             self._say(conflicts)
             return
         self._turn += 1
@@ -213,7 +217,8 @@ class Restorer:
 
         The shards that have joined so far may not have enough memory for the tables.
         """
-        shards, wanted = self._shards(), max((t.shards for t in tables.values()), default=0)
+        shards = self._shards()
+        wanted = max((t.shards for t in tables.values()), default=0)
         if len(shards) >= wanted:
             return False
         delay = self.config.restore_delay
@@ -227,8 +232,12 @@ class Restorer:
         return {member.id for member in self.coordinator.members.current.values()}
 
     async def _gone(self, shards: Iterable[Member], holders: Iterable[Holder]) -> set[Member]:
-        """Return those of ``shards`` that are gone for good. A renewed record is a heartbeat."""
-        now, registered = self._awake.read(self._now()), self._registered()
+        """Return the unregistered ``shards`` that have exited, or have been silent for too long.
+
+        A shard is not silent as long as it renews its record among the ``holders`` in the storage.
+        """
+        now = self._awake.read(self._now())
+        registered = self._registered()
         renewals = {holder.member: holder.renewals for holder in holders}
         keys = [(shard, renewals.get(shard)) for shard in shards if shard.id not in registered]
         since = self._silent_since = {key: self._silent_since.get(key, now) for key in keys}

@@ -206,11 +206,14 @@ class Documents:
         try:
             content = self._reader.decode(data)
             check_version(content)
-            value, request = content["value"], str(content["request"])
+            value = content["value"]
+            request = str(content["request"])
         except InvalidDocument as error:
-            value, request = InvalidDocument(str(error)), ""
+            value = InvalidDocument(str(error))
+            request = ""
         except KeyError as error:
-            value, request = InvalidDocument(f"missing key {error}"), ""
+            value = InvalidDocument(f"missing key {error}")
+            request = ""
         return Document(value, stat.version, request, stat.mzxid)
 
     async def _find_outcome(

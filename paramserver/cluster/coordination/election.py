@@ -267,7 +267,8 @@ class Election:
 
     async def _refresh(self) -> None:
         await self._parents.ensure()
-        own_node, denial = await self._find_own_node(), ""
+        own_node = await self._find_own_node()
+        denial = ""
         if self._candidate_data is not None and (
             own_node is None or own_node.data != self._candidate_data
         ):
@@ -398,7 +399,8 @@ class Election:
             self.changes.notify()
 
     def _holds(self, czxid: int) -> bool:
-        held, session = self._held, self._store.session
+        held = self._held
+        session = self._store.session
         return (
             held is not None
             and held[0].czxid == czxid

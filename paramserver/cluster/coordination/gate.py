@@ -62,7 +62,9 @@ class SessionGate:
     refusal: str | None = None
 
     async def __call__(self, link: StoreLink, caller: Caller, timeout: float) -> None:
-        """Return at once if this peer may use the session; otherwise hold it for the peer's notice.
+        """Check that this peer may join the cluster with a new session, and block while it may not.
+
+        Meanwhile, the session only holds a notice that tells the cluster why the peer is refused.
 
         Args:
             link: The connection to the store.
@@ -88,7 +90,8 @@ class SessionGate:
                 return await link.request(GetNode(caller=caller, path=path), timeout=timeout)
             return None
 
-        own, node = self.members.own_info, await read(self.layout.map)
+        own = self.members.own_info
+        node = await read(self.layout.map)
         member = await read(self.layout.member(own.name)) if own is not None else None
         owner = member.stat.owner if member is not None else 0
         name_taken = owner not in (0, self.session.id, *self.session.past)
@@ -99,7 +102,10 @@ class SessionGate:
     async def _leave_notice(
         self, link: StoreLink, caller: Caller, timeout: float, reason: str
     ) -> None:
-        """Create this peer's notice unless it exists. A member may have the same name as this peer."""
+        """Create an ephemeral znode that tells the cluster why this peer is refused, unless it exists.
+
+        The znode is named after the session, because a member may have the same name as this peer.
+        """
         if (own := self.members.own_info) is not None:
             data = encode(replace(own, refusal=reason).dump())
             create = Create(self.layout.member(f"refused-{caller.session:x}"), data, ephemeral=True)

@@ -62,7 +62,8 @@ class ParentNodes:
             Unavailable, SessionExpired: The connection to the store was lost.
         """
         async with self._lock:
-            session, layout = self._store.session.id, self._layout
+            session = self._store.session.id
+            layout = self._layout
             if self._session == session:
                 return
             folders = layout.members, layout.election, layout.configs, layout.outcomes

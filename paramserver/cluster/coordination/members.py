@@ -241,7 +241,8 @@ class Members:
 
     async def _refresh(self) -> None:
         await self._parents.ensure()
-        own_info, watches = self.own_info, self._watches
+        own_info = self.own_info
+        watches = self._watches
         if own_info is not None and not self._view_matches(own_info):  # view may be stale
             self._nodes[own_info.name] = await self._read(own_info.name) or _Node(0, None)
         watches.arm(self._layout.members, "children")
@@ -270,7 +271,8 @@ class Members:
             watches.disarm(f"{self._layout.members}/{name}", "data")
         # Clear last, so that all reads are repeated if one fails.
         self._dirty.clear()
-        self._nodes, watches.peers = nodes, len(nodes)
+        self._nodes = nodes
+        watches.peers = len(nodes)
         if own_info is not None and not self._view_matches(own_info):
             watches.invalidate()
         self._reader.report(
@@ -351,7 +353,8 @@ class Members:
         The result is whether that succeeded and, if not, the member that currently has the name, if
         known.
         """
-        store, path = self._store, self._layout.member(info.name)
+        store = self._store
+        path = self._layout.member(info.name)
         session = store.session.id
         data = encode({**info.dump(), "request": uuid.uuid4().hex})
         # Set the watch first, so that a deletion during the attempt is not missed.

@@ -65,16 +65,22 @@ def schedule_runs(view: LeaderView) -> ClusterMap:
         if ahead is not None:
             reason = f"run {ahead}, which is ahead in the queue"
         elif len(demands) >= MAX_ACTIVE_RUNS:
-            reason, barrier = f"one of the {MAX_ACTIVE_RUNS} active runs to end", name
-        elif memory := _missing_memory(view, placed := _place(view, view.map, spec), spec):
-            reason, barrier = f"another run to free {memory}", name
-        elif _keeps_minimums(wanted := {**demands, name: demand}, shares, new := allocate(wanted)):
-            return _with_shares(view, placed, wanted, new)
+            reason = f"one of the {MAX_ACTIVE_RUNS} active runs to end"
+            barrier = name
         else:
-            needed = describe_shortfall(
-                {"worker": (spec.min_workers, _spare(wanted, shares, name))}
-            )
-            reason = f"{needed or 'workers'}: other runs need the rest"
+            placed = _place(view, view.map, spec)
+            memory = _missing_memory(view, placed, spec)
+            if memory:
+                reason = f"another run to free {memory}"
+                barrier = name
+            else:
+                wanted = {**demands, name: demand}
+                new_shares = allocate(wanted)
+                if _keeps_minimums(wanted, shares, new_shares):
+                    return _with_shares(view, placed, wanted, new_shares)
+                available = _spare(wanted, shares, name)
+                needed = describe_shortfall({"worker": (spec.min_workers, available)})
+                reason = f"{needed or 'workers'}: other runs need the rest"
         reserved_by = dict.fromkeys(demand.candidates, name) | reserved_by
         queue.append(QueuedRun(name=name, waits_for=reason, behind_others=True))
     updated = _with_shares(view, view.map, demands, shares)
@@ -116,7 +122,8 @@ def avoided_shards(view: LeaderView, cluster_map: ClusterMap) -> dict[str, froze
     These are the shards outside the preferred placement group, unless that group lacks memory, or
     hosts for the table's replicas. A table with rows uses all shards, because it may grow to any size.
     """
-    shards, tables = available_shards(view), cluster_map.tables
+    shards = available_shards(view)
+    tables = cluster_map.tables
     outside = _hosts_outside_preferred_group(view)
     avoided = frozenset(shard for shard in shards if shard.host in outside)
     others = [shard for shard in shards if shard not in avoided]
@@ -136,7 +143,7 @@ def avoided_shards(view: LeaderView, cluster_map: ClusterMap) -> dict[str, froze
 
 
 def fits_on(view: LeaderView, cluster_map: ClusterMap, shards: Sequence[Member]) -> bool:
-    """Return True if ``shards``, which are at least one, have the memory for all tables of a map."""
+    """Return True if ``shards`` have the memory for all tables of a map. Pass at least one shard."""
     hosts = len({shard.host for shard in shards})
     needed = sum(_most_bytes(view, cluster_map, name, hosts) for name in cluster_map.tables)
     limits = (view.present[shard.name].memory for shard in shards)
@@ -160,7 +167,8 @@ def _hosts_outside_preferred_group(view: LeaderView) -> set[str]:
     shards = [peer for _, peer in sorted(view.present.items()) if "shard" in peer.roles]
     groups = {peer.member.host: "" for peer in shards}
     groups |= {peer.member.host: peer.placement_group for peer in shards if peer.placement_group}
-    sizes, held = Counter(groups.values()), Counter[str | None]()
+    sizes = Counter(groups.values())
+    held = Counter[str | None]()
     if len(sizes) < 2:
         return set()
     for name, entry in view.map.tables.items():
@@ -221,7 +229,8 @@ def place_table(
 
 def _is_paused(view: LeaderView, spec: RunSpec) -> bool:
     """Return True if an active run is paused because its driver, which saves its results, is gone."""
-    if spec.pause_timeout is None or (run := view.map.runs.get(spec.name)) is None:
+    run = view.map.runs.get(spec.name)
+    if spec.pause_timeout is None or run is None:
         return False
     return not is_registered(view, spec.driver) and (view.quiesced or run.paused)
 
@@ -238,14 +247,18 @@ def _current_demand(view: LeaderView, run: RunEntry) -> Demand:
 
     The run's minimum and maximum are unknown, so it asks for exactly the workers that it has.
     """
-    candidates, held = ((), ()) if run.paused else _candidates_and_held(view, run)
+    candidates: Sequence[str] = ()
+    held: Sequence[str] = ()
+    if not run.paused:
+        candidates, held = _candidates_and_held(view, run)
     return Demand(candidates, len(held), None if run.workers is None else len(held), held)
 
 
 def _candidates_and_held(
     view: LeaderView, spec: RunSpec | RunEntry
 ) -> tuple[Sequence[str], Sequence[str]]:
-    candidates, run = workers_for(view, spec), view.map.runs.get(spec.name)
+    candidates = workers_for(view, spec)
+    run = view.map.runs.get(spec.name)
     held: Sequence[str] = ()
     if run is not None:
         held = candidates if run.workers is None else run.workers
@@ -291,7 +304,8 @@ def _place(view: LeaderView, cluster_map: ClusterMap, spec: RunSpec) -> ClusterM
 
 def _missing_memory(view: LeaderView, placed: ClusterMap, spec: RunSpec) -> str | None:
     """Describe the first shard that lacks memory for a run in the map ``placed``, or return None."""
-    total, own = Counter[Member](), Counter[Member]()
+    total = Counter[Member]()
+    own = Counter[Member]()
     for name, entry in placed.tables.items():
         on_primaries = _primary_bytes(view, placed, name)
         for chain in placed.chains_of(name):

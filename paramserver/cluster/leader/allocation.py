@@ -85,7 +85,8 @@ def _improving_path(
     for taker in sorted(demands, key=claim):
         if len(groups[taker]) == demands[taker].maximum:
             continue
-        paths, reached = {taker: [taker]}, [taker]
+        paths = {taker: [taker]}
+        reached = [taker]
         for run in reached:  # breadth first, because each step of a path moves a worker
             if run not in givers:
                 givers[run] = [

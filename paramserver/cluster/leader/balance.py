@@ -43,7 +43,8 @@ def next_move(layout: Layout, hosts: Sequence[str], limit: int) -> Move | None:
         limit: The maximum number of slices to move.
     """
     layout = merge(layout)
-    primaries, held = [0] * len(hosts), [0] * len(hosts)
+    primaries = [0] * len(hosts)
+    held = [0] * len(hosts)
     for slices, chain in layout:
         primaries[chain[0]] += slices
         for shard in chain:
@@ -77,7 +78,8 @@ def _best_move(layout: Layout, counts: Sequence[int], options: Options, limit: i
     """Return the move that evens out ``counts``, the slices per shard, at the lowest cost."""
     if max(counts) - min(counts) < 2:
         return None
-    low, high = sum(counts) // len(counts), -(-sum(counts) // len(counts))
+    low = sum(counts) // len(counts)
+    high = -(-sum(counts) // len(counts))
     emptiest = sorted(range(len(counts)), key=counts.__getitem__)
     ranked: list[tuple[tuple[int, ...], Move]] = []
     start = 0
@@ -87,7 +89,8 @@ def _best_move(layout: Layout, counts: Sequence[int], options: Options, limit: i
         outsider = next(([s] for s in emptiest if s not in chain and any(options(chain, s))), [])
         for receiver in dict.fromkeys((*chain, *before, *after, *outsider)):
             for donor, target in options(chain, receiver):
-                has, gets = counts[donor], counts[receiver]
+                has = counts[donor]
+                gets = counts[receiver]
                 if has - gets < 2:
                     continue
                 spare = next((has - share for share in (high, low) if has > share), slices)

@@ -58,8 +58,10 @@ def decide(view: LeaderView) -> Decision:
         if view.map.recovering:
             steps = [_end_recovery, _flag_lost_runs, place_reducers, schedule_runs]
         for step in steps:
-            if decision.map is None and (changed := step(view)) is not view.map:
-                decision.map = changed
+            if decision.map is None:
+                changed = step(view)
+                if changed is not view.map:
+                    decision.map = changed
     needed = {*view.runs, *view.invalid_runs, *view.runs_in_doubt}
     decision.expired_outcomes = sorted(view.outcomes - needed | view.stale_outcomes)
     for name, reason in view.invalid_runs.items():
@@ -150,7 +152,8 @@ def drop_table(view: LeaderView, name: str, attempt: int) -> ClusterMap:
     Raises:
         Rejected: The table holds the model of an active run.
     """
-    entry, run = view.map.tables.get(name), view.map.run_of(name)
+    entry = view.map.tables.get(name)
+    run = view.map.run_of(name)
     if entry is None or entry.attempt != attempt:
         return view.map
     if run is not None:
@@ -164,7 +167,8 @@ def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
         return "sparse rows" if existing.rows else "dense weights, not sparse rows"
     if existing.is_versioned != requested.is_versioned:
         return f"versioned={existing.is_versioned}, not {requested.is_versioned}"
-    old, new = _flatten_spec(existing), _flatten_spec(requested)
+    old = _flatten_spec(existing)
+    new = _flatten_spec(requested)
     diffs = [
         f"{key} {old.get(key, 'none')!s:.50}, not {new.get(key, 'none')!s:.50}"
         for key in old | new
@@ -175,7 +179,7 @@ def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
 
 def _flatten_spec(spec: TableSpec) -> dict[str, object]:
     """Flatten a table spec, its optimizer settings, array shapes and sparse tables into one dict."""
-    values = spec.model_dump(mode="json", exclude={"size", "shapes"})
+    values = spec.model_dump(mode="json", exclude={"size", "shapes", "dtypes"})
     optimizer = {f"optimizer.{key}": value for key, value in values.pop("optimizer").items()}
     rows: dict[str, object] = {}
     for name, table in values.pop("rows").items():
@@ -184,13 +188,16 @@ def _flatten_spec(spec: TableSpec) -> dict[str, object]:
     arrays = {
         f"shape of {path}" if path else "shape": [*shape] for path, shape in spec.arrays.items()
     }
+    if spec.is_versioned:
+        values |= {f"dtype of {one.path or 'the array'}": one.dtype for one in spec.layout}
     return {**arrays, **rows, **values, **optimizer}
 
 
 def _end_run(view: LeaderView) -> Decision:
     """Return the decision to remove the first active run that is over, or an empty decision."""
     for run in view.map.runs.values():
-        if (decision := _check_run(view, run)).map is not None:
+        decision = _check_run(view, run)
+        if decision.map is not None:
             return decision
     return Decision()
 

@@ -80,11 +80,13 @@ def with_checkpoints(
 
     Each item of ``times`` has a table's name, its attempt, and the Unix time of its newest checkpoint.
     """
-    changed = {
-        name: entry.storage.model_copy(update={"checkpointed": time, "restoring": None})
-        for name, attempt, time in times
-        if (entry := cluster_map.tables.get(name)) and entry.storage and entry.attempt == attempt
-    }
+    changed = {}
+    for name, attempt, time in times:
+        entry = cluster_map.tables.get(name)
+        if entry and entry.storage and entry.attempt == attempt:
+            changed[name] = entry.storage.model_copy(
+                update={"checkpointed": time, "restoring": None}
+            )
     return _with_storage(cluster_map, changed).revised() if changed else cluster_map
 
 
@@ -179,13 +181,15 @@ def restore_tables(
     Raises:
         NotReady: The cluster has changed, so the storage must be listed again.
     """
-    cluster_map, shards = view.map, storage_shards(view)
+    cluster_map = view.map
+    shards = storage_shards(view)
     if not _all_shards_have(view, identity):
         raise NotReady("a shard with another storage has joined")
     registered = [peer.member.id for peer in view.present.values()]
     absent = {name for name, _ in absent_chains(cluster_map, registered)}
     for name, table in tables.items():
-        old, entry = before.tables.get(name), cluster_map.tables.get(name)
+        old = before.tables.get(name)
+        entry = cluster_map.tables.get(name)
         is_same = (old and old.attempt) == (entry and entry.attempt)
         is_lost = entry is None or (name in absent and not cluster_map.recovering)
         if not shards or not is_same or not is_lost:
@@ -201,6 +205,7 @@ def restore_tables(
             segment=segment,
             checkpointed=table.time,
             restoring=table.manifest,
+            shutdowns=table.shutdowns,
         )
         cluster_map = _with_storage(cluster_map, {name: storage})
     if complete and cluster_map.restored != identity:

@@ -56,7 +56,8 @@ def repair_chains(view: LeaderView) -> ClusterMap:
         connected = tuple(peer for peer in members if peer.id not in view.cut_off)
         if not all(peer.id in view.unconfirmed for peer in connected):
             members = connected
-        joining, behind = chain.joining, _behind_broken_link(view, members[-1], shards)
+        joining = chain.joining
+        behind = _behind_broken_link(view, members[-1], shards)
         if joining is not None and (joining in leaving or is_unavailable(view, joining)):
             joining = None
         if joining in behind:
@@ -107,10 +108,12 @@ def remove_unreachable(
             Commits are not blocked in that case, so a joining replica stays unless another shard is
             eligible.
     """
-    load, avoided_by = _slice_counts(view.map), _avoided_by_owner(view)
+    load = _slice_counts(view.map)
+    avoided_by = _avoided_by_owner(view)
 
     def remove(chain: Chain) -> Chain:
-        order, joining = [peer.id for peer in chain.all_members], chain.joining
+        order = [peer.id for peer in chain.all_members]
+        joining = chain.joining
         if chain.owner not in owners or chain.chain_version > revision:
             return chain
         if (sender, successor) not in pairwise(order):
@@ -278,7 +281,8 @@ def _replacements(
     A replacement must be on a host that the chain does not use yet, and must not be one of the
     `_last_resorts`.
     """
-    used_hosts, unfit = {peer.host for peer in members}, _last_resorts(view, members, avoided)
+    used_hosts = {peer.host for peer in members}
+    unfit = _last_resorts(view, members, avoided)
     return [s for s in shards if s not in unfit and s.host not in used_hosts]
 
 

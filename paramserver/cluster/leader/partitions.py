@@ -69,10 +69,10 @@ def hidden_from(view: LeaderView, leader_host: str) -> set[PeerId]:
 
 
 def _reported_links(view: LeaderView, leader_host: str) -> list[tuple[Member, Member]]:
-    """Return each peer with each shard that it cannot connect to.
+    """Return the (peer, shard) pairs in which the peer reports that it cannot connect to the shard.
 
-    A shard that the leader cannot reach is out of use anyway, so its links are left out. The exception
-    is its report about the leader's host, which may be the one that should give way.
+    A shard that the leader cannot reach is out of use anyway, so its links are left out. Its reports
+    about the leader's own host do count, because that host may be the faulty one.
     """
 
     def has_failed(peer: Registration) -> bool:
@@ -90,7 +90,9 @@ def _reported_links(view: LeaderView, leader_host: str) -> list[tuple[Member, Me
 def _losers(
     view: LeaderView, others: Mapping[Member, Collection[Member]], needed: Collection[Member]
 ) -> set[Member]:
-    """Return peers without which no broken link remains. ``others`` has each peer's broken links.
+    """Choose the peers to stop using, so that all remaining peers can reach each other.
+
+    ``others`` maps each peer to the peers with which it has a broken link.
 
     A peer stays unless it has a broken link to one that stays and ranks higher. In order of importance,
     a peer ranks higher if:

@@ -47,7 +47,8 @@ class RecoveryTimer:
     def awaited_peers(self, view: LeaderView, now: float) -> frozenset[tuple[str, int]]:
         """Update the timers, and return the missing peers still within a run's recovery timeout."""
         now = self._awake.read(now)
-        previous, self._missing_since = self._missing_since, {}
+        previous = self._missing_since
+        self._missing_since = {}
         if not view.quiesced:
             return frozenset()
         for run, spec in view.runs.items():

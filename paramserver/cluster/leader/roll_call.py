@@ -36,7 +36,9 @@ class RollCall:
     """
 
     def __init__(self, pool: ConnectionPool, timeout: float, clock: Clock) -> None:
-        self._pool, self._timeout, self._clock = pool, timeout, clock
+        self._pool = pool
+        self._timeout = timeout
+        self._clock = clock
         self._awake = PauseAwareClock(clock(), MAX_POLL_GAP)
         self._since: dict[PeerId | None, float] = {}  # None stands for the storage
         self._heard: set[PeerId] = set()
@@ -58,7 +60,9 @@ class RollCall:
         """
         now = self._awake.read(self._clock())
         if not cluster_map.recovering:
-            self._since, self._heard, self._logged = {}, set(), set()
+            self._since = {}
+            self._heard = set()
+            self._logged = set()
             return False
         if awaits_storage and now - self._since.setdefault(None, now) < self._timeout:
             return False

@@ -165,7 +165,8 @@ class Leader:
 
         A leader that is recovering the map waits for this call, because the saved map may be newer.
         """
-        self._storage_map, self._has_consulted_storage = saved, True
+        self._storage_map = saved
+        self._has_consulted_storage = True
         if self.view.map.recovering:
             self.wake()
 
@@ -204,7 +205,9 @@ class Leader:
                 return  # the member list is not loaded yet
             view, version = await self._read_view()
             self.last_view = view
-            if await self._step_down_if_partitioned(view) or await self._yield_to_shards(view):
+            if await self._step_down_if_partitioned(view):
+                return
+            if await self._yield_to_shards(view):
                 return
             await self._withdraw_orphaned_runs(view)
             decision = decide(view)
@@ -429,21 +432,7 @@ class Leader:
             if (map_lost or run.config_lost) and name in runs and run.supersedes(runs[name]):
                 del runs[name]  # from a backup: the current configuration is lost
         ended, stale_outcomes = await self._outcomes({**current.runs, **runs})
-        present = {
-            info.name: Registration(
-                Member(name=info.name, incarnation=info.incarnation, address=info.address),
-                tuple(info.roles),
-                info.leaving,
-                WorkerScope(info.task, info.run),
-                info.declined,
-                info.memory,
-                storage=info.storage,
-                placement_group=info.placement_group,
-                driver=info.driver,
-                unreachable=info.unreachable,
-            )
-            for info in self.coordinator.members.current.values()
-        }
+        present = self._registrations()
         awaits_storage = not self._has_consulted_storage and any(
             p.storage for p in present.values()
         )
@@ -473,23 +462,49 @@ class Leader:
             max_map_bytes=MAX_TABLES_BYTES,
             broken_links=self._broken_links.current(self._members_by_id(), self.clock()),
         )
-        view, now = with_cut_off_shards(view, self._host), self.clock()
+        view = with_cut_off_shards(view, self._host)
+        now = self.clock()
         awaited = self._timer.awaited_peers(view, now)
-        pausing = {spec.driver: spec for spec in runs.values() if spec.pause_timeout is not None}
-        for peer in sorted(awaited - self._awaited):
-            if (spec := pausing.get(peer)) is not None:
-                text = "run %s is paused: its driver %s is gone; keeping its state for %g s"
-                log.warning(text, spec.name, peer[0], spec.pause_timeout)
-            else:
-                log.warning(
-                    "%s is unresponsive: waiting for up to cluster.recovery_timeout", peer[0]
-                )
+        self._warn_of_absent_peers(awaited - self._awaited, runs.values())
         self._awaited = awaited
         view = replace(view, awaited=awaited, abandoned=self._timer.abandoned_runs(view, now))
         preemptible = [run for run in view.map.runs if self._may_preempt(view, run)]
         finished = [run for run in preemptible if await self._has_finished(view.map, run)]
         view = replace(view, finished=frozenset(finished))
         return view, version
+
+    def _registrations(self) -> dict[str, Registration]:
+        """Return what each member has registered with the coordinator, by the member's name."""
+        return {
+            info.name: Registration(
+                Member(name=info.name, incarnation=info.incarnation, address=info.address),
+                tuple(info.roles),
+                info.leaving,
+                WorkerScope(info.task, info.run),
+                info.declined,
+                info.memory,
+                storage=info.storage,
+                placement_group=info.placement_group,
+                driver=info.driver,
+                unreachable=info.unreachable,
+            )
+            for info in self.coordinator.members.current.values()
+        }
+
+    def _warn_of_absent_peers(
+        self, peers: Collection[tuple[str, int]], runs: Collection[RunSpec]
+    ) -> None:
+        """Log that the leader has begun to wait for ``peers``, which may be drivers of ``runs``."""
+        pausing = {spec.driver: spec for spec in runs if spec.pause_timeout is not None}
+        for peer in sorted(peers):
+            spec = pausing.get(peer)
+            if spec is not None:
+                text = "run %s is paused: its driver %s is gone; keeping its state for %g s"
+                log.warning(text, spec.name, peer[0], spec.pause_timeout)
+            else:
+                log.warning(
+                    "%s is unresponsive: waiting for up to cluster.recovery_timeout", peer[0]
+                )
 
     async def _read_map(self) -> tuple[ClusterMap, bool, int]:
         """Return the cluster map, whether it had to be recovered, and its znode's version.
@@ -514,16 +529,21 @@ class Leader:
         """
         term = await self._await_probes()
         # Before the read, so that a map which has been stored meanwhile does not look lost.
-        last, own, replies = self._last_stored, self.view.map, dict(self.detector.replies)
+        last = self._last_stored
+        own = self.view.map
+        replies = dict(self.detector.replies)
         document = await self.coordinator.records.map_document()
-        if (reason := self.stored.refusal(document)) is not None:
+        reason = self.stored.refusal(document)
+        if reason is not None:
             raise Fenced(f"this peer cannot lead, because {reason}")
-        current = stored = self.stored.read(document)
+        stored = self.stored.read(document)
+        current = stored
         if needs_merge(last, stored):
             # A leader that has read the map in its current term has not missed any change since.
             current = merged(stored, last, is_latest=term == self._stored_term)
         else:
-            self._last_stored, self._stored_term = stored, term
+            self._last_stored = stored
+            self._stored_term = term
         if needs_merge(own, current, self.detector.me):
             current = merged(current, own)
         current = await self._with_members_maps(current, replies)
@@ -532,31 +552,44 @@ class Leader:
             if is_related(saved, current) and needs_merge(saved, current):
                 current = merged(current, saved)
         version = document.version if document is not None else ABSENT
-        return current if current.revision else initial_map(), current is not stored, version
+        was_recovered = current is not stored
+        if not current.revision:
+            current = initial_map()
+        return current, was_recovered, version
 
     async def _await_probes(self) -> Term | None:
-        """Wait for a new term's first round of probes, or for those of new shards; return the term."""
-        detector, term = self.detector, self.coordinator.election.term
+        """Wait briefly for the replies to outstanding probes, and return this leader's term.
+
+        A newly elected leader waits for all members. After that, it waits only for shards that have
+        just joined.
+        """
+        detector = self.detector
+        term = self.coordinator.election.term
         shards = {peer for peer, info in self._members_by_id().items() if "shard" in info.roles}
+        new = shards - self._probed_shards - {detector.me}
         if term != self._probed_term:
             await detector.changes.until(lambda: detector.has_probed_all, PROBE_INTERVAL)
-        elif new := shards - self._probed_shards - {detector.me}:
+        elif new:
             await detector.changes.until(lambda: new <= detector.replies.keys(), PROBE_INTERVAL)
-        self._probed_term, self._probed_shards = term, shards
+        self._probed_term = term
+        self._probed_shards = shards
         return term
 
     async def _with_members_maps(
         self, current: ClusterMap, replies: Mapping[PeerId, ProbeReply]
     ) -> ClusterMap:
-        """Merge the maps that members have reported in ``replies``, and record who is checked."""
+        """Return ``current`` merged with the maps of the members whose ``replies`` show newer changes.
+
+        The method also records the members whose maps are now accounted for.
+        """
         members = self._members_by_id()
         checked = {self.detector.me, *self._checked, *replies} & members.keys()
         ahead = [
             p for p, r in replies.items() if p in members and not current.has_seen(r.map_version)
         ]
-        fetched = (
-            await asyncio.gather(*(self._fetch_map(members[p]) for p in ahead)) if ahead else []
-        )
+        fetched = []
+        if ahead:
+            fetched = await asyncio.gather(*(self._fetch_map(members[peer]) for peer in ahead))
         for peer, held in zip(ahead, fetched, strict=True):
             if not held.revision or refusal(held, current, peer) is not None:
                 checked.discard(peer)
@@ -568,11 +601,11 @@ class Leader:
     async def _saved_maps(self) -> list[ClusterMap]:
         """Return the copies of the map from the coordinator's disk and from the storage."""
         document = await self.coordinator.records.saved_map_document()
-        copies = document.parse(read_map) if document is not None else None, self._storage_map
-        return [copy for copy in copies if isinstance(copy, ClusterMap)]
+        from_disk = document.parse(read_map) if document is not None else None
+        return [copy for copy in (from_disk, self._storage_map) if isinstance(copy, ClusterMap)]
 
     def _heard(self, cluster_map: ClusterMap) -> set[PeerId]:
-        """Return the members that are known to have no map which ``cluster_map`` has not seen."""
+        """Return the members that confirm a recovering map, because they know no newer changes."""
         if not cluster_map.recovering:
             return set()
         replies = self.detector.replies.items()
@@ -598,13 +631,12 @@ class Leader:
             for name, reason in self._specs.invalid_runs.items()
         }
         records.report("the leader", problems)
-        stale_outcomes = frozenset(
-            name
-            for name, spec in runs.items()
-            if isinstance(outcome := outcomes.get(name), dict)
-            and outcome.get("attempt", spec.attempt) != spec.attempt
-        )
-        return frozenset(outcomes.keys() - unreadable.keys() - stale_outcomes), stale_outcomes
+        stale = set()
+        for name, spec in runs.items():
+            outcome = outcomes.get(name)
+            if isinstance(outcome, dict) and outcome.get("attempt", spec.attempt) != spec.attempt:
+                stale.add(name)
+        return frozenset(outcomes.keys() - unreadable.keys() - stale), frozenset(stale)
 
     def _may_preempt(self, view: LeaderView, run: str) -> bool:
         """Return True if the leader may remove ``run`` once it has finished, to admit a queued run.
@@ -612,7 +644,8 @@ class Leader:
         This requires that a run is waiting for resources, that the driver of ``run`` is gone, and that
         its scheduler is reachable.
         """
-        scheduler, spec = view.map.scheduler(run), view.runs.get(run)
+        scheduler = view.map.scheduler(run)
+        spec = view.runs.get(run)
         if scheduler is None or scheduler.id in view.unreachable:
             return False
         return view.has_backlog and spec is not None and not is_registered(view, spec.driver)
@@ -645,7 +678,8 @@ class Leader:
         if view.map_lost:
             self._has_consulted_storage = False
             log.warning("the coordinator had lost the cluster map: recovered it from the peers")
-        self._last_stored, self._last_written = cluster_map, cluster_map.version
+        self._last_stored = cluster_map
+        self._last_written = cluster_map.version
         self.wake()
         return cluster_map
 

@@ -42,7 +42,10 @@ def vacate_hosts(view: LeaderView) -> ClusterMap:
 
 
 def _with_run(view: LeaderView, run: RunEntry) -> ClusterMap:
-    """Return the cluster map with the entry ``run``, which vacates as many spare hosts as it can."""
+    """Return the cluster map with a run's entry replaced by ``run``.
+
+    The entry's ``vacated_hosts`` become as many of its spare hosts as the run can do without.
+    """
     vacated = run.spare_hosts
     while vacated and not _can_vacate(view, run, vacated):
         vacated = vacated[1:]

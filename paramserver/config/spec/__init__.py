@@ -9,6 +9,7 @@ slices, schedules and order of sums. The optimizers themselves run in `paramserv
     metrics      the names of metrics, and how many a run reports
     rates        learning rate and momentum schedules
     shapes       the shapes of the arrays in a dense table
+    dtypes       how a versioned table packs arrays of different dtypes
     slicing      how a table is divided into slices
     window       the examples and microbatches of consecutive BSP steps
     reduction    the fixed order in which a step's microbatches are summed

@@ -170,7 +170,8 @@ def _parse_pairs(
     for pair in value:
         if not isinstance(pair, list | tuple) or len(pair) != 2:
             raise ValueError(f"must be a list of [update, {noun}] pairs; {pair!r} is not a pair")
-        update, item = to_scalar(pair[0]), pair[1]
+        update = to_scalar(pair[0])
+        item = pair[1]
         if not isinstance(update, int) or isinstance(update, bool) or update > MAX_SAFE_INTEGER:
             raise ValueError(f"an update must be an integer up to 2^53, not {update!r:.50}")
         pairs.append((update, parse(item)))

@@ -37,7 +37,8 @@ def subtrees(span: Span, microbatches: int) -> list[Span]:
         subtrees(Span(3, 7), 7)  # [Span(3, 4), Span(4, 7)]
         ```
     """
-    found, start = [], span.start
+    found = []
+    start = span.start
     while start < span.stop:
         size = start & -start or 1 << microbatches.bit_length()
         while min(start + size, microbatches) > span.stop:
@@ -90,7 +91,8 @@ class SumTree(Generic[T]):
 
         Call this before `add`, when `covers` is False, so that no microbatch is counted twice.
         """
-        removed, inside = [], range(subtree.start, subtree.stop)
+        removed = []
+        inside = range(subtree.start, subtree.stop)
         for start in inside if len(inside) < len(self.sums) else [*self.sums]:
             if start in inside and start in self.sums:
                 del self._stops[start]
@@ -109,7 +111,8 @@ class SumTree(Generic[T]):
         Returns:
             The key in `sums` of the sum that now includes ``value``.
         """
-        start, stop = subtree.start, subtree.stop
+        start = subtree.start
+        stop = subtree.stop
         size = 1 << (stop - start - 1).bit_length()
         while stop - start < microbatches:
             other = (start & -size) ^ size
@@ -118,7 +121,9 @@ class SumTree(Generic[T]):
                     break
                 sibling = self.sums.pop(other)
                 value = combine(value, sibling) if start < other else combine(sibling, value)
-                start, stop = min(start, other), max(stop, self._stops.pop(other))
+                start = min(start, other)
+                stop = max(stop, self._stops.pop(other))
             size *= 2
-        self.sums[start], self._stops[start] = value, stop
+        self.sums[start] = value
+        self._stops[start] = stop
         return start

@@ -259,7 +259,8 @@ def read_blocks(body: memoryview, shapes: Iterable[tuple[int, int]]) -> list[Row
     Raises:
         BadMessage: The body has another size, or a block's keys do not ascend.
     """
-    blocks, start = [], 0
+    blocks = []
+    start = 0
     for rows, columns in shapes:
         middle = start + rows * KEY_BYTES
         stop = middle + rows * columns * 4
@@ -311,7 +312,8 @@ def _stable_sort(keys: Keys) -> tuple[Keys, npt.NDArray[np.intp]]:
 def distinct_keys(ids: Ids) -> tuple[Keys, npt.NDArray[np.intp]]:
     """Return the ascending distinct keys of ids, int64 [n], and each id's position among them."""
     keys, order = _stable_sort(keys_of(ids))
-    starts, positions = _starts(keys), np.empty(len(keys), np.intp)
+    starts = _starts(keys)
+    positions = np.empty(len(keys), np.intp)
     if starts.all():
         positions[order] = np.arange(len(keys))
         return keys, positions
@@ -349,8 +351,10 @@ def add_blocks(left: RowBlock, right: RowBlock) -> RowBlock:
     order = keys.argsort(kind="stable")  # merges the two runs in linear time
     keys = keys.take(order)
     starts = _starts(keys)
-    firsts, repeats = np.flatnonzero(starts), np.flatnonzero(~starts)
-    sums, both = values.take(order.take(firsts), axis=0), repeats - np.arange(1, len(repeats) + 1)
+    firsts = np.flatnonzero(starts)
+    repeats = np.flatnonzero(~starts)
+    sums = values.take(order.take(firsts), axis=0)
+    both = repeats - np.arange(1, len(repeats) + 1)
     with np.errstate(all="ignore"):  # callers check the result
         put_rows(sums, both, sums.take(both, axis=0) + values.take(order.take(repeats), axis=0))
     return RowBlock(keys.take(firsts), sums)

@@ -76,7 +76,7 @@ class WorkerScope(NamedTuple):
 BATCH_NORM_EXAMPLES = 16
 """By default, a model with batch statistics has at least this many examples in a microbatch.
 
-Fewer cost accuracy; docs/concepts/spares.md has the measurements.
+The statistics of fewer examples are noisy enough to cost accuracy.
 """
 MAX_WEIGHT = 1e30
 """The largest weight, such as a number of tokens, that a microbatch may have in a weighted mean."""

@@ -57,8 +57,8 @@ def index_path(path: str, index: int) -> str:
     return f"{path}[{index}]"
 
 
-def check_shapes(shapes: object, size: int) -> None:
-    """Validate the shapes that a client requests for a table of ``size`` elements.
+def check_shapes(shapes: object, size: int | None) -> None:
+    """Validate the shapes that a client requests for a table of ``size`` elements, or of any size.
 
     Raises:
         ValueError: The shapes are malformed, too large as JSON, or do not add up to ``size``.
@@ -78,7 +78,7 @@ def check_shapes(shapes: object, size: int) -> None:
         ((duplicate, _),) = Counter(path for path, _ in arrays).most_common(1)
         raise ValueError(f"two arrays have the path {duplicate!r:.80}")
     total = sum(math.prod(shape) for shape in named.values())
-    if total != size:
+    if size is not None and total != size:
         raise ValueError(f"the arrays have {total} elements, not {size}")
 
 

@@ -22,9 +22,12 @@ finished a slice for another host. Both concern the last layers, so small slices
 Elsewhere they cost more CPU time than they save.
 """
 MIN_SPREAD_BYTES = 192 * 1024
-"""A smaller model is not spread over all hosts, because the requests would cost more than its bytes."""
+"""The size in bytes from which a model is spread over all hosts.
+
+For a smaller model, the additional requests would cost more than they save.
+"""
 BATCH_BYTES = 500_000
-"""The bytes up to which adjacent slices of a table that is cut for many hosts share a request."""
+"""The most bytes of adjacent slices that share a request, if a table is spread over many hosts."""
 MAX_SLICES = 4096
 MAX_MIXED_SLICE_BYTES = 16 * 1024 * 1024
 """The most bytes of dense weights in a slice that also has rows. It is larger than `MAX_SLICE_BYTES`
@@ -59,7 +62,8 @@ def slice_bounds(
     """
     if size <= 0:
         raise ValueError(f"a table needs at least one element, not {size}")
-    total, slices = size * ITEMSIZE, TARGET_SLICES
+    total = size * ITEMSIZE
+    slices = TARGET_SLICES
     while min_slice_bytes is None and slices > 1 and total < slices**2 * SLICE_OVERHEAD_BYTES:
         slices //= 2
     if multiple > 1:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from bisect import bisect_right
 from collections.abc import Mapping
@@ -13,6 +14,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import BaseModel, BeforeValidator, Field, ValidationError, model_validator
 
 from paramserver.base import Consistency
+from paramserver.config.spec.dtypes import PackedArray, packed_layout, packed_size
 from paramserver.config.spec.models import FrozenModel, format_spec_error
 from paramserver.config.spec.rates import (
     MAX_SAFE_INTEGER,
@@ -48,10 +50,10 @@ Limit = Annotated[float, Field(ge=1e-30, le=1e30)]
 MAX_PHASES = 100
 """The maximum number of phases of an optimizer, which is stored in every cluster map."""
 MAX_TABLE_MICROBATCHES = 65536
-MAX_EMPTY_ROWS_BYTES, EMPTY_STORE_BYTES = 256 << 20, 2048
-"""The most memory that a table's sparse tables may take while they are still empty, and the fixed
-overhead of one sparse table in one slice. Each also takes the space of one row in every slice.
-"""
+MAX_EMPTY_ROWS_BYTES = 256 << 20
+"""The most memory that a table's sparse tables may take while they are still empty."""
+EMPTY_STORE_BYTES = 2048
+"""The fixed overhead of one sparse table in one slice, in addition to the space of one row."""
 DEFAULT_DENSITY = 0.02
 RUN_TABLE_SUFFIX = "/model"
 """Appended to a run's name to form the name of its table."""
@@ -211,7 +213,8 @@ class Optimizer(Hyperparameters, FrozenModel):
         needs. A ``fixed_rate`` replaces the scheduled rate and its warm-up.
         """
         phase = self.phase_at(update) if self.phases else None
-        schedule, since = (self, update) if phase is None else (phase, update - phase.first)
+        schedule = self if phase is None else phase
+        since = update if phase is None else update - phase.first
         rate = fixed_rate
         if rate is None:
             rate = rate_at(schedule.learning_rate, since, schedule.warmup)
@@ -249,6 +252,8 @@ class TableSpec(FrozenModel):
             The optimizer skips them; the pushed values, times the push's scale, are subtracted
             instead. "mean" averages them like the weights.
         shapes: The shapes of the arrays that clients see; see `paramserver.config.spec.shapes`.
+        dtypes: In a versioned table, the dtype of each array in table order; by default float32.
+            ``size`` then counts words of four bytes; see `paramserver.config.spec.dtypes`.
         min_slice_bytes: The minimum size of a slice, from 4 KiB to 4 MiB; None means 500 kB or more.
             Smaller slices spread a small table over more shards.
         slice_multiple: The number of slices is a multiple of this, which a run chooses for its hosts.
@@ -265,6 +270,7 @@ class TableSpec(FrozenModel):
     combine: Combine = "update"
     state: Annotated[int, Field(ge=0)] = 0
     shapes: Any = None
+    dtypes: tuple[str, ...] = ()
     min_slice_bytes: Annotated[int, Field(ge=MIN_SLICE_BYTES, le=MAX_SLICE_BYTES)] | None = None
     slice_multiple: Annotated[int, Field(gt=0, le=MAX_SLICES)] = 1
     rows: dict[SparseTableName, RowsSpec] = Field(
@@ -308,6 +314,16 @@ class TableSpec(FrozenModel):
         """The shape of each array by its path, in table order."""
         return shapes_by_path(self.shapes, self.size)
 
+    @property
+    def elements(self) -> int:
+        """The number of elements in the arrays that clients see."""
+        return sum(map(math.prod, self.arrays.values())) if self.dtypes else self.size
+
+    @cached_property
+    def layout(self) -> list[PackedArray]:
+        """The dtype and the place of each array, in table order."""
+        return packed_layout(self.arrays, self.dtypes or ["float32"] * len(self.arrays))
+
     @model_validator(mode="after")
     def _check(self) -> TableSpec:
         if not self.size and not self.rows:
@@ -322,7 +338,9 @@ class TableSpec(FrozenModel):
             )
         if self.compression is not None and self.combine != "update":
             raise ValueError(f"combine={self.combine!r} cannot use compression")
-        check_shapes(self.shapes, self.size)
+        check_shapes(self.shapes, None if self.dtypes else self.size)
+        if self.dtypes and not (self.is_versioned and packed_size(self.layout) == self.size):
+            raise ValueError("dtypes require a versioned table whose size is that of its arrays")
         if self.state > self.size:
             raise ValueError(f"state ({self.state}) must not exceed size ({self.size})")
         if self.combine != "update" and self.consistency != "bsp":

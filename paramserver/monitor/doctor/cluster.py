@@ -92,7 +92,8 @@ async def check_cluster(
         stack.push_async_callback(pool.close)
         name, port, listener = await _listen(findings, network, cluster, join, members)
         stack.push_async_callback(listener.close, PROBE_TIMEOUT)
-        request, limit = DialBack(port, name), asyncio.Semaphore(MAX_CONCURRENT_TESTS)
+        request = DialBack(port, name)
+        limit = asyncio.Semaphore(MAX_CONCURRENT_TESTS)
         results = await asyncio.gather(*(_test(pool, one, request, limit) for one in members))
         _report_connections(findings, results, port)
         _report_name(findings, results, name)
@@ -120,7 +121,8 @@ async def _listen(
     def refuse(request: Request[object]) -> Response:
         raise Unsupported("this is `paramserver doctor`, which serves no requests")
 
-    host, remote = cluster.host, [one.address for one in members if not is_local(one.address)]
+    host = cluster.host
+    remote = [one.address for one in members if not is_local(one.address)]
     if is_loopback(host) and remote:
         host = "::" if remote[0].startswith("[") else "0.0.0.0"
     try:

@@ -21,7 +21,7 @@ from typing import IO, Any
 
 from paramserver.base import safe_path
 from paramserver.errors import NotReady
-from paramserver_kernels.operating_system import kill_group
+from paramserver.operating_system import kill_group
 
 MAX_SILENCE = 120
 """Seconds without a message after which a child terminates itself."""

@@ -24,7 +24,8 @@ from paramserver.monitor.doctor.checks.versions import OPTIONAL, REQUIRED, insta
 from paramserver.monitor.doctor.findings import Findings
 from paramserver_kernels.verify import TOLERANCE
 
-REPORT_FILE, FORMAT_VERSION = "paramserver-report.json", 1
+REPORT_FILE = "paramserver-report.json"
+FORMAT_VERSION = 1
 _PRIVATE = (
     r"(?:\S*[/\\]\S*)(?:(?: \S+){0,3} \S*[/\\]\S*)*",  # a path, even with a few spaces, or a URL
     r"\S+@\S+",
@@ -39,7 +40,8 @@ async def report_devices(device: str | None, output: Callable[[str], None]) -> i
 
     The arguments and the result are those of `run_checks`.
     """
-    findings, records = Findings(output), list[DeviceRecord]()
+    findings = Findings(output)
+    records = list[DeviceRecord]()
     output("Devices (with a cold kernel cache, each takes a few minutes)")
     await check_devices(findings, device, records)
     if device is not None and not records[0].device:  # a typo must not replace a good report
@@ -84,6 +86,9 @@ def redact(text: str) -> str:
 
 
 def _placeholder(private: re.Match[str]) -> str:
-    """Return "…", followed by the line and column if a compiler has named a kernel's source file."""
+    """Return the "…" that replaces a private path or address in the report.
+
+    The line and column after the path of a kernel's source file are kept.
+    """
     position = re.search(r"\.cl((?::\d+){1,2}:?)$", private[0])
     return f"…{position[1] if position else ''}"

@@ -90,7 +90,8 @@ class EventLog:
             # The clock may jump back.
             recent = 0 <= now - self._progress_time < progress_interval(run)
             if run["phase"] == "train" and run["steps"] != self._progress_step and not recent:
-                self._progress_time, self._progress_step = now, run["steps"]
+                self._progress_time = now
+                self._progress_step = run["steps"]
                 self._write({"kind": "progress"}, now)
         elif event["kind"] == "end":
             names = ("status", "error", "cause", "stopped_because", "seconds")
@@ -102,7 +103,8 @@ class EventLog:
             self._pending.append(event)
 
     def _write(self, event: Mapping[str, Any], timestamp: float) -> None:
-        self._last_time, run = timestamp, self._run
+        self._last_time = timestamp
+        run = self._run
         line = {
             "time": round(timestamp, 3),
             "kind": event["kind"],

@@ -38,7 +38,8 @@ class Mailbox:
                 events.append(event)
             else:
                 missed = event["missed"] if event["kind"] == "gap" else 1
-                if (last := events[-1])["kind"] == "gap":
+                last = events[-1]
+                if last["kind"] == "gap":
                     missed += last["missed"]
                     events.pop()
                 events.append(Gap(kind="gap", missed=missed))
@@ -58,5 +59,6 @@ class Mailbox:
             if self._events:
                 event = self._events.popleft()
             else:
-                event, self._progress = self._progress, None
+                event = self._progress
+                self._progress = None
         return copy.deepcopy(event)

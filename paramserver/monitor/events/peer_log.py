@@ -29,10 +29,14 @@ MAX_LISTED_PEERS = 4
 
 async def log_cluster_events(peer: PeerContext) -> None:
     """Log membership, coordinator and run events as `peer` observes them, until cancelled."""
-    coordinator, runs, view = peer.coordinator, peer.runs, peer.view
+    coordinator = peer.coordinator
+    runs = peer.runs
+    view = peer.view
     membership = MembershipLog(peer.me.name, coordinator.host, peer.config.cluster.session_timeout)
     run_logs: dict[str, AttemptLog] = {}
-    loop, next_poll, cluster_map = asyncio.get_running_loop(), 0.0, view.map
+    loop = asyncio.get_running_loop()
+    next_poll = 0.0
+    cluster_map = view.map
 
     def map_changed() -> bool:
         return view.map is not cluster_map
@@ -92,7 +96,8 @@ class MembershipLog:
             self._muted_until = now + self._grace
         if now < self._muted_until or self._me not in current:
             return
-        previous, self._members = self._members, current
+        previous = self._members
+        self._members = current
         total = f"({pluralize(len(current), 'peer')})"
         if previous is None:
             if others := [member for name, member in current.items() if name != self._me]:
@@ -133,7 +138,8 @@ class AttemptLog:
         self._select(None)
 
     def _select(self, attempt: tuple[str, int] | None) -> None:
-        self._attempt, self._ended = attempt, attempt is None
+        self._attempt = attempt
+        self._ended = attempt is None
         self._lines = EventLines(self._write_event, EPOCH_LOG_INTERVAL, self._clock)
         self._stream = EventStream(self._lines)
         self._no_workers = _Debouncer()
@@ -162,11 +168,13 @@ class AttemptLog:
         """
         if self._attempt is None or self._ended:
             return
-        name, outcome = self._attempt[0], "ended"
+        name = self._attempt[0]
+        outcome = "ended"
         if document is not None and (document["run"], document.get("attempt")) == self._attempt:
             run = cast(RunDocument, document)
             self._stream(run)
-            removed, outcome = removed or run["phase"] == "finished", _format_outcome(run)
+            removed = removed or run["phase"] == "finished"
+            outcome = _format_outcome(run)
             idle = not run["workers"] and not removed
             if self._no_workers.changed(idle, self._clock()) and idle:
                 self._write(f"run {name} is waiting for {run.get('waits_for') or 'a worker'}")
@@ -192,13 +200,15 @@ class _Debouncer:
             self._since = None
         elif self._since is None:
             self._since = now
-        before, self._set = self._set, self._since is not None and now - self._since >= DEBOUNCE
+        before = self._set
+        self._set = self._since is not None and now - self._since >= DEBOUNCE
         return before != self._set
 
 
 def _format_outcome(run: RunDocument) -> str:
     after = f"after {pluralize(run['epochs'], 'epoch')}"
-    if (follow := run["follow"]) and follow["version"]:
+    follow = run["follow"]
+    if follow and follow["version"]:
         after = f"at version {follow['version']}"
     if run["status"] == "done":
         loss = f", loss {run['loss']:.4f}" if run["loss"] is not None else ""

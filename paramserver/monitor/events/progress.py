@@ -96,12 +96,14 @@ class EventLines:
 
     def _write_epochs(self, *, keep: int = 0, at_least: int = 0) -> None:
         """Write as many pending epochs as the rate limit allows, except for the last `keep`."""
-        now, ready = self._clock(), len(self._pending) - keep
+        now = self._clock()
+        ready = len(self._pending) - keep
         budget = 1 if self._written_at is None else int((now - self._written_at) / self._interval)
         if count := min(max(budget, at_least), ready):
             for epoch in self._pending[ready - count : ready]:
                 self._write(format_epoch_end(epoch))
-            self._pending, self._written_at = self._pending[ready:], now
+            self._pending = self._pending[ready:]
+            self._written_at = now
 
 
 def in_foreground() -> bool:
@@ -125,7 +127,8 @@ def is_training(run: RunDocument) -> bool:
 
 def format_activity(run: RunDocument) -> str | None:
     """Return what a run is doing before or after training; None while it trains or if it failed."""
-    if (follow := run["follow"]) and run["phase"] in ("wait", "evaluate"):
+    follow = run["follow"]
+    if follow and run["phase"] in ("wait", "evaluate"):
         activity = f"scoring {follow['file']}" if follow["file"] else "waiting for a new file"
         return (
             f"version {follow['version']}, {activity}" if follow["version"] else "saving the model"
@@ -151,10 +154,12 @@ def format_epoch(run: RunDocument) -> str:
 
     After the first fit of a follow run, the result names its version and its file instead.
     """
-    if (follow := run["follow"]) and follow["version"]:
+    follow = run["follow"]
+    if follow and follow["version"]:
         learning = f", learning {follow['file']}" if is_training(run) else ""
         return f"version {follow['version']}{learning}"
-    total, layer = run["total_epochs"], run["pretraining"]
+    total = run["total_epochs"]
+    layer = run["pretraining"]
     text = (
         f"epoch {min(run['epochs'] + 1, total)}/{total}" if total else f"epoch {run['epochs'] + 1}"
     )
@@ -184,8 +189,11 @@ def format_metric(name: str, value: float) -> str:
 
 def format_epoch_end(end: EpochEnd) -> str:
     """Return the summary line of a finished epoch."""
-    head, tail = f"epoch {end['epoch']}/{end['total_epochs']}", f"{end['seconds']:,.1f} s"
-    head, metrics = head.removesuffix("/0"), format_metrics(end)  # a script's total may be unknown
+    head = f"epoch {end['epoch']}/{end['total_epochs']}"
+    tail = f"{end['seconds']:,.1f} s"
+    # a script's total may be unknown
+    head = head.removesuffix("/0")
+    metrics = format_metrics(end)
     if end["pretraining"] is not None:
         return f"{head}  pretraining {end['pretraining']}: {', '.join(metrics)}  {tail}"
     line = "  ".join([head, f"step {end['step']:,}", *metrics, tail])

@@ -199,7 +199,8 @@ class _Content:
 
     def _title(self) -> Text:
         """Return the current activity, or the run's final status."""
-        run, result = self.run, self.result
+        run = self.run
+        result = self.result
         if result is not None:
             where = f" in {format_epoch(run)}" if run and result.status != "done" else ""
             return Text(result.status + where, style=f"bold {COLORS.get(result.status, 'red')}")
@@ -210,7 +211,8 @@ class _Content:
     def _bar_fields(self) -> dict[str, str]:
         """Return the fields to the right of the bar, in display order."""
         assert self.run is not None
-        run, total = self.run, self.run["total_examples"]
+        run = self.run
+        total = self.run["total_examples"]
         fields = {
             "percent": f"{min(100 * run['examples'] // max(total, 1), 100):3d}%",
             "step": f"step {run['steps']:,}",

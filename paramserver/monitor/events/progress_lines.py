@@ -110,9 +110,11 @@ def with_row_progress(
     done = 0
     for batch in batches:
         yield batch
-        done, now = done + size(batch), clock()
+        done = done + size(batch)
+        now = clock()
         if now - written_at >= STATUS_INTERVAL and done < rows:
-            written_at, left = now, (now - started) * (rows - done) / done
+            written_at = now
+            left = (now - started) * (rows - done) / done
             echo(f"{done:,} of {rows:,} rows done, about {left:,.0f} s left")
 
 

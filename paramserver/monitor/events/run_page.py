@@ -77,8 +77,10 @@ class RunPage:
             **self._outcome,
             "output": self._result.output,
         }
-        if run.get("phase") != "finished" and (waits_for := self.waits_for()) is not None:
-            run["waits_for"] = waits_for
+        if run.get("phase") != "finished":
+            waits_for = self.waits_for()
+            if waits_for is not None:
+                run["waits_for"] = waits_for
         return run
 
     def linger(self, seconds: float) -> None:

@@ -1,4 +1,4 @@
-"""Words the explanation of a run's speed, for the run's summary and for ``paramserver status``."""
+"""Formats the explanation of a run's speed, for its summary and for ``paramserver status``."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from paramserver.training import Result
 MIN_SECONDS = 60.0
 """The summary of a shorter run does not explain its speed, because warming up distorts its timings."""
 MAX_HOSTS = 5
+"""The most hosts that a summary names."""
 MAX_SPARES = 2
-"""The most hosts and spares that a summary names."""
+"""The most spares that a summary names."""
 
 
 def count_contributors(result: Result) -> int:

@@ -38,8 +38,9 @@ NEARLY_FULL = 0.9
 SLOW_FACTOR = 3.0
 """A link is slow if two other hosts have this multiple of its rate."""
 MIN_UTILIZATION = 0.2
+"""A slow link counts as holding a run back if a shard uses this fraction of its rate."""
 LONG_ROUND_TRIP = 0.02
-"""A slow link holds a run back if a shard uses `MIN_UTILIZATION` of it, or if it adds these seconds."""
+"""A slow link counts as holding a run back if its round trip takes this many extra seconds."""
 
 
 class HealthReport(BaseModel):
@@ -120,7 +121,8 @@ def merge_problems(*lists: Sequence[Problem]) -> list[Problem]:
         same = {_line(p["message"]): p["peers"] for ps in lists for p in ps if p["kind"] == kind}
         rows = [*same.items()]
         if len(rows) > MAX_PROBLEMS_PER_KIND:
-            rows, rest = rows[: MAX_PROBLEMS_PER_KIND - 1], rows[MAX_PROBLEMS_PER_KIND - 1 :]
+            rest = rows[MAX_PROBLEMS_PER_KIND - 1 :]
+            rows = rows[: MAX_PROBLEMS_PER_KIND - 1]
             peers = sorted({name for _, names in rest for name in names})
             rows.append((f"{len(rest)} more problems of kind {kind}", peers))
         merged += [Problem(kind=kind, message=text, peers=who[:MAX_PEERS]) for text, who in rows]
@@ -138,7 +140,8 @@ class _Assessment:
         # Workers and drivers only make connections, so they may listen on loopback.
         dialed = [shard.member for shard in self._shards]
         dialed += [p.member for name, p in view.present.items() if name == evidence.leader]
-        self._blocked = {member: who for member in dialed if (who := self._cannot_reach(member))}
+        blocked = {member: self._cannot_reach(member) for member in dialed}
+        self._blocked = {member: who for member, who in blocked.items() if who}
         """The peers that others need but cannot reach, with the names of those others."""
 
     def _cannot_reach(self, member: Member) -> list[str]:
@@ -171,7 +174,8 @@ class _Assessment:
 
     def _memory(self) -> Iterator[_Finding]:
         for name, report in sorted(self._evidence.reports.items()):
-            if (rows := report.rows) is not None and rows["used"] >= NEARLY_FULL * rows["limit"]:
+            rows = report.rows
+            if rows is not None and rows["used"] >= NEARLY_FULL * rows["limit"]:
                 text = (
                     f"over {100 * NEARLY_FULL:g} % of its {format_bytes(rows['limit'])} are "
                     "used, and a full shard refuses new rows; add a shard, or raise its "
@@ -232,7 +236,8 @@ class _Assessment:
         Return None if no shard was lost, and whoever started the cluster accepts so few shards, or
         if the chain's run has chosen to do without the other hosts.
         """
-        view, joining = self._view, chain.joining
+        view = self._view
+        joining = chain.joining
         if failed := [member for member in chain.members if not self._is_live(member)]:
             return self._explain_loss(failed)
         if joining is not None and joining not in self._blocked:

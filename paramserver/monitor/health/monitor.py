@@ -27,6 +27,7 @@ from paramserver.base import (
 )
 from paramserver.cluster import Coordinator, FailureDetector, Leader, MapView, MemberInfo
 from paramserver.cluster.messages import (
+    PROBLEM_KINDS,
     GetHealth,
     GetHealthReply,
     LinkUsage,
@@ -125,13 +126,15 @@ class HealthMonitor:
         known: dict[str, RunCheckpoint | None] = dict(self._published.checkpoints)
         for report in reports:
             known |= report.checkpoints
-        return {name: one for name in runs if (one := known.get(name)) is not None}
+        found = {name: known.get(name) for name in runs}
+        return {name: one for name, one in found.items() if one is not None}
 
     def _coordination_problems(self) -> list[Problem]:
         coordinator = self._coordinator
         if coordinator is None:
             return []
-        if coordinator.refusal is not None and (own := coordinator.members.own_info) is not None:
+        own = coordinator.members.own_info
+        if coordinator.refusal is not None and own is not None:
             return [_refused(own, coordinator.refusal)]
         if coordinator.state != "connected":
             text = f"the coordinator is {coordinator.state}: using the last known cluster map"
@@ -172,7 +175,9 @@ class HealthMonitor:
                 self._published = HealthReport()
 
     def _refresh(self, coordinator: Coordinator) -> None:
-        problems, previous, self._checkpoints = self._stopped_tables(), self._checkpoints, {}
+        problems = self._stopped_tables()
+        previous = self._checkpoints
+        self._checkpoints = {}
         problems += [problem for source in self.sources for problem in source()]
         for run in self.runs.served_documents():
             key = run["run"], run["attempt"], run["checkpoint"]["number"]
@@ -180,7 +185,8 @@ class HealthMonitor:
                 self._checkpoints[key] = None
                 problems += _follow_problems(run["run"], run["follow"])
                 continue
-            directory, error = run["checkpoint"]["directory"], run["checkpoint"]["error"]
+            directory = run["checkpoint"]["directory"]
+            error = run["checkpoint"]["error"]
             # Computed once per checkpoint, so that the report changes only when there is news.
             self._checkpoints[key] = previous.get(key) or RunCheckpoint(
                 time=time.time() - checkpoint_age(run), saved=directory is not None
@@ -207,7 +213,8 @@ class HealthMonitor:
             self._leaderless_since = self.clock()
 
     def _own_rows(self) -> ShardRows | None:
-        memory, cluster_map = self.store.memory, self.view.map
+        memory = self.store.memory
+        cluster_map = self.view.map
         if not any(
             member.id == self.me
             for name, entry in cluster_map.tables.items()
@@ -255,13 +262,16 @@ class HealthMonitor:
 
         The method keeps the report up to date until it is cancelled.
         """
-        tracker, elected = HealthTracker(), self.clock()
+        tracker = HealthTracker()
+        elected = self.clock()
         rows_due = elected
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            view, now = leader.last_view, self.clock()
+            view = leader.last_view
+            now = self.clock()
             if view is None or not leader.leads:
-                tracker, elected = HealthTracker(), now
+                tracker = HealthTracker()
+                elected = now
                 continue
             reports = {peer.name: reply.health for peer, reply in detector.replies.items()}
             reports[self.me.name] = self.own
@@ -296,11 +306,14 @@ def _follow_problems(run: str, follow: FollowDocument) -> list[Problem]:
         text = f"run {run}: no new version until this is fixed: {follow['error']}"
         problems.append(_problem("follow_stalled", text))
     if follow["quarantined"]:
-        files, last = pluralize(follow["quarantined"], "file"), follow["last_quarantined"]
+        files = pluralize(follow["quarantined"], "file")
+        last = follow["last_quarantined"]
         problems.append(
             _problem("bad_input", f"run {run}: {files} quarantined, most recently {last}")
         )
-    return problems
+    warnings = follow["warnings"]
+    kinds = [kind for kind in PROBLEM_KINDS if kind in warnings]
+    return problems + [_problem(kind, f"run {run}: {warnings[kind]}") for kind in kinds]
 
 
 def _problem(kind: ProblemKind, message: str) -> Problem:

@@ -54,14 +54,12 @@ def describe_rows(
         return {}
     nothing = PrimaryRows(slices=0, rows=[0] * len(sparse_tables), bytes=[0] * len(sparse_tables))
     holders = {member.name for chain in cluster_map.chains_of(table) for member in chain.members}
-    parts = {
-        shard: part
-        for shard in sorted(holders & reports.keys())
+    parts = {}
+    for shard in sorted(holders & reports.keys()):
+        part = reports[shard]["tables"].get(table, nothing)
         # A report may be about an earlier table of that name.
-        if len((part := reports[shard]["tables"].get(table, nothing))["rows"])
-        == len(part["bytes"])
-        == len(sparse_tables)
-    }
+        if len(part["rows"]) == len(part["bytes"]) == len(sparse_tables):
+            parts[shard] = part
     complete = sum(part["slices"] for part in parts.values()) == entry.slices
     documents = {}
     for index, (name, spec) in enumerate(sparse_tables):
@@ -106,7 +104,8 @@ def limit_reports(reports: Mapping[str, ShardRows]) -> dict[str, ShardRows]:
         for table, part in report["tables"].items():
             size, counts = sizes.get(table, (0, 0))
             sizes[table] = size + sum(part["bytes"]), counts + len(part["rows"])
-    kept, room = set(), MAX_COUNTS
+    kept = set()
+    room = MAX_COUNTS
     for table in sorted(sizes, key=lambda table: (-sizes[table][0], table)):
         if sizes[table][1] <= room:
             kept.add(table)

@@ -18,12 +18,13 @@ SMALL_TRANSFER = 256 << 10
 SIZES = (32 << 10, 96 << 10, SMALL_TRANSFER, 1 << 20, 4 << 20, MAX_REPLY_BYTES)
 """The bytes of successive transfers. The first two use up a rate limiter's burst."""
 ENOUGH_SECONDS = 0.03
+"""The seconds that a transfer must last to give a reliable rate."""
 ENOUGH_TRIPS = 4
-"""A transfer shows the rate once it lasts `ENOUGH_SECONDS`, and this many round trips."""
+"""The number of round-trip times that a transfer must last to give a reliable rate."""
 SLOW_SECONDS = 0.5
-"""Even one of the first transfers shows the rate if it takes this long."""
+"""The seconds that a transfer below `SMALL_TRANSFER` bytes must last to give a reliable rate."""
 SHARED_FACTOR = 1.2
-"""A transfer has shared its link if the interface has carried this multiple of its bytes."""
+"""A link counts as busy if its interface carries more than this multiple of a transfer's bytes."""
 MIN_PINGS = 3
 PING_INTERVAL = 0.03
 PING_SECONDS = 0.5

@@ -41,11 +41,11 @@ REPORT_INTERVAL = 2.0
 TRAFFIC_SAMPLES = 10
 MAX_PARTNERS = 3
 PARTNER_DELAY = 0.2
-"""Seconds between two partners, so that one busy moment does not spoil both results."""
+"""Seconds between measurements against two peers, so that one busy moment does not spoil both."""
 TOLERANCE = 1.3
-"""A rate confirms an expected one unless it is lower by this factor."""
+"""The factor by which a measurement may be worse than expected, and still confirm the expectation."""
 GIGABIT = LinkSpeed(byte=1 / 110e6)
-"""What a host expects until it knows better."""
+"""The link speed that a host expects as long as no link has been measured."""
 BUSY = 0.2
 """If a peer uses this fraction of a link, its own traffic may have delayed every ping."""
 AMPLE_HEADROOM = 20
@@ -135,7 +135,10 @@ class LinkMeter:
             await self._report(me.host)
 
     async def _report(self, host: str) -> ReportLinkReply | None:
-        """Report to every run's scheduler, and return the reply that concerns this host the most."""
+        """Send this host's link speed to the scheduler of every run, and return one of the replies.
+
+        A run in which the host is a spare takes precedence, and then the run with the longest steps.
+        """
         replies = []
         for name in sorted(self.view.map.runs):
             if (scheduler := self.view.map.scheduler(name)) is not None:
@@ -178,7 +181,10 @@ class LinkMeter:
             self._link = LinkSpeed(byte, found.round_trip)
 
     async def _measure(self, address: str, largest: int, trip: float, found: _BestResults) -> None:
-        """Improve ``found`` with the partner at ``address``. ``trip`` is the expected round trip."""
+        """Measure the link to the peer at ``address``, and keep the best results in ``found``.
+
+        ``largest`` limits the bytes of a transfer, and ``trip`` is the expected round trip in seconds.
+        """
         channel = await self.network.connect(address, PROBE_TIMEOUT)
         probe = LinkProbe(channel, PROBE_TIMEOUT, self.clock, self.counters)
         try:
@@ -201,7 +207,7 @@ def _preference(member: MemberInfo) -> tuple[bool, str]:
 
 
 def measures_for_host(me: MemberInfo, members: Collection[MemberInfo]) -> bool:
-    """Return True if the cluster has several machines, and ``me`` must measure its own."""
+    """Return True if ``me`` is the one peer that measures its host's link to the other hosts."""
     hosts = {member.host for member in members if member.roles}
     if len(hosts) < 2 or all(map(is_loopback, hosts)):
         return False

@@ -21,8 +21,13 @@ MAX_CREDIT = 8 * USUAL_COST
 MIN_INTERVAL = 10.0
 SPARE_INTERVAL = 20.0
 STEP_CHANGE = 1.15
+"""The factor by which the duration of steps must change to suggest that the link has changed."""
 STEP_CHANGE_PER_DEBT = 0.15
-"""Steps must differ by the factor `STEP_CHANGE`, plus this for each check that is not paid off."""
+"""The amount by which each recent check raises the `STEP_CHANGE` that triggers the next one.
+
+A run with erratic steps therefore triggers fewer and fewer checks. The effect of a check fades as the
+peer sends more traffic; see `BUDGET`.
+"""
 MAX_DOUBTS = 2
 """How often a host repeats a measurement that is far below another host's."""
 
@@ -43,7 +48,10 @@ class LinkSchedule:
 
     @property
     def largest_transfer(self) -> int:
-        """The bytes of the largest transfer. Only much traffic pays for measuring beyond a gigabit."""
+        """The size in bytes of the largest transfer that a measurement may use.
+
+        Rates above a gigabit need larger transfers, which fit in the `BUDGET` only of a busy peer.
+        """
         return 4 << 20 if self._credit >= MAX_CREDIT / 2 else 1 << 20
 
     def record_traffic(self, size: int) -> None:
@@ -61,7 +69,7 @@ class LinkSchedule:
     def next_occasion(
         self, run: ReportLinkReply, now: float, *, is_known: bool, is_slow: bool
     ) -> Occasion | None:
-        """Return what is due after a reply of the scheduler, if anything.
+        """Return "measure" or "check" if the link is due for either, and otherwise None.
 
         Args:
             run: The reply.
@@ -89,7 +97,10 @@ class LinkSchedule:
         return "check" if change == "slower" else None
 
     def _step_change(self, step: float) -> Literal["slower", "faster"] | None:
-        """Record a step time, and return how the last two differ from the usual one."""
+        """Record a step's duration, and return whether steps have become "slower" or "faster".
+
+        The result is None unless the last two durations both differ clearly from the usual one.
+        """
         if not step:
             return None
         self._steps.append(step)

@@ -279,12 +279,15 @@ class StatusCollector(Collector):
             yield from _peer(status)
         if "coordinator" in status:
             yield from _families(COORDINATOR, [], [([], status["coordinator"])])
-        if (run := status.get("run")) is not None and "steps" in run:
+        run = status.get("run")
+        if run is not None and "steps" in run:
             yield from _run(cast(RunDocument, run))
 
 
 def _peer(status: Status) -> Iterator[Metric]:
-    peer, health, tables = status["peer"], status["health"], status["map"]["tables"]
+    peer = status["peer"]
+    health = status["health"]
+    tables = status["map"]["tables"]
     identity = {
         key: _label(peer[key] or "") for key in ("name", "incarnation", "address", "device")
     }
@@ -297,7 +300,8 @@ def _peer(status: Status) -> Iterator[Metric]:
     yield from _families(CLUSTER + HEALTH, [], [([], status)])
     yield from _families(CHECKPOINTS, ["run"], _by_name(health["checkpoints"]))
     yield from _families(TABLES, ["table"], _by_name(tables))
-    me, labels = peer["name"], ["table", "sparse_table"]
+    me = peer["name"]
+    labels = ["table", "sparse_table"]
     sparse = {(t, name): rows for t in tables for name, rows in tables[t]["rows"].items()}
     yield from _families(SPARSE_TABLES, labels, sparse.items())
     # A shard exports only its own part: all parts from all peers would be quadratically many.
@@ -308,7 +312,8 @@ def _peer(status: Status) -> Iterator[Metric]:
 
 
 def _run(run: RunDocument) -> Iterator[Metric]:
-    name, attempt = run["run"], str(run["attempt"])
+    name = run["run"]
+    attempt = str(run["attempt"])
     yield from _families(RUN, ["run"], [([name], run)])
     yield from _families(RUN_COUNTERS, ["run", "attempt"], [([name, attempt], run)])
     yield from _families(WORKERS, ["run", "worker"], _by_name(run["workers"], name))

@@ -124,9 +124,13 @@ class StatusRoutes:
         """
         state, reason = self.ready()
         lines = [state if state == "ok" else f"{state}: {reason}"]
-        if details and "health" in (status := self.status()):
-            lines += [f"also: {problem['message']}" for problem in status["health"]["problems"][1:]]
-            lines += summarize(status)
+        if details:
+            status = self.status()
+            if "health" in status:
+                lines += [
+                    f"also: {problem['message']}" for problem in status["health"]["problems"][1:]
+                ]
+                lines += summarize(status)
         text = "".join(f"{' '.join(line.split())}\n" for line in lines)
         return build_response(
             text.encode(errors="replace"), status=503 if state == "not ready" else 200

@@ -189,14 +189,16 @@ async def listen(host: str, port: int, what: str, fix: str) -> socket.socket:
         listener = socket.create_server(bound, family=family, dualstack_ipv6=both)
     except OSError as error:
         kind = AddressInUse if error.errno == errno.EADDRINUSE else NotReady
-        address, reason = join_address(host, port), str(error.strerror or error).split(" (while")[0]
+        address = join_address(host, port)
+        reason = str(error.strerror or error).split(" (while")[0]
         raise kind(f"cannot serve {what} at {address}: {reason}; {fix}", address=address) from error
     listener.setblocking(False)
     return listener
 
 
 async def _until_readable(listener: socket.socket) -> None:
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
     loop.add_reader(listener, readable.set)
     try:
         await readable.wait()

@@ -77,7 +77,8 @@ class StatusBuilder:
         """Log the health, runs and checkpoints periodically, unless there is nothing to say."""
         while True:
             await asyncio.sleep(SUMMARY_INTERVAL)
-            (state, reason), lines = self.ready(), summarize(self.document())
+            state, reason = self.ready()
+            lines = summarize(self.document())
             if state != "ok":
                 log.warning("%s", "; ".join([f"{state}: {reason}", *lines]))
             elif lines:
@@ -85,7 +86,8 @@ class StatusBuilder:
 
     def document(self) -> Status:
         """Return the JSON-serializable status of this peer, its cluster and the cluster's runs."""
-        peer, coordinator = self.peer, self.coordinator
+        peer = self.peer
+        coordinator = self.coordinator
         members = coordinator.members.current if coordinator is not None else {}
         status = describe_cluster(
             peer.config.cluster.name, peer.view.map, members.values(), peer.health.report()
@@ -113,7 +115,8 @@ class StatusBuilder:
         return status
 
     def _describe_session(self, coordinator: Coordinator) -> CoordinatorDocument:
-        leader, peer = coordinator.leader(), self.peer
+        leader = coordinator.leader()
+        peer = self.peer
         uses_zookeeper = peer.join is None and peer.config.cluster.zookeeper.address is not None
         return {
             "kind": "zookeeper" if uses_zookeeper else "embedded",

@@ -26,7 +26,8 @@ MAX_LINES = 16
 
 def format_status(status: Status, coordinator: str | None) -> list[str]:
     """Return the output of ``paramserver status``; ``coordinator`` names the peer that hosts it."""
-    members, tables = status["members"].values(), status["map"]["tables"]
+    members = status["members"].values()
+    tables = status["map"]["tables"]
     multi_host = not all(is_local(member.address) for member in members)
     rows = [
         (f"  {one.name}", one.address, _duties(one, status, coordinator), _page(one, multi_host))
@@ -61,7 +62,8 @@ def summarize(status: Status) -> list[str]:
 
 def format_tables(tables: Mapping[str, TableDocument]) -> list[str]:
     """Return the output of ``paramserver tables``: each table, and below it its sparse tables."""
-    rows, lines = [], []
+    rows = []
+    lines = []
     for name, table in tables.items():
         where = ", ".join(
             f"{peer['slices']} at {peer['name']} ({peer['address']})"
@@ -118,7 +120,11 @@ def _page(member: MemberInfo, multi_host: bool) -> str:
 
 def _table_lines(tables: Mapping[str, TableDocument]) -> list[str]:
     """Return a line for each durable table, the oldest checkpoint first, and for each sparse table."""
-    ages = [(age, name) for name, t in tables.items() if (age := t["checkpoint_age"]) is not None]
+    ages = [
+        (table["checkpoint_age"], name)
+        for name, table in tables.items()
+        if table["checkpoint_age"] is not None
+    ]
     lines = [f"table {name}: {_checkpoint(age)}" for age, name in sorted(ages, reverse=True)]
     sparse = []
     for name, table in tables.items():
@@ -178,7 +184,8 @@ def _run_lines(run: ListedRun) -> list[str]:
     """Describe an active run and its workers; no lines if it has just ended."""
     if (state := run.get("state")) is None:
         return [f"run {run['name']}: unreachable: {run['error']}"] if "error" in run else []
-    times, saved = state["time_breakdown"]["workers"], state["checkpoint"]["directory"] is not None
+    times = state["time_breakdown"]["workers"]
+    saved = state["checkpoint"]["directory"] is not None
     active = sorted(times.keys() & workers_in_use(state))
     speed = format_speed(state["speed"]) if state["speed"] else []
     return [

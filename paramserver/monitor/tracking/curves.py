@@ -42,21 +42,25 @@ class Curves:
     def points(self, event: Event, now: float) -> Points | None:
         """Return the points of an event that arrived at the Unix time ``now``, if it has any."""
         if event["kind"] == "epoch":
-            rewinds, self._epoch = event["epoch"] <= self._epoch, event["epoch"]
+            rewinds = event["epoch"] <= self._epoch
+            self._epoch = event["epoch"]
             values = _named(_section("train", event["pretraining"]), event["metrics"])
             values |= {"epoch": event["epoch"], "learning_rate": event["learning_rate"]}
             return Points(event["step"], now, values, rewinds)
         if event["kind"] == "validation":
             return Points(event["step"], now, _named("validation", event["metrics"]))
-        if event["kind"] == "end" and (tested := event["result"].test_metrics):
-            return Points(event["result"].steps, now, _named("test", tested))
+        if event["kind"] == "end":
+            tested = event["result"].test_metrics
+            if tested:
+                return Points(event["result"].steps, now, _named("test", tested))
         if event["kind"] == "progress":
             run = event["run"]
             # The clock may jump back.
             recent = 0 <= now - self._progress_time < progress_interval(run)
             moved = run["steps"] != self._progress_step
             if run["phase"] == "train" and run["metrics"] and moved and not recent:
-                self._progress_step, self._progress_time = run["steps"], now
+                self._progress_step = run["steps"]
+                self._progress_time = now
                 return _recent(run, run["steps"], len(workers_in_use(run)), now)
         return None
 

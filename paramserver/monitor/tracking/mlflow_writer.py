@@ -21,7 +21,7 @@ RUN_TAG = "paramserver.run"
 """The tag by which a resumed run finds its MLflow run."""
 STATUSES = {"done": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
 MAX_VALUE_CHARS = 5000
-"""Within MLflow's limits for a parameter and for a tag."""
+"""The length to which a setting is truncated, so that MLflow accepts it as a parameter or a tag."""
 MAX_KEY_CHARS = 250
 QUIET = {
     "MLFLOW_LOGGING_LEVEL": "ERROR",
@@ -82,7 +82,8 @@ class MlflowWriter:
                 "http://localhost:5000"
             )
         self._uri = self._mlflow.get_tracking_uri()
-        self._experiment, self._run = experiment, run
+        self._experiment = experiment
+        self._run = run
         self._settings = {
             key: (value if isinstance(value, str) else json.dumps(value))[:MAX_VALUE_CHARS]
             for key, value in settings.items()
@@ -111,7 +112,8 @@ class MlflowWriter:
         """Return the client, and the ID of the run, which is found or created on the first call."""
         if self._opened is not None:
             return self._opened
-        client, entities = self._mlflow.MlflowClient(self._uri), self._mlflow.entities
+        client = self._mlflow.MlflowClient(self._uri)
+        entities = self._mlflow.entities
         experiment = self._experiment_id(client)
         if found := client.search_runs([experiment], f"tags.`{RUN_TAG}` = '{self._run}'"):
             run = found[0]
@@ -119,7 +121,9 @@ class MlflowWriter:
         else:
             run = client.create_run(experiment, tags={RUN_TAG: self._run}, run_name=self._run)
         # A parameter cannot change, but some settings can when a run is resumed.
-        logged, params, tags = run.data.params, [], []
+        logged = run.data.params
+        params = []
+        tags = []
         for key, value in self._settings.items():
             if key not in logged:
                 params.append(entities.Param(key, value))

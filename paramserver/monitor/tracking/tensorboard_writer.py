@@ -35,13 +35,15 @@ class TensorBoardWriter:
         self._proto = import_optional("tensorboard.compat.proto.event_pb2", *needs)
         # Not its EventFileWriter, whose own thread prints a traceback if the disk is full.
         self._records = import_optional("tensorboard.summary.writer.record_writer", *needs)
-        self._directory, self._steps = directory, steps
+        self._directory = directory
+        self._steps = steps
         self._path: Path | None = None
 
     def write(self, batch: Sequence[Points]) -> None:
         """Append points to the file; see `Writer.write`."""
         # After a failure, which may have left half a record, the next write starts a new file.
-        path, self._path = self._path, None
+        path = self._path
+        self._path = None
         events = []
         if path is None:
             self._directory.mkdir(parents=True, exist_ok=True)

@@ -54,7 +54,9 @@ class Tracker:
     def __init__(
         self, writer: Writer, warn: Callable[[str], None] = echo, limit: int = MAX_QUEUED
     ) -> None:
-        self._writer, self._warn, self._limit = writer, warn, limit
+        self._writer = writer
+        self._warn = warn
+        self._limit = limit
         self._curves = Curves()
         self._queue: deque[Points] = deque()
         self._status: str | None = "failed"
@@ -71,7 +73,10 @@ class Tracker:
             self.end(event["result"].status)
 
     def replay(self, line: Mapping[str, Any]) -> None:
-        """Queue the points of a line in the event log of a detached run, which goes on until `end`."""
+        """Queue the points of one line in a detached run's event log.
+
+        The run then counts as still running until `end` is called.
+        """
         self._status = None
         self._add(self._curves.logged_points(line))
 

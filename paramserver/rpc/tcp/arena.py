@@ -22,7 +22,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from paramserver.base import Floats, address_of, aligned
-from paramserver_kernels.operating_system import (
+from paramserver.operating_system import (
     HAS_MEMFD,
     allocate_pages,
     create_memfd,
@@ -61,7 +61,8 @@ class Arena:
     def _allocate(self, size: int) -> Floats:
         if self.descriptor < 0:
             self.descriptor, self._memory = create_memfd("arena", physical_memory())
-            self._address, self._process = address_of(memoryview(self._memory)), os.getpid()
+            self._address = address_of(memoryview(self._memory))
+            self._process = os.getpid()
         length = -(-4 * size // mmap.PAGESIZE) * mmap.PAGESIZE
         unused = self._unused.setdefault(length, [])
         start = unused[-1] if unused else self._end

@@ -12,7 +12,7 @@ import contextlib
 import ssl
 import time
 from collections.abc import Callable, Sequence
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from paramserver.config import Grant
 from paramserver.errors import (
@@ -24,6 +24,7 @@ from paramserver.errors import (
     ParamserverError,
     Unreachable,
 )
+from paramserver.operating_system import HAS_MEMFD
 from paramserver.rpc.incoming import IncomingRequests
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.pending import PendingRequest, PendingRequests, RequesterMemory
@@ -44,6 +45,7 @@ from paramserver.rpc.requests import (
     from_failure,
     handshake_error,
 )
+from paramserver.rpc.send_budget import SendBudget, SendQuota
 from paramserver.rpc.tcp.frame_stream import FrameStream
 from paramserver.rpc.tcp.gateway import Gateway
 from paramserver.rpc.tcp.liveness import (
@@ -81,7 +83,6 @@ from paramserver.rpc.wire.messages import (
 )
 from paramserver.rpc.wire.receiver import BodySink, Frame
 from paramserver.rpc.wire.registry import TRANSPORT_KINDS, RequestMessage, decode, is_known_kind
-from paramserver_kernels.operating_system import HAS_MEMFD
 
 A = TypeVar("A")
 
@@ -102,6 +103,24 @@ _INTERIM = int(Flags.INTERIM)
 _SHARED_BODY = int(Flags.SHARED_BODY)
 
 
+class ClientLimits(NamedTuple):
+    """The memory that a server gives to the connection of a client, as opposed to a peer.
+
+    Attributes:
+        receive_budget: Bounds the bodies of its requests.
+        send_budget: Bounds its unread replies.
+        frames: The maximum sizes of a request.
+        in_flight: The number of requests that are served concurrently.
+        small_buffers: See `TlsSession.use_small_buffers`.
+    """
+
+    receive_budget: ReceiveBudget
+    send_budget: SendBudget
+    frames: Limits
+    in_flight: int = MAX_IN_FLIGHT
+    small_buffers: bool = False
+
+
 class Connection(FrameStream):
     """One end of a connection; implements `paramserver.rpc.network.Channel`.
 
@@ -115,8 +134,11 @@ class Connection(FrameStream):
         handshake_timeout: Seconds that the remote end has to authenticate.
         traffic: Counts the frames that are sent.
         gateway: Takes over the socket if the client asks to be forwarded to another peer.
-        admit: Called when a client has proved a grant. It returns the budget to use in place of
-            ``budget``, or raises the error with which the client is refused.
+        admit: Called when a client has authenticated, with its grant if it has one. It returns the
+            client's limits, or raises the error with which the client is refused.
+
+    Attributes:
+        send_quota: The share of the send budget, if this end serves a client.
     """
 
     def __init__(
@@ -131,12 +153,15 @@ class Connection(FrameStream):
         handshake_timeout: float = HANDSHAKE_TIMEOUT,
         traffic: Traffic | None = None,
         gateway: Gateway | None = None,
-        admit: Callable[[Grant], ReceiveBudget] | None = None,
+        admit: Callable[[Grant | None], ClientLimits] | None = None,
     ) -> None:
         super().__init__(limits, checksum, traffic or Traffic())
         self._handshake = handshake
         self._gateway = gateway
         self._admit = admit
+        self._receive_limits = limits
+        self._max_in_flight = MAX_IN_FLIGHT
+        self.send_quota: SendQuota | None = None
         self._expiry_timer: asyncio.TimerHandle | None = None
         self._credentials = credentials
         self._certificate = b""
@@ -235,16 +260,19 @@ class Connection(FrameStream):
                 raise AuthenticationFailed(f"the server at {self.address} answered without TLS")
             raise self._credentials.mode_mismatch(self._handshake.me)
         reply = self._handshake.receive(message)
-        if (remote := self._handshake.remote) is not None and remote.grant is not None:
+        remote = self._handshake.remote
+        if remote is not None and remote.grant is not None:
             self._accept_grant(remote.grant)
             if self.closed:
                 return
+        if remote is not None and (remote.grant is not None or remote.kind == "client"):
+            self._limit_client(remote)
         if reply is not None:
             self._send(reply, _NONE, 0)
         if self._handshake.done:
             assert self._handshake.remote is not None
             self.remote = self._handshake.remote
-            self._receiver.open(self._limits)
+            self._receiver.open(self._receive_limits)
             if self._tls is not None:
                 self._tls.authenticated = True
                 # TLS on a Unix socket only checks the certificates. The channel binding has proved
@@ -261,12 +289,23 @@ class Connection(FrameStream):
             self._check_secrets()
 
     def _accept_grant(self, grant: Grant) -> None:
-        """Apply the limits for a client with a credential, or refuse it, before it is welcomed."""
+        """Watch the expiry of a client's credential, or refuse the client before it is welcomed."""
         if self._unix:  # shared memory would expose this process's arena, with all its tables
             raise AuthenticationFailed(f"{grant} is accepted only over TCP")
-        if self._admit is not None:
-            self._quota = self._admit(grant).quota(self._wake)
         self._close_when_expired(grant)
+
+    def _limit_client(self, client: Identity) -> None:
+        """Apply the server's limits for a client, or refuse it before it is welcomed."""
+        if self._admit is None or self._sender is None:
+            return
+        limits = self._admit(client.grant)
+        self._quota = limits.receive_budget.quota(self._wake)
+        self.send_quota = SendQuota(limits.send_budget, client.name)
+        self._sender.quota = self.send_quota
+        self._receive_limits = limits.frames
+        self._max_in_flight = limits.in_flight
+        if limits.small_buffers and self._tls is not None:
+            self._tls.use_small_buffers()
 
     def _close_when_expired(self, grant: Grant) -> None:
         if time.time() < grant.expires:
@@ -320,6 +359,7 @@ class Connection(FrameStream):
         with unix_socket(self._transport) as raw, contextlib.suppress(OSError):
             if raw is not None:
                 self._shm_writer = ShmWriter(SEGMENT_SIZE if self.is_client else REPLY_SEGMENT_SIZE)
+                self._shm_writer.for_client = self.send_quota is not None
                 self._send(OfferMemory(self._shm_writer.descriptor), _NONE, 0)
 
     def _open_shm(self, offer: OfferMemory) -> None:
@@ -376,6 +416,11 @@ class Connection(FrameStream):
             return None
         return BodyProgress(header.request, self._receiver.body_left, self.last_received)
 
+    @property
+    def blocks_uploads(self) -> bool:
+        """True if connections wait for the receive budget that this one uses."""
+        return self._quota is not None and self._quota.budget.shortfall > 0
+
     def _report_progress(self, header: Header, size: int) -> None:
         if header.flags & _REPLY:
             self._pending.extend_for_download(header.request, size)
@@ -406,7 +451,8 @@ class Connection(FrameStream):
             raise BadMessage(f"unexpected request on a client connection: {header}")
         else:
             self._incoming.receive(
-                Request(self, None, frame.sink, header.request, header.attempt), frame
+                Request(self, None, frame.sink, header.request, header.attempt, self.send_quota),
+                frame,
             )
 
     def _handle_transport_message(self, message: object) -> None:
@@ -435,7 +481,10 @@ class Connection(FrameStream):
         """
         if self.closed or self._incoming is None or self._sender is None:
             return not self.closed
-        return len(self._incoming) < MAX_IN_FLIGHT and self._sender.buffered <= MAX_UNSENT
+        unsent = self._sender.buffered
+        if unsent and self.send_quota is not None and not self.send_quota.budget.allows_pipelining:
+            return False
+        return len(self._incoming) < self._max_in_flight and unsent <= MAX_UNSENT
 
     def _has_incoming(self) -> bool:
         return self._incoming is not None and len(self._incoming) > 0
@@ -451,6 +500,12 @@ class Connection(FrameStream):
     def send_progress(self, progress: Progress, number: int) -> None:
         """Tell the sender of request ``number`` about progress, which extends its timeout."""
         self._send(progress, _REPLY | _INTERIM, number)
+
+    def count_delivered(self) -> int:
+        """Release the replies that have been sent, and return the bytes delivered so far."""
+        assert self._sender is not None
+        self._sender.release_sent()
+        return self._sender.delivered
 
     def _on_handler_done(self) -> None:
         if not self._reading:

@@ -60,7 +60,8 @@ async def connect(
         VersionMismatch: The server uses another protocol version.
     """
     loop = asyncio.get_running_loop()
-    deadline, tried = loop.time() + timeout, accepted_secrets(secret)
+    deadline = loop.time() + timeout
+    tried = accepted_secrets(secret)
     routes = routes or Routes(secret)
     attempt = partial(
         _connect, address, identity, tls, idle_timeout, limits, checksum, traffic, routes
@@ -117,9 +118,12 @@ async def _connect(
     needs_tcp = routes.needs_tunnel(address) or isinstance(secret, ClientCredential)
     try:
         async with asyncio.timeout(timeout) as deadline:
+            unix_sock = None
+            if not address.startswith("unix:") and not needs_tcp:
+                unix_sock = same_host.connect(address)
             if address.startswith("unix:"):
                 _, connection = await loop.create_unix_connection(create_protocol, address[5:])
-            elif not needs_tcp and (unix_sock := same_host.connect(address)):
+            elif unix_sock:
                 _, connection = await loop.create_unix_connection(create_protocol, sock=unix_sock)
             else:
                 if credentials.requires_tls(unix=False):

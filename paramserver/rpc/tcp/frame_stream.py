@@ -43,8 +43,10 @@ log = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT = 0.5
 """Seconds to wait for buffered bytes to be sent when closing."""
-MIN_WATERMARK, MAX_WATERMARK = 64 << 10, 448 << 10
-"""The range of the bytes of a large body that the kernel collects before it wakes the event loop."""
+MIN_WATERMARK = 64 << 10
+"""The smallest receive low watermark that is worth setting, in bytes; see `MAX_WATERMARK`."""
+MAX_WATERMARK = 448 << 10
+"""The most bytes of a large body that the kernel collects before it wakes the event loop."""
 MAX_PARTIAL_RECORD = 32 << 10
 """An upper bound on the bytes that TLS has taken from the socket, but cannot decrypt yet."""
 
@@ -179,7 +181,9 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         if self._sender is not None:
             self._sender.release_all()
             assert self._transport is not None
-            self._sender.output, self._tls = self._transport, None  # frees the TLS buffers
+            # frees the TLS buffers
+            self._sender.output = self._transport
+            self._tls = None
         if not self.ended.done():
             self.ended.set_result(None)
 
@@ -204,7 +208,8 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         assert self._sender is not None
         assert self._tls is not None
         rest = self._tls.detach()
-        self._sender.output, self._tls = self._transport, None
+        self._sender.output = self._transport
+        self._tls = None
         self._receiver.get_buffer()[: len(rest)] = rest
         self._receiver.buffer_updated(len(rest))
 
@@ -219,10 +224,13 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
             self._negotiate_tls(tls)
             if not tls.established:
                 return receiver.next_frame()
-        while (frame := receiver.next_frame()) is None and not receiver.stalled:
-            if not (count := tls.read_into(receiver.get_buffer())):
+        frame = receiver.next_frame()
+        while frame is None and not receiver.stalled:
+            count = tls.read_into(receiver.get_buffer())
+            if not count:
                 break
             receiver.buffer_updated(count)
+            frame = receiver.next_frame()
         return frame
 
     # Frames
@@ -318,11 +326,14 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
     def _tick(self) -> None:
         """Run one liveness check, and report the progress of a body being received."""
         assert self._sender is not None
-        received, self._received = self._received, 0
+        received = self._received
+        self._received = 0
         self._update_watermark()
+        # A server may read no further request until its reply has been downloaded.
+        is_downloading = self.is_client and received > 0 and self._receiver.arriving is not None
         action = self._liveness.tick(
             received=received > 0,
-            sent=self._sender.made_progress(),
+            sent=self._sender.made_progress() or is_downloading,
             reading=self._reading,
             incomplete=self._receiver.incomplete
             or (self._tls is not None and self._tls.incomplete),
@@ -338,8 +349,10 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
             self._close_unresponsive()
         elif action is LivenessAction.WRITE_TIMEOUT:
             self.abort(ConnectionLost(f"{self.address} has stopped reading from the connection"))
-        if received and (header := self._receiver.arriving) is not None:
-            self._report_progress(header, received)
+        if received:
+            header = self._receiver.arriving
+            if header is not None:
+                self._report_progress(header, received)
         if self._receiver.stalled:
             self._process_frames()
 

@@ -65,7 +65,9 @@ class Gateway:
     def __init__(
         self, secret: ClusterSecret, locate: Callable[[str], Awaitable[str | None]], timeout: float
     ) -> None:
-        self._secret, self._locate, self._timeout = secret, locate, timeout
+        self._secret = secret
+        self._locate = locate
+        self._timeout = timeout
         self._clients: dict[asyncio.Task[None], socket.socket] = {}
 
     def accept(self, request: Forward, client: socket.socket) -> None:
@@ -157,7 +159,9 @@ async def _open_streams(
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Copy bytes until either end closes, and then raise `EOFError` or `OSError`."""
-    while (chunk := await reader.read(CHUNK_SIZE)) and not writer.is_closing():
+    while chunk := await reader.read(CHUNK_SIZE):
+        if writer.is_closing():
+            break
         writer.write(chunk)
         if writer.transport.get_write_buffer_size():
             async with asyncio.timeout(STALL_TIMEOUT):
@@ -177,7 +181,8 @@ class Routes:
     """
 
     def __init__(self, secret: ClusterSecret, tunnel: str | None = None) -> None:
-        self._secret, self._tunnel = secret, tunnel
+        self._secret = secret
+        self._tunnel = tunnel
         self._was_direct: dict[str, bool] = {}
         self.gateway = tunnel
 
@@ -207,7 +212,8 @@ class Routes:
     async def _race(self, address: str, timeout: float) -> socket.socket:
         """Try both routes, as a firewall may drop packets silently, and take the first that works."""
         direct = asyncio.create_task(_connect_directly(address, timeout))
-        attempts, winner = [direct], None
+        attempts = [direct]
+        winner = None
         try:
             if address not in self._was_direct:
                 await asyncio.wait(attempts, timeout=min(HEAD_START, timeout / 2))

@@ -23,11 +23,16 @@ then awaited for `PONG_TIMEOUT_TICKS`.
 """
 PONG_TIMEOUT_TICKS = 3
 """Ticks to wait for the reply to a ping."""
-CLIENT_IDLE_TICKS, SERVER_IDLE_TICKS = 20, 25
-"""The number of ticks between pings on an idle connection, for the client and for the server.
+CLIENT_IDLE_TICKS = 20
+"""The number of ticks between a client's pings on an idle connection.
 
-The intervals are long, so that a thousand idle connections cost little. The server waits longer, so
-normally only the client pings, which shows both ends that the connection is alive.
+The interval is long, so that a thousand idle connections cost little.
+"""
+SERVER_IDLE_TICKS = 25
+"""The number of ticks between a server's pings on an idle connection.
+
+The server waits longer than the client, so normally only the client pings. That shows both ends that
+the connection is alive.
 """
 WRITE_TIMEOUT_TICKS = 30
 """The number of ticks after which a connection is closed if the remote end reads nothing."""
@@ -74,7 +79,8 @@ class Liveness:
             incomplete: A frame has been partially received.
             expecting: This end is waiting for a reply.
         """
-        was_idle, self._idle = self._idle, False
+        was_idle = self._idle
+        self._idle = False
         self._blocked_ticks = 0 if sent else self._blocked_ticks + 1
         if self._blocked_ticks >= WRITE_TIMEOUT_TICKS:
             return LivenessAction.WRITE_TIMEOUT

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import socket
 
-from paramserver_kernels.operating_system import abstract_address, peer_credentials
+from paramserver.operating_system import abstract_address, peer_credentials
 
 
 def _name(address: str) -> bytes | None:

@@ -23,8 +23,10 @@ import socket
 from collections import deque
 from collections.abc import Callable, Sequence
 
+from paramserver.operating_system import unacknowledged_bytes
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.requests import Buffer, byte_view
+from paramserver.rpc.send_budget import SendQuota
 from paramserver.rpc.tcp.arena import ARENA
 from paramserver.rpc.tcp.shared_memory import ShmWriter
 from paramserver.rpc.tcp.tls.session import TlsSession
@@ -48,6 +50,7 @@ class Sender:
 
     Attributes:
         shm_writer: Once set, large bodies go through this shared memory.
+        quota: Once set, it is charged for the frames that the kernel does not accept at once.
         checksum: Whether bodies get a checksum.
         output: What frames are written to: the transport, or a TLS session over it.
     """
@@ -56,6 +59,7 @@ class Sender:
         self._traffic = traffic
         self._transport = transport
         self.checksum = checksum
+        self.quota: SendQuota | None = None
         self.shm_writer: ShmWriter | None = None
         self.output: asyncio.Transport | TlsSession = transport
         self._unsent: deque[tuple[int, Callable[[], None]]] = deque()
@@ -76,6 +80,11 @@ class Sender:
     def sent(self) -> int:
         """Total number of bytes that the kernel has accepted."""
         return self._written - self.buffered
+
+    @property
+    def delivered(self) -> int:
+        """About how many bytes the remote end has received. Unlike `sent`, it grows in small steps."""
+        return self.sent - unacknowledged_bytes(self._transport.get_extra_info("socket"))
 
     def write(
         self,
@@ -103,7 +112,8 @@ class Sender:
             if size > limits.meta or length > limits.body:
                 check_size(size, length, limits)
             self._traffic.add(size + length)
-            if length > MAX_INLINE_BODY and (writer := self.shm_writer) is not None:
+            writer = self.shm_writer
+            if length > MAX_INLINE_BODY and writer is not None:
                 can_read = len(pieces) == 1 or getattr(message, "accepts_pieces", True)
                 offsets = ARENA.offsets(pieces) if can_read else []
                 if offsets and writer.has_arena is None:
@@ -112,7 +122,8 @@ class Sender:
                 ref = writer.share(pieces, offsets) or writer.put(pieces, length)
                 if ref is not None:
                     flags |= _SHARED_BODY
-                    pieces, length = [memoryview(ref)], len(ref)
+                    pieces = [memoryview(ref)]
+                    length = len(ref)
             covered = pieces if self.checksum and length else []
             if covered:
                 flags |= _CHECKED_BODY
@@ -138,12 +149,15 @@ class Sender:
         except BaseException:
             self.abort()  # a partly written frame would corrupt the stream
             raise
+        if self.quota is not None and self.buffered:
+            self._unsent.append((self._written, self.quota.charge([head, *pieces])))
         if pieces:
             self.release_sent()
 
     def made_progress(self) -> bool:
         """Return False if bytes are buffered and none was sent since the last call."""
-        sent, before = self.sent, self._sent_before
+        sent = self.sent
+        before = self._sent_before
         self._sent_before = sent
         return sent != before or not self.buffered
 

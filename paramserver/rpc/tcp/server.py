@@ -20,8 +20,9 @@ from paramserver.errors import AddressInUse, ConnectionLost, NotReady
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.receive_budget import BodyProgress, ReceiveBudget, find_stalled
 from paramserver.rpc.requests import Handler
+from paramserver.rpc.send_budget import READ_CHECK_INTERVAL, SendBudget
 from paramserver.rpc.tcp import same_host
-from paramserver.rpc.tcp.connection import HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, Connection
+from paramserver.rpc.tcp.connection import HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, ClientLimits, Connection
 from paramserver.rpc.tcp.gateway import Gateway
 from paramserver.rpc.tcp.tls.credentials import load_credentials
 from paramserver.rpc.wire.frames import Limits
@@ -29,12 +30,25 @@ from paramserver.rpc.wire.handshake import Identity, ServerHandshake
 
 log = logging.getLogger(__name__)
 
-MAX_CONNECTIONS = 1024
-"""Maximum number of open connections, including those still in the handshake."""
+MAX_CONNECTIONS = 2048
+"""Maximum number of open connections, including those still in the handshake. A client opens two."""
 CONNECTION_SHARES: dict[AccessRole, float] = {"reader": 0.5, "writer": 0.25}
 """The fraction of the connections that each access role may take, so that peers can always connect."""
 READERS_BUDGET = 128 << 20
-"""The bytes for readers' request bodies. They are set apart, so that no push waits for a reader."""
+"""The bytes for readers' request bodies, and as many for their unread replies.
+
+They are set apart, so that no writer waits for a reader.
+"""
+READER_ALLOWANCE = 128 << 10
+"""The bytes of keys that a reader can always send, even if others have stalled in their uploads."""
+READER_FRAMES = Limits(meta=63 << 10, body=8 << 20)
+"""The largest request of a reader. It has room for all slices of a table, and for a pull's keys."""
+READER_IN_FLIGHT = 64
+"""The number of a reader's requests that are served concurrently."""
+CLIENTS_SEND_BUDGET = 256 << 20
+"""The bytes for the unread replies of the clients that are not readers."""
+MAX_LARGE_BUFFERS = 64
+"""The number of open connections above which a new client gets small TLS buffers."""
 STALL_CHECK_INTERVAL = 0.5
 """Seconds between checks for stalled uploads that hold memory which other connections need."""
 
@@ -79,12 +93,19 @@ class Server:
         self._handler = handler
         self._limits = limits if limits is not None else Limits()
         self._budget = budget if budget is not None else ReceiveBudget()
-        self._readers_budget = ReceiveBudget(READERS_BUDGET)
+        self._clients = ClientLimits(self._budget, SendBudget(CLIENTS_SEND_BUDGET), self._limits)
+        self._readers = ClientLimits(
+            ReceiveBudget(READERS_BUDGET, READER_ALLOWANCE),
+            SendBudget(READERS_BUDGET),
+            READER_FRAMES,
+            READER_IN_FLIGHT,
+        )
         self._max_connections = max_connections
         self._handshake_timeout = handshake_timeout
         self._patience = idle_timeout
         self._servers: list[asyncio.Server] = []
         self._timer: asyncio.TimerHandle | None = None
+        self._read_timer: asyncio.TimerHandle | None = None
         self._arriving: dict[Connection, BodyProgress] = {}
         self._path: Path | None = None
         self._stop_watching: Callable[[], None] | None = None
@@ -106,7 +127,8 @@ class Server:
         """
         found = set()
         for connection in self._connections:
-            name, grant = connection.remote.name, connection.remote.grant
+            name = connection.remote.name
+            grant = connection.remote.grant
             if name and connection.remote_fingerprints:
                 label = name if grant is None else f"{name} ({grant})"
                 found.add((label, *connection.remote_fingerprints))
@@ -144,6 +166,7 @@ class Server:
                 "cluster.host to an address of this machine"
             ) from error
         self._timer = loop.call_later(STALL_CHECK_INTERVAL, self._close_stalled)
+        self._read_timer = loop.call_later(READ_CHECK_INTERVAL, self._close_slow_readers)
         # The secrets must be current for the next client, even if no connection is open.
         self._stop_watching = self._credentials.watch(lambda: None)
         return self.address
@@ -176,12 +199,17 @@ class Server:
         connection.add_close_callback(lambda: self._connections.pop(connection, None))
         return connection
 
-    def _admit(self, grant: Grant) -> ReceiveBudget:
-        """Return the budget for the requests of a client that has proved ``grant``.
+    def _admit(self, grant: Grant | None) -> ClientLimits:
+        """Return the limits of a client that has proved ``grant``, or else the secret."""
+        limits = self._clients
+        if grant is not None:
+            self._require_connection(grant)
+            if grant.access_role == "reader":
+                limits = self._readers
+        return limits._replace(small_buffers=len(self._connections) > MAX_LARGE_BUFFERS)
 
-        Raises:
-            NotReady: Its access role has used up its share of the connections.
-        """
+    def _require_connection(self, grant: Grant) -> None:
+        """Raise `NotReady` if the access role of ``grant`` has used up its share of the connections."""
         grants = filter(None, (connection.remote.grant for connection in self._connections))
         taken = sum(other.access_role == grant.access_role for other in grants)
         if taken >= CONNECTION_SHARES[grant.access_role] * self._max_connections:
@@ -189,7 +217,6 @@ class Server:
                 f"{self._identity.name} has {taken} connections of {grant.access_role}s already: "
                 "try again later"
             )
-        return self._readers_budget if grant.access_role == "reader" else self._budget
 
     def _shed_connection(self, new_connection: Connection) -> None:
         """Reject one connection, because the server has reached its connection limit.
@@ -209,15 +236,16 @@ class Server:
         self._timer = asyncio.get_running_loop().call_later(
             STALL_CHECK_INTERVAL, self._close_stalled
         )
-        before, self._arriving = self._arriving, {}
-        if not self._budget.shortfall:
+        before = self._arriving
+        self._arriving = {}
+        if not self._budget.shortfall and not self._readers.receive_budget.shortfall:
             return
         for connection in self._connections:
             if (body_progress := connection.body_progress) is not None:
                 self._arriving[connection] = body_progress
         for connection in find_stalled(before, self._arriving, STALL_CHECK_INTERVAL):
-            if not self._budget.shortfall:
-                break
+            if not connection.blocks_uploads:
+                continue
             del self._arriving[connection]
             connection.reject(
                 ConnectionLost(
@@ -226,10 +254,23 @@ class Server:
                 )
             )
 
+    def _close_slow_readers(self) -> None:
+        """Close the connections of clients that leave their replies unread while others are refused."""
+        self._read_timer = asyncio.get_running_loop().call_later(
+            READ_CHECK_INTERVAL, self._close_slow_readers
+        )
+        quotas = {one.send_quota: one for one in self._connections if one.send_quota is not None}
+        for budget in (self._clients.send_budget, self._readers.send_budget):
+            behind = [quota for quota in quotas if quota.frames and quota.budget is budget]
+            for quota in budget.check({quota: quotas[quota].count_delivered() for quota in behind}):
+                text = f"{quota.client} reads its replies too slowly while others wait for memory"
+                log.warning("closing the connection to %s: %s", quotas[quota].address, text)
+                quotas[quota].abort(ConnectionLost(text))
+
     async def close(self, timeout: float) -> None:
         """Stop listening and close every connection, within ``timeout`` seconds."""
-        if self._timer is not None:
-            self._timer.cancel()
+        for timer in filter(None, (self._timer, self._read_timer)):
+            timer.cancel()
         if self._stop_watching is not None:
             self._stop_watching()
         for server in self._servers:

@@ -27,6 +27,7 @@ import fcntl
 import mmap
 import os
 import struct
+import threading
 from collections.abc import Sequence
 from typing import ClassVar
 
@@ -34,10 +35,10 @@ import numpy as np
 
 from paramserver.base import POLL_INTERVAL, Floats
 from paramserver.errors import BadMessage
+from paramserver.operating_system import allocate_pages, create_memfd, open_memfd
 from paramserver.rpc.receive_budget import RequestBody
 from paramserver.rpc.requests import EMPTY_BODY, copy_bytes
 from paramserver.rpc.tcp.arena import ARENA
-from paramserver_kernels.operating_system import allocate_pages, create_memfd, open_memfd
 
 SEGMENT_SIZE = 49 << 20
 """Size in bytes of the segment for a connection's requests; pages are allocated on demand."""
@@ -49,6 +50,8 @@ the segment and out again, which is as many copies as through the socket.
 """
 MAX_PROCESS_SIZE = 1 << 30
 """Maximum bytes of shared memory that all connections of a process may allocate."""
+MAX_CLIENTS_SIZE = 64 << 20
+"""The bytes that all segments for replies to clients may take, and also their pieces of the arena."""
 MAX_RETAINED_SIZE = SEGMENT_SIZE // 8
 """Largest body, in bytes, that a receiver may retain in shared memory instead of copying it."""
 BLOCK_SIZE = 128
@@ -77,15 +80,19 @@ class ShmWriter:
     Attributes:
         has_arena: True once the receiver has mapped the arena; None until it has been asked to.
         references: The offset in the arena and the memory of each shared piece, by its flag's position.
+        for_client: True if the receiver is a client, to which `MAX_CLIENTS_SIZE` applies.
     """
 
     total_allocated: ClassVar[int] = 0
+    clients_allocated: ClassVar[int] = 0
+    for_client = False
     descriptor = -1
 
     def __init__(self, size: int = SEGMENT_SIZE) -> None:
         """Create the segment; raise OSError if the system cannot provide it."""
         self._held: list[tuple[int, int]] = []
         self._allocated = 0
+        self._thread = threading.get_ident()  # only this thread may reclaim its pieces
         self.has_arena: bool | None = None
         self.references: dict[int, tuple[int, memoryview]] = {}
         self.descriptor, self._mapping = create_memfd("paramserver", MAX_REFERENCES + size)
@@ -103,13 +110,28 @@ class ShmWriter:
         room = min(MAX_REFERENCES - len(self.references), MAX_PIECES)
         if not self.has_arena or not 0 < len(offsets) <= room or not self._allocate(MAX_REFERENCES):
             return None
+        if self.for_client and not self._may_share(offsets):
+            return None
         _SHARING_WRITERS.add(self)
         ref = b""
         for piece, offset in zip(pieces, offsets, strict=True):
             flag = self._mapping.find(b"\0", 0, MAX_REFERENCES)
-            self._memory[flag], self.references[flag] = 1, (offset, piece)
+            self._memory[flag] = 1
+            self.references[flag] = (offset, piece)
             ref += _SHM_REF.pack(flag, offset, len(piece))
         return ref
+
+    def _may_share(self, offsets: Sequence[int]) -> bool:
+        """Return False if other clients keep too much of the arena, and these pieces would add to it.
+
+        A piece cannot be taken back from a frozen client, so each could keep another version forever.
+        """
+        kept: dict[int, memoryview] = {}
+        for writer in [*_SHARING_WRITERS]:
+            if writer.for_client and writer is not self and writer._thread == self._thread:
+                writer.reclaim()  # its connection does so only when the next request arrives
+                kept.update(writer.references.values())
+        return sum(map(len, kept.values())) < MAX_CLIENTS_SIZE or kept.keys() >= {*offsets}
 
     def reclaim(self) -> None:
         """Drop the references to the pieces that the receiver has released."""
@@ -125,11 +147,14 @@ class ShmWriter:
         memory = self._memory
         held = self._held = [span for span in self._held if memory[span[0]]]
         needed = BLOCK_SIZE + -(-length // BLOCK_SIZE) * BLOCK_SIZE
-        start, before = MAX_REFERENCES, 0  # first fit: the gap, and the number of bodies before it
+        # first fit: the gap, and the number of bodies before it
+        start = MAX_REFERENCES
+        before = 0
         for first, end in held:
             if first - start >= needed:
                 break
-            start, before = end, before + 1
+            start = end
+            before = before + 1
         if start + needed > len(memory) or not self._allocate(start + needed):
             return None
         to = start + BLOCK_SIZE
@@ -150,12 +175,17 @@ class ShmWriter:
         if more > 0:
             if self.descriptor < 0 or ShmWriter.total_allocated + more > MAX_PROCESS_SIZE:
                 return False
+            is_limited = self.for_client and end > MAX_REFERENCES
+            if is_limited and ShmWriter.clients_allocated + more > MAX_CLIENTS_SIZE:
+                return False
             try:
                 allocate_pages(self.descriptor, self._allocated, more)
             except OSError:
                 return False
             self._allocated = end
             ShmWriter.total_allocated += more
+            if self.for_client:
+                ShmWriter.clients_allocated += more
         return True
 
     def close(self) -> None:
@@ -172,6 +202,8 @@ class ShmWriter:
             os.close(self.descriptor)
             self.descriptor = -1
             ShmWriter.total_allocated -= self._allocated
+            if self.for_client:
+                ShmWriter.clients_allocated -= self._allocated
 
 
 def is_referenced(array: Floats) -> bool:
@@ -198,7 +230,9 @@ class _Piece:
     __slots__ = ("_flag", "_process", "_segment", "view")
 
     def __init__(self, view: memoryview, segment: memoryview, flag: int) -> None:
-        self.view, self._flag, self._process = view, flag, os.getpid()
+        self.view = view
+        self._flag = flag
+        self._process = os.getpid()
         self._segment: memoryview | None = segment
 
     @property
@@ -208,7 +242,8 @@ class _Piece:
     def release(self) -> None:
         """Let the sender reuse the memory. In a forked child, this does nothing."""
         if self._segment is not None and self._process == os.getpid():
-            self._segment[self._flag], self._segment = 0, None
+            self._segment[self._flag] = 0
+            self._segment = None
 
     __del__ = release
 
@@ -217,7 +252,8 @@ class SharedBody(RequestBody):
     """A body in the sender's shared memory. If it has several pieces, its ``view`` is empty."""
 
     def __init__(self, pieces: Sequence[_Piece], *, by_reference: bool) -> None:
-        self._pieces, self.by_reference = pieces, by_reference
+        self._pieces = pieces
+        self.by_reference = by_reference
         self.views = [piece.view for piece in pieces]
         self.view = self.views[0] if len(pieces) == 1 else EMPTY_BODY
 
@@ -254,7 +290,9 @@ class ShmReader:
     """The mappings of the remote end's shared memory segment, and of its arena."""
 
     def __init__(self, process: int, segment: memoryview) -> None:
-        self._process, self._segment, self._arena = process, segment, EMPTY_BODY
+        self._process = process
+        self._segment = segment
+        self._arena = EMPTY_BODY
 
     @staticmethod
     def open(process: int, descriptor: int) -> ShmReader | None:
@@ -275,7 +313,8 @@ class ShmReader:
         """
         if not ref or len(ref) % _SHM_REF.size:
             raise BadMessage(f"a shared memory reference cannot have {len(ref)} bytes")
-        pieces, segment = [], self._segment
+        pieces = []
+        segment = self._segment
         for flag, start, length in _SHM_REF.iter_unpack(ref):
             view = (self._arena if flag < MAX_REFERENCES else segment)[start : start + length]
             max_size -= length

@@ -8,7 +8,7 @@ import socket
 from collections.abc import Iterator
 
 from paramserver.config import is_loopback, join_address
-from paramserver_kernels.operating_system import set_receive_low_watermark
+from paramserver.operating_system import set_receive_low_watermark
 
 UNIX_SEND_BUFFER = 4 << 20
 """Requested send buffer of a Unix socket, in bytes; the kernel may grant less."""

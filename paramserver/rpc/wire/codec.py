@@ -112,7 +112,8 @@ def _decode(value: dict[object, object]) -> object:
         raise BadMessage("complex numbers cannot be serialized")
     if b"nd" not in value:
         return value
-    name, data = value.get(b"type"), value.get(b"data")
+    name = value.get(b"type")
+    data = value.get(b"data")
     dtype = DTYPES.get(name) if isinstance(name, str) else None
     if dtype is None or not isinstance(data, bytes):
         raise BadMessage(f"unsupported array dtype {name!r:.80}")

@@ -161,7 +161,8 @@ class _Handshake:
 
     def reauthenticate(self, message: Reauthenticate) -> None:
         """Record the remote end's new proof. Call `check_remote` next."""
-        self._remote_proof, self._remote_fingerprints = message.proof, message.fingerprints
+        self._remote_proof = message.proof
+        self._remote_fingerprints = message.fingerprints
 
     def check_remote(self) -> None:
         """Raise `AuthenticationFailed` if the secret that the remote end has proved was removed."""
@@ -210,7 +211,8 @@ class _Handshake:
 class ClientHandshake(_Handshake):
     """The client's side of the connection handshake, as a state machine."""
 
-    _purpose, _remote_purpose = "client", "server"
+    _purpose = "client"
+    _remote_purpose = "server"
     protocols = (PROTOCOL, PROTOCOL)
     """The range of protocol versions that this client offers to the server.
 
@@ -261,7 +263,8 @@ class ClientHandshake(_Handshake):
 class ServerHandshake(_Handshake):
     """The server's side of the connection handshake, as a state machine."""
 
-    _purpose, _remote_purpose = "server", "client"
+    _purpose = "server"
+    _remote_purpose = "client"
 
     def receive(self, message: object) -> Challenge | Welcome:
         """Process the client's next message; return the reply to send.

@@ -151,7 +151,8 @@ class Receiver:
         """
         header = self._header
         if header is None:
-            start, begin = self._start, self._start + HEADER_SIZE
+            start = self._start
+            begin = self._start + HEADER_SIZE
             if begin > self._stop:
                 return None
             header = parse_header(self._view[start:begin].tobytes(), self._limits)
@@ -160,7 +161,9 @@ class Receiver:
                 if end - start > len(self._scratch):
                     self._resize(end - start)
                 return None
-            self._header, self._meta, self._start = header, self._view[begin:end].tobytes(), end
+            self._header = header
+            self._meta = self._view[begin:end].tobytes()
+            self._start = end
         if header.body and self._sink is None:
             sink = self._choose(header)
             self.stalled = sink is None
@@ -199,7 +202,8 @@ class Receiver:
         """Stop receiving: release the sink of a partial body and drop buffered bytes."""
         self._closed = True
         self.stalled = False
-        sink, self._sink = self._sink, None
+        sink = self._sink
+        self._sink = None
         self._header = None
         self._views = []
         self._start = self._stop = 0
@@ -213,13 +217,15 @@ class Receiver:
             self._scratch = bytearray(size)
             self._view = memoryview(self._scratch)
         self._view[: len(waiting)] = waiting
-        self._start, self._stop = 0, len(waiting)
+        self._start = 0
+        self._stop = len(waiting)
 
     def _start_body(self, sink: BodySink) -> None:
         """Start filling ``sink``, with the body bytes already in the scratch buffer."""
         self._sink = sink
         self._filled = 0
-        views, start = sink.views, self._start
+        views = sink.views
+        start = self._start
         if len(views) == 1 and len(views[0]) <= self._stop - start:
             self._start = start + len(views[0])
             views[0][:] = self._view[start : self._start]  # the whole body is buffered

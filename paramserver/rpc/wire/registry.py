@@ -95,8 +95,10 @@ class _MessageKind:
 
 STRICT = ConfigDict(strict=True, arbitrary_types_allowed=True)
 
-FAILURE, PROGRESS = 5, 10
-"""The message kinds of the error reply and of the progress reply, which any request may receive."""
+FAILURE = 5
+"""The message kind of the error reply, which any request may receive."""
+PROGRESS = 10
+"""The message kind of the progress reply, which any request may receive."""
 
 TRANSPORT_KINDS = range(1, 64)
 """The kinds of the messages that a connection handles itself."""
@@ -110,7 +112,7 @@ KIND_RANGES = {
     "paramserver.training": range(5000, 6000),
     "paramserver.monitor": range(6000, 7000),
     "nodes.frameworks": range(7000, 8000),
-    "paramserver.peer": range(8000, 9000),
+    "paramserver.daemon": range(8000, 9000),
 }
 """The message kinds of each package. A package needs a range before it can define a message."""
 
@@ -204,7 +206,8 @@ def _accept_lists(annotation: Any) -> Any:
                 )
             ),
         ]
-    origin, inner = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    inner = get_args(annotation)
     if not inner:
         return annotation
     if origin in (Union, UnionType):

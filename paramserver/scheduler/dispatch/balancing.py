@@ -18,10 +18,10 @@ from typing import NamedTuple
 from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.state.records import Worker
 
-TOLERANCE, TOLERANCE_SECONDS = 0.04, 0.0005
-"""Workers get equal shares unless unequal shares would shorten a step by more than this fraction plus
-this many seconds.
-"""
+TOLERANCE = 0.04
+"""Workers get equal shares unless unequal ones would shorten a step by more than this fraction."""
+TOLERANCE_SECONDS = 0.0005
+"""The seconds that unequal shares must save per step, in addition to `TOLERANCE`."""
 TRANSFER_NOISE = 8
 """Transfer times within this factor of the median count as equal to it.
 
@@ -106,7 +106,8 @@ def plan_calibrated(worker: Worker, others: Sequence[Worker], examples: float) -
 def equal_shares(workers: int, microbatches: int) -> list[int]:
     """Divide microbatches as evenly as possible. If there are too few, the first workers get them."""
     each, rest = divmod(microbatches, workers)
-    larger, smaller = [each + 1] * rest, [each] * (workers - rest)
+    larger = [each + 1] * rest
+    smaller = [each] * (workers - rest)
     return smaller + larger if each else larger + smaller
 
 
@@ -118,7 +119,8 @@ def balance(speeds: Sequence[Speed], microbatches: int, examples: float) -> Shar
         microbatches: The number of microbatches to divide.
         examples: Examples per microbatch.
     """
-    speeds, counts = _without_noise(speeds), equal_shares(len(speeds), microbatches)
+    counts = equal_shares(len(speeds), microbatches)
+    speeds = _without_noise(speeds)
     # Equal shares are preferred, because measurements are noisy, and they tend to need fewer subtrees.
     equal = Shares(counts, max(finish_times(speeds, counts, examples)))
     # Some worker gets at least the largest equal share, so the search is needless for similar workers.
@@ -170,7 +172,8 @@ def _is_close(seconds: float, best: float) -> bool:
 
 def _without_noise(speeds: Sequence[Speed]) -> list[Speed]:
     usual = median_low([speed.transfer for speed in speeds])
-    low, high = usual / TRANSFER_NOISE, usual * TRANSFER_NOISE
+    low = usual / TRANSFER_NOISE
+    high = usual * TRANSFER_NOISE
     return [s._replace(transfer=usual) if low < s.transfer < high else s for s in speeds]
 
 

@@ -136,14 +136,16 @@ class Evaluations:
         The result is the worker's task, or None if all ranges are assigned to other workers.
         For `data`, see `Window.data`.
         """
-        current, assignment = self.current, worker.assignment
+        current = self.current
+        assignment = worker.assignment
         assert current is not None
         if assignment is None or not assignment.evaluate or assignment.epoch != current.number:
             span = current.next_range()
             if span is None:
                 return None
             assignment = worker.assignment = ranges.grant(current.number, span, evaluate=True)
-        start, stop = assignment.span.start, assignment.span.stop
+        start = assignment.span.start
+        stop = assignment.span.stop
         return Evaluate(assignment.number, start, stop, step, current.split, current.number, data)
 
     def record(self, worker: Worker, number: int, sums: MetricSums) -> bool:
@@ -152,7 +154,8 @@ class Evaluations:
         Raises:
             BadMessage: The number of examples does not match the assignment.
         """
-        assignment, current = worker.assignment, self.current
+        assignment = worker.assignment
+        current = self.current
         if assignment is None or assignment.number != number or not assignment.evaluate:
             return False
         if sums.examples != len(assignment.span):

@@ -16,13 +16,19 @@ from paramserver.scheduler.state.records import Worker
 from paramserver.scheduler.state.workers import Workers
 
 RESTART_SECONDS = 30.0
-"""How long equal devices on one host keep their microbatches while a worker is missing."""
+"""Seconds that a missing worker has to return before the number of microbatches is reduced.
+
+A run waits only if all its workers have been on one host, with one kind of device.
+"""
 
 
 def fit_microbatches(
     workers: Workers, sharing: Sequence[Worker], count: int, limit: int, examples: int, now: float
 ) -> int:
-    """Return one microbatch for each worker, unless the current ``count`` is to stay.
+    """Return the number of microbatches per step that suits the number of workers.
+
+    That is one for each worker. The current ``count`` is kept if it is fixed, if a missing worker may
+    soon return, or if the change would not help.
 
     Args:
         workers: The run's workers. This function updates their `Workers.too_few_since`.

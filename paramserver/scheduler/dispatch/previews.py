@@ -14,7 +14,7 @@ from paramserver.scheduler.messages import Cursor, Preview
 from paramserver.scheduler.state.serialization import Peer
 
 CHECKPOINT = Preview(1, source=None)
-"""The checkpoint from which the attempt has started, which shows the members' position for a while."""
+"""The checkpoint from which an attempt has resumed. It serves as the preview until the first step."""
 
 
 @dataclass
@@ -43,7 +43,9 @@ class Previews:
             self.is_saved = True
 
     def update(self, wanted: Mapping[PeerId, int], source: PeerId, *, resumed: bool) -> bool:
-        """Assign the previews that are there, and request one if needed; return True on any change.
+        """Assign a saved preview to each newcomer that wants one, or ask a member to save a new one.
+
+        The result is True if anything has changed.
 
         Args:
             wanted: For each worker that asks for a preview, the lowest number that it accepts. It keeps

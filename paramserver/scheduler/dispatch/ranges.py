@@ -167,7 +167,8 @@ class RangeAssigner:
         will start at their step and needs new weights. In these cases the result is None. The arguments
         are those of `task_for`.
         """
-        assignment, queue = worker.assignment, self.queue
+        assignment = worker.assignment
+        queue = self.queue
         if assignment is None or assignment.evaluate:
             return None
         step = worker.step + math.ceil(len(assignment.remaining) / stride)
@@ -205,23 +206,27 @@ class RangeAssigner:
         new = [x for x in held if x.number > progress.known]
         drained = stopping or not held or len(held) > MAX_RESERVED
         if progress.wanted and not new and not drained:
-            wanted, queue = progress.wanted, self.queue
+            wanted = progress.wanted
+            queue = self.queue
             if self.spec.validation_examples or queue.next_epoch + 1 >= self.spec.epochs:
                 # Assignments shrink toward a barrier, so that the workers reach it together.
                 assigned = queue.epochs.get(queue.next_epoch, Epoch()).assigned
                 unassigned = self.spec.examples - assigned
                 wanted = min(wanted, unassigned // (workers * batch_size))
             work = self._next_range(worker, batch_size, workers, statistics, max(wanted, 1))
-            new, drained = ([], True) if work is None else ([self.grant(*work)], False)
+            drained = work is None
+            new = [] if work is None else [self.grant(*work)]
             worker.reserved += new
         return [AssignedRange(x.number, x.epoch, x.span.start, x.span.stop) for x in new], drained
 
     def record_sync(self, worker: Worker, progress: SyncProgress) -> None:
         """Record which synchronizations a DiLoCo worker has begun, and which it has seen close."""
-        self.due, self.closed = max(self.due, progress.sync), max(self.closed, progress.closed)
+        self.due = max(self.due, progress.sync)
+        self.closed = max(self.closed, progress.closed)
         if progress.pushed != worker.pushed:
             excused = self.due if worker.excused < self.closed else worker.excused
-            worker.pushed, worker.excused = progress.pushed, max(progress.pushed, excused)
+            worker.pushed = progress.pushed
+            worker.excused = max(progress.pushed, excused)
 
     def stalled(self, workers: Iterable[Worker]) -> int:
         """Return how many of the DiLoCo workers that hold assignments a round should not wait for.
@@ -252,7 +257,9 @@ class RangeAssigner:
         the worker's speed is known. Epochs must not overlap if the run validates, which needs the
         weights at the end of an epoch, or if the next epoch starts a new pretraining stage.
         """
-        queue, examples, number = self.queue, self.spec.examples, self.queue.next_epoch
+        queue = self.queue
+        examples = self.spec.examples
+        number = self.queue.next_epoch
         if queue.requeued:
             return queue.requeued.popleft()
         blocked = statistics.epochs_done < number and (
@@ -261,7 +268,8 @@ class RangeAssigner:
         if number >= self.spec.epochs or blocked:
             return None
         epoch = queue.epochs.get(number) or queue.epochs.setdefault(number, Epoch())
-        if epoch.assigned >= (limit := self.spec.examples):
+        limit = self.spec.examples
+        if epoch.assigned >= limit:
             return None
         by_share = examples // (8 * workers * stride)
         by_time = int(TARGET_ASSIGNMENT_SECONDS / worker.push_seconds) if worker.push_seconds else 1
@@ -310,7 +318,8 @@ class RangeAssigner:
 
         An epoch is removed only after all earlier epochs are complete too.
         """
-        epochs, finished = self.queue.epochs, []
+        epochs = self.queue.epochs
+        finished = []
         while epochs and epochs[min(epochs)].sums.examples >= self.spec.examples:
             self.queue.next_epoch = max(self.queue.next_epoch, min(epochs) + 1)  # if cut short
             finished.append(epochs.pop(min(epochs)).sums)
@@ -328,7 +337,8 @@ class RangeAssigner:
 
     def release(self, worker: Worker) -> None:
         """End a worker's assignments, if any, and requeue their unfinished training examples."""
-        assignment, worker.assignment = worker.assignment, None
+        assignment = worker.assignment
+        worker.assignment = None
         if assignment is not None and not assignment.evaluate:
             self.bound.leave(worker.step)
             self.requeue(assignment)
@@ -350,7 +360,8 @@ class RangeAssigner:
         could be trained twice.
         """
         self._cancel_reservation(worker)
-        assignment, worker.assignment = worker.assignment, None
+        assignment = worker.assignment
+        worker.assignment = None
         if assignment is not None:
             self.withheld[worker.id] = (assignment, worker.pushes)
             if not assignment.evaluate:
@@ -374,5 +385,6 @@ def _train_range(
     work: Assignment, stride: int, step: int, statistics: TableStatistics
 ) -> TrainRange:
     """Return the task that trains on the unreported part of an assignment, starting at `step`."""
-    start, stop = work.position, work.span.stop
+    start = work.position
+    stop = work.span.stop
     return TrainRange(work.number, work.epoch, start, stop, stride, step, statistics.fixed_rate)

@@ -43,13 +43,19 @@ MAX_LOOKAHEAD = 512
 """Maximum number of steps that are assigned ahead."""
 MAX_OPEN_EPOCHS = MAX_EVENTS // 2
 """Maximum number of epochs with assigned steps, so that one report cannot overflow the journal."""
-MIN_TAKEOVER_SECONDS, MIN_TAKEOVER_SPEEDUP = 0.5, 1.5
-"""Waiting workers take over a slow worker's microbatches only if that worker needs at least this many
-more seconds, and they would finish faster by this factor.
+MIN_TAKEOVER_SECONDS = 0.5
+"""Waiting workers take over a slow worker's microbatches only if it needs this many more seconds."""
+MIN_TAKEOVER_SPEEDUP = 1.5
+"""Waiting workers take over a slow worker's microbatches only if they are faster by this factor."""
+COLD_STEPS = 3
+"""The number of steps at the start of an attempt that count as warm-up.
+
+These steps take several times as long as later ones, and their transfers are not measured yet.
 """
-COLD_STEPS, MIN_COLD_TAKEOVER_SECONDS = 3, 3.0
-"""An attempt's first steps take several times as long, and its transfers are not measured yet. Between
-hosts, where those take much of a step, a takeover then needs this many seconds instead.
+MIN_COLD_TAKEOVER_SECONDS = 3.0
+"""The `MIN_TAKEOVER_SECONDS` during `COLD_STEPS`, if a waiting worker is on another host.
+
+It is longer because transfers between hosts take much of a step.
 """
 
 
@@ -66,7 +72,9 @@ class WindowAssignment:
 
     def uncovered(self) -> list[Span]:
         """Return the ranges of microbatches that no worker has."""
-        gaps, covered, count = [], 0, self.window.microbatches
+        gaps = []
+        covered = 0
+        count = self.window.microbatches
         spans = sorted((span.start, span.stop) for own in self.ranges.values() for span in own)
         for start, stop in [*spans, (count, count)]:
             if covered < start:
@@ -87,9 +95,13 @@ class WindowAssignment:
                 worker.plan += 1
                 worker.step = min(worker.step, self.window.step)  # it has yet to report these
             while count:
-                start, stop = gaps[0].start, min(gaps[0].start + count, gaps[0].stop)
+                start = gaps[0].start
+                stop = min(gaps[0].start + count, gaps[0].stop)
                 self.ranges.setdefault(worker.id, []).append(Span(start, stop))
-                gaps[:1] = [Span(stop, gaps[0].stop)] if stop < gaps[0].stop else []
+                if stop < gaps[0].stop:
+                    gaps[0] = Span(stop, gaps[0].stop)
+                else:
+                    del gaps[0]
                 count -= stop - start
 
 
@@ -163,24 +175,22 @@ class BspSteps:
             now: Current time in seconds.
             pace: A worker whose progress and speed show how many steps are needed.
         """
-        current, ahead, before = self.committed, 0, self.horizon
+        current = self.committed
+        ahead = 0
+        before = self.horizon
         if pace is not None:
             current = max(current, min(pace.step, self.committed + 1))
-        # A stop or a checkpoint waits for all assigned steps, so their duration must be known.
-        if pace is not None and pace.speed is not None and pace.speed.step > 0:
-            seconds = LOOKAHEAD_REPORTS * report_interval(len(workers.active))
-            ahead = round(min(seconds / pace.speed.step, 2 * MAX_LOOKAHEAD))
-            if self._trains_alone(pace, workers):
-                ahead -= ahead // 2
-            # Doubling from the start limits the steps that are assigned by the first estimates.
-            ahead = min(ahead, current - self.first, MAX_LOOKAHEAD)
+            ahead = self._lookahead(current, pace, workers)
         needed = self.number + 1 if self.spec.uses_solver else current + 2
         # The margin is rounded up, because a worker must know its next step when it pushes. Between
         # hosts, the push takes most of a step, and the rest may be shorter than a report interval.
         if before >= needed + ahead - ahead // 3 or (self.spec.uses_solver and self.assignments):
             return False
-        target = needed + (0 if self.spec.uses_solver else ahead)
-        while self.horizon < target and (following := self._next_position()) is not None:
+        target = needed if self.spec.uses_solver else needed + ahead
+        while self.horizon < target:
+            following = self._next_position()
+            if following is None:
+                break
             epoch, start = following
             if epoch >= self.epoch + MAX_OPEN_EPOCHS:
                 break
@@ -203,9 +213,24 @@ class BspSteps:
             self.assignments.append(assignment)
         return self.horizon > before
 
+    def _lookahead(self, current: int, pace: Worker, workers: Workers) -> int:
+        """Return how many steps to assign ahead of step `current`, given the speed of `pace`."""
+        # A stop or a checkpoint waits for all assigned steps, so their duration must be known.
+        if pace.speed is None or not pace.speed.step > 0:
+            return 0
+        seconds = LOOKAHEAD_REPORTS * report_interval(len(workers.active))
+        ahead = round(min(seconds / pace.speed.step, 2 * MAX_LOOKAHEAD))
+        if self._trains_alone(pace, workers):
+            ahead -= ahead // 2
+        # Doubling from the start limits the steps that are assigned by the first estimates.
+        return min(ahead, current - self.first, MAX_LOOKAHEAD)
+
     @staticmethod
     def _trains_alone(worker: Worker, workers: Workers) -> bool:
-        """Return True if no other worker in use has a measured speed, as while a second one joins."""
+        """Return True if no worker in use except `worker` has a measured speed.
+
+        A second worker that is still joining therefore does not count.
+        """
         return all(other is worker or other.speed is None for other in workers.in_use)
 
     def _next_position(self) -> tuple[int, int] | None:
@@ -216,13 +241,16 @@ class BspSteps:
         """
         if not self.assignments:
             return self.epoch, self.position
-        spec, last = self.spec, self.assignments[-1].window
+        spec = self.spec
+        last = self.assignments[-1].window
         if last.stop < self.examples:
             return last.epoch, last.stop
         if self.file is not None:
             return None
         validates = spec.validation_examples > 0 and last.epoch >= spec.pretraining_epochs
-        return None if validates or last.epoch + 1 >= spec.epochs else (last.epoch + 1, 0)
+        if validates or last.epoch + 1 >= spec.epochs:
+            return None
+        return last.epoch + 1, 0
 
     def _candidates(self, workers: Workers) -> list[Worker]:
         """Return the workers that may get microbatches.
@@ -231,13 +259,16 @@ class BspSteps:
         other worker.
         """
         eligible = [workers.active[peer] for peer in workers.eligible()]
-        return [w for w in eligible if w.speed is not None or self.has_work(w.id)] or eligible
+        preferred = [w for w in eligible if w.speed is not None or self.has_work(w.id)]
+        return preferred or eligible
 
     def _cover(self, assignment: WindowAssignment, candidates: Sequence[Worker]) -> None:
         """Divide a window's unassigned microbatches among `candidates`, according to their speeds."""
-        if candidates and (gaps := assignment.uncovered()):
+        gaps = assignment.uncovered()
+        if candidates and gaps:
             window = assignment.window
-            count, examples = sum(map(len, gaps)), window.stride / window.microbatches
+            count = sum(map(len, gaps))
+            examples = window.stride / window.microbatches
             assignment.distribute(gaps, candidates, planned_shares(candidates, count, examples))
 
     def measured(self, workers: Workers) -> list[Worker]:
@@ -262,10 +293,12 @@ class BspSteps:
         if not self.spec.elastic_microbatches or len(workers.active) <= count:
             return
         live = self.measured(workers)
-        if (more := min(len(live), self.max_microbatches(stride))) <= count:
+        more = min(len(live), self.max_microbatches(stride))
+        if more <= count:
             return
         for speeds in (planned_speeds(live), measured_speeds(live)):
-            current, grown = (balance(speeds, n, stride / n) for n in (count, more))
+            current = balance(speeds, count, stride / count)
+            grown = balance(speeds, more, stride / more)
             if grown.seconds > current.seconds or grown.counts.count(0) >= current.counts.count(0):
                 return
         self.set_microbatches(more, f"{len(live)} workers", workers.journal, now)
@@ -286,11 +319,11 @@ class BspSteps:
 
     def plan_for(self, worker: Worker, workers: Workers) -> StepPlan:
         """Return the `StepPlan` that lists a worker's microbatches in all unfinished steps."""
-        windows = [
-            AssignedWindow(item.window, [(span.start, span.stop) for span in own])
-            for item in self.assignments
-            if (own := item.ranges.get(worker.id))
-        ]
+        windows = []
+        for item in self.assignments:
+            ranges = [(span.start, span.stop) for span in item.ranges.get(worker.id, ())]
+            if ranges:
+                windows.append(AssignedWindow(item.window, ranges))
         return StepPlan(worker.plan, self.number, windows, report_interval(len(workers.active)))
 
     # Reassigning
@@ -350,7 +383,10 @@ class BspSteps:
             remaining: The seconds that it expects to need until its push.
             workers: The run's workers.
         """
-        if remaining < MIN_TAKEOVER_SECONDS or (item := self._assignment(worker.step)) is None:
+        if remaining < MIN_TAKEOVER_SECONDS:
+            return False
+        item = self._assignment(worker.step)
+        if item is None:
             return False
         count = item.share(worker.id)
         waiting = [
@@ -381,7 +417,8 @@ class BspSteps:
         Raises:
             BadMessage: A step has no microbatch with that index and size.
         """
-        similar, sizes = range(0), tuple[int, ...]()
+        similar = range(0)
+        sizes = tuple[int, ...]()
         for step, index, examples, sums, weight in microbatches:
             if step < self.number:
                 continue
@@ -395,14 +432,16 @@ class BspSteps:
                 worker.examples += examples
 
     def _microbatch_sizes(self, step: int) -> tuple[range, tuple[int, ...]]:
-        """Return the steps from `step` on that are divided like it, and their microbatches' sizes.
+        """Return a range of steps whose microbatches have the same sizes, and these sizes.
 
-        Both are empty if `step` is not open.
+        The range starts at `step`. Both results are empty if `step` is not open.
         """
-        if (item := self._assignment(step)) is None:
+        item = self._assignment(step)
+        if item is None:
             return range(0), ()
         window = item.window
-        examples, count = len(window.minibatch(step)), window.microbatches
+        examples = len(window.minibatch(step))
+        count = window.microbatches
         last = window.end - 1  # only this step may be short
         return range(step, max(last, step + 1)), _part_sizes(examples, count, window.min_examples)
 
@@ -462,11 +501,13 @@ class BspSteps:
 
         The shards must have committed those steps, which must lie in one window.
         """
-        window, steps = self.assignments[0].window, range(self.number, self.number + count)
+        window = self.assignments[0].window
+        steps = range(self.number, self.number + count)
         reported = [self.results.pop(step, {}) for step in steps]
         results = [by_index[index] for by_index in reported for index in sorted(by_index)]
         start = window.minibatch(steps[0]).start
-        self.last_sums, self.last_stop = MetricSums(), window.minibatch(steps[-1]).stop
+        self.last_sums = MetricSums()
+        self.last_stop = window.minibatch(steps[-1]).stop
         self.last_sums.add(*results)
         self.epoch_sums.add(*results)
         statistics.count_steps(self.last_sums, self.last_stop - start, now, count)
@@ -479,12 +520,15 @@ class BspSteps:
             statistics.fixed_rate = self.next_rate
         if self.spec.uses_solver:
             # A solver reuses minibatches, whose sizes may differ by one, so count steps instead.
-            epoch_done = statistics.steps % -(-self.spec.examples // self.spec.batch_size) == 0
+            steps_per_epoch = -(-self.spec.examples // self.spec.batch_size)
+            epoch_done = statistics.steps % steps_per_epoch == 0
         else:
             self.advance_minibatch()
             epoch_done = self.position == 0
         if epoch_done and self.file is not None:  # users count a file as a version, not as an epoch
-            statistics.last_epoch, self.epoch_sums, self.file = self.epoch_sums, MetricSums(), None
+            statistics.last_epoch = self.epoch_sums
+            self.epoch_sums = MetricSums()
+            self.file = None
         elif epoch_done:
             statistics.count_epoch(self.epoch_sums, journal, now)
             self.epoch_sums = MetricSums()

@@ -22,9 +22,11 @@ from paramserver.scheduler.spares.model import StepModel
 
 NO_MINIMUM = "--set cluster.min_in_use=1"
 EXACT_PREFERENCE = 2.0
+"""The `Alternative.preference` of a setting that only changes the microbatches or the spares."""
 COMPRESSION_PREFERENCE = 1.3
+"""The `Alternative.preference` of compression. That of DiLoCo is 1."""
 BATCH_PREFERENCES = {2: 1.25, 4: 1.0, 8: 0.75}
-"""See `Alternative.preference`, which is 1 for DiLoCo. A batch's depends on how much larger it is."""
+"""The `Alternative.preference` of a larger batch, by the factor by which the batch grows."""
 MIN_STEPS = 200
 """A larger batch must leave a run this many steps."""
 MAX_ADVISED_LOCAL_STEPS = 100
@@ -36,7 +38,7 @@ It keeps compression from being advised on a link that is faster than the codec.
 
 
 class RunBounds(NamedTuple):
-    """What limits the settings that make sense for a run. An unknown length is infinite.
+    """The sizes of a run that limit which settings are worth advising. Unknown lengths are infinite.
 
     Attributes:
         steps: The steps of the whole run.
@@ -125,7 +127,11 @@ def _larger_batches(spec: RunSpec, model: StepModel, bounds: RunBounds) -> Itera
 
 
 def _with_batch(model: StepModel, factor: int) -> StepModel:
-    """Return the model of steps with ``factor`` times the examples, and as many validations in all."""
+    """Return the cost model for a batch that is ``factor`` times as large.
+
+    Periodic work, such as validation, keeps its total time, so each of the fewer steps bears more of
+    it.
+    """
     workers = {
         name: cost._replace(speed=cost.speed._replace(periodic=factor * cost.speed.periodic))
         for name, cost in model.workers.items()

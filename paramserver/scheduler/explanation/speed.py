@@ -44,7 +44,10 @@ def explain_speed(
 
 
 def _divide_step(situation: Situation, seconds: float) -> dict[StepLimit, float]:
-    """Divide a measured step into its parts. A transfer that computing hides does not count."""
+    """Attribute the measured ``seconds`` of a step to computing, the network and other causes.
+
+    The time of a transfer that overlaps with computing does not count.
+    """
     cost = situation.model.predict(situation.in_use)
     rest = max(seconds - cost.compute - cost.fixed, 0.0)
     latency = min(cost.latency, rest)
@@ -79,7 +82,7 @@ def _describe_limit(limit: StepLimit, situation: Situation) -> str:
 
 
 def _worst(times: Mapping[str, float]) -> str:
-    """Name the worker with the longest time, unless a typical worker's is about as long."""
+    """Return the name of the worker with the longest time, or "the workers" if none stands out."""
     name = max(times, key=times.__getitem__)
     if len(times) == 1 or times[name] > CLEAR_CHANGE * median_low(times.values()):
         return name
@@ -102,7 +105,11 @@ def _host_gains(situation: Situation, estimates: StepEstimates) -> list[HostGain
 
 
 def _likely_step(model: StepModel, estimates: StepEstimates, names: Names) -> float:
-    """Return one estimate of a step. Most unexplained time is communication, which one host saves."""
+    """Return the most likely seconds per step with the workers ``names``.
+
+    That is the mean of the optimistic and the pessimistic estimate. A single host gets the optimistic
+    one, because most of the time that the model cannot explain is communication.
+    """
     if len(model.hosts(names)) == 1:
         return estimates.shortest(names)
     return (estimates.shortest(names) + estimates.longest(names)) / 2
@@ -111,7 +118,10 @@ def _likely_step(model: StepModel, estimates: StepEstimates, names: Names) -> fl
 def _advise(
     situation: Situation, timed: Sequence[TimedSubset], alternatives: Iterable[Alternative]
 ) -> AdviceDocument | None:
-    """Choose an alternative. For a run on one host, those that would use other hosts come first."""
+    """Return the setting that would speed the run up most, or None if none would gain enough.
+
+    If the run uses only one host, settings that would make other hosts useful take precedence.
+    """
     model = situation.model
     in_use = situation.in_use
     is_alone = len(model.hosts(in_use)) == 1

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from paramserver.config import Phase
 from paramserver.errors import NotReady, Rejected
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 
 
-def disable_worker(run: Run, name: str, now: float) -> bool:
+def disable_worker(run: BaseRun, name: str, now: float) -> bool:
     """Stop giving work to a worker; return False if it was disabled already.
 
     Raises:
@@ -32,7 +32,7 @@ def disable_worker(run: Run, name: str, now: float) -> bool:
     return True
 
 
-def enable_worker(run: Run, name: str, now: float) -> bool:
+def enable_worker(run: BaseRun, name: str, now: float) -> bool:
     """Give work to a disabled worker again; return False if it was not disabled.
 
     Raises:
@@ -51,13 +51,13 @@ def enable_worker(run: Run, name: str, now: float) -> bool:
     return True
 
 
-def require_training(run: Run) -> None:
+def require_training(run: BaseRun) -> None:
     """Raise `NotReady` unless the run has started training and has not ended."""
     if run.phase is Phase.INITIALIZE or run.finished:
         raise NotReady(f"run {run.spec.name} is not training")
 
 
-def _require_worker(run: Run, name: str) -> None:
+def _require_worker(run: BaseRun, name: str) -> None:
     """Raise an error unless the run is training and knows a worker called `name`.
 
     Evicted workers count as known, because they may be about to rejoin.

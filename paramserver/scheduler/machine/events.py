@@ -15,7 +15,6 @@ from paramserver.scheduler.messages import (
     FeedStatus,
     FetchEvalStats,
     Heartbeat,
-    LearnFile,
     Leave,
     Report,
     ReportLink,
@@ -28,6 +27,7 @@ from paramserver.scheduler.messages import (
     SetTurnedAway,
     SetWorkerEnabled,
     SolverStepDone,
+    StartFilePass,
     StopRun,
     TakeSnapshot,
 )
@@ -41,7 +41,7 @@ class Tick:
     workers during that time.
 
     ``shards_in_doubt`` is True unless all shards of the run have just responded to probes. A worker
-    that makes no progress may then be waiting for a dead shard; see `Run.has_stalled_worker`.
+    that makes no progress may then be waiting for a dead shard; see `BaseRun.has_stalled_worker`.
     """
 
     starved: bool = False
@@ -132,7 +132,7 @@ ControlRequest = (
     | SetLearningRate
     | SetWorkerEnabled
     | SolverStepDone
-    | LearnFile
+    | StartFilePass
     | FeedStatus
     | SetTurnedAway
 )

@@ -12,22 +12,26 @@ from paramserver.config import MAX_MICROBATCHES, TableRunSpec
 from paramserver.scheduler.explanation.alternatives import NO_MINIMUM, RunBounds, list_alternatives
 from paramserver.scheduler.explanation.speed import explain_speed
 from paramserver.scheduler.machine.review import most_microbatches
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.run_document import SpareDocument, SpeedDocument
 from paramserver.scheduler.spares.model import StepModel
 from paramserver.scheduler.spares.policy import Situation
 
 MIN_INTERVAL = 10.0
+"""The fewest seconds of training between two explanations."""
 INTERVAL_PER_WORKER = 1.0
-"""The seconds of training between two explanations. They grow with the run, as the CPU time does."""
+"""The seconds between two explanations per worker, because more workers take longer to analyze."""
 MAX_EXPLANATIONS = 15
 """The number of recent explanations from which the summary takes a typical one."""
 HINT_SECONDS = 30.0
-"""After this much training, advice that two explanations in a row have given is also printed, once."""
+"""The seconds of training after which a run may print advice on its speed.
+
+Advice is printed once, and only if two explanations in a row have given it.
+"""
 
 
-def review_explanation(run: Run, situation: Situation, now: float) -> None:
-    """Explain the run's speed anew, if that is due and its steps are typical."""
+def review_explanation(run: BaseRun, situation: Situation, now: float) -> None:
+    """Update the explanation of the run's speed if that is due, and no trial is in progress."""
     spec = run.spec
     policy = run.spare_review.policy
     seconds = run.seconds(now)
@@ -53,7 +57,7 @@ def _hosts(speed: SpeedDocument) -> set[str]:
     return {host["name"] for host in speed["hosts"]}
 
 
-def _bounds(run: Run, model: StepModel, step_seconds: float) -> RunBounds:
+def _bounds(run: BaseRun, model: StepModel, step_seconds: float) -> RunBounds:
     statistics = run.statistics
     steps = statistics.total_examples / model.examples or math.inf
     if isinstance(run.spec, TableRunSpec) and run.spec.early_stopping.max_seconds:
@@ -65,7 +69,7 @@ def _bounds(run: Run, model: StepModel, step_seconds: float) -> RunBounds:
     return RunBounds(steps, epoch_steps, min(most, model.examples, MAX_MICROBATCHES))
 
 
-def _give_hint(run: Run, speed: SpeedDocument, now: float) -> None:
+def _give_hint(run: BaseRun, speed: SpeedDocument, now: float) -> None:
     advice = speed["advice"]
     previous = run.explanations[-1]["advice"] if run.explanations else None
     if run.has_advised or advice is None or previous is None:
@@ -77,11 +81,11 @@ def _give_hint(run: Run, speed: SpeedDocument, now: float) -> None:
         run.revision += 1
 
 
-def describe_speed(run: Run) -> SpeedDocument | None:
-    """Return the newest explanation or, for a finished run, the recent one with the median step.
+def describe_speed(run: BaseRun) -> SpeedDocument | None:
+    """Return the newest explanation of the run's speed, or None if there is none.
 
-    Each covers only some seconds. Passing load at the end must not make the summary call a useful
-    host harmful.
+    A finished run gets the recent explanation with the median step time instead. Each covers only some
+    seconds, so a brief load at the end could otherwise make the summary call a useful host harmful.
     """
     if not run.explanations:
         return None
@@ -91,8 +95,8 @@ def describe_speed(run: Run) -> SpeedDocument | None:
     return ordered[len(ordered) // 2]
 
 
-def describe_spares(run: Run, now: float) -> dict[str, SpareDocument]:
-    """Return the status of each spare. One that has died or was disabled is listed as such instead."""
+def describe_spares(run: BaseRun, now: float) -> dict[str, SpareDocument]:
+    """Return the status of each spare by its name, except for dead and disabled ones."""
     review = run.spare_review
     retry = None
     if not run.finished:

@@ -16,7 +16,7 @@ from paramserver.scheduler.machine.events import (
     Tick,
 )
 from paramserver.scheduler.machine.instructions import Answer
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.machine.safeguard import record_safeguard
 from paramserver.scheduler.messages import (
     CheckpointDone,
@@ -33,7 +33,7 @@ from paramserver.scheduler.state.records import Worker
 from paramserver.scheduler.state.workers import FatalError
 
 
-def dispatch_shared(run: Run, event: Event, now: float) -> Answer | None:
+def dispatch_shared(run: BaseRun, event: Event, now: float) -> Answer | None:
     """Handle an event for which the run's own kind has no handler; return the reply, if it has one.
 
     Raises:
@@ -44,7 +44,8 @@ def dispatch_shared(run: Run, event: Event, now: float) -> Answer | None:
         case Heartbeat(preparing=str(activity)):
             run.workers.record_preparing(PeerId(event.worker, event.incarnation), activity, now)
         case Heartbeat():
-            run.workers.record_heartbeat(peer := PeerId(event.worker, event.incarnation), now)
+            peer = PeerId(event.worker, event.incarnation)
+            run.workers.record_heartbeat(peer, now)
             if event.transferring and peer in run.workers.active:
                 run.workers.active[peer].transferred_at = now
         case ReportLink():
@@ -81,7 +82,7 @@ def dispatch_shared(run: Run, event: Event, now: float) -> Answer | None:
     return None
 
 
-def wrong_kind(run: Run, request: Event | Query) -> Rejected:
+def wrong_kind(run: BaseRun, request: Event | Query) -> Rejected:
     """Return the error for a request that only another kind of run can serve."""
     if isinstance(request, Report):
         return Rejected(f"run {run.spec.name} needs another kind of worker than {request.worker}")
@@ -91,7 +92,7 @@ def wrong_kind(run: Run, request: Event | Query) -> Rejected:
     )
 
 
-def add_worker(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
+def add_worker(run: BaseRun, peer: PeerId, report: Report, now: float) -> Worker:
     """Add a worker to the run, evicting any other active incarnation of its name.
 
     Incarnations have no order, so the evicted one is not banned. If this report is a delayed one of a
@@ -116,15 +117,18 @@ def add_worker(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
     return worker
 
 
-def evict_failed(run: Run, peer: PeerId, fatal: FatalError, now: float) -> None:
+def evict_failed(run: BaseRun, peer: PeerId, fatal: FatalError, now: float) -> None:
     """Evict a worker after a fatal error, and fail the run if no worker can work on it."""
     run.evict(peer, fatal.reason, now, ban=True)
     if (error := run.workers.record_fatal_error(peer, fatal)) is not None:
         run.fail(error, now)
 
 
-def fail_without_workers(run: Run, tick: Tick, now: float) -> None:
-    """Fail a run that has had no worker for too long, unless the leader gives it none."""
+def fail_without_workers(run: BaseRun, tick: Tick, now: float) -> None:
+    """Fail a run that has had no worker for too long.
+
+    The time for which the leader withholds workers from the run does not count.
+    """
     if tick.starved:
         run.workers.empty_since = now
     error = run.workers.no_workers_error(now)
@@ -132,7 +136,7 @@ def fail_without_workers(run: Run, tick: Tick, now: float) -> None:
         run.fail(error, now)
 
 
-def require_started(run: Run) -> None:
+def require_started(run: BaseRun) -> None:
     """Raise `NotReady` if the run has no progress to save yet."""
     if run.phase is Phase.INITIALIZE:
         raise NotReady(f"run {run.spec.name} has not started training")

@@ -21,7 +21,7 @@ from paramserver.scheduler.machine.instructions import (
     Respond,
     StatusChanged,
 )
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.machine.script import handlers as script_handlers
 from paramserver.scheduler.machine.script import membership
 from paramserver.scheduler.machine.script.run import ScriptRun
@@ -31,7 +31,7 @@ from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.machine.table.saved import SavedTableProgress
 
 S = TypeVar("S", bound=RunSpec)
-R = TypeVar("R", bound=Run)
+R = TypeVar("R", bound=BaseRun)
 
 StoredProgress = SavedTableProgress | SavedScriptProgress
 """The `SavedProgress` of a run of either kind."""
@@ -43,7 +43,7 @@ class Machine(Generic[S, R]):
 
     Attributes:
         new_run: Returns the state in which an attempt starts at the given time.
-        read_progress: Validates the untrusted output of `Run.progress`, or raises `BadCheckpoint`.
+        read_progress: Validates the untrusted output of `BaseRun.progress`, or raises `BadCheckpoint`.
         dispatch: Applies an event and returns its reply, or raises the error that rejects it.
         settle: Tells the workers what follows from an event, also from a rejected one.
         query: Answers a request that changes nothing.
@@ -104,14 +104,14 @@ def machine_for(spec: RunSpec) -> Machine[Any, Any]:
     return SCRIPT_MACHINE if isinstance(spec, ScriptRunSpec) else TABLE_MACHINE
 
 
-def new_run(spec: RunSpec, now: float) -> Run:
+def new_run(spec: RunSpec, now: float) -> BaseRun:
     """Return the state in which an attempt of the run `spec` starts at the time `now`."""
-    run: Run = machine_for(spec).new_run(spec, now)
+    run: BaseRun = machine_for(spec).new_run(spec, now)
     return run
 
 
 def read_progress(state: Mapping[str, object], spec: RunSpec) -> StoredProgress:
-    """Validate untrusted output of `Run.progress` for resuming the run `spec`.
+    """Validate untrusted output of `BaseRun.progress` for resuming the run `spec`.
 
     Raises:
         BadCheckpoint: The state is corrupt, or belongs to a different run.

@@ -9,7 +9,7 @@ from pydantic import BaseModel
 
 from paramserver.config import Phase
 from paramserver.scheduler.machine.explanation import describe_spares, describe_speed
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.machine.safeguard import describe_risk
 from paramserver.scheduler.machine.stragglers import stragglers
 from paramserver.scheduler.messages import Directive
@@ -38,7 +38,7 @@ class RunSummary(BaseModel):
     follow: FollowDocument | None
 
 
-def build_directive(run: Run, now: float) -> Directive:
+def build_directive(run: BaseRun, now: float) -> Directive:
     """Return the actions that the run currently needs from its driver, with the run's status."""
     details = run.details()
     saved = run.checkpoints.number
@@ -59,12 +59,12 @@ def build_directive(run: Run, now: float) -> Directive:
     )
 
 
-def _phase(run: Run) -> Phase:
+def _phase(run: BaseRun) -> Phase:
     """Return the phase that users see, in which the solver's brief updates count as training."""
     return Phase.TRAIN if run.phase is Phase.SOLVE else run.phase
 
 
-def describe(run: Run, now: float) -> RunDocument:
+def describe(run: BaseRun, now: float) -> RunDocument:
     """Return the run's status as of time `now`, for progress output, the status page and results."""
     statistics = run.statistics
     details = run.details()

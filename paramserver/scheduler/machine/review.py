@@ -25,21 +25,29 @@ from paramserver.scheduler.dispatch.balancing import (
     planned_shares,
 )
 from paramserver.scheduler.dispatch.step import COLD_STEPS
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.machine.safeguard import review_safeguard
 from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.state.records import Worker
 
-MAX_INTERVAL, INTERVAL_FRACTION = 5.0, 0.1
-"""Reviews run at intervals of `INTERVAL_FRACTION` of the training time so far, but at least
-every `MAX_INTERVAL` seconds.
+MAX_INTERVAL = 5.0
+"""The longest interval between two reviews, in seconds."""
+INTERVAL_FRACTION = 0.1
+"""The interval between two reviews, as a fraction of the training time so far.
 
-So a new run adapts quickly, and one that has trained for a while ignores a short disturbance.
+A new run therefore adapts quickly, and one that has trained for a while ignores a short disturbance.
 """
-MIN_OVERLOAD, FULL_OVERLOAD, MIN_REVIEWS = 0.05, 0.15, 3
-"""A worker is overloaded if it delays a step by the first fraction. A delay of the second fraction must
-last for `MIN_REVIEWS` reviews, and a smaller one for proportionally more. A review that finds the
-worker `CLEARLY_SLOWER` counts twice.
+MIN_OVERLOAD = 0.05
+"""A worker counts as overloaded if it delays a step by more than this fraction."""
+FULL_OVERLOAD = 0.15
+"""The delay, as a fraction of a step, from which a review counts fully toward `MIN_REVIEWS`.
+
+A smaller delay counts proportionally less.
+"""
+MIN_REVIEWS = 3
+"""The number of reviews in a row that must find a worker overloaded before the shares change.
+
+A review that finds the worker `CLEARLY_SLOWER` counts twice.
 """
 MIN_SPEED_RATIO = 1.1
 """The least ratio of the highest speed to the lowest for which the microbatches are adapted."""
@@ -47,7 +55,7 @@ MIN_MICROBATCH_SECONDS = 0.02
 """Overhead dominates a microbatch that is shorter than this, so its measured speed decides nothing."""
 
 
-def begin_review(run: Run, now: float) -> bool:
+def begin_review(run: BaseRun, now: float) -> bool:
     """Return True, and schedule the next review, if the run is training and a review is due."""
     if run.phase is not Phase.TRAIN or now < run.review_due:
         return False
@@ -56,16 +64,16 @@ def begin_review(run: Run, now: float) -> bool:
     return True
 
 
-def has_new_speeds(run: Run, workers: list[Worker], step: int, first_step: int) -> bool:
+def has_new_speeds(run: BaseRun, workers: list[Worker], step: int, first_step: int) -> bool:
     """Return True if the attempt has warmed up, and taken a step since its shares were reviewed."""
     is_fresh = step > run.reviewed_step and step - first_step >= COLD_STEPS
     return is_fresh and any(worker.speed and worker.speed.warm for worker in workers)
 
 
 def review_shares(
-    run: Run, workers: list[Worker], speeds: list[Speed], stride: int, suited: int
+    run: BaseRun, workers: list[Worker], speeds: list[Speed], stride: int, suited: int
 ) -> bool:
-    """Count the workers' overloads, and change their planned speeds if one of them has lasted.
+    """Update the planned speeds if a worker has had too large a share for several reviews in a row.
 
     Args:
         run: The run.
@@ -103,7 +111,7 @@ def review_shares(
     return True
 
 
-def may_adapt(run: Run, speeds: list[Speed]) -> bool:
+def may_adapt(run: BaseRun, speeds: list[Speed]) -> bool:
     """Return True if the run may choose its number of microbatches by the workers' speeds."""
     if not (run.spec.elastic_microbatches and run.workers.are_mixed):
         return False

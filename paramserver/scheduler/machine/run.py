@@ -65,7 +65,7 @@ class Details:
 
 @with_config(_CONFIG)
 @dataclass(init=False, repr=False, kw_only=True)
-class Run(ABC):
+class BaseRun(ABC):
     """The state that `TableRun` and `ScriptRun` share.
 
     A joining replica receives a run's whole state as a snapshot; a checkpoint stores only `progress`.
@@ -225,7 +225,7 @@ class Run(ABC):
 
     @property
     def has_main_code(self) -> bool:
-        """True if that worker runs code which the other workers skip."""
+        """True if a script's main worker runs code that the other workers skip."""
         return False
 
     @property
@@ -296,7 +296,7 @@ class Run(ABC):
         )
 
     def _restore_shared(self, saved: SavedProgress, now: float) -> None:
-        """Continue the statistics and the training clock, and disable the same workers as before."""
+        """Restore what every kind of run saves: its statistics, training time and disabled workers."""
         vars(self.statistics).update(vars(saved.restore_totals()))
         self.kinds.update(saved.kinds)
         self.statistics.start(now, elapsed=saved.seconds)

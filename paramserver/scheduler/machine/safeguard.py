@@ -11,26 +11,33 @@ obstacle, at first or later, that host drops out of `lone_hosts`, and the policy
 from __future__ import annotations
 
 from paramserver.config import TableRunSpec
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.messages import LoneHost, SetSafeguard
 
 OBSTACLE_SECONDS = 300.0
-"""The time after which the driver may be asked again about a host that it has refused."""
+"""Seconds before the driver is asked again about a host that it has refused as the lone host."""
 LINGER_SECONDS = 60.0
+"""Seconds for which the driver goes on protecting checkpoints after the run has left a lone host.
+
+The protection then need not be set up again after a failed trial of the spares.
+"""
 LINGER_STEPS = 20
-"""A safeguard ends once it was not needed for this long, so that it outlasts a trial of the spares."""
+"""The number of steps that must pass, as well as `LINGER_SECONDS`, before the protection ends."""
 
 
-def lone_hosts(run: Run) -> frozenset[str]:
-    """Return the hosts that the driver has not recently refused as the only one in use."""
+def lone_hosts(run: BaseRun) -> frozenset[str]:
+    """Return the hosts on which the run may train alone: those not recently refused by the driver."""
     obstacles = run.safeguard.obstacles
     refused = {host for host, (_, until) in obstacles.items() if run.time < until}
     seen = {host for host, _ in run.spare_review.seen.values()}  # a successor may be restarting
     return frozenset((_hosts(run) | seen) - refused)
 
 
-def may_train_alone(run: Run, host: str, now: float) -> bool:
-    """Return True if the run's checkpoints would survive ``host``; or else ask the driver for that."""
+def may_train_alone(run: BaseRun, host: str, now: float) -> bool:
+    """Return True if the run's checkpoints would survive the loss of ``host``.
+
+    If that is not known yet, the driver is asked to keep the checkpoints elsewhere.
+    """
     if isinstance(run.spec, TableRunSpec) and run.spec.follows:  # it keeps all of its replicas
         return True
     if host not in lone_hosts(run):
@@ -44,8 +51,11 @@ def may_train_alone(run: Run, host: str, now: float) -> bool:
     return safeguard.place is not None
 
 
-def review_safeguard(run: Run, now: float) -> None:
-    """Keep the safeguard while the run has a lone host, and tell the user what a crash would cost."""
+def review_safeguard(run: BaseRun, now: float) -> None:
+    """Have the driver keep checkpoints elsewhere for as long as the run trains on a single host.
+
+    The function also tells the user what a crash would cost.
+    """
     safeguard = run.safeguard
     host = _current_lone_host(run)
     if host is not None:
@@ -67,8 +77,11 @@ def review_safeguard(run: Run, now: float) -> None:
     run.revision += 1
 
 
-def record_safeguard(run: Run, answer: SetSafeguard, now: float) -> None:
-    """Accept the driver's answer, unless it belongs to an earlier question."""
+def record_safeguard(run: BaseRun, answer: SetSafeguard, now: float) -> None:
+    """Record where the driver keeps checkpoints safe from the loss of a lone host, or why it cannot.
+
+    An answer to an earlier request is ignored.
+    """
     safeguard = run.safeguard
     if safeguard.lone is None or safeguard.lone.number != answer.number:
         return
@@ -87,7 +100,7 @@ def record_safeguard(run: Run, answer: SetSafeguard, now: float) -> None:
         safeguard.begin(None)
 
 
-def describe_risk(run: Run) -> str | None:
+def describe_risk(run: BaseRun) -> str | None:
     """Return what a single crash would cost because the run has spares, or None if nothing."""
     safeguard = run.safeguard
     workers = run.workers
@@ -108,19 +121,19 @@ def describe_risk(run: Run) -> str | None:
     )
 
 
-def _hosts(run: Run) -> set[str]:
+def _hosts(run: BaseRun) -> set[str]:
     """Return the hosts of the enabled workers, and of the spares that are starting again."""
     seen = run.spare_review.seen
     spares = {host for name, (host, _) in seen.items() if name in run.workers.spares}
     return spares | {worker.host for worker in run.workers.enabled}
 
 
-def _current_lone_host(run: Run) -> str | None:
+def _current_lone_host(run: BaseRun) -> str | None:
     hosts = {worker.host for worker in run.workers.in_use}
     return min(hosts) if len(hosts) == 1 and len(_hosts(run)) > 1 else None
 
 
-def _name(run: Run, host: str) -> str:
+def _name(run: BaseRun, host: str) -> str:
     """Name a host by one of its workers, whose name tells the user more than an address does."""
     names = [worker.id.name for worker in run.workers.enabled if worker.host == host]
     return f"the host of {min(names)}" if names else host

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from paramserver.scheduler.dispatch.balancing import planned_shares
 from paramserver.scheduler.machine.explanation import review_explanation
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.machine.safeguard import may_train_alone
 from paramserver.scheduler.machine.spares import assumed_model, spare_limits, step_model
 from paramserver.scheduler.messages import Speed
@@ -24,11 +24,12 @@ from paramserver.scheduler.spares.reasons import (
 MAX_SWITCH_SECONDS = 600.0
 """A trial whose switch has not taken effect after this long ends without a verdict."""
 ADVICE_INTERVAL = 15.0
+"""Seconds of training between two searches for workers that the user should remove."""
 ADVICE_STREAK = 4
-"""Advice is given once this many searches in a row, `ADVICE_INTERVAL` apart, have found some."""
+"""The number of searches in a row that must find such workers before the user is told."""
 
 
-def review_spares(run: Run, now: float) -> None:
+def review_spares(run: BaseRun, now: float) -> None:
     """Set workers aside or use them again, or else advise the user to. Call this on every tick."""
     if run.finished:
         return
@@ -59,12 +60,12 @@ def review_spares(run: Run, now: float) -> None:
     _use(run, model, names, describe_switch(switch), now)
 
 
-def _in_use(run: Run) -> Names:
+def _in_use(run: BaseRun) -> Names:
     """Return the names of the workers in use, including those that are restarting."""
     return frozenset(run.spare_review.seen.keys() - run.workers.spares.keys())
 
 
-def _follow_workers(run: Run, now: float) -> bool:
+def _follow_workers(run: BaseRun, now: float) -> bool:
     """Update the workers that the policy can choose from; return True if a host in use has gone."""
     review = run.spare_review
     workers = run.workers
@@ -90,8 +91,8 @@ def _follow_workers(run: Run, now: float) -> bool:
     return bool(hosts - {seen[name][0] for name in in_use})
 
 
-def _keep_limits(run: Run, now: float, *, has_lost_host: bool) -> None:
-    """Recall the best spares at once if the workers in use are fewer than the run must keep."""
+def _keep_limits(run: BaseRun, now: float, *, has_lost_host: bool) -> None:
+    """Put the best spares back to work at once if too few workers or hosts are in use."""
     model = assumed_model(run)
     in_use = _in_use(run)
     limits = spare_limits(run)
@@ -106,7 +107,7 @@ def _keep_limits(run: Run, now: float, *, has_lost_host: bool) -> None:
     _use(run, model, names, "too few workers or hosts are in use", now)
 
 
-def _use(run: Run, model: StepModel, names: Names, why: str, now: float) -> None:
+def _use(run: BaseRun, model: StepModel, names: Names, why: str, now: float) -> None:
     """Make spares of all workers but ``names``, and tell the user."""
     old = {name: reason for name, reason in run.workers.spares.items() if name in model.workers}
     spares = {
@@ -119,7 +120,7 @@ def _use(run: Run, model: StepModel, names: Names, why: str, now: float) -> None
     run.set_spares(spares, now)
 
 
-def _take_sample(run: Run, now: float) -> bool:
+def _take_sample(run: BaseRun, now: float) -> bool:
     """Time the run's steps; return True if there is a new sample."""
     review = run.spare_review
     policy = review.policy
@@ -143,7 +144,7 @@ def _take_sample(run: Run, now: float) -> bool:
     )
 
 
-def _record_speeds(run: Run) -> None:
+def _record_speeds(run: BaseRun) -> None:
     costs = run.spare_review.costs
     usage = run.statistics.time_usage.workers
     for worker in run.workers.enabled:
@@ -155,7 +156,7 @@ def _record_speeds(run: Run) -> None:
             costs[name] = WorkerCost(worker.host, speed).smoothed(costs.get(name))
 
 
-def _situation(run: Run, model: StepModel) -> Situation:
+def _situation(run: BaseRun, model: StepModel) -> Situation:
     in_use = _in_use(run)
     limits = spare_limits(run)
     if not run.may_have_spares:
@@ -175,8 +176,8 @@ def _situation(run: Run, model: StepModel) -> Situation:
     return Situation(model, in_use, limits, remaining, imbalance)
 
 
-def _advise(run: Run, situation: Situation, now: float) -> None:
-    """Say once what the run would gain without the workers that it has to keep."""
+def _advise(run: BaseRun, situation: Situation, now: float) -> None:
+    """Tell the user, once, if the run would be faster without workers that it may not set aside."""
     review = run.spare_review
     if review.advise_at is None or run.seconds(now) < review.advise_at:
         return

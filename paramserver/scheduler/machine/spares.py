@@ -5,15 +5,15 @@ from __future__ import annotations
 from statistics import median_low
 
 from paramserver.scheduler.machine.review import most_microbatches
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.machine.safeguard import lone_hosts
 from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.spares.choice import SpareLimits
 from paramserver.scheduler.spares.model import StepModel, WorkerCost, spread_main_work
 
 
-def spare_limits(run: Run) -> SpareLimits:
-    """Return what the run must keep in use."""
+def spare_limits(run: BaseRun) -> SpareLimits:
+    """Return the limits on which workers and hosts the run may set aside as spares."""
     least = run.spec.min_in_use
     return SpareLimits(
         workers=least,
@@ -24,14 +24,14 @@ def spare_limits(run: Run) -> SpareLimits:
     )
 
 
-def step_model(run: Run) -> StepModel | None:
+def step_model(run: BaseRun) -> StepModel | None:
     """Return the model of the run's steps, or None until a worker has been measured."""
     model = assumed_model(run)
     is_measured = any(cost.speed.example for cost in model.workers.values())
     return model if run.batch_size and is_measured else None
 
 
-def assumed_model(run: Run) -> StepModel:
+def assumed_model(run: BaseRun) -> StepModel:
     """Return the model of the run's steps, in which a worker counts as typical until it is measured."""
     review = run.spare_review
     workers = run.workers

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.run_document import WorkerEventKind
 
 
-def stragglers(run: Run, now: float) -> dict[str, str]:
+def stragglers(run: BaseRun, now: float) -> dict[str, str]:
     """Return the reason why each stalled worker makes no progress, by worker name.
 
     This includes workers that have kept failing for longer than the run's timeout.
@@ -23,11 +23,12 @@ def stragglers(run: Run, now: float) -> dict[str, str]:
     }
 
 
-def record_stragglers(run: Run, now: float) -> None:
+def record_stragglers(run: BaseRun, now: float) -> None:
     """Add a journal event for each worker that started or stopped straggling since the last tick."""
     reasons = stragglers(run, now)
     for peer, worker in run.workers.active.items():
-        if worker.reported_straggling != (straggling := peer.name in reasons):
+        straggling = peer.name in reasons
+        if worker.reported_straggling != straggling:
             worker.reported_straggling = straggling
             kind: WorkerEventKind = "straggling" if straggling else "recovered"
             run.journal.record_worker(kind, peer.name, now, reasons.get(peer.name))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from paramserver.base import LONG_POLL_FRACTION, ChainOwner, Clock, Notifier
 from paramserver.cluster import (
-    Batch,
+    ChangeBatch,
     LinkMonitor,
     MapView,
     Position,
@@ -86,8 +86,10 @@ class RunReplica:
         The result is True if the batch was acknowledged, False if sending failed, and None if there was
         no batch.
         """
-        spec, replica = self.replicated.spec, self.replicated.replica
-        batch, successor = replica.next_batch(self._clock()), replica.position.successor
+        spec = self.replicated.spec
+        replica = self.replicated.replica
+        batch = replica.next_batch(self._clock())
+        successor = replica.position.successor
         if batch is None or successor is None:
             return None
         body = self._encode(batch)  # before any await: the next command changes the run
@@ -102,7 +104,7 @@ class RunReplica:
         self.changes.notify()
         return True
 
-    def _encode(self, batch: Batch[LogEntry]) -> bytes:
+    def _encode(self, batch: ChangeBatch[LogEntry]) -> bytes:
         """Serialize a batch's commands, or a snapshot of the run for a joining replica."""
         if batch.prev_index is None:
             return self.replicated.snapshot()
@@ -110,7 +112,9 @@ class RunReplica:
 
     @handles(ReplicateCommands)
     async def _receive(self, request: Request[ReplicateCommands]) -> Response:
-        message, spec, replica = request.message, self.replicated.spec, self.replicated.replica
+        message = request.message
+        spec = self.replicated.spec
+        replica = self.replicated.replica
         if request.attempt != spec.attempt:
             raise WrongAttempt(
                 f"run {message.run} is at attempt {spec.attempt}, not {request.attempt}",
@@ -124,7 +128,8 @@ class RunReplica:
         encoded = () if message.prev_index is None else unpack(body, max_size=len(body))
         changes = tuple(map(LogEntry.decode, encoded))
         batch_seq = self.replicated.receive(
-            Batch(message.chain_version, 0, message.prev_index, message.last_index, changes), body
+            ChangeBatch(message.chain_version, 0, message.prev_index, message.last_index, changes),
+            body,
         )
 
         def is_acked() -> bool:

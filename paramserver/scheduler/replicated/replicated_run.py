@@ -11,14 +11,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from paramserver.cluster import Batch, Position, Replica, ReplicaRole
+from paramserver.cluster import ChangeBatch, Position, Replica, ReplicaRole
 from paramserver.config import RunSpec
 from paramserver.errors import BadMessage, InvalidDocument
 from paramserver.rpc import decode, encode
 from paramserver.scheduler.machine.events import Event
 from paramserver.scheduler.machine.instructions import Instruction
 from paramserver.scheduler.machine.kinds import machine_for
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.state.serialization import dumps, loads
 
 VERSION = 4
@@ -88,7 +88,7 @@ class ReplicatedRun:
     ) -> None:
         self.spec = spec
         self.machine = machine_for(spec)
-        self.run: Run = self.machine.new_run(spec, 0.0)
+        self.run: BaseRun = self.machine.new_run(spec, 0.0)
         self.replica = Replica[LogEntry](position)
         self._wake_sender = wake_sender
         self._start_time = now
@@ -142,7 +142,7 @@ class ReplicatedRun:
         """Return a snapshot of the whole state after the last command, for a joining replica."""
         return dumps(self.run)
 
-    def receive(self, batch: Batch[LogEntry], snapshot: bytes = b"") -> int:
+    def receive(self, batch: ChangeBatch[LogEntry], snapshot: bytes = b"") -> int:
         """Apply a batch from the predecessor. A rejected batch changes nothing.
 
         Args:

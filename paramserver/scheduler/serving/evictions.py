@@ -70,7 +70,8 @@ class Evictions:
 
     async def _evict(self, peer: PeerId) -> None:
         """Ask every primary to reject a worker, and confirm the eviction if all of them agree."""
-        spec, cluster_map = self.replicated.spec, self.view.map
+        spec = self.replicated.spec
+        cluster_map = self.view.map
         entry = cluster_map.tables.get(spec.table_name)
         if entry is None:
             return

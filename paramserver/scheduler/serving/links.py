@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from statistics import median_low
 
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.messages import ReportLinkReply
 
 SLOW_FACTOR = 2.0
 """A host is slow if the rate of another one is this multiple of its own."""
 
 
-def reply_to_link_report(run: Run, host: str) -> ReportLinkReply:
+def reply_to_link_report(run: BaseRun, host: str) -> ReportLinkReply:
     """Return the reply to a report of ``host``."""
     workers = run.workers
     steps = [worker.speed.step for worker in workers.in_use if worker.speed and worker.speed.step]

@@ -15,7 +15,7 @@ from paramserver.cluster import ClusterMap, MapView
 from paramserver.cluster.messages import SetSpareHosts
 from paramserver.errors import ParamserverError
 from paramserver.rpc import ConnectionPool
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 
 log = logging.getLogger(__name__)
 
@@ -23,7 +23,7 @@ CHECK_INTERVAL = 0.25
 """Seconds between two comparisons of a run's spare hosts with the cluster map."""
 
 
-def is_moving(run: Run, cluster_map: ClusterMap) -> bool:
+def is_moving(run: BaseRun, cluster_map: ClusterMap) -> bool:
     """Return True if a run's replicas or reducers are not yet where the leader will leave them."""
     name = run.spec.name
     if name not in cluster_map.runs:
@@ -37,7 +37,7 @@ def is_moving(run: Run, cluster_map: ClusterMap) -> bool:
 
 
 async def report_spare_hosts(
-    run: Run, me: PeerId, pool: ConnectionPool, view: MapView, leader: Callable[[], str | None]
+    run: BaseRun, me: PeerId, pool: ConnectionPool, view: MapView, leader: Callable[[], str | None]
 ) -> None:
     """Keep the cluster map's copy of a run's spare hosts up to date, until cancelled.
 
@@ -50,7 +50,10 @@ async def report_spare_hosts(
     """
     while True:
         await asyncio.sleep(CHECK_INTERVAL)
-        if _is_known(run, view.map) or (address := leader()) is None:
+        if _is_known(run, view.map):
+            continue
+        address = leader()
+        if address is None:
             continue
         request = SetSpareHosts(run.spec.name, run.spec.attempt, *me, *_wanted(run))
         try:
@@ -59,7 +62,7 @@ async def report_spare_hosts(
             log.debug("cannot report the spare hosts of run %s, retrying: %s", run.spec.name, error)
 
 
-def _wanted(run: Run) -> tuple[list[str], int]:
+def _wanted(run: BaseRun) -> tuple[list[str], int]:
     """Return the values that `RunEntry.spare_hosts` and `RunEntry.hosts_in_use` should have."""
     hosts = run.workers.spare_hosts
     if not hosts:
@@ -67,6 +70,6 @@ def _wanted(run: Run) -> tuple[list[str], int]:
     return sorted(hosts), run.hosts_in_use
 
 
-def _is_known(run: Run, cluster_map: ClusterMap) -> bool:
+def _is_known(run: BaseRun, cluster_map: ClusterMap) -> bool:
     entry = cluster_map.runs.get(run.spec.name)
     return entry is None or ([*entry.spare_hosts], entry.hosts_in_use) == _wanted(run)

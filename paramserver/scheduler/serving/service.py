@@ -61,7 +61,7 @@ from paramserver.scheduler.machine.instructions import (
     StatusChanged,
 )
 from paramserver.scheduler.machine.report import build_directive, describe
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.messages import (
     Ack,
     AwaitDirective,
@@ -94,13 +94,19 @@ log = logging.getLogger(__name__)
 A = TypeVar("A")
 
 
-MIN_DIRECTIVE_DELAY, MAX_DIRECTIVE_DELAY, DIRECTIVE_DELAY_FRACTION = 0.1, 0.5, 0.5
-"""Mere progress reaches the driver within this fraction of the training time so far, bounded by these
-seconds.
+MIN_DIRECTIVE_DELAY = 0.1
+"""The seconds for which a new run holds back a directive that only reports progress.
 
-A directive carries the run's whole status, and delays a worker on the same machine by about 3 ms. The
-delay starts short so that a short run shows its progress too.
+The delay starts short so that a short run shows its progress too.
 """
+MAX_DIRECTIVE_DELAY = 0.5
+"""The most seconds for which the scheduler holds back a directive that only reports progress.
+
+Directives are spaced out because each carries the run's whole status, and delays a worker on the same
+machine by about 3 ms.
+"""
+DIRECTIVE_DELAY_FRACTION = 0.5
+"""The delay of a directive that only reports progress, as a fraction of the training time so far."""
 MAX_DRIVER_DELAY = 1.0
 """Seconds for which BSP training waits for a driver that would otherwise miss the ends of epochs."""
 
@@ -131,7 +137,8 @@ class SchedulerService:
         address_of: Callable[[str], str | None] = lambda _: "",
         unreachable_from: Callable[[str], Sequence[str]] = lambda _: (),
     ) -> None:
-        self.spec = spec = replicated.spec
+        spec = replicated.spec
+        self.spec = spec
         self._replicated = replicated
         self._reply_callbacks: dict[int, Callable[[Reply], None]] = {}
         self._commits = Notifier()
@@ -147,7 +154,9 @@ class SchedulerService:
         self._directed_seq = 0  # of the newest event in the last directive
         self._directed_news = 0, 0  # the result of `_news` for the last directive
         self._evictions = Evictions(replicated, pool, view, self.handle, self._tick_interval)
-        self._pool, self._address_of, self._unreachable_from = pool, address_of, unreachable_from
+        self._pool = pool
+        self._address_of = address_of
+        self._unreachable_from = unreachable_from
         self._disconnected: asyncio.Queue[PeerId] = asyncio.Queue()
         self._view = view
         self._probes = ShardProbes(pool, clock, spec.timeout)
@@ -159,7 +168,7 @@ class SchedulerService:
         return f"<SchedulerService {self.run!r}>"
 
     @property
-    def run(self) -> Run:
+    def run(self) -> BaseRun:
         """The run's state machine."""
         return self._replicated.run
 
@@ -194,7 +203,8 @@ class SchedulerService:
         """Execute the instructions of all newly committed commands."""
         for output in self._replicated.pop_committed():
             reply = self._execute(output.instructions, output.number)
-            if (on_reply := self._reply_callbacks.pop(output.number, None)) is not None:
+            on_reply = self._reply_callbacks.pop(output.number, None)
+            if on_reply is not None:
                 on_reply(reply)
         self._commits.notify()
 
@@ -250,7 +260,9 @@ class SchedulerService:
         """
         reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self.handle(event, reply.set_result)
-        return _response(reply.result()) if reply.done() else self._reply_when_committed(reply)
+        if reply.done():
+            return _response(reply.result())
+        return self._reply_when_committed(reply)
 
     async def _reply_when_committed(self, reply: asyncio.Future[Reply]) -> Response:
         """Wait for the reply to an event, which becomes available when the event is committed."""
@@ -266,7 +278,8 @@ class SchedulerService:
             NotReady: The request was not committed in time, so a failover could lose it.
             ParamserverError: The run rejected the request or evicted the worker.
         """
-        peer, committed = PeerId(query.worker, query.incarnation), False
+        peer = PeerId(query.worker, query.incarnation)
+        committed = False
 
         def submit(on_reply: Callable[[Reply], None]) -> None:
             def on_commit(reply: Reply) -> None:
@@ -383,7 +396,10 @@ class SchedulerService:
             earlier = found
 
     def _broken_links(self) -> list[tuple[PeerId, Member]]:
-        """Return each enabled worker with each primary or reducer that it cannot connect to."""
+        """Return the (worker, shard) pairs in which a worker cannot connect to a primary or reducer.
+
+        Disabled workers are left out.
+        """
         workers = [worker.id for worker in self.run.workers.enabled]
         links = [(peer, name) for peer in workers for name in self._unreachable_from(peer.name)]
         if not links:
@@ -404,7 +420,8 @@ class SchedulerService:
         async def probe(peer: PeerId, address: str) -> None:
             while peer in self.run.workers.active and not self.run.finished:
                 if await has_exited(self._pool, peer.name, address):
-                    if (worker := self.run.workers.active.get(peer)) and not worker.disconnected_at:
+                    worker = self.run.workers.active.get(peer)
+                    if worker and not worker.disconnected_at:
                         self.handle(Disconnected(*peer))
                     self.handle(Suspected(*peer))
                     self._tick(shards_in_doubt=True)
@@ -415,7 +432,8 @@ class SchedulerService:
 
         while True:
             peer = await self._disconnected.get()
-            if address := self._address_of(peer.name):
+            address = self._address_of(peer.name)
+            if address:
                 group.create_task(probe(peer, address))
 
     def describe(self) -> RunDocument:
@@ -464,7 +482,7 @@ class SchedulerService:
         report = request.message
         self._check_worker(request)
         peer = PeerId(report.worker, report.incarnation)
-        has_results = report.microbatches or (report.replica and report.replica.records)
+        has_results = report.microbatches or (report.member and report.member.records)
         if has_results and self._driver_lags():
             await self._wait_for_driver()
         if report.evaluated and request.body:
@@ -529,7 +547,8 @@ class SchedulerService:
             # Progress that arrives in the second half of the delay is sent at once, while it is fresh.
             return has_changed() and (self._needs_driver() or self._clock() - asked >= delay / 2)
 
-        asked, delay = self._clock(), self._directive_delay() if query.after >= 0 else 0.0
+        asked = self._clock()
+        delay = self._directive_delay() if query.after >= 0 else 0.0
         if delay:
             await self._status_changes.until(is_due, delay)
         await self._status_changes.until(has_changed, self._max_wait - delay)
@@ -545,12 +564,16 @@ class SchedulerService:
         return response
 
     def _directive_delay(self) -> float:
-        """Return the most seconds for which mere progress is collected into one directive."""
+        """Return the most seconds to hold back a directive that only reports progress."""
         delay = max(DIRECTIVE_DELAY_FRACTION * self.run.seconds(self.run.time), MIN_DIRECTIVE_DELAY)
         return min(delay, MAX_DIRECTIVE_DELAY, self._max_wait / 2)
 
     def _needs_driver(self) -> bool:
-        """Return True if the run waits for its driver, or has more than mere progress to tell it."""
+        """Return True if the driver should get a directive at once.
+
+        That is the case if the run waits for the driver, has a new notice or request for a checkpoint,
+        or is about to drop events that the driver has not seen.
+        """
         return (
             self.run.waits_for_driver or self._news() != self._directed_news or self._driver_lags()
         )
@@ -558,7 +581,8 @@ class SchedulerService:
     def _news(self) -> tuple[int, int]:
         """Return the numbers of the last requested checkpoint and the last notice, such as a join."""
         notices = self.run.journal.notices
-        return self.run.checkpoints.requested, notices[-1]["seq"] if notices else 0
+        last_notice = notices[-1]["seq"] if notices else 0
+        return self.run.checkpoints.requested, last_notice
 
     def _driver_lags(self) -> bool:
         """Return True if the next report could displace events that the driver has not seen."""

@@ -134,7 +134,11 @@ def _search(
 
 
 def _rankings(model: StepModel, pool: Names, in_use: Names) -> list[dict[str, float]]:
-    """Return each kind of cost by worker, in ascending order. Among equals, hosts stay together."""
+    """Rank the workers in ``pool`` by each kind of cost, such as compute time or link time.
+
+    Each ranking maps the workers' names to their costs, the lowest first. On a tie, the workers of one
+    host stay together.
+    """
     costs = {name: model.costs_of(name) for name in sorted(pool)}
     power = defaultdict[str, float](float)
     for name, (compute, _, _) in costs.items():
@@ -158,7 +162,11 @@ def _single_hosts(model: StepModel, pool: Names) -> Iterator[Names]:
 
 
 def _neighbors(names: Names, rankings: list[dict[str, float]]) -> Iterator[Names]:
-    """Yield ``names`` without its worst workers, and with the best others, by each ranking."""
+    """Yield the subsets of workers that a search should try after ``names``.
+
+    Each either drops the worst workers of ``names`` or adds the best other ones, according to one of
+    the ``rankings``.
+    """
     for ranking in rankings:
         yield from _prefixes([name for name in ranking if name in names], ranking)
         for added in _prefixes([name for name in ranking if name not in names], ranking):
@@ -166,7 +174,11 @@ def _neighbors(names: Names, rankings: list[dict[str, float]]) -> Iterator[Names
 
 
 def _prefixes(names: list[str], costs: dict[str, float]) -> Iterator[Names]:
-    """Yield prefixes of geometrically growing lengths, and those after which the cost jumps most."""
+    """Yield a sample of the prefixes of ``names``, which are sorted by their ``costs``.
+
+    The lengths grow geometrically. The four prefixes that end before the largest jumps in cost are
+    included too.
+    """
     jumps = nlargest(4, range(1, len(names)), key=lambda i: costs[names[i]] - costs[names[i - 1]])
     lengths = set(jumps)
     length = len(names)

@@ -14,7 +14,7 @@ MAX_NETWORK_FACTOR = 3.0
 MAX_OVERHEAD_SECONDS = 0.02
 """Up to this much of a worker's compute time may not depend on the size of its share."""
 MAX_EFFICIENCY_GAIN = 1.6
-"""No trial rests on the hope that a larger share is more efficient by more than this factor."""
+"""The highest factor by which an estimate assumes a larger share to be faster per example."""
 
 
 class TimedSubset(NamedTuple):
@@ -35,7 +35,10 @@ class TimedSubset(NamedTuple):
         return cls(sorted(names), seconds, cost.compute + cost.fixed, cost.network)
 
     def holds(self, model: StepModel) -> bool:
-        """Return False if one of the workers has gone, or their links have become much faster."""
+        """Return True if this measurement is still valid.
+
+        It is not if one of its workers has gone, or if their links have become much faster.
+        """
         if any(name not in model.workers for name in self.names):
             return False
         network = model.predict(self.names).network
@@ -65,7 +68,9 @@ class StepEstimates:
         return min(self._both(names))
 
     def best_case(self, names: Names) -> float:
-        """Return the step that a trial might show, which is `shortest` except for an untried lone host.
+        """Return the fewest seconds per step that a trial of the workers ``names`` might measure.
+
+        That is `shortest`, or less if the workers are on one host and no single host has been measured.
 
         The model takes a worker's time as proportional to its examples. But a small share uses a device
         poorly, and competes with the transfers for the processor. For example, two hosts each need
@@ -97,7 +102,12 @@ class StepEstimates:
     def _extrapolate(
         self, timed: TimedSubset, timed_hosts: int, names: Names, cost: StepCost
     ) -> list[float]:
-        """Return the step of ``names`` under each explanation of the excess of the step ``timed``."""
+        """Return three estimates of the step time with ``names``, from the measurement ``timed``.
+
+        A measured step usually takes longer than predicted. The estimates attribute that excess to a
+        slower network, to a constant overhead, and to an overhead that grows with the number of hosts
+        or workers.
+        """
         hosts = len(self._model.hosts(names))
         own = (cost.compute + cost.fixed) * min(timed.seconds / timed.own, 1)
         excess = max(timed.seconds - timed.own, 0)

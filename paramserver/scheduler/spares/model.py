@@ -20,7 +20,7 @@ MIN_EXAMPLE_SECONDS = 1e-12
 NOISE = 1.4
 """Measurements within this factor of their median count as equal to it; see `without_noise`."""
 CLEAR_CHANGE = 1.6
-"""Two measurements that differ by this factor do not do so by noise."""
+"""The factor from which a difference between two measurements counts as real, and not as noise."""
 SMOOTHING = 0.25
 """The weight of a new measurement in the moving average of a speed."""
 
@@ -67,7 +67,7 @@ class StepCost(NamedTuple):
 
     @property
     def network(self) -> float:
-        """The part of the step that one host alone would not have."""
+        """The seconds of a step that are spent on communication between hosts."""
         return self.transfer + self.latency
 
 
@@ -115,7 +115,11 @@ class StepModel:
         return StepCost(compute, fixed, transfer, latency)
 
     def costs_of(self, name: str) -> list[float]:
-        """Return a worker's seconds for all examples of a step, for its fixed work, and on its link."""
+        """Return three costs of a worker, in seconds per step.
+
+        They are the time to compute all examples alone, the time of its work that does not depend on
+        the examples, and the time of its transfers.
+        """
         host, speed = self.workers[name]
         link = self.links.get(host, LinkSpeed())
         return [
@@ -158,7 +162,10 @@ class StepModel:
 
 
 def _averaged(old: float, new: float) -> float:
-    """Average out noise, but follow a clear change at once. A value of 0 has not been measured."""
+    """Return the moving average ``old``, updated with the measurement ``new``.
+
+    A clearly different measurement replaces the average. A value of 0 means that nothing was measured.
+    """
     if old / CLEAR_CHANGE < new < old * CLEAR_CHANGE:
         return old + SMOOTHING * (new - old)
     return new or old
@@ -170,7 +177,7 @@ def _leveled(values: list[float]) -> list[float]:
 
 
 def spread_main_work(workers: Mapping[str, WorkerCost], main: str) -> dict[str, WorkerCost]:
-    """Return the costs that a script's workers would have with the role of the worker ``main``.
+    """Return the cost that each of a script's workers would have as the main worker, now ``main``.
 
     Code under ``is_main`` moves with the role, so setting its worker aside does not save that time. The
     run cannot time that code itself. It assumes that no worker would be faster at the main worker's own

@@ -28,15 +28,21 @@ from paramserver.scheduler.spares.timing import StepTimer
 QUIET_SECONDS = 10.0
 """No trial begins in the first or in the last this many seconds of training."""
 MIN_PATIENCE = 3.0
+"""The fewest seconds for which a proposed switch must stay worthwhile before it is made."""
 MAX_PATIENCE = 10.0
-"""A proposal must hold for a tenth of the time since the last switch, within these bounds."""
+"""The most seconds for which a proposed switch must stay worthwhile before it is made.
+
+Below this limit, the wait is a tenth of the time since the last switch.
+"""
 MAX_POSSIBLE_PATIENCE = 30.0
-"""If only the optimistic estimate favors it, it must hold for half of that time, up to this bound.
-Steps that have become slower for no known reason then wait for the next measurement of the links.
+"""The `MAX_PATIENCE` for a switch that only the optimistic estimate favors.
+
+Below this limit, the wait is half of the time since the last switch. If steps have become slower for no
+known reason, the links are then measured again before the run acts.
 """
 MIN_SEARCH_SECONDS = 2.0
 SEARCH_SECONDS_PER_WORKER = 0.05
-"""The pause between two searches grows with the run, as their CPU time does."""
+"""The seconds between two searches per worker, because a search among more workers takes longer."""
 MIN_POSSIBLE_GAIN = 1.15
 """The least speedup for which workers are set aside on the optimistic estimate alone."""
 TRIAL_TOLERANCE = 1.04
@@ -44,12 +50,13 @@ TRIAL_TOLERANCE = 1.04
 TRIAL_FRACTION = 0.02
 """The fraction of the time that may be lost to trials."""
 CREDIT_SECONDS = 1200.0
-"""A run starts with the allowance for trials of this many seconds, and saves up no more."""
+"""A run's budget for trials starts at, and never exceeds, `TRIAL_FRACTION` of this many seconds."""
 BACKOFF_SECONDS = 10.0
+"""The initial seconds between a failed trial and the next trial."""
 RETRY_SECONDS = 300.0
-"""The first wait after a failed trial, and before the spares' processors are tried again."""
+"""The initial seconds before the spares are tried again, in case they have become faster."""
 MAX_BACKOFF = 3600.0
-"""Both waits double up to this limit."""
+"""The seconds up to which the waits of `BACKOFF_SECONDS` and `RETRY_SECONDS` double."""
 MAX_TIMED = 8
 
 Motive = Literal["likely", "possible", "recovered", "retry", "undo"]
@@ -87,7 +94,10 @@ class Switch(NamedTuple):
 
 
 class SwitchTrial(NamedTuple):
-    """A switch from the workers ``previous`` that awaits its measurement, with its time and step."""
+    """A switch whose effect is still being measured.
+
+    The run used the workers ``previous`` until the time ``began``, when it had taken ``steps`` steps.
+    """
 
     switch: Switch
     previous: list[str]
@@ -138,11 +148,11 @@ class SparePolicy:
 
     @property
     def retry_at(self) -> float:
-        """The time at which the spares are tried again, if faster processors would make them useful."""
+        """The time at which the spares may next be tried, in case they have become faster."""
         return max(self.retried_at + self.retry_after, self.paid_at)
 
     def interrupt(self, steps: int) -> None:
-        """Measure anew, because the steps so far say nothing about the coming ones."""
+        """Restart the timing of steps and drop any proposed switch, because conditions have changed."""
         self.timer.restart(steps)
         self.proposal = None
         self.decided = None
@@ -155,7 +165,7 @@ class SparePolicy:
         self.trial = None
 
     def record_loss(self) -> None:
-        """End all waits, so that a spare can replace a lost worker as soon as that seems to pay."""
+        """Reset the backoff and the budget for trials, so that a spare can replace a lost worker."""
         self.paid_at = -CREDIT_SECONDS
         self.backoff_until = 0.0
 
@@ -224,18 +234,24 @@ class SparePolicy:
         return Switch(sorted(names), "likely", self.timer.seconds, seconds(names))
 
     def _decide(self, situation: Situation, now: float) -> Switch | None:
-        """Return a retry that is due, or the proposal if it has held for long enough."""
+        """Return the switch to make now, or None.
+
+        That is either a periodic retry of the spares, or a switch that has looked worthwhile for long
+        enough.
+        """
         assert self.started_at is not None
         if now >= self.retry_at and self.proposal is None and self.timer.seconds is not None:
             return self._retry(situation, now)
         self._update_proposal(situation, now)
+        if self.proposal is None:
+            return None
         patience = min(max((now - self.switched_at) / 10, MIN_PATIENCE), MAX_PATIENCE)
-        if self.proposal is not None and self.proposal.motive == "possible":
+        if self.proposal.motive == "possible":
             patience = min(max((now - self.switched_at) / 2, MIN_PATIENCE), MAX_POSSIBLE_PATIENCE)
         if now < max(self.proposed_at + patience, self.started_at + QUIET_SECONDS):
             return None
         # A link's measurement may have arrived since the last search.
-        return self.proposal and self._search(situation, self._estimates(situation), now)
+        return self._search(situation, self._estimates(situation), now)
 
     def _still_holds(self, switch: Switch, situation: Situation) -> bool:
         names = frozenset(switch.names)
@@ -248,7 +264,7 @@ class SparePolicy:
         return StepEstimates(situation.model, self.measurements(situation))
 
     def measurements(self, situation: Situation) -> list[TimedSubset]:
-        """Return the step of the workers in use, followed by the earlier ones that still hold.
+        """Return the measured step time of the workers in use, then the valid ones of other subsets.
 
         A slow host can itself keep the steps from being measured, by moves and evictions. So a
         disturbed step counts too, but only for as much of its time as the model explains.
@@ -265,7 +281,7 @@ class SparePolicy:
         return [TimedSubset.of(model, names, balanced), *timed]
 
     def _update_proposal(self, situation: Situation, now: float) -> None:
-        """Drop the proposal if it no longer pays, and look for a better one."""
+        """Drop the proposed switch if it is no longer worthwhile, and search for a new one when due."""
         estimates = self._estimates(situation)
         if self.proposal is not None:
             names = frozenset(self.proposal.names)
@@ -279,7 +295,12 @@ class SparePolicy:
         self.proposal = self._search(situation, estimates, now) or self.proposal
 
     def _search(self, situation: Situation, estimates: StepEstimates, now: float) -> Switch | None:
-        """Return the most certain switch that pays, among those that the run can afford to try."""
+        """Return a switch that should make the run faster, or None.
+
+        A switch that even the pessimistic estimate favors comes first, then the return of recovered
+        spares, and then a switch that only the optimistic estimate favors. Unless it removes a clearly
+        harmful worker, a switch must fit in the time budget for trials.
+        """
         model = situation.model
         in_use = situation.in_use
         limits = situation.limits
@@ -318,7 +339,7 @@ class SparePolicy:
     def _weigh(
         self, names: Names, motive: Motive, situation: Situation, estimates: StepEstimates
     ) -> Switch | None:
-        """Return the switch to the workers ``names`` if it is allowed and pays, or else None."""
+        """Return a switch to the workers ``names``, or None if it is forbidden or gains too little."""
         model = situation.model
         in_use = situation.in_use
         if names == in_use or not situation.limits.allow(model, names):
@@ -338,7 +359,10 @@ class SparePolicy:
         return Switch(sorted(names), motive, self.timer.seconds or before, after)
 
     def _retry(self, situation: Situation, now: float) -> Switch | None:
-        """Return the switch that would pay if the spares had become as fast as the workers in use."""
+        """Return a switch that tries spares again, or None, and schedule the next retry.
+
+        The estimate assumes that the spares have become as fast as a typical worker in use.
+        """
         self.retried_at = now
         self.retries += 1
         model = situation.model
@@ -393,6 +417,9 @@ class SparePolicy:
 
 
 def _needed_gain(model: StepModel, old: Names, new: Names, motive: Motive) -> float:
-    """Return `needed_gain`, except that a spare whose fault has passed only has to do no harm."""
+    """Return the speedup that justifies a switch from the workers ``old`` to the workers ``new``.
+
+    Spares that may have recovered need no speedup to return. They only must not slow the run down.
+    """
     needed = needed_gain(model, old, new)
     return min(needed, 1.0) if motive in ("recovered", "retry") else needed

@@ -12,7 +12,7 @@ MAX_NAMED = 4
 
 
 def spare_reason(model: StepModel, name: str, in_use: Names) -> str:
-    """Return why a run does without the worker ``name``: what it costs more than those ``in_use``."""
+    """Explain to the user why the worker ``name`` is a spare, by comparison with those ``in_use``."""
     compute, fixed, network = model.costs_of(name)
     kept = [model.costs_of(other) for other in in_use]
     most_compute, most_fixed, most_network = map(max, zip(*kept, strict=True))
@@ -43,7 +43,7 @@ def describe_change(old: dict[str, str], new: dict[str, str]) -> str:
 
 
 def describe_switch(switch: Switch) -> str:
-    """Return the figures for which a switch is made."""
+    """Explain a switch to the user, with the current and the expected duration of a step."""
     before = format_duration(switch.before)
     after = format_duration(switch.after)
     if switch.motive == "undo":

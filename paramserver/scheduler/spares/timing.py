@@ -10,10 +10,11 @@ SAMPLE_SECONDS = 1.0
 MIN_SAMPLES = 3
 MAX_SAMPLES = 9
 WINDOW_SECONDS = 15.0
-"""Older samples are dropped, as long as `MIN_SAMPLES` remain."""
+"""The age in seconds at which a sample is dropped, as long as `MIN_SAMPLES` remain."""
 CONVINCING = 0.9
+"""Steps are clearly shorter than a limit if all samples are below this multiple of it."""
 HOPELESS = 2.0
-"""Samples that are all below or above these multiples of a limit need no further ones."""
+"""Steps are clearly longer than a limit if all samples are above this multiple of it."""
 
 
 @dataclass
@@ -82,7 +83,7 @@ class StepTimer:
         return self.samples[-1][1]
 
     def is_conclusive(self, limit: float) -> bool:
-        """Return False while more samples may change whether a step takes longer than ``limit``."""
+        """Return True if the samples suffice to tell whether a step takes longer than ``limit``."""
         samples = self._typical
         span = samples[-1][0] - samples[0][0]
         if len(samples) == MAX_SAMPLES or span >= WINDOW_SECONDS / 2:

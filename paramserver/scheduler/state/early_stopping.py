@@ -66,7 +66,9 @@ class EarlyStopping:
 
     def check_patience(self) -> str | None:
         """Return the reason to stop if the patience is exhausted, else None."""
-        limits, best, since = self.spec.early_stopping, self.history.best, self.history.since_best
+        limits = self.spec.early_stopping
+        best = self.history.best
+        since = self.history.since_best
         if limits.patience is None or since < limits.patience or best is None:
             return None
         return (
@@ -82,7 +84,8 @@ class EarlyStopping:
 
     def missing_metric(self, sums: MetricSums) -> str | None:
         """Return an error message if a validation lacks the monitored metric, else None."""
-        metrics, name = sums.means(), self.spec.early_stopping.metric
+        metrics = sums.means()
+        name = self.spec.early_stopping.metric
         if name in metrics:
             return None
         if not metrics:
@@ -93,7 +96,8 @@ class EarlyStopping:
         )
 
     def _improves(self, validation: Validation) -> bool:
-        limits, best = self.spec.early_stopping, self.history.best
+        limits = self.spec.early_stopping
+        best = self.history.best
         if best is None or limits.metric not in best["metrics"]:  # a resume changed the metric
             return True
         gain = validation["metrics"][limits.metric] - best["metrics"][limits.metric]

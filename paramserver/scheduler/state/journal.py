@@ -136,7 +136,7 @@ class Journal:
         _trim(self.validations)
 
     def has_room_for_report(self, seen: int) -> bool:
-        """Return True if a script's next report cannot displace an event after the number `seen`."""
+        """Return True if a script's next report fits without dropping an event newer than `seen`."""
         epochs = sum(_size(one) for one in self.epochs if one["seq"] > seen)
         validations = sum(_size(one) for one in self.validations if one["seq"] > seen)
         return max(epochs, validations) + MAX_RECORDS_BYTES <= MAX_EVENTS_BYTES

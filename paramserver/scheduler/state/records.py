@@ -184,7 +184,8 @@ class Curve:
             self.points.append(CurvePoint(examples, learning_rate, MetricSums()))
             self.in_last = 0
         last = self.points[-1]
-        last.examples, last.learning_rate = examples, learning_rate
+        last.examples = examples
+        last.learning_rate = learning_rate
         if not result.by_name.keys() <= self.names:
             # Short names come first, so that "accuracy" is preferred to the accuracy of each class.
             new = sorted((name for name in result.by_name if name not in self.names), key=len)
@@ -315,7 +316,10 @@ class Worker:
 
     @property
     def is_tunneled(self) -> bool:
-        """True if it accepts no connections. That suggests a laptop, which makes a poor main worker."""
+        """True if the worker is behind a tunnel, and so accepts no connections.
+
+        Such a worker is probably a laptop, which makes a poor main worker.
+        """
         return is_tunneled(self.host)
 
     @property
@@ -331,12 +335,16 @@ class Worker:
 
     def mark_alive(self, now: float) -> None:
         """Record a message from the worker, which clears any suspicion."""
-        self.last_seen, self.disconnected_at, self.suspected = now, None, False
+        self.last_seen = now
+        self.disconnected_at = None
+        self.suspected = False
 
 
 @dataclass(slots=True)
 class Safeguard:
-    """What the driver has said about training on a single host; see `machine.safeguard`.
+    """The scheduler's request that the driver keep checkpoints safe from the loss of a lone host.
+
+    See `paramserver.scheduler.machine.safeguard`.
 
     Attributes:
         lone: The current question to the driver.
@@ -355,7 +363,7 @@ class Safeguard:
     obstacles: dict[str, tuple[str, float]] = field(default_factory=dict)
 
     def begin(self, lone: LoneHost | None) -> None:
-        """Replace the question, and forget the last answer."""
+        """Start a request to the driver about the host ``lone``, or end the request if it is None."""
         self.lone = lone
         self.place = None
         self.announced = None
@@ -384,5 +392,6 @@ class Checkpoints:
 
     def record(self, number: int, directory: str | None, error: str | None) -> None:
         """Record that checkpoint `number` was written to `directory` or failed with `error`."""
-        self.number, self.error = number, error
+        self.number = number
+        self.error = error
         self.directory = directory if directory is not None else self.directory

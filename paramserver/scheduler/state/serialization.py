@@ -43,7 +43,7 @@ def dumps(state: object, *, finite_metrics: bool = False) -> bytes:
     """Serialize a state dataclass as JSON.
 
     Args:
-        state: A `Run` or a `SavedProgress`.
+        state: A `BaseRun` or a `SavedProgress`.
         finite_metrics: Omit metrics other than the loss that are NaN or infinite.
     """
     return _adapter(type(state)).dump_json(state, context=finite_metrics)

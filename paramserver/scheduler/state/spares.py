@@ -10,7 +10,7 @@ from paramserver.scheduler.spares.policy import SparePolicy
 
 @dataclass
 class SpareReview:
-    """The state of the policy for spares, and of what feeds it.
+    """The state of the policy that chooses a run's spares, and the measurements that it uses.
 
     Attributes:
         policy: The policy's own state.

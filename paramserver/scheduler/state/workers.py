@@ -59,7 +59,7 @@ class FatalError:
 
 
 @dataclass(slots=True)
-class Preparation:
+class WorkerPreparation:
     """What a worker is doing before it joins the run, and when it was first and last heard from."""
 
     activity: str
@@ -99,7 +99,7 @@ class Workers:
     empty_since: float
     command: str
     active: dict[Peer, Worker] = field(default_factory=dict)
-    preparing: dict[str, Preparation] = field(default_factory=dict)
+    preparing: dict[str, WorkerPreparation] = field(default_factory=dict)
     last_preparing: float = 0.0
     by_name: dict[str, Peer] = field(default_factory=dict)
     evicted: dict[Peer, Eviction] = field(default_factory=dict)
@@ -187,16 +187,16 @@ class Workers:
         """Record a heartbeat of a worker that has yet to join; the run keeps waiting for it."""
         self.last_preparing = now
         self.preparing = self.live_preparations(now)
-        state = self.preparing.setdefault(peer.name, Preparation(activity, now, now))
-        state.activity, state.last_seen = activity[:MAX_ACTIVITY_CHARS], now
-        if (
-            elapsed := now - state.first_seen
-        ) >= state.notice_after and peer.name not in self.spares:
+        state = self.preparing.setdefault(peer.name, WorkerPreparation(activity, now, now))
+        state.activity = activity[:MAX_ACTIVITY_CHARS]
+        state.last_seen = now
+        elapsed = now - state.first_seen
+        if elapsed >= state.notice_after and peer.name not in self.spares:
             state.notice_after = 2 * elapsed
             reason = f"{state.activity} ({elapsed:.0f} s so far)"
             self.journal.record_worker("preparing", peer.name, now, reason)
 
-    def live_preparations(self, now: float) -> dict[str, Preparation]:
+    def live_preparations(self, now: float) -> dict[str, WorkerPreparation]:
         """Return the workers that have yet to join and still send heartbeats, by name."""
         return {
             name: state
@@ -218,7 +218,7 @@ class Workers:
             )
 
     def _is_switching(self, name: str) -> bool:
-        """Return True if the worker ``name`` has last left in a switch, so its return is no news."""
+        """Return True if the worker ``name`` last left the run for a planned restart, not a failure."""
         causes = [why.cause for peer, why in self.evicted.items() if peer.name == name]
         return causes[-1:] == ["switching"]
 
@@ -291,7 +291,8 @@ class Workers:
         interval = self.spec.heartbeat_interval
         grace = max(MIN_DISCONNECT_GRACE, DISCONNECT_GRACE_HEARTBEATS * interval)
         for peer, worker in list(self.active.items()):
-            closed, suspected = worker.disconnected_at, worker.suspected
+            closed = worker.disconnected_at
+            suspected = worker.suspected
             if closed is not None and now - closed > (0 if suspected else grace):
                 yield peer, f"connection closed {now - closed:.1f} s ago, no heartbeat since"
             elif now - worker.last_seen > (grace if suspected else self.heartbeat_timeout):
@@ -366,7 +367,8 @@ class Workers:
         """
         step = statistics.steps
         rate = learning_rate_key(pretraining=statistics.pretrained is not None)
-        name, message = stable_name(worker.id.name), f"{worker.id.name}: {reason}"
+        name = stable_name(worker.id.name)
+        message = f"{worker.id.name}: {reason}"
         others = [
             text
             for at_step, at_time, other, text in self.non_finite

@@ -54,7 +54,8 @@ class SliceShadows:
     """
 
     def __init__(self, codec: SliceCodec, index: int) -> None:
-        self._codec, self._index = codec, index
+        self._codec = codec
+        self._index = index
         self._shadows: dict[int, Shadow] = {}
         self._held: dict[str, tuple[Shadow, ...]] = {}  # by worker, the least recent first
         self._newest: tuple[int, Shadow] | None = None

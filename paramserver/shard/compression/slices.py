@@ -78,7 +78,8 @@ class SliceCodec:
         Raises:
             NonFinite: There is NaN or infinity to encode; ``residual`` is then undefined.
         """
-        lossy, size = self._lossy[index], self._encoded[index]
+        lossy = self._lossy[index]
+        size = self._encoded[index]
         out = np.empty(self.sizes[index], np.uint8) if out is None else out
         base, residual = (None if one is None else one[:lossy] for one in (base, residual))
         try:
@@ -122,7 +123,8 @@ class SliceCodec:
     def _decode(
         self, index: int, payload: Bytes, out: Floats, runner: CodecRunner, base: Floats | None
     ) -> None:
-        lossy, size = self._lossy[index], self._encoded[index]
+        lossy = self._lossy[index]
+        size = self._encoded[index]
         try:
             if lossy:
                 runner.decode(self._codec, payload[:size].view(np.uint32), out[:lossy], base=base)
@@ -140,7 +142,7 @@ def _copy_finite(state: Floats, out: Floats) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Encoded:
+class EncodedGradient:
     """A compressed gradient, ready to be sent.
 
     ``payloads`` holds the concatenated payloads of the slices, and ``spans`` maps each slice's index
@@ -162,12 +164,13 @@ class ErrorFeedback:
     """
 
     def __init__(self, codec: SliceCodec, runner: CodecRunner = REFERENCE) -> None:
-        self._codec, self._runner = codec, runner
+        self._codec = codec
+        self._runner = runner
         self._residual = np.zeros(codec.bounds[-1], np.float32)
 
     def encode(
         self, values: Floats, indices: Iterable[int] | None = None, *, feedback: bool = True
-    ) -> Encoded:
+    ) -> EncodedGradient:
         """Encode the slices ``indices`` of ``values``, float32 [size], or all slices by default.
 
         If ``feedback`` is False, the residual is neither added nor changed.
@@ -193,4 +196,4 @@ class ErrorFeedback:
         except NonFinite:
             self._residual[:] = 0 if before is None else before
             raise
-        return Encoded(payloads, spans)
+        return EncodedGradient(payloads, spans)

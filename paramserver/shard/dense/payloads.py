@@ -1,4 +1,4 @@
-"""The payloads of a table: what becomes of a BSP step's total. No I/O.
+"""Applies a BSP step's summed gradient to each kind of state that a table has. No I/O.
 
 `paramserver.shard.dense.steps` collects and adds the pushes of a step in the same way for every table.
 It then hands each slice's total to the table's payloads. A payload that publishes an array with
@@ -37,7 +37,8 @@ class Payload(ABC):
     owns_total: ClassVar[bool] = False
 
     def __init__(self, table: ShardTable, slices: Sequence[Slice]) -> None:
-        self._table, self._slices = table, slices
+        self._table = table
+        self._slices = slices
 
     def plan(self, totals: Sequence[SubtreeSum]) -> list[Op]:
         """Return the operations that compute the new state from each slice's total.
@@ -79,9 +80,12 @@ class DenseWeights(Payload):
 
     def plan(self, totals: Sequence[SubtreeSum]) -> list[Op]:
         """Return the optimizer's operations."""
-        clip_norm, changes, ops = self._table.spec.optimizer.clip_norm, [], []
+        clip_norm = self._table.spec.optimizer.clip_norm
+        changes = []
+        ops = []
         for slice_, total, out in zip(self._slices, totals, self._outputs, strict=True):
-            sums, scale = slice_.sums, 1 / (total.weight or 1.0)
+            sums = slice_.sums
+            scale = 1 / (total.weight or 1.0)
             values, addend = [operand.values for operand in total.operands] or (total.values, None)
             assert values is not None
             change = Change(slice_, values, scale, total.norm, out, addend)
@@ -97,17 +101,17 @@ class DenseWeights(Payload):
         return [*ops, *update_ops(self._table, changes), *(last for *_, last in self._replayed)]
 
     def _keep_for_replay(self, change: Change, total: SubtreeSum, kept: Floats) -> list[Op]:
-        """Keep a step's gradient for the backup, in its smallest form, unless the result is smaller.
+        """Keep a step's gradient, so that the backup can replay the step, if that saves traffic.
 
-        The result is no larger than the summed gradient if the optimizer has no state.
-
-        Returns:
-            The operations that write the summed gradient to ``kept``, if that form was chosen.
+        The compressed pushes are kept if they suffice, and are smaller than the slice. Otherwise the
+        returned operations write the summed gradient to ``kept``. That is skipped if the optimizer has
+        no state, because the new weights are then no larger than the gradient.
         """
         slice_ = change.slice
         checksum = Checksum((change.out, *(change.new_state or slice_.state)))
         pushes = sorted(total.encoded, key=lambda push: push[0].start)
-        sums, payload = [sum_ for sum_, _ in pushes], [p for sum_, p in pushes if not sum_.token]
+        sums = [sum_ for sum_, _ in pushes]
+        payload = [p for sum_, p in pushes if not sum_.token]
         if (
             sum([sum_.stop - sum_.start for sum_ in sums]) == len(total.span)
             and len(sums) <= MAX_ENCODED_PUSHES
@@ -117,7 +121,8 @@ class DenseWeights(Payload):
             self._replayed.append((change, sums, payload, checksum))
         elif slice_.state:
             summands = [(part, 1) for part in (change.gradient, change.addend) if part is not None]
-            change.gradient, change.addend = kept, None
+            change.gradient = kept
+            change.addend = None
             self._replayed.append((change, [], [kept], checksum))
             return [Sum(kept, summands, first=True)]
         return []

@@ -40,13 +40,15 @@ def apply_directly(
         Evicted, StaleSequence: See `paramserver.shard.dedup.DedupLog.check`.
         Quarantined: The update raised an unexpected error.
     """
-    current, spec = slice_.current, table.spec
+    current = slice_.current
+    spec = table.spec
     if current is None or table.stopped or table.has_steps or spec.state or spec.optimizer.phases:
         return None
     if spec.rows:
         return None
     worker = PeerId(message.worker, message.incarnation)
-    sequence, below = message.sequence, message.acknowledged_below
+    sequence = message.sequence
+    below = message.acknowledged_below
     if table.dedup.check(worker, sequence, below) is not UNSEEN:
         return None
     table.dedup.raise_if_forgotten(worker, message.ticket)
@@ -127,10 +129,12 @@ class SequencedPush(Work):
         if table.has_steps:
             table.raise_if_versioned()
             raise Rejected(f"table {table.name!r} uses BSP: call push_microbatch() instead")
-        sequence, acknowledged_below = message.sequence, message.acknowledged_below
+        sequence = message.sequence
+        acknowledged_below = message.acknowledged_below
         seen = table.dedup.check(self.worker, sequence, acknowledged_below)
         for slice_ in slices:
-            stop, bit = start + slice_.size, 1 << slice_.index
+            stop = start + slice_.size
+            bit = 1 << slice_.index
             if seen.applied & bit:
                 self.duplicates += 1
             elif seen.in_flight & bit:
@@ -215,7 +219,9 @@ class SequencedPush(Work):
     def _end(self, applied: Iterable[Slice]) -> None:
         sequence = self._message.sequence
         self.table.dedup.end(self.worker, sequence, self._new_mask, _bitmask(applied))
-        self._gradients, self._changes = [], []  # the reply may wait long for the commit
+        # the reply may wait long for the commit
+        self._gradients = []
+        self._changes = []
 
 
 def _bitmask(slices: Iterable[Slice]) -> int:

@@ -77,17 +77,21 @@ def accept_sums(
     spans = _subtrees(table, message)
     missing = [_missing(table, slice_, message, spans) for slice_ in slices]
     if rows and not message.rows_checked:
-        _require_room(table, [(s, rows[i][at]) for at, s in enumerate(slices) for i in missing[at]])
+        new_rows = [(slice_, rows[i][at]) for at, slice_ in enumerate(slices) for i in missing[at]]
+        _require_room(table, new_rows)
     # Only a push to a single slice is kept in compressed form. Workers on other hosts send no others.
     payloads: list[Floats] = []
     if encoded and len(slices) == 1 and table.replays_steps(slices[0]):
         payloads = np.split(table.gradients.copy(np.frombuffer(encoded, np.float32)), len(spans))
-    start, stride, new = 0, sum([slice_.size for slice_ in slices]), []
+    start = 0
+    stride = sum([slice_.size for slice_ in slices])
+    new = []
     for at, (slice_, indices) in enumerate(zip(slices, missing, strict=True)):
         for i in indices:
             part = values[i * stride + start :][: slice_.size]
             _, _, examples, weight, _ = message.subtrees[i]
-            weight = examples if weight is None else weight
+            if weight is None:
+                weight = examples
             subtree = SubtreeSum(spans[i], examples, weight, norm, part, body.acquire())
             if rows:
                 subtree.rows = rows[i][at]
@@ -117,10 +121,12 @@ def _require_room(table: ShardTable, gradients: Sequence[tuple[Slice, Rows]]) ->
     The check is made when a push arrives, because a step that is complete can no longer be refused.
     """
     parts = [(slice_.rows, rows) for slice_, rows in gradients if slice_.rows is not None]
-    most = sum(
-        len(b.keys) * s.row_bytes for p, rows in parts for b, s in zip(rows, p.stores, strict=False)
+    upper_bound = sum(
+        len(block.keys) * store.row_bytes
+        for partition, rows in parts
+        for block, store in zip(rows, partition.stores, strict=False)
     )
-    if not table.memory.has_room(most):
+    if not table.memory.has_room(upper_bound):
         table.memory.require_room(table.name, sum(missing_bytes(*part) for part in parts))
 
 
@@ -131,7 +137,8 @@ def _subtrees(table: ShardTable, message: PushSums) -> list[Span]:
     ascending order.
     """
     spans = [Span(subtree.start, subtree.stop) for subtree in message.subtrees]
-    end, count = 0, message.microbatches
+    end = 0
+    count = message.microbatches
     for span in spans:
         if span.stop > count:
             raise BadMessage(f"microbatch {span.stop - 1} is out of range: a step has {count}")
@@ -180,12 +187,10 @@ def _missing(table: ShardTable, slice_: Slice, message: PushSums, spans: list[Sp
     if sums.microbatches and sums.learning_rate != message.learning_rate:
         raise BadMessage(f"the pushes of step {message.step} ask for different learning rates")
     indices = [i for i, span in enumerate(spans) if not sums.covers(span)]
-    if (
-        table.spec.combine == "mean"
-        and sums.received + len(indices) == message.microbatches
-        and not sums.examples + sum([message.subtrees[i].examples for i in indices])
-    ):
-        raise BadMessage(f"cannot average a step of table {table.name!r}: it has no examples")
+    if table.spec.combine == "mean" and sums.received + len(indices) == message.microbatches:
+        examples = sums.examples + sum([message.subtrees[i].examples for i in indices])
+        if examples == 0:
+            raise BadMessage(f"cannot average a step of table {table.name!r}: it has no examples")
     return indices
 
 
@@ -267,7 +272,8 @@ class StepWork(Work):
 
     def prepare(self) -> Job:
         """Return the job that adds the partial sums, and computes the update of each complete step."""
-        table, kinds = self.table, payloads_of(self.table.spec)
+        table = self.table
+        kinds = payloads_of(self.table.spec)
         closing = [*filter(table.holds, self._closing)]
         still_open = [slice_ for slice_ in self._open if not slice_.sums.closing]
         measuring = [*filter(table.holds, self._measuring)]
@@ -281,7 +287,8 @@ class StepWork(Work):
             for slice_ in first_pass:
                 slice_.sums.leave_requests()  # the total is kept, widened or modified
         adding = [slice_.sums for slice_ in (*still_open, *closing) if slice_.sums.has_additions]
-        if sizes := [size for sums in adding for size in sums.buffer_sizes()]:
+        sizes = [size for sums in adding for size in sums.buffer_sizes()]
+        if sizes:
             # There is a sum besides the next weights.
             table.buffers.capacity = max(table.buffers.capacity, 2 * len(table.slices))
         buffers = iter([table.buffers.empty(size) for size in sizes])
@@ -321,9 +328,10 @@ class StepWork(Work):
         table = self.table
         if isinstance(error, NotFinite):
             step = min(slice_.step for slice_ in (*self._closing, *self._measuring))
-            error = table.stopped = NonFinite(
+            table.stopped = NonFinite(
                 f"step {step} of table {table.name!r} overflowed although each "
                 "microbatch was finite: lower the learning rate"
             )
+            error = table.stopped
         table.discard_sums()
         return super().fail(error)

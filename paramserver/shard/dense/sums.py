@@ -115,7 +115,10 @@ class SubtreeSum:
             operand.free()
         if self.body is not None:
             self.body.release()
-        self.values, self.body, self.buffer, self.operands = None, None, None, ()
+        self.values = None
+        self.body = None
+        self.buffer = None
+        self.operands = ()
 
     @property
     def buffers_needed(self) -> int:
@@ -150,7 +153,8 @@ class StepSums:
     """
 
     def __init__(self, size: int, combine: Combine, *, clips: bool = False) -> None:
-        weighted, self._fused = combine == "mean", combine == "update" and not clips
+        weighted = combine == "mean"
+        self._fused = combine == "update" and not clips
         self._buffer_size = 2 * size if weighted else size
         self._weighted = weighted
         self._tree = SumTree[SubtreeSum]()
@@ -234,8 +238,10 @@ class StepSums:
         If the optimizer's kernel will do the step's last addition, these are among the operands of that
         addition rather than the total.
         """
-        if self.closing and self._fused and len(operands := self._tree.sums[0].operands) == 2:
-            return [operand for operand in operands if operand.operands]
+        if self.closing and self._fused:
+            operands = self._tree.sums[0].operands
+            if len(operands) == 2:
+                return [operand for operand in operands if operand.operands]
         return self._unplanned.values()
 
     def buffer_sizes(self) -> list[int]:
@@ -270,7 +276,9 @@ class StepSums:
             node.buffer = next(buffers)
             node.values = node.buffer.view(np.float64) if self._weighted else node.buffer
         else:
-            node.buffer, node.values, target.buffer = target.buffer, target.values, None
+            node.buffer = target.buffer
+            node.values = target.values
+            target.buffer = None
         summands = [
             (operand.values, operand.examples if operand.body is not None else 1)
             for operand in node.operands
@@ -364,7 +372,8 @@ class Staging:
             return False
         self._sizes.add(body.size)
         if len(self._sizes) > MAX_SIZES:  # the sizes change with the workers' assignments
-            self._copies, self._sizes = ArrayPool(math.inf), {body.size}
+            self._copies = ArrayPool(math.inf)
+            self._sizes = {body.size}
         self._bodies[index, worker, step] = _Staged(step, token, self._copies.copy(body))
         self._room -= max(body.size, MIN_CHARGE)
         return True

@@ -25,13 +25,12 @@ from paramserver.config import clip_factor, global_norm
 from paramserver.errors import OutOfMemory, ParamserverError
 from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.dense.update_ops import Change, clipping_ops, update_ops
-from paramserver.shard.jobs import Job, Op, Updates
+from paramserver.shard.jobs import Job, Op
 from paramserver.shard.memory import ArrayPool
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable, require_writable
-from paramserver_kernels.engine.magnitude import BOUND, euclidean_norm
+from paramserver_kernels.engine.magnitude import euclidean_norm
 from paramserver_kernels.errors import HostOutOfMemory, NotFinite
-from paramserver_kernels.optimizer import Update
 
 
 def is_alone_at(table: ShardTable, worker: PeerId, step: int) -> bool:
@@ -87,20 +86,19 @@ class StepTransaction:
         on_commit: Callable[[], None],
         previous: StepTransaction | None,
     ) -> None:
-        self._table, self._worker, self._run_job, self._on_commit = (
-            table,
-            worker,
-            run_job,
-            on_commit,
-        )
-        slices, size = [table.slices[index] for index in sorted(table.slices)], table.spec.size
+        self._table = table
+        self._worker = worker
+        self._run_job = run_job
+        self._on_commit = on_commit
+        slices = [table.slices[index] for index in sorted(table.slices)]
+        size = table.spec.size
         self._sources = [(slice_.weights.array, *slice_.state) for slice_ in slices]
         self.step = self._first = slices[0].step
         self._pool: ArrayPool = previous._pool if previous else ArrayPool(len(self._sources[0]))
         self._new_weights = self._pool.empty(size)
         self._new_state = tuple(self._pool.empty(size) for _ in slices[0].state)
-        self._is_intact, self._clips = True, table.spec.optimizer.clips
-        self._reusable: tuple[Job, Update] | None = None
+        self._is_intact = True
+        self._clips = table.spec.optimizer.clips
         if previous is not None and previous._table is table and previous.step == self.step:
             self._copy: Slice = previous._copy
         else:
@@ -119,7 +117,8 @@ class StepTransaction:
         transaction continues a previous one, pass the same array as before, unchanged.
         """
         if self._copy.current is None:
-            arrays, self._new_state = (weights, *self._new_state), ()
+            arrays = (weights, *self._new_state)
+            self._new_state = ()
             for array, parts in zip(arrays, zip(*self._sources, strict=True), strict=True):
                 np.concatenate(parts, out=array)
             self._copy.install(arrays, self._copy.n, self.step)
@@ -150,68 +149,45 @@ class StepTransaction:
             False if the transaction must end here. Either a checkpoint waits for this version, or the
             update has overflowed or run out of memory, in which case the commit will be refused.
         """
-        table, copy = self._table, self._copy
+        table = self._table
+        copy = self._copy
         divisor = (examples if weight is None else weight) or 1.0
         norm = euclidean_norm(gradient) if norm is None else norm
         self._is_intact = False  # an update in place cannot be undone
         try:
             clip = self._clip(gradient, divisor) if self._clips else 1.0
-            if self._reusable is not None:
-                job = self._reuse_job(gradient, 1 / divisor * clip, norm, learning_rate)
-            else:
-                change = Change(copy, gradient, 1 / divisor, norm, copy.weights.array, clip=clip)
-                change.learning_rate, change.state_scale = learning_rate, 1 / max(examples, 1)
-                job = self._plan_job(change)
+            change = Change(copy, gradient, 1 / divisor, norm, copy.weights.array, clip=clip)
+            change.learning_rate = learning_rate
+            change.state_scale = 1 / max(examples, 1)
+            job = self._plan_job(change)
             self._run_job(job)
         except (NotFinite, HostOutOfMemory, OutOfMemory):
             return False
-        self._is_intact, copy.bounded = True, job.bounded
+        self._is_intact = True
+        copy.bounded = job.bounded
         copy.n += 1
         self.step += 1
         return copy.n not in table.awaited_updates
 
     def _plan_job(self, change: Change) -> Job:
-        """Return the job of a step, and keep it if later steps differ only in gradient and scalars.
-
-        Planning each step anew would take a twentieth of a small model's time.
-        """
-        copy, optimizer = self._copy, self._table.spec.optimizer
-        change.new_state, self._new_state = self._new_state, ()
+        """Return the job of a step. The first step writes the optimizer state to new arrays."""
+        copy = self._copy
+        change.new_state = self._new_state
+        self._new_state = ()
         ops = update_ops(self._table, [change])
         copy.state = change.new_state or copy.state
-        job = Job(ops)
-        if not (
-            change.new_state or self._table.spec.state or optimizer.phases or optimizer.reset_every
-        ):
-            match ops:
-                case [Updates(updates=[update], zeroed=[])]:
-                    self._reusable = job, update
-        return job
-
-    def _reuse_job(
-        self, gradient: Floats, scale: float, norm: float, learning_rate: float | None
-    ) -> Job:
-        """Return the job that `_plan_job` has kept, with the arguments of the next step."""
-        assert self._reusable is not None
-        (job, update), copy = self._reusable, self._copy
-        scheduled = self._table.spec.optimizer.hyperparameters_at(copy.n, learning_rate)
-        update.rate, update.momentum, update.step = scheduled
-        update.gradient, update.scale = gradient, scale
-        update.bounded = copy.bounded and norm < BOUND
-        job.rewind()
-        return job
+        return Job(ops)
 
     def _clip(self, gradient: Floats, divisor: float) -> float:
         """Clip a gradient by value, and return the factor that clips it by norm.
 
         The squares are added slice by slice, because the norm must round as that of a pushed step.
         """
-        table, limit = self._table, self._table.spec.optimizer.clip_norm
-        trainable, ops, squares = (
-            table.trainable_ranges(self._copy),
-            list[Op](),
-            list[list[float]](),
-        )
+        table = self._table
+        limit = self._table.spec.optimizer.clip_norm
+        trainable = table.trainable_ranges(self._copy)
+        ops = list[Op]()
+        squares = list[list[float]]()
         for start, stop in pairwise(table.bounds):
             ranges = [(max(a, start), min(b, stop)) for a, b in trainable if a < stop and b > start]
             squares.append([])
@@ -223,7 +199,8 @@ class StepTransaction:
 
     def commit(self) -> bool:
         """Publish the applied steps on all slices at once; return False if they were discarded."""
-        table, copy = self._table, self._copy
+        table = self._table
+        copy = self._copy
         if not self._is_intact or not is_alone_at(table, self._worker, self._first):
             return False
         if self.step > self._first:

@@ -61,9 +61,14 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
     updated: list[Update] = []
     zeroed: list[Floats] = []
     measured = False
-    last_n, rate, momentum, step = -1, 0.0, 0.0, 0
+    last_n = -1
+    rate = 0.0
+    momentum = 0.0
+    step = 0
     for change in changes:
-        slice_, norm, current = change.slice, change.norm, change.slice.current
+        slice_ = change.slice
+        norm = change.norm
+        current = change.slice.current
         assert current is not None
         if slice_.n != last_n:
             last_n = slice_.n
@@ -123,7 +128,8 @@ def clipping_ops(
     The limit applies to ``total / divisor``. If the table clips by norm, the operations also append
     each range's sum of squares to ``squares``.
     """
-    optimizer, ops = table.spec.optimizer, list[Op]()
+    optimizer = table.spec.optimizer
+    ops = list[Op]()
     for start, stop in ranges:
         if optimizer.clip_value is not None:
             ops.append(Clamp(total[start:stop], optimizer.clip_value * divisor))

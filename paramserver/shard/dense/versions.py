@@ -14,8 +14,9 @@ For example, writer A has written version 8 to slice 1, but not to slices 2 and 
 Readers go on getting version 7. Writer B claims the table, and learns that 8 is next. It overwrites
 slice 1, and writes slice 2 and then slice 0. When A wakes up, every slice refuses it.
 
-A slice keeps the token where it would keep that of a solver, in `Vectors.owner`. `Vectors.last_request`
-is the number of the first version that it has not received with that token.
+A slice keeps the token where it would keep that of a solver, in `SliceVectors.owner`.
+`SliceVectors.last_request` is the number of the first version that it has not received with that
+token.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from paramserver.base import Floats
+from paramserver.config import find_nan
 from paramserver.errors import Fenced, NonFinite, Rejected
 from paramserver.shard.messages import COMMIT_SLICE, WRITER_IDS, ClaimTable, WriteVersion
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable, record_vectors
-from paramserver_kernels.engine.magnitude import is_finite
 
 
 def next_version(slice_: Slice) -> int:
@@ -36,10 +37,14 @@ def next_version(slice_: Slice) -> int:
 
 
 def claim_table(table: ShardTable, slice_: Slice, message: ClaimTable) -> None:
-    """Give `COMMIT_SLICE` the token of a claim, if the conditions of `ClaimTable` hold."""
+    """Make the sender of ``message`` the table's writer, if the conditions of `ClaimTable` hold.
+
+    ``slice_`` must be the table's `COMMIT_SLICE`.
+    """
     if message.if_empty and slice_.current is not None:
         return
     if message.token // WRITER_IDS == slice_.vectors.owner // WRITER_IDS + 1:
+        table.raise_if_paused(slice_.n)  # the last checkpoint names the writer
         _record_writer(table, slice_, message.token, 0)
 
 
@@ -56,17 +61,19 @@ def write_version(
 
     Raises:
         Fenced: Another writer has claimed the table.
-        NonFinite: ``values`` contains NaN or infinity.
+        NonFinite: ``values`` contains NaN.
         NotReady: The shards are shutting down, or this one is out of memory.
         Rejected: The version is not the next one.
     """
-    if not is_finite(values):
-        raise NonFinite(f"a version of table {table.name!r} contains NaN or infinity")
-    parts, start = [], 0
+    parts = []
+    start = 0
     for slice_ in slices:
+        words = values[start : start + slice_.size]
+        if find_nan(table.spec.layout, words, table.bounds[slice_.index]) is not None:
+            raise NonFinite(f"a version of table {table.name!r} contains NaN")
         if _is_new(slice_, message):
             table.raise_if_paused(slice_.n)
-            parts.append((slice_, table.buffers.copy(values[start : start + slice_.size])))
+            parts.append((slice_, table.buffers.copy(words)))
         start += slice_.size
     for slice_, array in parts:
         _store(slice_, array, message.version)
@@ -95,7 +102,7 @@ def _is_new(slice_: Slice, message: WriteVersion) -> bool:
 
 
 def _store(slice_: Slice, array: Floats, version: int) -> None:
-    """Make ``array`` a slice's newest weights, after or in place of those that it has."""
+    """Store ``array`` as ``version`` of a slice, replacing any unfinished write of that version."""
     if slice_.current is None:
         slice_.restore([array], 0, 0)
     elif version == slice_.step:
@@ -108,7 +115,10 @@ def _store(slice_: Slice, array: Floats, version: int) -> None:
 
 
 def _record_writer(table: ShardTable, slice_: Slice, token: int, written: int) -> None:
-    """Record and replicate that a slice has the versions below ``written`` from ``token``."""
+    """Record and replicate a slice's writer, which has the fencing token ``token``.
+
+    That writer has written the versions below ``written``.
+    """
     slice_.vectors.open(token)
     slice_.vectors.apply(written, (), {})
     record_vectors(table, slice_)

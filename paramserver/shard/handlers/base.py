@@ -101,7 +101,8 @@ class ShardHandlers:
             table.raise_if_stopped()
             return False
 
-        changes, timeout = self._applier.published, min(wait, self._wait)
+        changes = self._applier.published
+        timeout = min(wait, self._wait)
         transferred = table.transferred if extend else lambda: 0
         poll = LongPoll(request, is_ready, changes, timeout, transferred, table.name)
         return DeferredResponse(poll, reply)
@@ -154,7 +155,8 @@ class ShardHandlers:
 
         The row gradients are a nested list, indexed first by gradient and then by slice.
         """
-        body, encoded = request.body, decoded is not None
+        body = request.body
+        encoded = decoded is not None
         has_rows = bool(table.spec.rows) or any(counts)
         if not has_rows and not encoded:
             return self._body(request, slices, len(counts)), []

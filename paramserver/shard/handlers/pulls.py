@@ -66,7 +66,9 @@ class PullHandlers(ShardHandlers):
                 return compressed.pull_reply(
                     self._applier, table, slices, message, uncommitted=uncommitted, spare=spare
                 )
-            return replies.pull_reply(slices, message.step, uncommitted=uncommitted)
+            response = replies.pull_reply(slices, message.step, uncommitted=uncommitted)
+            request.require_room(body=response.body)
+            return response
 
         return self._read(request, table, slices, message.step, read, uncommitted=uncommitted)
 
@@ -81,6 +83,7 @@ class PullHandlers(ShardHandlers):
             if not ready:
                 reason = replies.why_unreadable(table, slices, message.step)
                 raise NotReady(f"table {table.name!r} {reason}")
+            request.require_room(row_requests.pull_size(table, message))
             versions, weights = row_requests.pull(table, message, slices, keys, uncommitted)
             return Response(PullRowsReply(versions), weights)
 
@@ -95,6 +98,7 @@ class PullHandlers(ShardHandlers):
             if not ready:
                 reason = replies.why_unreadable(table, slices, message.step)
                 raise NotReady(f"table {table.name!r} {reason}")
+            request.require_room(row_requests.page_size(message, slices[0]))
             return Response(*row_requests.list_rows(message, slices[0]))
 
         return self._read(request, table, slices, message.step, read, uncommitted=False)

@@ -96,8 +96,11 @@ class PushHandlers(ShardHandlers):
         done: asyncio.Future[None],
     ) -> HandlerResult:
         # Raising the future's own error would form a reference cycle through this frame.
-        if isinstance(error := done.exception(), ParamserverError):
-            raise self._rejection(str(error)) if isinstance(error, NonFinite) else error.copy()
+        error = done.exception()
+        if isinstance(error, NonFinite):
+            raise self._rejection(str(error))
+        if isinstance(error, ParamserverError):
+            raise error.copy()
         return self._after_commit(
             request,
             push.table,

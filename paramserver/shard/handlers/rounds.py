@@ -46,7 +46,8 @@ class RoundHandlers(ShardHandlers):
         return self._decoded_join(request, None)
 
     def _decoded_join(self, request: Request[JoinRound], decoded: Floats | None) -> Response:
-        message, now = request.message, asyncio.get_running_loop().time()
+        message = request.message
+        now = asyncio.get_running_loop().time()
         table, slices = self._find(request, message.table, message.slices)
         worker = PeerId(message.worker, message.incarnation)
         if new := slices_without(table, slices, message):
@@ -77,9 +78,11 @@ class RoundHandlers(ShardHandlers):
 
     @handles(AwaitRound)
     def _await_round(self, request: Request[AwaitRound]) -> HandlerResult:
-        message, below = request.message, request.message.acknowledged_below
+        message = request.message
+        below = request.message.acknowledged_below
         table, slices = self._find(request, message.table, message.slices)
-        worker, sequence = PeerId(message.worker, message.incarnation), message.sequence
+        worker = PeerId(message.worker, message.incarnation)
+        sequence = message.sequence
         if slices_without(table, slices, message):
             raise NotReady(f"push {sequence} of {worker} was lost with its round: send it again")
         mask = sum(1 << slice_.index for slice_ in slices)

@@ -57,24 +57,21 @@ class StepHandlers(ShardHandlers):
 
     @handles(StageSums)
     def _stage_sums(self, request: Request[StageSums]) -> Response:
-        message, staging = request.message, self._store.staging.get(request.message.table)
+        message = request.message
+        staging = self._store.staging.get(request.message.table)
         if len(request.body) % 4:
             raise BadMessage(f"staged sums have {len(request.body)} bytes, not a multiple of 4")
         if staging is None or staging.attempt != request.attempt:
             return Response(StageSumsReply(False))
-        worker, body = (
-            PeerId(message.worker, message.incarnation),
-            np.frombuffer(request.body, "f4"),
-        )
+        worker = PeerId(message.worker, message.incarnation)
+        body = np.frombuffer(request.body, "f4")
         stored = staging.put(message.slice, worker, message.step, message.token, body)
         return Response(StageSumsReply(stored))
 
     def _staged_body(self, request: Request[PushSums]) -> memoryview:
         """Return the body that a push's worker has sent ahead, or raise `NotStaged`."""
-        message, worker = (
-            request.message,
-            PeerId(request.message.worker, request.message.incarnation),
-        )
+        message = request.message
+        worker = PeerId(request.message.worker, request.message.incarnation)
         _, (slice_, *_) = self._find(request, message.table, message.slices)
         staging = self._store.staging.get(message.table)
         body = staging.take(slice_.index, worker, message.step, message.staged) if staging else None
@@ -94,7 +91,8 @@ class StepHandlers(ShardHandlers):
         )
 
     def _decoded_sums(self, request: Request[PushSums], decoded: Floats | None) -> HandlerResult:
-        message, arrived = request.message, self._now()
+        message = request.message
+        arrived = self._now()
         table, slices = self._find(request, message.table, message.slices)
         counts = [subtree.rows for subtree in message.subtrees]
         values, rows = self._pushed(request, table, slices, counts, decoded)
@@ -144,7 +142,8 @@ class StepHandlers(ShardHandlers):
             table.raise_if_paused(message.step)
         if math.isnan(norm):
             table.rejected += 1
-            first, last = message.subtrees[0].start, message.subtrees[-1].stop - 1
+            first = message.subtrees[0].start
+            last = message.subtrees[-1].stop - 1
             what = (
                 f"microbatch {first}" if first == last else f"a microbatch from {first} to {last}"
             )
@@ -164,7 +163,8 @@ class StepHandlers(ShardHandlers):
             self._advance(table, new)
         if message.norm is not None:
             self._apply_unblocked_steps()
-        step, has_solver = message.step, table.spec.combine == "solver"
+        step = message.step
+        has_solver = table.spec.combine == "solver"
         early = message.early and table.serves_uncommitted
         if has_solver:
             is_closed = replies.gradient_condition(table, slices, step)
@@ -208,5 +208,7 @@ class StepHandlers(ShardHandlers):
         The steps are applied even if the requests that pushed their gradients have ended.
         """
         for table in self._store.tables.values():
-            if table.blocked and (slices := unblocked_slices(table)):
-                self._advance(table, slices)
+            if table.blocked:
+                slices = unblocked_slices(table)
+                if slices:
+                    self._advance(table, slices)

@@ -89,4 +89,9 @@ class VersionHandlers(ShardHandlers):
         found, body = replies.weights_of(slices, request.message.version, uncommitted=True)
         is_kept = all(one.step == request.message.version for one in found)
         pulled = Response(PullReply(is_kept, found), body if is_kept else ())
-        return self._after_commit(request, table, slices, lambda: pulled, confirm=True)
+
+        def reply() -> Response:
+            request.require_room(body=pulled.body)
+            return pulled
+
+        return self._after_commit(request, table, slices, reply, confirm=True)

@@ -192,7 +192,9 @@ class ReducedChunk:
         """Free everything but the total."""
         for term in self.tree.sums.values():
             term.release()
-        self.tree, self.notes, self.restored = SumTree(), {}, {}
+        self.tree = SumTree()
+        self.notes = {}
+        self.restored = {}
         self.weightings = {}
 
     def measure(self) -> int:
@@ -220,7 +222,8 @@ class Reduction:
     def __init__(self, limit: int) -> None:
         self.oldest = 0
         self._first_needed = 0.0  # all members have the earlier chunks of elements of `oldest`
-        self._limit, self._memory = limit, 0
+        self._limit = limit
+        self._memory = 0
         self._chunks: dict[tuple[int, int, int, int], ReducedChunk] = {}
         self._labels: dict[tuple[int, int], tuple[int, str]] = {}  # by collective and rank
         self._pool = ArrayPool(np.inf)  # it never holds more than the chunks once did
@@ -268,7 +271,8 @@ class Reduction:
         if chunk.parts not in (0, parts):
             raise BadMessage(f"the collective has {chunk.parts} parts, not {parts}")
         if not chunk.tree.covers(span):
-            spare, chunk.parts = self._spare(chunk), parts
+            spare = self._spare(chunk)
+            chunk.parts = parts
             may_borrow = term.body is None or not term.body.bodies.over_limit
             if term.body is not None:
                 term.body.acquire()

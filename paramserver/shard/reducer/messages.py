@@ -31,7 +31,9 @@ _Weight = Annotated[float, Field(ge=0, le=1e300)]
 
 
 class Weighting(NamedTuple):
-    """How some microbatches count in a step, whose gradient is its sum times ``unit`` over all weights.
+    """The weights of some microbatches in a step's weighted mean.
+
+    The step's gradient is the sum of all gradients, times ``unit``, divided by the sum of all weights.
 
     Attributes:
         unit: The weight at which a microbatch's loss is not scaled, or 0 if a loss is a sum.
@@ -155,7 +157,8 @@ def frame(items: Iterable[bytes]) -> bytes:
 
 def unframe(data: bytes) -> list[bytes]:
     """Return the byte strings that `frame` has joined."""
-    items, start = [], 0
+    items = []
+    start = 0
     while (first := start + _LENGTH.size) <= len(data):
         start = first + _LENGTH.unpack_from(data, start)[0]
         items.append(data[first:start])

@@ -63,5 +63,5 @@ def decompress(name: CodecName, payload: Buffer, out: Floats) -> None:
 
 
 def _keeping(name: CodecName, size: int, kept: int) -> Codec:
-    """Return the codec. If it is top-k, it keeps ``kept`` values of each block."""
+    """Return the codec ``name`` for ``size`` elements, set so that top-k keeps ``kept`` per block."""
     return Codec(name, (kept - 0.5) / Codec(name).layout(size).block)

@@ -63,7 +63,9 @@ class Reducer:
     """
 
     def __init__(self, me: PeerId, *, memory: int, wait: float) -> None:
-        self._me, self._memory, self._wait = me, memory, wait
+        self._me = me
+        self._memory = memory
+        self._wait = wait
         self._served: dict[str, _Served] = {}
         self._bodies = HeldBodies()
         self._changes = Notifier()  # the topic is a chunk's number
@@ -96,8 +98,9 @@ class Reducer:
         return served.reduction
 
     def _term(self, request: Request[Contribute | RestoreTotal]) -> ChunkSum:
-        """Return a request's body, which the caller must release."""
-        body, size = request.body, request.message.chunk.size
+        """Decode a request's body into a `ChunkSum`, which the caller must release."""
+        body = request.body
+        size = request.message.chunk.size
         if not body:
             return ChunkSum(None)
         codec = request.message.chunk.codec
@@ -107,7 +110,8 @@ class Reducer:
         if not size or (is_encoded and isinstance(request.message, RestoreTotal)):
             return ChunkSum(np.frombuffer(bytes(body), np.uint8))
         if codec:
-            decompress(codec, body, values := np.empty(size, np.float32))
+            values = np.empty(size, np.float32)
+            decompress(codec, body, values)
             return ChunkSum(values)
         if len(body) == 4 * size:
             dtype = STORAGE_TYPES["float32"]
@@ -118,8 +122,10 @@ class Reducer:
 
     @handles(Contribute)
     def _contribute(self, request: Request[Contribute]) -> Response:
-        message, reduction = request.message, self._reduction(request)
-        if not is_subtree(span := Span(message.start, message.stop), message.parts):
+        message = request.message
+        reduction = self._reduction(request)
+        span = Span(message.start, message.stop)
+        if not is_subtree(span, message.parts):
             raise BadMessage(f"{span} is not a subtree of {message.parts} parts")
         chunk = reduction.chunk(message.chunk, len(request.body))
         if chunk is not None and chunk.total is None:
@@ -133,7 +139,8 @@ class Reducer:
 
     @handles(RestoreTotal)
     def _restore(self, request: Request[RestoreTotal]) -> Response:
-        message, reduction = request.message, self._reduction(request)
+        message = request.message
+        reduction = self._reduction(request)
         chunk = reduction.chunk(message.chunk, len(request.body))
         if chunk is not None and chunk.total is None:
             term = self._term(request)
@@ -147,8 +154,10 @@ class Reducer:
 
     @handles(AwaitTotal)
     def _await_total(self, request: Request[AwaitTotal]) -> HandlerResult:
-        message, reduction = request.message, self._reduction(request)
-        ref, chunk = message.chunk, reduction.chunk(message.chunk, len(request.body))
+        message = request.message
+        reduction = self._reduction(request)
+        ref = message.chunk
+        chunk = reduction.chunk(message.chunk, len(request.body))
         if chunk is not None and chunk.total is None:
             if not ref.number:
                 reduction.record_label(ref, message.rank, message.label)
@@ -227,7 +236,8 @@ def _reply(message: AwaitTotal, reduction: Reduction, chunk: ReducedChunk | None
     if (values := chunk.total.values) is None:
         return Response(ChunkTotal(0))
     if message.chunk.codec and values.dtype == np.float32:  # only the first reply encodes it
-        chunk.total = ChunkSum(values := compress_total(message.chunk.codec, values))
+        values = compress_total(message.chunk.codec, values)
+        chunk.total = ChunkSum(values)
     check_gathered(values.nbytes)
     if values.nbytes == message.room:
         return Response(ChunkTotal(values.nbytes), [values.view(np.uint8).data])

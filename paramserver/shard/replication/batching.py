@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from paramserver.base import Clock, Floats
-from paramserver.cluster import Batch
+from paramserver.cluster import ChangeBatch
 from paramserver.errors import ParamserverError
 from paramserver.shard.dedup import DedupLog
 from paramserver.shard.dense.pushes import SequencedPush
@@ -25,7 +25,7 @@ from paramserver.shard.replication.rows import OutgoingRows, export_rows
 from paramserver.shard.replication.slice_replica import Change, SliceReplica
 from paramserver.shard.slice import RETAINED_STEPS, LastUpdate, Slice, SliceState, Weights
 from paramserver.shard.table import ShardTable, Work
-from paramserver.shard.vectors.store import Vectors
+from paramserver.shard.vectors.store import SliceVectors
 
 MAX_BODY_BYTES = 8 * 1024 * 1024
 """Payload size in bytes after which no further slice is added to a message."""
@@ -67,7 +67,7 @@ class OutgoingBatch(NamedTuple):
     """
 
     local: SliceReplica
-    batch: Batch[Change]
+    batch: ChangeBatch[Change]
     message: SliceBatch
     body: list[Floats]
     primary: Slice | None = None
@@ -108,10 +108,13 @@ class OutgoingBatch(NamedTuple):
         # So each element to decode is charged at least 4 bits.
         size = max(sum([array.nbytes for array in self.body]), self.decoded // 2)
         entries = len(self.message.dedup) + len(self.message.changes)
-        if isinstance(step := self.message.update, StepUpdate):
-            size, entries = size * STEP_CHARGE, entries + len(step.encoded)
+        step = self.message.update
+        if isinstance(step, StepUpdate):
+            size = size * STEP_CHARGE
+            entries = entries + len(step.encoded)
         if self.rows is not None:
-            size, entries = size + self.rows.nbytes, entries + len(self.rows.inline)
+            size = size + self.rows.nbytes
+            entries = entries + len(self.rows.inline)
         return size, entries
 
 
@@ -174,13 +177,21 @@ def build_batches(
         if (issued := local.replica.next_batch(now)) is not None:
             batches.append(_build(local, issued, dedup if local.primary is not None else None))
             more_bytes, more_entries = batches[-1].charge()
-            size, entries = size + more_bytes, entries + more_entries
+            size = size + more_bytes
+            entries = entries + more_entries
     return batches
 
 
-def _build(local: SliceReplica, issued: Batch[Change], dedup: DedupLog | None) -> OutgoingBatch:
-    """Attach to a batch its only update, if the successor can replay that, or else what has changed."""
-    source, batch = local.state, _sendable(issued)
+def _build(
+    local: SliceReplica, issued: ChangeBatch[Change], dedup: DedupLog | None
+) -> OutgoingBatch:
+    """Return the message and the payload with which the batch ``issued`` is sent to the successor.
+
+    If the batch has a single update that the successor can replay, the payload is that update's input.
+    Otherwise it consists of the weights, optimizer state, rows and vectors that have changed.
+    """
+    source = local.state
+    batch = _sendable(issued)
     if (last := _only_update(source, batch)) is not None:
         message = _to_message(local, batch, [], 0, source, None)._replace(update=last.update)
         decoded = source.weights.array.size * len(last.update.encoded)
@@ -188,8 +199,10 @@ def _build(local: SliceReplica, issued: Batch[Change], dedup: DedupLog | None) -
         return OutgoingBatch(
             local, issued, message, body, local.primary, source.current, None, decoded
         )
-    body, entries = [], []
-    if (weights := source.current if _needs_weights(batch) else None) is not None:
+    body = []
+    entries = []
+    weights = source.current if _needs_weights(batch) else None
+    if weights is not None:
         previous = source.previous[: _previous_needed(batch)]
         body = [weights.array, *source.share_state(), *(version.array for version in previous)]
     if batch.prev_index is None:
@@ -206,14 +219,16 @@ def build_heartbeats(slices: Iterable[SliceReplica], now: float) -> list[Outgoin
     A stopped table still serves pulls, which requires the lease. Pending changes are not sent,
     because the error that stopped the table may have left the optimizer state partially updated.
     """
-    return [
-        OutgoingBatch(local, batch, _to_message(local, batch, [], 0, local.backup, None), [])
-        for local in slices
-        if (batch := local.replica.next_heartbeat(now)) is not None
-    ]
+    heartbeats = []
+    for local in slices:
+        batch = local.replica.next_heartbeat(now)
+        if batch is not None:
+            message = _to_message(local, batch, [], 0, local.backup, None)
+            heartbeats.append(OutgoingBatch(local, batch, message, []))
+    return heartbeats
 
 
-def _sendable(batch: Batch[Change]) -> Batch[Change]:
+def _sendable(batch: ChangeBatch[Change]) -> ChangeBatch[Change]:
     """Return a batch of changes to replicate, or a full snapshot if they exceed one message.
 
     That many changes can accumulate while a slow first snapshot is being sent. Such a snapshot still
@@ -223,7 +238,7 @@ def _sendable(batch: Batch[Change]) -> Batch[Change]:
     return batch if size <= MAX_CHANGES_BYTES else replace(batch, prev_index=None, changes=())
 
 
-def _only_update(source: SliceState, batch: Batch[Change]) -> LastUpdate | None:
+def _only_update(source: SliceState, batch: ChangeBatch[Change]) -> LastUpdate | None:
     """Return the slice's latest step or round if that is the only update in ``batch``, else None.
 
     The batch may also contain evictions, which do not change the weights.
@@ -236,17 +251,17 @@ def _only_update(source: SliceState, batch: Batch[Change]) -> LastUpdate | None:
     return applied if count_updates(batch.changes) == pushes_of(applied.update) else None
 
 
-def _needs_weights(batch: Batch[Change]) -> bool:
+def _needs_weights(batch: ChangeBatch[Change]) -> bool:
     """Return True if a batch is a snapshot or contains a weight update."""
     return batch.prev_index is None or count_updates(batch.changes) > 0
 
 
-def _previous_needed(batch: Batch[Change]) -> int:
+def _previous_needed(batch: ChangeBatch[Change]) -> int:
     """Return the number of previous BSP steps whose weights the successor may also lack."""
     return RETAINED_STEPS if batch.prev_index is None else max(batch.changes.count(None) - 1, 0)
 
 
-def _row_delta(source: SliceState, batch: Batch[Change]) -> OutgoingRows | None:
+def _row_delta(source: SliceState, batch: ChangeBatch[Change]) -> OutgoingRows | None:
     """Return the sparse table rows to send to the next replica with ``batch``, or None if dense."""
     if source.rows is None:
         return None
@@ -255,7 +270,7 @@ def _row_delta(source: SliceState, batch: Batch[Change]) -> OutgoingRows | None:
 
 
 def _vector_delta(
-    vectors: Vectors, batch: Batch[Change]
+    vectors: SliceVectors, batch: ChangeBatch[Change]
 ) -> tuple[VectorsState | None, Sequence[Floats]]:
     """Return the solver vectors to send to the next replica with ``batch``, with their metadata."""
     if batch.prev_index is None:
@@ -268,7 +283,7 @@ def _vector_delta(
 
 def _to_message(
     local: SliceReplica,
-    batch: Batch[Change],
+    batch: ChangeBatch[Change],
     dedup: list[DedupEntry],
     arrays: int,
     source: SliceState,

@@ -37,8 +37,11 @@ class LeaseRenewer:
         published: Notifier,
         clock: Clock,
     ) -> None:
-        self._tables, self._pool, self._view = tables, pool, view
-        self._published, self._clock = published, clock
+        self._tables = tables
+        self._pool = pool
+        self._view = view
+        self._published = published
+        self._clock = clock
         self.sender = ReplicationSender[tuple[str, PeerId]](pool, view, monitor, self._renew)
 
     async def _renew(self, stream: tuple[str, PeerId]) -> None:

@@ -73,7 +73,7 @@ class VectorInfo(NamedTuple):
 
 
 class VectorsState(NamedTuple):
-    """The metadata of a slice's solver vectors; see `paramserver.shard.vectors.store.Vectors`."""
+    """The metadata of a slice's solver vectors; see `paramserver.shard.vectors.store.SliceVectors`."""
 
     owner: int
     last_request: Count
@@ -184,7 +184,7 @@ class StepUpdate(NamedTuple):
 
 
 class SliceBatch(NamedTuple):
-    """A `paramserver.cluster.chain.Batch` for one slice, in wire format.
+    """A `paramserver.cluster.chain.ChangeBatch` for one slice, in wire format.
 
     The payload is the weights, each optimizer state array, the weights of up to two previous BSP
     steps (newest first), and then the included solver vectors.
@@ -281,7 +281,7 @@ class ReplicateCommandsReply:
 class ReplicateCommands(RequestMessage[ReplicateCommandsReply]):
     """Send scheduler commands to the successor in the run's chain.
 
-    See `paramserver.cluster.chain.Batch`. Body: the commands, or a snapshot if ``prev_index`` is
+    See `paramserver.cluster.chain.ChangeBatch`. Body: the commands, or a snapshot if ``prev_index`` is
     None.
     """
 

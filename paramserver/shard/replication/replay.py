@@ -62,7 +62,8 @@ def payload_size(table: ShardTable, batch: SliceBatch, update: StepUpdate | Roun
     Raises:
         BadMessage: The batch is not one step or round of this table.
     """
-    index, is_step = batch.slice, isinstance(update, StepUpdate)
+    index = batch.slice
+    is_step = isinstance(update, StepUpdate)
     if (
         not (table.spec.has_dense_steps if is_step else has_rounds(table.spec))
         or batch.arrays
@@ -116,7 +117,7 @@ def gather_pushes(
 
 
 @dataclass(frozen=True, slots=True)
-class Replay:
+class UpdateReplay:
     """An update that a backup has to compute. `run` writes only to ``new``, on any thread.
 
     Attributes:
@@ -165,9 +166,12 @@ class Replay:
 
     def _add_up(self, sums: Sequence[EncodedSum], codec: CodecRunner) -> Floats:
         """Decode a step's sums, and add them in the order of the reduction tree."""
-        tree, microbatches, end = SumTree[Floats](), sums[-1].stop, 0
+        tree = SumTree[Floats]()
+        microbatches = sums[-1].stop
+        end = 0
         for (start, stop, *_), payload in zip(sums, self.source.payload, strict=True):
-            if start != end or not is_subtree(span := Span(start, stop), microbatches):
+            span = Span(start, stop)
+            if start != end or not is_subtree(span, microbatches):
                 raise BadMessage(f"a step of slice {self.index} lacks microbatch {end}")
             with np.errstate(all="ignore"):
                 tree.add(span, self._decode(payload, codec), microbatches, operator.iadd)
@@ -175,7 +179,8 @@ class Replay:
         return tree.sums[0]
 
     def _apply_round(self, round_: RoundUpdate, codec: CodecRunner) -> None:
-        spec, size = self.table.spec, self.old[0].size
+        spec = self.table.spec
+        size = self.old[0].size
         trainable = min(max(spec.size - spec.state - self.table.bounds[self.index], 0), size)
         total = allocate_resident(size) if round_.encoded else self.source.payload[0]
         earlier = 0

@@ -10,7 +10,7 @@ from functools import partial
 from itertools import chain, islice
 
 from paramserver.base import Clock, Floats, PeerId
-from paramserver.cluster import Batch, Position, ReplicaRole, TableEntry
+from paramserver.cluster import ChangeBatch, Position, ReplicaRole, TableEntry
 from paramserver.config import RowBlock, read_blocks
 from paramserver.errors import BadMessage, Moved, OutOfMemory, Rejected
 from paramserver.shard.dense.sums import Staging
@@ -23,7 +23,7 @@ from paramserver.shard.replication.messages import (
     SliceBatch,
     StageRows,
 )
-from paramserver.shard.replication.replay import Replay, gather_pushes, payload_size
+from paramserver.shard.replication.replay import UpdateReplay, gather_pushes, payload_size
 from paramserver.shard.replication.rows import IncomingRows
 from paramserver.shard.replication.slice_replica import Change, SliceReplica
 from paramserver.shard.rows.partition import RowMemory, RowPartition, store_widths
@@ -31,10 +31,15 @@ from paramserver.shard.slice import DEMOTED, RETAINED_STEPS, LastUpdate, Slice, 
 from paramserver.shard.table import ShardTable
 from paramserver_kernels.optimizer import state_count
 
-SPARE_ARRAYS, SPARE_SIZE = 3 * STEP_LANES, 1 << 23
-"""A table's backups keep this many unused arrays, or this many elements if that is more.
+SPARE_ARRAYS = 3 * STEP_LANES
+"""The number of unused arrays that a table's backups keep for reuse, however large they are.
 
-Each message in flight needs new weights and Adam state for one large slice, or for several small ones.
+Each message in flight needs three arrays for one large slice: the new weights and Adam's state.
+"""
+SPARE_SIZE = 1 << 23
+"""The total elements up to which a table's backups keep more unused arrays than `SPARE_ARRAYS`.
+
+Small slices need more arrays, because several of them share a message.
 """
 
 
@@ -69,10 +74,12 @@ class ReplicatedTable:
         """For each successor, the number of consecutive transfers that failed midway."""
         self._states = state_count(entry.spec.optimizer.name)
         self._bounds = entry.spec.bounds
-        self._spec, self._memory = entry.spec, memory or RowMemory()
+        self._spec = entry.spec
+        self._memory = memory or RowMemory()
         self._widths = store_widths(entry.spec)
         self._table: Callable[[], ShardTable | None] = lambda: None
-        self._on_change, self._on_expiry = on_change, on_expiry
+        self._on_change = on_change
+        self._on_expiry = on_expiry
         self._clock = clock
         self._copies = ArrayPool(max(SPARE_ARRAYS, SPARE_SIZE // max(self._bounds[1], 1)))
         self.layout = ShardTable(name, entry.spec, entry.attempt)
@@ -92,16 +99,16 @@ class ReplicatedTable:
             positions: This peer's chain position by slice index.
             table: The shard's table with the primary slices; None if there are none.
         """
-        if (
-            table is not None
-        ):  # it refers to this object, and must be freed as soon as it is dropped
+        if table is not None:
+            # The table refers to this object, and must be freed as soon as it is dropped.
             self._table = weakref.ref(table)
         for index in set(self.slices) - set(positions):
             del self.slices[index]
         for index, position in positions.items():
             local = self.slices.get(index)
             if local is None:
-                local = self.slices[index] = SliceReplica(index, position)
+                local = SliceReplica(index, position)
+                self.slices[index] = local
             elif position.chain_version > local.replica.position.chain_version:
                 local.replica.reconfigure(position)
                 local.staged = None
@@ -179,12 +186,14 @@ class ReplicatedTable:
         updates. It cannot renew the lease, because B rejects batches of the old chain version. Later
         pulls at A therefore time out, and their clients find B in the newer map.
         """
-        now, valid = self._clock(), True
+        now = self._clock()
+        valid = True
         for slice_ in slices:
             local = self._primary(slice_)
             if not local.replica.has_read_lease(now):
                 valid = False
-                if (successor := local.replica.confirmer) is not None:
+                successor = local.replica.confirmer
+                if successor is not None:
                     self._on_expiry((self.name, successor))
             if local.replica.lease_needs_renewal(now):
                 local.replica.request_ack()
@@ -216,7 +225,8 @@ class ReplicatedTable:
             BadMessage: A slice index, a change count, an update or the body size is inconsistent.
         """
         result: list[list[Floats]] = []
-        updated, (rest, *later) = [b.slice for b in batches if b.update is not None], body
+        updated = [b.slice for b in batches if b.update is not None]
+        rest, *later = body
 
         def take(size: int) -> Floats:
             nonlocal rest
@@ -229,21 +239,8 @@ class ReplicatedTable:
         if len(set(updated)) < len(updated):
             raise BadMessage(f"a message has two updates for one slice of table {self.name!r}")
         for batch in batches:
-            if not 0 <= batch.slice < len(self._bounds) - 1:
-                raise BadMessage(f"table {self.name!r} has no slice {batch.slice}")
-            prev_index = batch.last_index if batch.prev_index is None else batch.prev_index
-            if len(batch.changes) != batch.last_index - prev_index:
-                raise BadMessage(
-                    f"a batch from index {prev_index} to {batch.last_index} has "
-                    f"{len(batch.changes)} changes"
-                )
-            size = self._bounds[batch.slice + 1] - self._bounds[batch.slice]
-            arrays = batch.arrays + (
-                sum(v.included for v in batch.vectors.vectors) if batch.vectors is not None else 0
-            )
-            if batch.update is not None:
-                size, arrays = payload_size(self.layout, batch, batch.update), 1
-            result.append([take(size) for _ in range(arrays)])
+            count, size = self._array_layout(batch)
+            result.append([take(size) for _ in range(count)])
             if (batch.rows is not None) != bool(self._widths and batch.arrays):
                 raise BadMessage(f"a batch has the wrong kind of payload for table {self.name!r}")
         if later or (rest.size and not self._widths):
@@ -254,16 +251,33 @@ class ReplicatedTable:
         blocks = iter(self._read_pieces([*chain(*pieces)], rest.data.cast("B")))
         return [(own, [*islice(blocks, len(p))]) for own, p in zip(result, pieces, strict=True)]
 
+    def _array_layout(self, batch: SliceBatch) -> tuple[int, int]:
+        """Validate a batch's header, and return the number of its arrays and the size of each."""
+        if not 0 <= batch.slice < len(self._bounds) - 1:
+            raise BadMessage(f"table {self.name!r} has no slice {batch.slice}")
+        prev_index = batch.last_index if batch.prev_index is None else batch.prev_index
+        if len(batch.changes) != batch.last_index - prev_index:
+            raise BadMessage(
+                f"a batch from index {prev_index} to {batch.last_index} has "
+                f"{len(batch.changes)} changes"
+            )
+        if batch.update is not None:
+            return 1, payload_size(self.layout, batch, batch.update)
+        count = batch.arrays
+        if batch.vectors is not None:
+            count += sum(vector.included for vector in batch.vectors.vectors)
+        return count, self._bounds[batch.slice + 1] - self._bounds[batch.slice]
+
     def plan_replays(
         self, batches: Sequence[SliceBatch], body: Sequence[Floats], staging: Staging | None
-    ) -> list[Replay]:
-        """Return a `Replay` for each step or round in a message that is its slice's next update.
+    ) -> list[UpdateReplay]:
+        """Return a `UpdateReplay` for each step or round in a message that is its slice's next update.
 
         Raises:
             BadMessage: See `split_body`.
             OutOfMemory: The results could not be allocated.
         """
-        replays: list[Replay] = []
+        replays: list[UpdateReplay] = []
         for batch, (arrays, _) in zip(batches, self.split_body(batches, body), strict=True):
             local = self.slices.get(batch.slice)
             if batch.update is None or local is None or local.backup.n + 1 != batch.n:
@@ -272,7 +286,9 @@ class ReplicatedTable:
             if local.backup.current is not None and source is not None:
                 old = [local.backup.current.array, *local.backup.share_state()]
                 new = [self._copies.empty(array.size) for array in old]
-                replays.append(Replay(self.layout, batch.slice, batch.n - 1, source, old, new))
+                replays.append(
+                    UpdateReplay(self.layout, batch.slice, batch.n - 1, source, old, new)
+                )
         return replays
 
     def backup_at(self, ref: SliceRef) -> SliceState:
@@ -294,7 +310,8 @@ class ReplicatedTable:
         return read_blocks(body, [(piece.rows, self._widths[piece.store]) for piece in pieces])
 
     def _local(self, index: int) -> SliceReplica:
-        if (local := self.slices.get(index)) is None:
+        local = self.slices.get(index)
+        if local is None:
             raise Moved(
                 f"this peer is not a replica of slice {self.name}/{index}", chain_version=-1
             )
@@ -311,13 +328,16 @@ class ReplicatedTable:
             OutOfMemory: The rows could not be allocated, or would overfill a joining shard.
             Rejected: An earlier piece is missing.
         """
-        local, transfer = self._local(message.slice), (message.chain_version, message.transfer)
-        if message.chain_version != (known := local.replica.position.chain_version):
+        local = self._local(message.slice)
+        transfer = (message.chain_version, message.transfer)
+        known = local.replica.position.chain_version
+        if message.chain_version != known:
             raise Moved(
                 f"the chain of slice {self.name}/{message.slice} differs", chain_version=known
             )
         (block,) = self._read_pieces([message.piece], body)
-        rows, local.staged = self._staged(local, transfer, message.position), None
+        rows = self._staged(local, transfer, message.position)
+        local.staged = None
         self._add(local, rows, message.piece, block)
         local.staged = rows
 
@@ -328,7 +348,8 @@ class ReplicatedTable:
 
         The method raises `OutOfMemory` if this replica is joining its chain and has no room for them.
         """
-        memory, joining = self._memory, local.replica.position.role is ReplicaRole.JOINING
+        memory = self._memory
+        joining = local.replica.position.role is ReplicaRole.JOINING
         if joining and piece.update == SNAPSHOT_ROWS and memory.used + block.nbytes > memory.limit:
             # Replacing a failed replica must not exhaust the memory of the surviving shards.
             raise OutOfMemory(
@@ -339,7 +360,8 @@ class ReplicatedTable:
 
     def staged_for(self, batch: SliceBatch) -> IncomingRows | None:
         """Return the rows that were sent ahead of a batch, if there are any and all have arrived."""
-        local, rows = self.slices.get(batch.slice), batch.rows
+        local = self.slices.get(batch.slice)
+        rows = batch.rows
         if local is not None and rows is not None and rows.staged:
             with contextlib.suppress(Rejected):
                 return self._staged(local, (batch.chain_version, rows.transfer), rows.staged)
@@ -353,14 +375,12 @@ class ReplicatedTable:
         """
         if not pieces:
             return IncomingRows(self._spec, self._memory, transfer)
-        if local.staged is None or (local.staged.transfer, local.staged.pieces) != (
-            transfer,
-            pieces,
-        ):
+        staged = local.staged
+        if staged is None or staged.transfer != transfer or staged.pieces != pieces:
             raise Rejected(
                 f"rows that were sent ahead for slice {self.name}/{local.index} are missing"
             )
-        return local.staged
+        return staged
 
     def _prepare_rows(
         self, local: SliceReplica, batch: SliceBatch, blocks: Sequence[RowBlock]
@@ -369,7 +389,8 @@ class ReplicatedTable:
 
         Returns a function that applies the rows and cannot fail, or None if there are no new rows.
         """
-        if (rows := batch.rows) is None:
+        rows = batch.rows
+        if rows is None:
             return None
         incoming = self._staged(local, (batch.chain_version, rows.transfer), rows.staged)
         if incoming is local.staged:
@@ -391,7 +412,7 @@ class ReplicatedTable:
         blocks: Sequence[RowBlock] = (),
         *,
         shared: bool = False,
-        replayed: Replay | None = None,
+        replayed: UpdateReplay | None = None,
     ) -> Callable[[], bool]:
         """Apply a batch from the predecessor.
 
@@ -409,7 +430,7 @@ class ReplicatedTable:
             arrays: Its payload, from `split_body`.
             blocks: The rows in its message, from `split_body`.
             shared: True if the arrays' memory outlives the request, so they need not be copied.
-            replayed: If the batch has an update, its `Replay`, which has run and matched.
+            replayed: If the batch has an update, its `UpdateReplay`, which has run and matched.
 
         Returns:
             A predicate that is True once all downstream replicas have the batch. It raises `Moved`
@@ -429,15 +450,19 @@ class ReplicatedTable:
         if batch.update is not None and is_new:
             if replayed is None:
                 raise Rejected(f"slice {self.name}/{batch.slice} needs the result of its update")
-            successor, source = local.replica.position.successor, replayed.source
+            successor = local.replica.position.successor
+            source = replayed.source
             if successor is not None and (self.replays_on(successor) or not batch.step):
                 applied = LastUpdate(source.update, [*map(self._copies.copy, source.payload)])
-            batch, arrays = batch._replace(arrays=len(replayed.new)), replayed.new
+            batch = batch._replace(arrays=len(replayed.new))
+            arrays = replayed.new
         is_owned = shared or batch.update is not None
         replica = local.replica
         owned = arrays if is_owned else [*map(self._copies.copy, arrays)]
         new = replica.receive(
-            Batch(batch.chain_version, 0, batch.prev_index, batch.last_index, tuple(batch.changes))
+            ChangeBatch(
+                batch.chain_version, 0, batch.prev_index, batch.last_index, tuple(batch.changes)
+            )
         )
         if new is not None and batch.prev_index is None:
             table = self._table()

@@ -77,7 +77,7 @@ from paramserver.shard.replication.messages import (
     StageRows,
     StageRowsReply,
 )
-from paramserver.shard.replication.replay import Replay
+from paramserver.shard.replication.replay import UpdateReplay
 from paramserver.shard.replication.replicated_table import ReplicatedTable
 from paramserver.shard.replication.rows import OutgoingRows, Piece
 from paramserver.shard.replication.slice_replica import Change
@@ -194,7 +194,7 @@ class Replicator:
         for name, entry in cluster_map.tables.items():
             replicated = self._tables.get(name)
             if replicated is None or replicated.attempt != entry.attempt:
-                replicated = self._tables[name] = ReplicatedTable(
+                replicated = ReplicatedTable(
                     name,
                     entry,
                     self._on_change,
@@ -202,6 +202,7 @@ class Replicator:
                     self._store.memory,
                     self._leases.sender.wake,
                 )
+                self._tables[name] = replicated
             replicated.remote = remote if entry.spec.has_dense_steps else set()
             replicated.mismatched &= {member.id for member in cluster_map.members}
             table = self._store.tables.get(name)
@@ -253,7 +254,8 @@ class Replicator:
         Returns True if the changes were acknowledged, False if the attempt failed, and None if there
         was nothing to send.
         """
-        loop, replicated = asyncio.get_running_loop(), self._tables.get(stream.table)
+        loop = asyncio.get_running_loop()
+        replicated = self._tables.get(stream.table)
         if replicated is None:
             return None
         started = loop.time()
@@ -265,9 +267,8 @@ class Replicator:
         if not batches:
             return None
         acked = await self._deliver(replicated, stream, batches)
-        if (
-            stream.snapshots or stream.rounds
-        ):  # any of the slices may have gone on to another stream
+        if stream.snapshots or stream.rounds:
+            # Any of the slices may have gone on to another stream.
             for rounds in False, True:
                 self._sender.wake(stream._replace(snapshots=False, rounds=rounds))
         if acked and stream.snapshots:
@@ -315,7 +316,8 @@ class Replicator:
         link = ReplicationLink(
             stream.successor, ChainOwner("table", stream.table), stream.snapshots
         )
-        failures, progressed = replicated.failed_transfers, False
+        failures = replicated.failed_transfers
+        progressed = False
         commits_wait = not (stream.snapshots or stream.rounds)
 
         def on_progress(size: int) -> None:
@@ -326,7 +328,9 @@ class Replicator:
                 replicated.transferred += size
                 self._applier.published.notify(stream.table)
 
-        message, body, rows = ReplicateSlices(replicated.name, []), [], list[Piece]()
+        message = ReplicateSlices(replicated.name, [])
+        body = []
+        rows = list[Piece]()
         try:
             for outgoing in batches:
                 header: SliceBatch | None = outgoing.message
@@ -335,15 +339,14 @@ class Replicator:
                 if header is not None:
                     message.batches.append(header)
                     body += [array.data.cast("B") for array in outgoing.body if array.size]
-                    rows += outgoing.rows.inline if outgoing.rows is not None else ()
+                    if outgoing.rows is not None:
+                        rows += outgoing.rows.inline
             body += [buffer for _, block in rows for buffer in block.buffers()]
-            reply = (
-                None
-                if not message.batches
-                else await self._sender.request(
+            reply = None
+            if message.batches:
+                reply = await self._sender.request(
                     link, message, body, self._timeout, replicated.attempt, on_progress
                 )
-            )
             if reply is not None:
                 acked.update(reply.slices)
                 if reply.mismatched:
@@ -355,7 +358,8 @@ class Replicator:
                 outgoing.complete(acked=outgoing.message.slice in acked)
             self._applier.published.notify(stream.table)
         if len(acked) < len(batches):
-            failures[stream.successor] += progressed
+            if progressed:
+                failures[stream.successor] += 1
             return False
         del failures[stream.successor]
         return True
@@ -372,7 +376,8 @@ class Replicator:
         Returns the batch's message, updated to refer to these rows, or None if a request failed.
         """
         assert outgoing.rows is not None
-        batch, position = outgoing.batch, 0
+        batch = outgoing.batch
+        position = 0
         header = replicated.name, outgoing.local.index, batch.chain_version, batch.batch_seq
         async with aclosing(_pieces_ahead(outgoing.rows)) as pieces:
             async for piece, block in pieces:
@@ -398,15 +403,16 @@ class Replicator:
                 lambda: any(self._catch_up_statuses()), POLL_INTERVAL
             ):
                 await asyncio.sleep(CATCH_UP_POLL_INTERVAL)
-            groups: dict[tuple[PeerId, int], list[ChainOwner]] = {}
-            for status in self._catch_up_statuses():
-                if status.caught_up:
-                    groups.setdefault((status.successor, status.chain_version), []).append(
-                        status.owner
-                    )
-            for (successor, version), owners in groups.items():
-                await self._notify_leader(ReportCaughtUp(*self._me, *successor, version, owners))
+            await self._report_caught_up()
             await self._report_unreachable()
+
+    async def _report_caught_up(self) -> None:
+        groups: dict[tuple[PeerId, int], list[ChainOwner]] = {}
+        for status in self._catch_up_statuses():
+            if status.caught_up:
+                groups.setdefault((status.successor, status.chain_version), []).append(status.owner)
+        for (successor, version), owners in groups.items():
+            await self._notify_leader(ReportCaughtUp(*self._me, *successor, version, owners))
 
     async def _report_unreachable(self) -> None:
         groups: dict[tuple[PeerId, bool], list[ReplicationLink]] = {}
@@ -478,7 +484,11 @@ class Replicator:
         return self._store_batches(request, {}, mismatched=False)
 
     def _takes_time(self, batch: SliceBatch) -> bool:
-        """Return True if a batch may have to wait for a map, a compiler, a replay or other rows."""
+        """Return True if a received batch may not be ready to be stored at once.
+
+        It may have to wait for a newer cluster map, for kernels to compile, for the replay of its
+        update, or for large updates of rows.
+        """
         return (
             batch.chain_version > self._view.map.revision
             or batch.prev_index is None
@@ -491,29 +501,35 @@ class Replicator:
         return batch.rows is not None and (batch.rows.staged > 0 or self._applier.writes_rows)
 
     async def _receive_when_ready(self, request: Request[ReplicateSlices]) -> Response:
-        batches, wait = request.message.batches, LONG_POLL_FRACTION * self._timeout
+        batches = request.message.batches
+        wait = LONG_POLL_FRACTION * self._timeout
         revision = max([batch.chain_version for batch in batches])
         await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
         if any(batch.prev_index is None for batch in batches):
             await self._warm_up(request.message.table, wait)
         if any(map(self._has_many_rows, batches)):
             for batch in batches:
-                if (rows := self._replicated(request).staged_for(batch)) is not None:
+                rows = self._replicated(request).staged_for(batch)
+                if rows is not None:
                     await asyncio.get_running_loop().run_in_executor(None, rows.merge)
             await self._applier.published.until(lambda: not self._applier.writes_rows, wait)
-        replays = await self._replay(request) if any(batch.update for batch in batches) else []
+        replays = []
+        if any(batch.update for batch in batches):
+            replays = await self._replay(request)
         replayed = {replay.index: replay for replay, matches in replays if matches}
         mismatched = len(replayed) < len(replays)
         return await await_response(self._store_batches(request, replayed, mismatched=mismatched))
 
-    async def _replay(self, request: Request[ReplicateSlices]) -> list[tuple[Replay, bool]]:
+    async def _replay(self, request: Request[ReplicateSlices]) -> list[tuple[UpdateReplay, bool]]:
         """Recompute the steps and rounds in a replication message, without changing any replica.
 
         Returns:
             Each replay, and whether its result is the same as the primary's.
         """
-        message, body = request.message, request.floats()
-        replicated, staging = self._replicated(request), self._store.staging.get(message.table)
+        message = request.message
+        body = request.floats()
+        replicated = self._replicated(request)
+        staging = self._store.staging.get(message.table)
         replays = replicated.plan_replays(message.batches, body, staging)
         matches = await self._applier.run_replay(
             replicated.layout, lambda *runners: [replay.run(*runners) for replay in replays]
@@ -537,7 +553,8 @@ class Replicator:
         This needs no read lease, because a backup holds only weights that a primary has produced, and a
         step's weights are the same on every replica.
         """
-        message, replicated = request.message, self._replicated(request)
+        message = request.message
+        replicated = self._replicated(request)
         await self._applier.published.until(
             lambda: all(replicated.backup_at(ref).step >= message.step for ref in message.slices),
             min(message.wait, LONG_POLL_FRACTION * self._timeout),
@@ -554,7 +571,8 @@ class Replicator:
 
     @handles(StageRows)
     async def _receive_ahead(self, request: Request[StageRows]) -> Response:
-        revision, wait = request.message.chain_version, LONG_POLL_FRACTION * self._timeout
+        revision = request.message.chain_version
+        wait = LONG_POLL_FRACTION * self._timeout
         await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
         self._replicated(request).stage(request.message, request.body)
         return Response(StageRowsReply())
@@ -574,10 +592,15 @@ class Replicator:
         return replicated
 
     def _store_batches(
-        self, request: Request[ReplicateSlices], replayed: Mapping[int, Replay], *, mismatched: bool
+        self,
+        request: Request[ReplicateSlices],
+        replayed: Mapping[int, UpdateReplay],
+        *,
+        mismatched: bool,
     ) -> HandlerResult:
         """Store a message's batches, and reply once the downstream replicas have them."""
-        message, replicated = request.message, self._replicated(request)
+        message = request.message
+        replicated = self._replicated(request)
         # Rows are copied anyway, and would only keep the sender's memory in use.
         kept = None if replicated.layout.spec.rows else request.retain_floats()
         shared = kept is not None
@@ -613,7 +636,8 @@ class Replicator:
         response = Response(ReplicateSlicesReply(acked, mismatched))  # `collect_acks` fills it
         if collect_acks():
             return response
-        published, wait = self._applier.published, LONG_POLL_FRACTION * self._timeout
+        published = self._applier.published
+        wait = LONG_POLL_FRACTION * self._timeout
         poll = LongPoll(request, collect_acks, published, wait, lambda: replicated.transferred)
         return DeferredResponse(poll, lambda _: response)
 

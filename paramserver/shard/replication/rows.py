@@ -118,7 +118,8 @@ class IncomingRows:
     ) -> None:
         self.transfer = transfer
         self.pieces = 0
-        self._spec, self._memory = spec, memory
+        self._spec = spec
+        self._memory = memory
         self._snapshot: RowPartition | None = None
         self._blocks: dict[tuple[int, int], list[RowBlock]] = {}
         self._logs: list[list[RowBlock]] = []

@@ -30,7 +30,8 @@ class SliceReplica:
         self.index = index
         self.replica = Replica[Change](position)
         self.primary: Slice | None = None
-        self.backup, self.dedup = SliceState(), DedupLog()
+        self.backup = SliceState()
+        self.dedup = DedupLog()
         self.staged: IncomingRows | None = None
         """The rows that the predecessor has sent ahead of its next batch."""
 
@@ -53,7 +54,9 @@ class SliceReplica:
             body: The batch's payload arrays, which the backup keeps.
             states: The number of optimizer state arrays.
         """
-        backup, arrays, vectors = self.backup, body[: batch.arrays], body[batch.arrays :]
+        backup = self.backup
+        arrays = body[: batch.arrays]
+        vectors = body[batch.arrays :]
         if arrays:
             sent = enumerate(arrays[1 + states :], 1)
             previous = [Weights(array, batch.n - age, batch.step - age) for age, array in sent]
@@ -64,7 +67,8 @@ class SliceReplica:
                 if len(previous) < RETAINED_STEPS and own.step == batch.step - 1 - len(previous):
                     previous.append(own)
             backup.install(arrays[: 1 + states], batch.n, batch.step)
-            backup.previous, backup.squares = previous, batch.squares
+            backup.previous = previous
+            backup.squares = batch.squares
         if batch.prev_index is None:
             self.dedup = DedupLog()
         for entry in (*batch.dedup, *new_changes):
@@ -87,11 +91,14 @@ class SliceReplica:
         for entry in self.dedup.entries(0):
             dedup.apply_entry(entry, self.index)
         self.reset()
-        self.primary, slice_.retained_steps = slice_, retained_steps
+        self.primary = slice_
+        slice_.retained_steps = retained_steps
 
     def reset(self) -> None:
         """Discard the replica's data, because a snapshot is going to replace it."""
-        self.primary, self.backup, self.dedup = None, SliceState(), DedupLog()
+        self.primary = None
+        self.backup = SliceState()
+        self.dedup = DedupLog()
 
     def count_rows(self) -> None:
         """Mark a backup's rows as tentative if, and only if, the replica is still joining its chain.
@@ -103,7 +110,8 @@ class SliceReplica:
 
     def commit(self) -> None:
         """Make the newest weights visible to readers if all replicas have them."""
-        slice_, replica = self.primary, self.replica
+        slice_ = self.primary
+        replica = self.replica
         replicated = replica.commit_index == replica.last_index
         if slice_ is not None and slice_.current is not None and replicated:
             slice_.committed = slice_.current
@@ -115,7 +123,8 @@ class SliceReplica:
 
     def trim(self) -> None:
         """Free the latest update and the row logs once no reader or successor can need them."""
-        state, backlog = self.state, self.replica.backlog
+        state = self.state
+        backlog = self.replica.backlog
         if not backlog:
             state.last_update = None
         if state.rows is None:

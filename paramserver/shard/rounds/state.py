@@ -86,16 +86,19 @@ def join_rounds(
     Raises:
         OutOfMemory: Nothing was changed.
     """
-    worker, examples = PeerId(message.worker, message.incarnation), message.rules.examples
+    worker = PeerId(message.worker, message.incarnation)
+    examples = message.rules.examples
     entry = DedupEntry(*worker, message.sequence, message.acknowledged_below, ticket=message.ticket)
     sync = message.rules.sync
     rounds = {s.index: s.round or Round(allocate_resident(s.size), now, sync) for s in new}
-    encoded, start = _copy_encoded(table, message, rounds, body), 0
+    encoded = _copy_encoded(table, message, rounds, body)
+    start = 0
     for index, _, version in message.slices:
         slice_ = table.slices[index]
         if (round_ := rounds.get(index)) is not None:
             slice_.round = round_
-            own, trainable = values[start : start + slice_.size], table.trainable_size(slice_)
+            own = values[start : start + slice_.size]
+            trainable = table.trainable_size(slice_)
             add_push(round_.total, own, examples, round_.examples, trainable)
             round_.examples += examples
             round_.version = max(round_.version, version)
@@ -118,10 +121,12 @@ def _copy_encoded(
     """
     if table.codec is None or not message.encoded or not _has_backups(table):
         return {}
-    words, copies = np.frombuffer(body, np.float32), {}
+    words = np.frombuffer(body, np.float32)
+    copies = {}
     for index, *_ in message.slices:
         payload, words = np.split(words, [table.codec.sizes[index] // 4])
-        if (round_ := rounds.get(index)) is not None and len(round_.encoded) == len(round_.pushes):
+        round_ = rounds.get(index)
+        if round_ is not None and len(round_.encoded) == len(round_.pushes):
             count = len(round_.pushes) + 1
             if count <= MAX_ENCODED_PUSHES and count * payload.size < round_.total.size:
                 copies[index] = table.gradients.copy(payload)
@@ -162,7 +167,8 @@ def share_of(round_: Round, n: int, past: Sequence[int]) -> float:
         past: The example counts of the slice's latest rounds, newest first. It is empty on a new
             primary.
     """
-    examples, pushes = round_.examples, len(round_.pushes)
+    examples = round_.examples
+    pushes = len(round_.pushes)
     usual = max(past, default=examples * max(round_.workers / pushes, 1))
     missed = max(n - round_.version, 0)
     whole = examples + sum(past[:missed]) + usual * max(missed - len(past), 0)
@@ -203,7 +209,8 @@ class RoundWork(Work):
         table = self.table
         table.applied += 1
         for slice_, merge in self._merges.items():
-            round_, (weights, *state) = self._rounds[slice_], merge.new
+            round_ = self._rounds[slice_]
+            weights, *state = merge.new
             pushes = round_.pushes
             slice_.past_rounds = (round_.examples, *slice_.past_rounds)[:PAST_ROUNDS]
             slice_.replace_state(tuple(state))

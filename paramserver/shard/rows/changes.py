@@ -6,8 +6,10 @@ import numpy as np
 
 from paramserver.config import Keys
 
-MAX_RECENT_KEYS, MAX_RECENT_UPDATES = 1 << 15, 256
-"""How many keys, or updates, are collected before their duplicates are removed; about 1 ms of work."""
+MAX_RECENT_KEYS = 1 << 15
+"""The number of keys that are collected before their duplicates are removed, in about 1 ms."""
+MAX_RECENT_UPDATES = 256
+"""The number of updates after which duplicate keys are removed, even if the keys are few."""
 
 
 class ChangedKeys:
@@ -35,9 +37,11 @@ class ChangedKeys:
                 return
             keys = sort_distinct(np.concatenate(self._recent))
             if len(keys) < MAX_RECENT_KEYS // 2:
-                self._recent, self._recent_count = [keys], len(keys)
+                self._recent = [keys]
+                self._recent_count = len(keys)
                 return
-            self._recent, self._recent_count = [], 0
+            self._recent = []
+            self._recent_count = 0
         self._settled.append(keys)
         self.settled += len(keys)
 

@@ -22,8 +22,10 @@ Slots = npt.NDArray[np.intp]
 MISSING = 0
 """The slot number that a lookup returns for an unknown key. This slot never holds a row."""
 MIN_CAPACITY = 64
-REHASH_LOAD, MAX_LOAD = 0.4, 0.6
-"""The load factors at which rehashing into a larger table starts, and at which it must be complete."""
+REHASH_LOAD = 0.4
+"""The load factor at which rehashing into a larger table starts."""
+MAX_LOAD = 0.6
+"""The load factor at which rehashing must be complete."""
 REHASH_RATE = 8
 """The number of entries that are moved to the larger table for each key that is added."""
 _WINDOW = np.arange(1, 9)[:, np.newaxis]
@@ -58,7 +60,8 @@ class _Table:
             positions += 1
             slots[pending] = probed = self.cells.take(positions, mode="wrap").astype(np.intp)
             (left,) = np.logical_and(probed, stored.take(probed) != keys.take(pending)).nonzero()
-            pending, positions = pending.take(left), positions.take(left)
+            pending = pending.take(left)
+            positions = positions.take(left)
         while len(pending):
             window = self.cells.take(positions + _WINDOW, mode="wrap")
             # At most one slot has the key, so a match beyond an empty cell is right as well.
@@ -67,11 +70,13 @@ class _Table:
             if np.count_nonzero(found) == len(found):
                 break
             goes_on = (found == MISSING) & (np.minimum.reduce(window) != MISSING)
-            pending, positions = pending[goes_on], positions[goes_on] + len(_WINDOW)
+            pending = pending[goes_on]
+            positions = positions[goes_on] + len(_WINDOW)
         return slots
 
     def insert(self, keys: Keys, slots: Slots) -> None:
-        cells, positions = self.cells, self._positions(keys)
+        cells = self.cells
+        positions = self._positions(keys)
         self.used += len(slots)
         left = slots.astype(np.uint32)
         while len(left):
@@ -79,7 +84,8 @@ class _Table:
             held += left * (held == MISSING)
             cells.put(positions, held, mode="wrap")  # of several keys for a free cell, one wins
             (lost,) = (cells.take(positions, mode="wrap") != left).nonzero()
-            positions, left = positions.take(lost) + 1, left.take(lost)
+            positions = positions.take(lost) + 1
+            left = left.take(lost)
 
 
 class KeyIndex:
@@ -112,17 +118,21 @@ class KeyIndex:
             self._next is None
             or self._next.used + entries > MAX_LOAD * len(self._next.cells) + self._moved
         ):
-            self._next, self._moved = _Table(entries + entries // 2), 1
+            self._next = _Table(entries + entries // 2)
+            self._moved = 1
         stop = (
             len(stored) if load > MAX_LOAD else min(self._moved + REHASH_RATE * count, len(stored))
         )
         self._next.insert(stored[self._moved : stop], np.arange(self._moved, stop))
         self._moved = stop
         if stop == len(stored):
-            self._table, self._next = self._next, None
+            self._table = self._next
+            self._next = None
 
     def insert(self, keys: Keys, slots: Slots) -> None:
         """Add distinct keys that are not in the index yet. Call `reserve` first."""
         self._table.insert(keys, slots)
-        if self._next is not None and (reused := slots < self._moved).any():
-            self._next.insert(keys[reused], slots[reused])
+        if self._next is not None:
+            reused = slots < self._moved
+            if reused.any():
+                self._next.insert(keys[reused], slots[reused])

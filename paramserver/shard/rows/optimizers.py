@@ -19,7 +19,9 @@ _F = np.float32
 
 def new_records(spec: RowsSpec, keys: Keys) -> Floats:
     """Return the initial weights and optimizer state of new rows, float32 [n, width]."""
-    records, dim, optimizer = np.zeros((len(keys), spec.width), _F), spec.dim, spec.optimizer
+    records = np.zeros((len(keys), spec.width), _F)
+    dim = spec.dim
+    optimizer = spec.optimizer
     records[:, :dim] = initial_rows(spec, keys)
     if optimizer.initial_accumulator:
         columns = min(optimizer.state_columns(dim), dim)
@@ -36,16 +38,21 @@ def warm_records(
     [n, state columns]. By default, that is the state of a new row. ``update`` is the number of the
     table's next update, from 0, whose scheduled learning rate FTRL's state has to match.
     """
-    records, dim, optimizer = new_records(spec, block.keys), spec.dim, spec.optimizer
+    records = new_records(spec, block.keys)
+    dim = spec.dim
+    optimizer = spec.optimizer
     records[:, :dim] = weights = block.values
     if state is not None:
         records[:, dim : dim + optimizer.state_columns(dim)] = state
-    if optimizer.name == "ftrl" and (alpha := rate_at(optimizer.learning_rate, update)):
-        # FTRL derives the weights from z, so its first step would otherwise forget them.
-        n, z = records[:, dim : 2 * dim], records[:, 2 * dim : 3 * dim]
-        divisor = (np.sqrt(n) + optimizer.beta) / alpha + optimizer.l2
-        derived = -weights * divisor - np.sign(weights) * optimizer.l1
-        z[...] = np.where(weights == 0, z.clip(-optimizer.l1, optimizer.l1), derived)
+    if optimizer.name == "ftrl":
+        alpha = rate_at(optimizer.learning_rate, update)
+        if alpha:
+            # FTRL derives the weights from z, so its first step would otherwise forget them.
+            n = records[:, dim : 2 * dim]
+            z = records[:, 2 * dim : 3 * dim]
+            divisor = (np.sqrt(n) + optimizer.beta) / alpha + optimizer.l2
+            derived = -weights * divisor - np.sign(weights) * optimizer.l1
+            z[...] = np.where(weights == 0, z.clip(-optimizer.l1, optimizer.l1), derived)
     return records
 
 
@@ -62,7 +69,8 @@ def optimize(spec: RowsSpec, records: Floats, gradient: Floats, rate: float, ste
         rate: The learning rate.
         step: The number of the table's update, from 1.
     """
-    dim, optimizer = spec.dim, spec.optimizer
+    dim = spec.dim
+    optimizer = spec.optimizer
     # NumPy is several times faster on contiguous arrays than on short strided rows.
     weights = records[:, :dim].copy()
     columns = optimizer.state_columns(dim)
@@ -94,7 +102,8 @@ def _adam(spec: RowsSpec, state: list[Floats], gradient: Floats) -> Floats:
     first, second = (moment.copy() for moment in state)
     first += (gradient - first) * _F(1 - spec.optimizer.beta1)
     second += (gradient * gradient - second) * _F(1 - spec.optimizer.beta2)
-    state[0][...], state[1][...] = first, second
+    state[0][...] = first
+    state[1][...] = second
     first /= np.sqrt(second) + _F(spec.optimizer.epsilon)
     return first
 
@@ -103,14 +112,17 @@ def _ftrl(
     spec: RowsSpec, weights: Floats, state: list[Floats], gradient: Floats, alpha: np.float32
 ) -> Floats:
     """Update the sums ``n`` and ``z`` of McMahan et al.'s Algorithm 1; return the new weights."""
-    optimizer, (n, z) = spec.optimizer, (sums.copy() for sums in state)
-    squares, old_root = gradient * gradient, np.sqrt(n)
+    optimizer = spec.optimizer
+    n, z = (sums.copy() for sums in state)
+    squares = gradient * gradient
+    old_root = np.sqrt(n)
     n += squares
     root = np.sqrt(n)
     roots = root + old_root
     sigma = np.where(roots > 0, squares / roots, _F(0)) / alpha  # root - old_root would cancel
     z += gradient - sigma * weights
-    state[0][...], state[1][...] = n, z
+    state[0][...] = n
+    state[1][...] = z
     shrunk = np.copysign(_F(optimizer.l1), z) - z
     divisor = (root + _F(optimizer.beta)) / alpha + _F(optimizer.l2)
     return np.where(np.abs(z) <= _F(optimizer.l1), _F(0), shrunk / divisor)

@@ -33,24 +33,23 @@ COUNTER_WIDTH = 2
 
 The columns are the number of updates that contained the key, and the `stamp` of the last such update.
 """
-STAMP_MASK, STAMP_EXPONENT = (1 << 28) - 1, 3 << 28
-"""The bit layout of a *stamp*, the update count at which a record was last written.
+STAMP_MASK = (1 << 28) - 1
+"""The bits of a record's last column that hold its *stamp*: the update count of its last write."""
+STAMP_EXPONENT = 3 << 28
+"""The fixed high bits of a stamp, which make the column a normal float32 and never NaN."""
+MAX_BACKLOG_BYTES = 64 << 20
+"""The most bytes of logs that a slice keeps only because its successor lacks them.
 
-The count is stored in the low 28 bits of the record's last column. The high bits are fixed, so that
-the column is always a normal float32 and never NaN.
+Older redo logs are merged, so that they contain each changed row about once.
 """
-MAX_BACKLOG_BYTES, MAX_BACKLOG_UPDATES = 64 << 20, 256
-"""The most bytes of logs, and the most logs, that a slice keeps only because its successor lacks them.
-
-Older redo logs are merged, so that they have each changed row about once.
-"""
+MAX_BACKLOG_UPDATES = 256
+"""The most unmerged logs that a slice keeps only because its successor lacks them."""
 MAX_TURN_BYTES = 4 << 20
 """The most bytes of rows that an update handles in one turn of the event loop; about 50 ms if new."""
-MIN_SWEEP, SWEEP_RATE = 256, 8
-"""How many slots an update examines for expired rows.
-
-It examines ``MIN_SWEEP`` slots, plus ``SWEEP_RATE`` for each row that it writes.
-"""
+MIN_SWEEP = 256
+"""The number of slots that every update examines for expired rows."""
+SWEEP_RATE = 8
+"""The number of further slots that an update examines for each row that it writes."""
 
 
 def fits_one_turn(size: int) -> bool:
@@ -175,7 +174,10 @@ class _MergedLog(NamedTuple):
 
 
 class _Chunk(NamedTuple):
-    """The records ``after`` that update ``n`` has yet to write, and their part of its undo log."""
+    """A part of the large update ``n`` that has not been written to its row store yet.
+
+    ``after`` has the new records, and ``before`` has the old ones for the undo log.
+    """
 
     n: int
     store: int
@@ -318,8 +320,10 @@ class RowPartition:
         self.unwritten.popleft()
         if earlier := [snapshot for snapshot in self.snapshots if snapshot.n < n]:
             earlier[-1].record([(index, before)])
-        if index < len(self.tables) and (expire_after := self.tables[index].expire_after):
-            self._sweep(index, expire_after, len(slots))
+        if index < len(self.tables):
+            expire_after = self.tables[index].expire_after
+            if expire_after:
+                self._sweep(index, expire_after, len(slots))
 
     def flush(self) -> None:
         """Write all `unwritten` chunks at once, or raise `OutOfMemory`."""
@@ -351,7 +355,9 @@ class RowPartition:
         Returns:
             The redo logs, oldest first. None if some were discarded: the replica then needs a snapshot.
         """
-        merged, self._merged, self._sent = self._merged, [], 0
+        merged = self._merged
+        self._merged = []
+        self._sent = 0
         for log in merged:
             self._merge(log)
         self._sent = len(self._merged)
@@ -372,16 +378,21 @@ class RowPartition:
             self._track(before)
 
     def _track(self, blocks: Sequence[RowBlock]) -> None:
-        """Record an update's keys. Give up once they outnumber the rows, which bounds their memory."""
+        """Record which keys an update has changed, for the next incremental checkpoint.
+
+        To bound the memory, tracking stops once there are more changed keys than rows.
+        """
         for changed, block in zip(self.changed, blocks, strict=True):
             changed.add(block.keys)
         if sum([changed.settled for changed in self.changed]) > sum(map(len, self.stores)):
-            self.changed_since, self.changed = None, []
+            self.changed_since = None
+            self.changed = []
 
     def _sweep(self, index: int, expire_after: int, written: int) -> None:
         """Free some rows that have expired in every version that can still be read."""
         oldest = min([self.n - len(self.log), *(one.expired_at for one in self.snapshots)])
-        age, slots = expire_after + self.n - oldest, MIN_SWEEP + SWEEP_RATE * written
+        age = expire_after + self.n - oldest
+        slots = MIN_SWEEP + SWEEP_RATE * written
         self.stores[index].sweep(slots, lambda records: ages(records, self.n) >= age)
 
     def trim(self, readable: int, unacknowledged: int) -> None:
@@ -403,7 +414,8 @@ class RowPartition:
             if after is not None and len(self.log) < unacknowledged:
                 self._merge(_MergedLog(1, after))
             else:
-                self._merged, self._sent = [], 0
+                self._merged = []
+                self._sent = 0
         merged = self._merged
         while merged and len(self.log) + sum([log.updates for log in merged[1:]]) >= unacknowledged:
             del merged[0]
@@ -476,7 +488,8 @@ class RowSnapshot:
         for chunk in partition.unwritten:
             if chunk.n > self.n:
                 tracked[chunk.store].add(chunk.after.keys)
-        partition.changed_since, partition.changed = checkpoint, tracked
+        partition.changed_since = checkpoint
+        partition.changed = tracked
 
     def changed_keys(self, store: int) -> Keys:
         """Return the keys that were written or deleted since the checkpoint `changed_since`.
@@ -503,7 +516,8 @@ class RowSnapshot:
         for store, block in before:
             blocks = self._undo[store]
             blocks.append(block)
-            first, size = len(blocks) - 1, len(block.keys)
+            first = len(blocks) - 1
+            size = len(block.keys)
             while first and 2 * size >= len(blocks[first - 1].keys):
                 first -= 1
                 size += len(blocks[first].keys)
@@ -530,7 +544,8 @@ class RowSnapshot:
 
         ``keys`` must be distinct and ascending.
         """
-        partition, records = self.partition, self._records(store, keys)
+        partition = self.partition
+        records = self._records(store, keys)
         if store < len(partition.tables):
             grace = self.n - self.expired_at
             present = ~lacks_row(partition.tables[store], records, self.n, grace)
@@ -571,7 +586,8 @@ def _undo(keys: Keys, records: Floats, before: RowBlock) -> None:
     ``keys`` are the keys of ``records``, in ascending order.
     """
     if len(keys):
-        start, stop = before.keys.searchsorted(keys[0]), before.keys.searchsorted(keys[-1], "right")
+        start = before.keys.searchsorted(keys[0])
+        stop = before.keys.searchsorted(keys[-1], "right")
         changed, values = before.part(int(start), int(stop))
         positions = keys.searchsorted(changed)
         wanted = keys.take(positions) == changed

@@ -52,17 +52,25 @@ def parse_push(
         NonFinite: The gradient of a row contains NaN or infinity.
     """
     shapes = [shape for own in counts for shape in zip(own, _dims(table, own), strict=True)]
-    blocks, tables = read_blocks(body, shapes), len(table.spec.rows)
+    blocks = read_blocks(body, shapes)
+    tables = len(table.spec.rows)
     checked = [block.values for block in blocks]
     if sets_rows:
         checked = [values[~np.isnan(values).all(axis=1)] for values in checked]
     if not all(is_finite(values.reshape(-1)) for values in checked):
         table.rejected += 1
         raise NonFinite(f"a row pushed to table {table.name!r} contains NaN or infinity")
-    indices, total = [slice_.index for slice_ in slices], len(table.bounds) - 1
+    indices = [slice_.index for slice_ in slices]
+    total = len(table.bounds) - 1
     return [
         split_rows(blocks[at : at + tables], indices, total) for at in range(0, len(blocks), tables)
     ]
+
+
+def pull_size(table: ShardTable, message: PullRows) -> int:
+    """Return the bytes of the keys and the weights of a pull."""
+    counts = zip(message.counts, _dims(table, message.counts), strict=True)
+    return sum([count * (KEY_BYTES + 4 * dim) for count, dim in counts])
 
 
 def parse_pull(
@@ -74,8 +82,7 @@ def parse_pull(
         BadMessage, Rejected: The request does not match the table, or its reply would be too large.
         StepNotOpen: A slice has not reached the worker's step, because a failover has undone a step.
     """
-    counts = zip(message.counts, _dims(table, message.counts), strict=True)
-    if sum([count * (KEY_BYTES + 4 * dim) for count, dim in counts]) > MAX_PULL_BYTES:
+    if pull_size(table, message) > MAX_PULL_BYTES:
         raise BadMessage(f"a pull of rows may take at most {MAX_PULL_BYTES} bytes")
     blocks = read_blocks(body, [(count, 0) for count in message.counts])
     behind = min(slices, key=lambda slice_: slice_.step)
@@ -103,7 +110,8 @@ def pull(
         ShardFull: A worker's open step would add rows that do not fit.
     """
     versions = [slice_.version(message.step, uncommitted=uncommitted) for slice_ in slices]
-    body, new_bytes = [], 0
+    body = []
+    new_bytes = 0
     for index in [index for index, count in enumerate(message.counts) if count]:
         parts = [
             (slice_.rows, own[index].keys, version.n)
@@ -120,12 +128,21 @@ def pull(
     return [SliceVersion(slice_.chain_version, v.n, v.step) for slice_, v in pairs], body
 
 
+def page_size(message: ListRows, slice_: Slice) -> int:
+    """Return the bytes of the reply to a `ListRows`, or 0 if `list_rows` will not find its table."""
+    if slice_.rows is None or message.store >= len(slice_.rows.tables):
+        return 0
+    return message.limit * (KEY_BYTES + 4 * slice_.rows.tables[message.store].dim)
+
+
 def list_rows(message: ListRows, slice_: Slice) -> tuple[ListedRows, list[memoryview]]:
     """Answer a `ListRows`, or raise `Rejected` if it does not match the table."""
-    if (rows := slice_.rows) is None or message.store >= len(rows.tables):
+    rows = slice_.rows
+    if rows is None or message.store >= len(rows.tables):
         raise Rejected(f"table {message.table!r} has no sparse table number {message.store}")
     version = slice_.version(message.step, uncommitted=False)
-    if message.limit > (most := max_listed_rows(rows.tables[message.store])):
+    most = max_listed_rows(rows.tables[message.store])
+    if message.limit > most:
         raise Rejected(f"table {message.table!r} lists at most {most} rows at a time")
     (keys, weights), following = read_page(
         rows, message.store, version.n, message.start, message.limit

@@ -18,8 +18,8 @@ import numpy.typing as npt
 from paramserver.base import Floats
 from paramserver.config import KEY_BYTES, Keys, RowBlock, put_rows
 from paramserver.errors import OutOfMemory
+from paramserver.operating_system import prefer_huge_pages
 from paramserver.shard.rows.index import MISSING, KeyIndex, Slots
-from paramserver_kernels.operating_system import prefer_huge_pages
 
 Mask = npt.NDArray[np.bool_]
 
@@ -61,7 +61,8 @@ class _GrowingArray:
         """Grow the array to at least ``length`` items, keeping its first ``used`` items."""
         if length <= len(self.array):
             return
-        dtype, shape = self.array.dtype, (max(length, 2 * used), *self.array.shape[1:])
+        dtype = self.array.dtype
+        shape = (max(length, 2 * used), *self.array.shape[1:])
         size = dtype.itemsize * math.prod(shape)
         if huge := size >= MIN_HUGE_PAGES_BYTES:
             size += -size % HUGE_PAGE_BYTES
@@ -72,10 +73,12 @@ class _GrowingArray:
         memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE) if size >= MIN_MAPPED_BYTES else None
         array = np.empty(shape, dtype) if memory is None else _view(memory, dtype, shape[1:])
         array[:used] = self.array[:used]
-        self.array, self._memory = array, memory
+        self.array = array
+        self._memory = memory
 
     def _remap(self, memory: mmap.mmap, size: int) -> bool:
-        dtype, shape = self.array.dtype, self.array.shape[1:]
+        dtype = self.array.dtype
+        shape = self.array.shape[1:]
         del self.array
         try:
             memory.resize(size)
@@ -147,8 +150,10 @@ class RowStore:
 
         The store has no order, so this method passes over all keys, but it copies only a few.
         """
-        found, size = [np.empty(0, np.uint64)], 0
-        low, high = np.uint64(start), ~np.uint64(0)
+        found = [np.empty(0, np.uint64)]
+        size = 0
+        low = np.uint64(start)
+        high = ~np.uint64(0)
         for first in range(1, self._end, SEARCH_SLOTS):
             keys = self._keys.array[first : min(first + SEARCH_SLOTS, self._end)]
             slots = np.flatnonzero((keys >= low) & (keys <= high)) + first
@@ -157,7 +162,9 @@ class RowStore:
             size += len(slots)
             if size > 2 * count:
                 lowest = np.partition(np.concatenate(found), count - 1)[:count]
-                found, size, high = [lowest], count, lowest[-1]
+                found = [lowest]
+                size = count
+                high = lowest[-1]
         return np.concatenate(found)
 
     def reserve(self, count: int) -> None:
@@ -206,8 +213,10 @@ class RowStore:
         self._rows += int(before - np.count_nonzero(absent))
 
     def _add(self, keys: Keys, records: Floats) -> None:
-        slots, self._found = self._unused_slots(len(keys)), None
-        start, self._end = self._end, self._end + len(keys) - len(slots)
+        slots = self._unused_slots(len(keys))
+        self._found = None
+        start = self._end
+        self._end = self._end + len(keys) - len(slots)
         slots = np.concatenate((slots, np.arange(start, self._end)))
         self._keys.array[slots] = keys
         put_rows(self._records.array, slots, records)
@@ -223,13 +232,17 @@ class RowStore:
         slots = np.empty(0, np.intp)
         if self._end - 1 - self._rows <= MAX_UNUSED * self._end:
             return slots
-        start, length, left = self._reuse_at, 2 * count, self._end - 1
+        start = self._reuse_at
+        length = 2 * count
+        left = self._end - 1
         while len(slots) < count and left:
             start = start if start < self._end else 1
             stop = min(start + min(length, left), self._end)
             found = np.flatnonzero(is_absent(self._records.array[start:stop])) + start
             slots = np.concatenate((slots, found[: count - len(slots)]))
-            start, length, left = stop, 2 * length, left - (stop - start)
+            length = 2 * length
+            left = left - (stop - start)
+            start = stop
         self._reuse_at = int(slots[-1]) + 1 if len(slots) else start
         return slots
 
@@ -238,7 +251,8 @@ class RowStore:
 
         Each call continues where the previous call stopped, and wraps around after the last slot.
         """
-        start, stop = self._sweep_at, min(self._sweep_at + count, self._end)
+        start = self._sweep_at
+        stop = min(self._sweep_at + count, self._end)
         # Wrap now: if rows are added before each call, a later check would never see the end.
         self._sweep_at = stop if stop < self._end else 1
         records = self._records.array[start:stop]

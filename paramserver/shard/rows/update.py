@@ -75,7 +75,8 @@ def read_rows(
         The weights of all keys in turn, float32 [n, dim], and the number of bytes that creating the
         missing rows would take.
     """
-    spec, store = parts[0][0].tables[table], parts[0][0].stores[table]
+    spec = parts[0][0].tables[table]
+    store = parts[0][0].stores[table]
     records = [partition.read(table, keys, n) for partition, keys, n in parts]
     weights = np.concatenate([part[:, : spec.dim] for part in records])
     if spec.expire_after is None:
@@ -111,7 +112,8 @@ def read_page(
         candidates.append(changed[first : first + limit + 1])
     keys = sort_distinct(np.concatenate(candidates))
     following = int(keys[limit]) if len(keys) > limit else None
-    keys, spec = keys[:limit], partition.tables[table]
+    keys = keys[:limit]
+    spec = partition.tables[table]
     records = partition.read(table, keys, n)
     present = ~lacks_row(spec, records, n)
     return RowBlock(keys[present], records[present, : spec.dim]), following
@@ -268,7 +270,8 @@ class RowUpdate:
 
         Returns ``write`` without the keys whose counter is still below ``admit_after``.
         """
-        store, n = partition.stores[counters], partition.n
+        store = partition.stores[counters]
+        n = partition.n
         waiting = lacks_row(spec, write.before, n)
         keys = write.after.keys[waiting]
         slots = store.find(keys)
@@ -323,7 +326,8 @@ class RowAssignment(RowUpdate):
         scale: float,
     ) -> None:
         for partition, block in blocks:
-            store, deleted = partition.stores[index], is_absent(block.values)
+            store = partition.stores[index]
+            deleted = is_absent(block.values)
             with np.errstate(all="ignore"):
                 records = warm_records(spec, block, update=n + 1)
             if spec.expire_after is not None:
@@ -340,7 +344,10 @@ class RowAssignment(RowUpdate):
 
 
 def _replacing(store: RowStore, keys: Keys, records: Floats) -> _Write:
-    """Plan a write of ``records``, without the deletions of keys that have no record."""
+    """Plan a write that sets the rows of ``keys`` to ``records``.
+
+    A record that would delete a nonexistent row is left out.
+    """
     slots = store.find(keys)
     write = _Write(RowBlock(keys, records), slots, store.take(slots))
     needless = is_absent(records) & is_absent(write.before)

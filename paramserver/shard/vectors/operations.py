@@ -78,7 +78,9 @@ class ComputeWork(Work):
             StaleSequence: The client has already sent later requests.
         """
         ops: list[Op] = []
-        self._created, self.dots, self.output = [], [], []
+        self._created = []
+        self.dots = []
+        self.output = []
         start = 0
         slices = self._slices if self._message.request else ()  # request 0 only asks for the owner
         for slice_ in slices:
@@ -128,7 +130,8 @@ class ComputeWork(Work):
 
     def _create(self, slice_: Slice, body: Floats, ops: list[Op]) -> dict[int, Floats]:
         """Allocate a slice's new vectors, and append the operations that fill them to ``ops``."""
-        message, created = self._message, dict[int, Floats]()
+        message = self._message
+        created = dict[int, Floats]()
 
         def add(number: int, summands: Sequence[tuple[float, Floats, Floats | None]]) -> None:
             if number != WEIGHTS and (

@@ -14,29 +14,32 @@ from paramserver.errors import Rejected, StaleSequence
 from paramserver.rpc import Limits
 from paramserver.shard.replication.messages import VectorInfo, VectorsState
 
-WEIGHTS, GRADIENT = 0, 1
-"""Reserved vector IDs: the slice's weights, and the summed gradient of its last closed step."""
+WEIGHTS = 0
+"""The reserved vector ID of the slice's weights."""
+GRADIENT = 1
+"""The reserved vector ID of the summed gradient of the slice's last closed step."""
 MAX_VECTORS = 64
 """Maximum number of solver vectors per slice."""
-MAX_SLICE_BYTES, RESERVED_ARRAYS = Limits().body - (32 << 20), 4
-"""Limits that keep a slice with all its vectors small enough to be replicated in one frame.
+MAX_SLICE_BYTES = Limits().body - (32 << 20)
+"""The most bytes in all of a slice's arrays, so that the slice can be replicated in one frame.
 
-``MAX_SLICE_BYTES`` is the maximum size of all of a slice's arrays. It leaves 32 MiB of the frame for
-other slices. ``RESERVED_ARRAYS`` is the number of arrays set aside for the weights and other state.
+It leaves 32 MiB of the frame for other slices.
 """
+RESERVED_ARRAYS = 4
+"""The number of arrays within `MAX_SLICE_BYTES` that are reserved for the weights and other state."""
 
 
-class Vector(NamedTuple):
+class SliceVector(NamedTuple):
     """The part of a solver vector that lies in one slice.
 
-    ``revision`` is the revision of the slice's `Vectors` at which the vector was created.
+    ``revision`` is the revision of the slice's `SliceVectors` at which the vector was created.
     """
 
     array: Floats
     revision: int
 
 
-class Vectors:
+class SliceVectors:
     """One slice's solver vectors, by ID.
 
     Attributes:
@@ -48,11 +51,11 @@ class Vectors:
 
     def __init__(self) -> None:
         self.owner = self.last_request = self.closed_steps = self.revision = 0
-        self._vectors: dict[int, Vector] = {}
+        self._vectors: dict[int, SliceVector] = {}
 
     def __repr__(self) -> str:
         return (
-            f"<Vectors {sorted(self._vectors)} of {self.owner} after {self.last_request} requests>"
+            f"<SliceVectors {sorted(self._vectors)} of {self.owner}, {self.last_request} requests>"
         )
 
     def __len__(self) -> int:
@@ -82,7 +85,8 @@ class Vectors:
         if owner < self.owner:
             raise Rejected("a newer client has opened this table's vectors; only one may use them")
         if owner > self.owner:
-            self.owner, self.last_request = owner, 0
+            self.owner = owner
+            self.last_request = 0
             self._vectors = {i: v for i, v in self._vectors.items() if i == GRADIENT}
 
     def is_new(self, request: int) -> bool:
@@ -114,7 +118,9 @@ class Vectors:
 
     def _add(self, created: Mapping[int, Floats]) -> None:
         self.revision += 1
-        self._vectors |= {number: Vector(array, self.revision) for number, array in created.items()}
+        self._vectors |= {
+            number: SliceVector(array, self.revision) for number, array in created.items()
+        }
 
     # Replication
 
@@ -145,9 +151,10 @@ class Vectors:
         ``ranges`` holds the arrays of the vectors marked as included. The others must already be
         stored here.
         """
-        previous, received = self._vectors, iter(ranges)
+        previous = self._vectors
+        received = iter(ranges)
         self._vectors = {
-            number: Vector(next(received) if included else previous[number].array, revision)
+            number: SliceVector(next(received) if included else previous[number].array, revision)
             for number, revision, included in state.vectors
         }
         self.owner, self.last_request, self.closed_steps, self.revision = state[:4]

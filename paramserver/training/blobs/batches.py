@@ -28,7 +28,8 @@ def _batches(sizes: Mapping[str, int]) -> Iterator[list[Blob]]:
     for digest, size in sizes.items():
         if total + size > MAX_BATCH_SIZE or len(batch) == MAX_BATCH_BLOBS:
             yield batch
-            batch, total = [], 0
+            batch = []
+            total = 0
         batch.append(Blob(digest, size))
         total += size
     if batch:
@@ -56,7 +57,8 @@ async def transfer_in_batches(
 def split_batch(blobs: Sequence[Blob], body: memoryview) -> Iterator[memoryview]:
     """Yield the blobs in a batch's body, or raise `BlobUnavailable` if one has the wrong hash."""
     for digest, size in blobs:
-        content, body = body[:size], body[size:]
+        content = body[:size]
+        body = body[size:]
         if content_hash(content) != digest:
             raise BlobUnavailable(f"blob {digest:.12} was damaged on its way")
         yield content

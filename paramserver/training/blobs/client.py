@@ -19,7 +19,7 @@ from paramserver.errors import BlobUnavailable, ParamserverError, TryAgain, Unsu
 from paramserver.rpc import ConnectionPool, is_local
 from paramserver.training.blobs.messages import (
     CHUNK_SIZE,
-    Chunk,
+    BlobRange,
     ChunkPending,
     FetchChunk,
 )
@@ -148,11 +148,12 @@ class BlobClient:
                     # A driver listens on loopback by default, which is not a fault.
                     why = "the driver has no open port" if is_local(address) else error
                     log.info("fetching data through the scheduler's peer: %s", why)
-                self._direct, address = False, None
+                self._direct = False
+                address = None
         try:
             reply = await self.pool.request(
                 address or self.relay(),
-                FetchChunk(spec.name, Chunk(digest, offset, len(into))),
+                FetchChunk(spec.name, BlobRange(digest, offset, len(into))),
                 timeout=spec.timeout,
                 into=[into] if into else None,
                 attempt=spec.attempt,

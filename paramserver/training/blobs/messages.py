@@ -19,7 +19,7 @@ MAX_BATCH_BLOBS = 512
 BlobDigest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 
 
-class Chunk(NamedTuple):
+class BlobRange(NamedTuple):
     """A byte range of the blob with this content hash. An empty range asks for the blob's size."""
 
     digest: BlobDigest
@@ -27,7 +27,7 @@ class Chunk(NamedTuple):
     length: Annotated[int, Field(ge=0, le=CHUNK_SIZE)]
 
 
-Chunks = Annotated[list[Chunk], Field(max_length=MAX_PENDING_CHUNKS)]
+Chunks = Annotated[list[BlobRange], Field(max_length=MAX_PENDING_CHUNKS)]
 Size = Annotated[int, Field(ge=0, le=MAX_BLOB_SIZE)]
 
 
@@ -50,7 +50,7 @@ class FetchChunk(RequestMessage[ChunkReply | ChunkPending]):
     """Read a chunk from the run's driver, or through the relay on its scheduler's peer."""
 
     run: str
-    chunk: Chunk
+    chunk: BlobRange
 
 
 @message(5003)
@@ -92,7 +92,7 @@ class UploadChunk(RequestMessage[UploadChunkReply]):
     """
 
     run: str
-    chunk: Chunk
+    chunk: BlobRange
     size: Size
     error: Annotated[str, Field(max_length=2000)] | None = None
 

@@ -17,7 +17,7 @@ from paramserver.rpc import Request, Response, collect_handlers, handles
 from paramserver.training.blobs.messages import (
     MAX_PENDING_CHUNKS,
     AwaitWantedChunks,
-    Chunk,
+    BlobRange,
     ChunkPending,
     ChunkReply,
     FetchChunk,
@@ -45,8 +45,8 @@ class _Delivery:
 class _RelayedRun:
     """The relay's state for one run: the chunks that workers want, and the driver's progress."""
 
-    wanted: dict[Chunk, _Delivery] = field(default_factory=dict)
-    cached: dict[Chunk, _Delivery] = field(default_factory=dict)
+    wanted: dict[BlobRange, _Delivery] = field(default_factory=dict)
+    cached: dict[BlobRange, _Delivery] = field(default_factory=dict)
     progress: int = 0
 
 
@@ -76,7 +76,8 @@ class BlobRelay:
 
     @handles(FetchChunk)
     async def _fetch(self, request: Request[FetchChunk]) -> Response:
-        run, chunk = self._run(request.message.run, request.attempt), request.message.chunk
+        run = self._run(request.message.run, request.attempt)
+        chunk = request.message.chunk
         delivery = run.cached.get(chunk) or run.wanted.get(chunk) or _Delivery()
         if delivery.upload is None and chunk not in run.wanted:
             if len(run.wanted) >= MAX_PENDING_CHUNKS:
@@ -92,19 +93,22 @@ class BlobRelay:
 
     @handles(AwaitWantedChunks)
     async def _await_wanted(self, request: Request[AwaitWantedChunks]) -> Response:
-        run, known = self._run(request.message.run, request.attempt), {*request.message.uploading}
+        run = self._run(request.message.run, request.attempt)
+        known = {*request.message.uploading}
         run.progress = request.message.progress
         await self._changes.until(lambda: not known.issuperset(run.wanted), self._wait)
         return Response(WantedChunks([chunk for chunk in run.wanted if chunk not in known]))
 
     @handles(UploadChunk)
     def _upload(self, request: Request[UploadChunk]) -> Response:
-        upload, run = request.message, self._run(request.message.run, request.attempt)
+        upload = request.message
+        run = self._run(request.message.run, request.attempt)
         expected = upload.chunk.length if upload.error is None else 0
         if len(request.body) != expected:
             raise BadMessage(f"a chunk of {expected} bytes has a body of {len(request.body)}")
         if (delivery := run.wanted.pop(upload.chunk, None)) is not None:
-            delivery.upload, delivery.body = upload, bytes(request.body)
+            delivery.upload = upload
+            delivery.body = bytes(request.body)
             if upload.error is None:
                 run.cached[upload.chunk] = delivery
             if len(run.cached) > MAX_CACHED_CHUNKS:

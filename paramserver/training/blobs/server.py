@@ -21,7 +21,7 @@ from paramserver.training.blobs.messages import (
     MAX_BLOB_SIZE,
     MAX_PENDING_CHUNKS,
     AwaitWantedChunks,
-    Chunk,
+    BlobRange,
     ChunkPending,
     ChunkReply,
     FetchChunk,
@@ -66,10 +66,10 @@ class BlobServer:
     def __post_init__(self) -> None:
         self._wait = LONG_POLL_FRACTION * self.spec.timeout
         self._group = asyncio.TaskGroup()
-        self._reading: dict[Chunk, asyncio.Task[_Read]] = {}
+        self._reading: dict[BlobRange, asyncio.Task[_Read]] = {}
         self._reads = asyncio.Semaphore(MAX_READS)
         self._uploads = asyncio.Semaphore(MAX_UPLOADS)
-        self._uploading: dict[Chunk, None] = {}
+        self._uploading: dict[BlobRange, None] = {}
         self._progress = self._failed_uploads = 0
 
     @handles(FetchChunk)
@@ -106,12 +106,13 @@ class BlobServer:
                 if handlers.get(FetchChunk) is own[FetchChunk]:
                     del handlers[FetchChunk]
 
-    async def _wanted(self) -> list[Chunk]:
+    async def _wanted(self) -> list[BlobRange]:
         """Ask the relay which chunks workers are waiting for, and return those not yet being uploaded.
 
         Failed requests are retried indefinitely, because the driver detects a lost run by other means.
         """
-        spec, backoff = self.spec, Backoff()
+        spec = self.spec
+        backoff = Backoff()
         while True:
             poll = AwaitWantedChunks(spec.name, [*self._uploading], self._progress)
             try:
@@ -123,7 +124,7 @@ class BlobServer:
             else:
                 return [chunk for chunk in reply.chunks if chunk not in self._uploading]
 
-    async def _upload(self, chunk: Chunk) -> None:
+    async def _upload(self, chunk: BlobRange) -> None:
         """Upload a chunk once; after a failure the relay still lists it as wanted."""
         spec = self.spec
         async with self._uploads:
@@ -151,7 +152,7 @@ class BlobServer:
         if self._failed_uploads < MAX_FAILED_TRANSFERS * MAX_UPLOADS:
             self._progress += size
 
-    async def _read(self, chunk: Chunk) -> _Read:
+    async def _read(self, chunk: BlobRange) -> _Read:
         """Read a chunk of a blob on another thread.
 
         The task may first have to rebuild the blob. Meanwhile, for up to `MAX_READ_SECONDS`, the
@@ -166,7 +167,7 @@ class BlobServer:
                     self._progress += 1
             return reading.result()
 
-    def _read_file(self, chunk: Chunk) -> _Read:
+    def _read_file(self, chunk: BlobRange) -> _Read:
         what = f"blob {chunk.digest:.12} of run {self.spec.name}"
         try:
             path = self.blobs.get(chunk.digest)

@@ -39,7 +39,7 @@ CopyCheckpoint = Callable[[Manifest], Awaitable[str]]
 
 @dataclass(frozen=True, slots=True)
 class DriverSite:
-    """What only the code that has started a driver knows about the machines around it.
+    """Callbacks that tell a driver about its hosts. The code that starts the driver provides them.
 
     Attributes:
         obstacle: Takes the names of a host's peers, and returns why the run must not depend on it.
@@ -73,7 +73,7 @@ class CopyKeeper:
         self.delete_copy = self._sender.delete
 
     def observe(self, directive: Directive, group: asyncio.TaskGroup) -> None:
-        """Start to work in ``group`` if the scheduler names a new lone host, and end earlier work."""
+        """Start or stop protecting checkpoints, in ``group``, if the run's lone host has changed."""
         self._directive = directive
         self._changes.notify()
         if directive.lone_host != self._lone:
@@ -100,7 +100,10 @@ class CopyKeeper:
         await self._request(SetSafeguard(self._spec.name, lone.number, None, obstacle))
 
     async def _keep(self, lone: LoneHost) -> None:
-        """Report the place of the checkpoints whenever it changes, until `NotReady` is raised."""
+        """Keep checkpoints safe from the loss of a lone host, and tell the scheduler where they are.
+
+        The method runs until it is cancelled, or raises `NotReady` once that is no longer possible.
+        """
         is_own = await self._is_own_host(lone.host)
         await self._take_checkpoint()
         reported = None
@@ -127,7 +130,11 @@ class CopyKeeper:
             raise NotReady(error)
 
     async def _secure(self, *, is_own: bool) -> str:
-        """Return where the newest checkpoint would survive the lone host, after any copy it needs."""
+        """Make sure that the newest checkpoint exists outside the lone host, and describe where it is.
+
+        ``is_own`` is True if the lone host is the driver's machine. A local checkpoint is then copied
+        to another host.
+        """
         checkpoints = self._log.checkpoints
         if self._log.newest is None:
             raise NotReady("the run has none")

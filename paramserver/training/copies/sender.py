@@ -49,7 +49,7 @@ class CopySender:
         self._place = ""
 
     async def copy(self, manifest: Manifest) -> str:
-        """Return where a live peer has this checkpoint, after sending it if necessary.
+        """Send a checkpoint to a peer on another machine, unless one has it; describe where it is.
 
         Raises:
             NotReady: No peer on another machine can store it.

@@ -34,7 +34,7 @@ class CopyStore:
         self.handlers = collect_handlers(self)
 
     def _start(self, copy: str, change: Callable[[Path], None]) -> asyncio.Future[Path]:
-        """Call ``change`` with a copy's directory on the thread, and return that directory."""
+        """Run ``change`` on a copy's directory in the background; return a future of that directory."""
 
         def run() -> Path:
             try:

@@ -33,7 +33,7 @@ from paramserver.training.detached.messages import (
     MAX_PART_BYTES,
     AdoptInputs,
     DeleteStoredRun,
-    Part,
+    FilePart,
     PutInput,
     ReadCheckpointFile,
     ReadPart,
@@ -57,7 +57,7 @@ from paramserver.training.transfer import MAX_REQUESTS, OnProgress, RangedTransf
 NOTICE_AFTER = 3.0
 """Seconds after which the user is told about a failing request. A switch of shards takes less."""
 MAX_TAIL_BYTES = 256 << 10
-"""The largest read that may overtake the transfer of a model."""
+"""The most bytes that are read with `ReadTail`, which does not wait behind the transfer of a model."""
 
 
 class RunUnreachable(NotReady):
@@ -70,7 +70,7 @@ class RunView:
 
     runs: StoredRuns
     state: RunState
-    files: Mapping[str, Sequence[Part]]
+    files: Mapping[str, Sequence[FilePart]]
 
     async def read(self, name: str, start: int = 0, size: int = MAX_PART_BYTES) -> bytes:
         """Return up to ``size`` bytes of a file from ``start`` on, or none if there is no such file."""
@@ -175,8 +175,12 @@ class StoredRuns:
 
     async def _adopt(
         self, run: str, files: Mapping[str, Callable[[], bytes] | Path]
-    ) -> tuple[set[Part], dict[str, tuple[Part, ...]]]:
-        """Let the host take inputs from its cache. Return those parts, and the files that are whole."""
+    ) -> tuple[set[FilePart], dict[str, tuple[FilePart, ...]]]:
+        """Ask the host to take a run's input files from its cache, so that they need no upload.
+
+        The result is the set of the parts that were in the cache, and the parts of each completely
+        cached file by its name.
+        """
         loop = asyncio.get_running_loop()
         parts = {name: await loop.run_in_executor(None, _parts_of, files[name]) for name in files}
         cached = {part for one in parts.values() for part in one}
@@ -189,7 +193,7 @@ class StoredRuns:
         await self._transfer().move(range(0, len(asked), MAX_ADOPTED_PARTS), adopt)
         return cached, {name: one for name, one in parts.items() if cached.issuperset(one)}
 
-    async def _put(self, run: str, content: bytes, cached: Container[Part] = ()) -> Part:
+    async def _put(self, run: str, content: bytes, cached: Container[FilePart] = ()) -> FilePart:
         part = part_of(content, 0)
         if part not in cached:
             await self._request(PutInput(run, part), [content])
@@ -211,7 +215,7 @@ class StoredRuns:
         """Delete a run's files; raise `UserError` if it has not ended, or has none."""
         await self._request(DeleteStoredRun(run))
 
-    async def read_part(self, run: str, part: Part, start: int = 0) -> bytearray:
+    async def read_part(self, run: str, part: FilePart, start: int = 0) -> bytearray:
         """Download one piece of a run's file from ``start`` on. A whole piece is verified.
 
         Raises `BlobUnavailable` if the run's driver has replaced that piece.
@@ -228,7 +232,7 @@ class StoredRuns:
             verify(part, content, run)
         return content
 
-    async def complete_part(self, run: str, part: Part, head: bytes) -> bytes:
+    async def complete_part(self, run: str, part: FilePart, head: bytes) -> bytes:
         """Return a verified piece of a file. If it begins with ``head``, only the rest is sent."""
         if len(head) < part.size:
             head += await self.read_part(run, part, len(head))
@@ -260,7 +264,7 @@ class StoredRuns:
             return RunView(self, state, parse(Index, content, f"the index of run {run}").files)
         raise UserError(f"there is no run {run} on {self.place}: `paramserver runs` lists the runs")
 
-    async def download_file(self, run: str, parts: Sequence[Part], path: Path) -> None:
+    async def download_file(self, run: str, parts: Sequence[FilePart], path: Path) -> None:
         """Replace ``path`` with the verified content of ``parts``; raises like `read_part`."""
         await self._download_file(path, [ReadPart(run, part) for part in parts])
 
@@ -402,7 +406,7 @@ class ClusterRuns(StoredRuns):
 
     async def _adopt(
         self, run: str, files: Mapping[str, Callable[[], bytes] | Path]
-    ) -> tuple[set[Part], dict[str, tuple[Part, ...]]]:
+    ) -> tuple[set[FilePart], dict[str, tuple[FilePart, ...]]]:
         """Adopt nothing, because a standing cluster has no cache of inputs."""
         return set(), {}
 
@@ -420,7 +424,7 @@ def _open_input(source: Callable[[], bytes] | Path) -> BinaryIO:
     return source.open("rb") if isinstance(source, Path) else io.BytesIO(source())
 
 
-def _parts_of(source: Callable[[], bytes] | Path) -> tuple[Part, ...]:
+def _parts_of(source: Callable[[], bytes] | Path) -> tuple[FilePart, ...]:
     with _open_input(source) as file:
         return tuple(part_of(content, 0) for content in iter(partial(file.read, PART_BYTES), b""))
 

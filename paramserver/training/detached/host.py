@@ -72,14 +72,17 @@ class DriverHost:
     """
 
     def __init__(self, peer: PeerContext, storage: Directory, start: StartDriver) -> None:
-        self._peer, self._storage, self._start = peer, storage, start
+        self._peer = peer
+        self._storage = storage
+        self._start = start
         self._calls = StorageCalls(storage, peer.config.cluster.recovery_timeout)
         self._group = asyncio.TaskGroup()
         self._drivers: dict[str, asyncio.Task[None]] = {}
         self._exits: dict[str, str | None] = {}  # by run: how this shard's last driver ended
         self._ownerless: dict[tuple[str, int], float] = {}  # by run and tenure: since when
         self._errors: set[str] = set()
-        self._changes, self._dirty = Notifier(), True
+        self._changes = Notifier()
+        self._dirty = True
         self._service = StoredRunService(
             storage, peer.config.cluster.recovery_timeout, self._wake, self._is_live
         )
@@ -110,13 +113,15 @@ class DriverHost:
             self._service.close()
 
     async def _scan(self) -> None:
-        before, self._ownerless = self._ownerless, {}
+        before = self._ownerless
+        self._ownerless = {}
         errors: set[str] = set()
         try:
             names = await self._calls.run(open_runs, self._storage)
             self._exits = {name: self._exits[name] for name in names if name in self._exits}
         except ParamserverError as error:
-            names, errors = [], {str(error)}
+            names = []
+            errors = {str(error)}
         for name in names:
             try:
                 await self._check(StoredRun(self._storage, name), before)
@@ -130,7 +135,8 @@ class DriverHost:
 
     async def _check(self, run: StoredRun, ownerless: dict[tuple[str, int], float]) -> None:
         """Clean up after a detached run that has ended, or start a driver if the run has none."""
-        peer, call = self._peer, self._calls.run
+        peer = self._peer
+        call = self._calls.run
         if run.name in self._drivers:
             return None
         state = await call(run.state)
@@ -145,7 +151,8 @@ class DriverHost:
             if document is not None and spec is not None and 0 < spec.tenure <= tenure:
                 await discard(records, document, spec, f"run {run.name} has ended")
             return await call(run.close, tenure)
-        coordinator, now = peer.coordinator, asyncio.get_running_loop().time()
+        coordinator = peer.coordinator
+        now = asyncio.get_running_loop().time()
         mine = claim.owner == peer.me
         if not mine and is_member(coordinator, claim.owner):
             return None
@@ -167,7 +174,8 @@ class DriverHost:
         return None
 
     async def _take_over(self, run: StoredRun, tenure: int) -> None:
-        me, call = self._peer.me, self._calls.run
+        me = self._peer.me
+        call = self._calls.run
         state = await call(run.claim, tenure, Claim(owner=me))
         if state is not None and not state.ended:
             has_failed = run.name in self._exits

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from paramserver.errors import BlobUnavailable
-from paramserver.training.detached.messages import Part
+from paramserver.training.detached.messages import FilePart
 from paramserver.training.detached.stored import StoredRun, verify
 
 MIN_FREE_BYTES = 1 << 30
@@ -31,7 +31,7 @@ class InputCache:
         self._directory = directory
         self._limit = limit
 
-    def adopt(self, run: StoredRun, parts: Iterable[Part]) -> list[Part]:
+    def adopt(self, run: StoredRun, parts: Iterable[FilePart]) -> list[FilePart]:
         """Give ``run`` those of the input ``parts`` that are here, and return the others."""
         missing = []
         for part in parts:
@@ -44,7 +44,7 @@ class InputCache:
                 missing.append(part)
         return missing
 
-    def add(self, run: StoredRun, part: Part, content: bytes | bytearray) -> None:
+    def add(self, run: StoredRun, part: FilePart, content: bytes | bytearray) -> None:
         """Store an input of ``run``, and keep it here too if that is possible."""
         with contextlib.suppress(OSError):
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -17,7 +17,7 @@ MAX_LISTED_RUNS = 200
 Tenure = Annotated[int, Field(ge=0, le=1 << 30)]
 
 
-class Part(NamedTuple):
+class FilePart(NamedTuple):
     """An immutable piece of a run's file.
 
     Attributes:
@@ -36,7 +36,7 @@ class StoredStates:
     """The reply to any request in this module, with the run states that it read or wrote as JSON."""
 
     states: list[str] = []  # noqa: RUF012
-    missing: list[Part] = []  # noqa: RUF012
+    missing: list[FilePart] = []  # noqa: RUF012
 
 
 @message(5201)
@@ -44,7 +44,7 @@ class PutInput(RequestMessage[StoredStates]):
     """Store the request's body as one piece of an input file, before its run is submitted."""
 
     run: RunName
-    part: Part
+    part: FilePart
 
 
 @message(5215)
@@ -52,7 +52,7 @@ class AdoptInputs(RequestMessage[StoredStates]):
     """Take pieces of input files from the host's cache. The reply lists those that are ``missing``."""
 
     run: RunName
-    parts: Annotated[list[Part], Field(max_length=MAX_ADOPTED_PARTS)]
+    parts: Annotated[list[FilePart], Field(max_length=MAX_ADOPTED_PARTS)]
 
 
 @message(5202)
@@ -61,11 +61,11 @@ class SubmitRun(RequestMessage[StoredStates]):
 
     Attributes:
         run: The run's name.
-        submission: The stored `Part` that contains the run's `Submission`.
+        submission: The stored `FilePart` that contains the run's `Submission`.
     """
 
     run: RunName
-    submission: Part
+    submission: FilePart
 
 
 @message(5203)
@@ -82,13 +82,13 @@ class ReadStates(RequestMessage[StoredStates]):
 
 @message(5204)
 class ReadPart(RequestMessage[StoredStates]):
-    """Read one piece (a `Part`) of a detached run's file. The reply's body is its content.
+    """Read one piece (a `FilePart`) of a detached run's file. The reply's body is its content.
 
     The request fails with `BlobUnavailable` if the run's driver has replaced the part.
     """
 
     run: RunName
-    part: Part
+    part: FilePart
 
 
 @message(5205)
@@ -119,7 +119,7 @@ class ReadTail(RequestMessage[StoredStates]):
     control = True
 
     run: RunName
-    part: Part
+    part: FilePart
     offset: Count
 
 

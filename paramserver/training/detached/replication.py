@@ -24,11 +24,11 @@ from pathlib import Path
 from typing import TypeVar
 
 from paramserver.base import SerialExecutor, gather_or_cancel
-from paramserver.checkpoint import Directory, Manifest, View, decode_manifest, digest_of
+from paramserver.checkpoint import Directory, Manifest, Subdirectory, decode_manifest, digest_of
 from paramserver.errors import BadCheckpoint, BlobUnavailable, StorageFailed
 from paramserver.training.detached.client import StoredRuns
 from paramserver.training.detached.input_cache import InputCache
-from paramserver.training.detached.messages import Part
+from paramserver.training.detached.messages import FilePart
 from paramserver.training.detached.stored import (
     MANIFEST_FILE,
     Claim,
@@ -51,11 +51,11 @@ def term_of(tenure: int) -> int:
     return (tenure - 1) // TENURES_PER_TERM + 1
 
 
-def _parts(files: Mapping[str, Sequence[Part]]) -> Iterator[Part]:
+def _parts(files: Mapping[str, Sequence[FilePart]]) -> Iterator[FilePart]:
     return (part for parts in files.values() for part in parts)
 
 
-def _read_outputs(stored: StoredRun, state: RunState) -> tuple[list[Part], Manifest | None]:
+def _read_outputs(stored: StoredRun, state: RunState) -> tuple[list[FilePart], Manifest | None]:
     """Return the parts of a state's index and files, and the manifest of its checkpoint."""
     files = stored.read_index(state)
     parts = [*filter(None, [state.index]), *_parts(files)]
@@ -64,12 +64,12 @@ def _read_outputs(stored: StoredRun, state: RunState) -> tuple[list[Part], Manif
     return parts, decode_manifest(b"".join(map(stored.read_part, files[MANIFEST_FILE])))
 
 
-def _keys(stored: StoredRun, parts: Iterable[Part], manifest: Manifest | None) -> set[str]:
+def _keys(stored: StoredRun, parts: Iterable[FilePart], manifest: Manifest | None) -> set[str]:
     files = manifest.sizes if manifest is not None else {}
     return {*map(stored.part_key, parts), *map(stored.checkpoint_key, files)}
 
 
-class PinnedStorage(View):
+class PinnedStorage(Subdirectory):
     """A storage in which the files of a pinned state can be read after the driver has deleted them.
 
     Without pins, a reader whose download takes longer than the driver keeps a checkpoint would start
@@ -91,7 +91,7 @@ class PinnedStorage(View):
 
     def sub(self, prefix: str) -> Directory:
         """See `Directory.sub`."""
-        return View(self, prefix)
+        return Subdirectory(self, prefix)
 
     def pin(self, reader: object, name: str) -> tuple[RunState | None, bool]:
         """Pin the newest state for ``reader``, in place of its last pin of that name.
@@ -190,7 +190,7 @@ class StoredCopy:
         await self.call(stored.write_state, state)
         await self.call(self._storage.delete, sorted(self._present - needed))
 
-    async def _fetch(self, source: StoredRuns, parts: Iterable[Part]) -> None:
+    async def _fetch(self, source: StoredRuns, parts: Iterable[FilePart]) -> None:
         pending = iter(parts)
 
         async def fetch() -> None:
@@ -200,7 +200,7 @@ class StoredCopy:
 
         await gather_or_cancel(fetch() for _ in range(MAX_REQUESTS))
 
-    async def _fetch_part(self, source: StoredRuns, part: Part) -> None:
+    async def _fetch_part(self, source: StoredRuns, part: FilePart) -> None:
         stored = self.stored
         is_input = part.tenure == 0
         if self._cache is None or not is_input:
@@ -225,7 +225,7 @@ class StoredCopy:
             await self.call(path.unlink)
 
     def _is_new(self, key: str) -> bool:
-        """Return True if the copy lacks a file, and then count on the caller to download it."""
+        """Return True if the caller must download the file ``key``, which then counts as present."""
         if key in self._present:
             return False
         self._present.add(key)

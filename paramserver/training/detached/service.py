@@ -144,7 +144,8 @@ class StoredRunService:
     @handles(StopStoredRun)
     async def _stop(self, request: Request[StopStoredRun]) -> Response:
         run = self._stored(request.message.run)
-        if (state := await self._calls.run(run.state)) is not None and not state.ended:
+        state = await self._calls.run(run.state)
+        if state is not None and not state.ended:
             await self._calls.run(run.request_stop)
             self._on_change()
         return _states(state)

@@ -55,7 +55,7 @@ from paramserver.errors import (
     UnsupportedFormat,
     UserError,
 )
-from paramserver.training.detached.messages import MAX_LISTED_RUNS, Part, Tenure
+from paramserver.training.detached.messages import MAX_LISTED_RUNS, FilePart, Tenure
 
 log = logging.getLogger(__name__)
 
@@ -97,9 +97,9 @@ Text = Annotated[str, AfterValidator(lambda text: text[:MAX_ERROR_CHARS])]
 
 
 class Index(FrozenModel):
-    """Maps the name of each file in a directory to the pieces (`Part`) in which it is stored."""
+    """Maps the name of each file in a directory to the pieces (`FilePart`) in which it is stored."""
 
-    files: dict[RelativePath, tuple[Part, ...]] = Field(default_factory=dict)
+    files: dict[RelativePath, tuple[FilePart, ...]] = Field(default_factory=dict)
 
 
 class Submission(Index):
@@ -122,9 +122,9 @@ class RunState(FrozenModel):
         tenure: The tenure of the driver that wrote this state.
         first_tenure: The tenure in which the run was submitted.
         submitted: When the run was submitted, in Unix seconds.
-        submission: The stored `Part` that contains the run's `Submission`.
-        index: The stored `Part` that contains the `Index` of the run's directory, once the directory
-            has files.
+        submission: The stored `FilePart` that contains the run's `Submission`.
+        index: The stored `FilePart` that contains the `Index` of the run's directory, once the
+            directory has files.
         host: The peer that drives it.
         status: "running" until the run has ended, and then the status of its result.
         waits_for: What it waits for, if it is not training.
@@ -145,8 +145,8 @@ class RunState(FrozenModel):
     tenure: Tenure
     first_tenure: Tenure = 0
     submitted: float
-    submission: Part
-    index: Part | None = None
+    submission: FilePart
+    index: FilePart | None = None
     host: Text | None = None
     status: Literal["running", "done", "stopped", "failed"] = "running"
     waits_for: Text | None = None
@@ -166,7 +166,7 @@ class RunState(FrozenModel):
 
     @property
     def is_starting(self) -> bool:
-        """True if the run waits for something that is part of every healthy start."""
+        """True if the run is only waiting for its driver or its script to start."""
         return self.waits_for in (self.DRIVER_START, self.SCRIPT_START)
 
     @property
@@ -189,12 +189,12 @@ def parse(model: type[M], content: bytes | bytearray | str, what: str) -> M:
         raise InvalidDocument(f"{what} is invalid: {where:.100}: {first['msg']:.200}") from None
 
 
-def part_of(content: bytes, tenure: int) -> Part:
-    """Return the `Part` that identifies ``content`` when the driver of ``tenure`` stores it."""
-    return Part(tenure, content_hash(content), len(content))
+def part_of(content: bytes, tenure: int) -> FilePart:
+    """Return the `FilePart` that identifies ``content`` when the driver of ``tenure`` stores it."""
+    return FilePart(tenure, content_hash(content), len(content))
 
 
-def verify(part: Part, content: bytes | bytearray | memoryview, run: str) -> None:
+def verify(part: FilePart, content: bytes | bytearray | memoryview, run: str) -> None:
     """Raise `BlobUnavailable` if ``content`` does not match the hash that ``part`` records."""
     if len(content) != part.size or content_hash(content) != part.digest:
         raise BlobUnavailable(f"part {part.digest:.12} of run {run} is missing or damaged")
@@ -238,7 +238,8 @@ class StoredRun:
     """One run's files in a cluster's storage. All methods block, and may raise `StorageFailed`."""
 
     def __init__(self, storage: Directory, name: str) -> None:
-        self._storage, self.name = storage, name
+        self._storage = storage
+        self.name = name
         self.checkpoints = CheckpointLog(storage.sub(self._key("checkpoints")))
 
     def log(self, state: RunState) -> RunLog:
@@ -257,7 +258,7 @@ class StoredRun:
         return max((int(leaf) for leaf in leaves if leaf.isascii() and leaf.isdigit()), default=0)
 
     def _last_tenure(self) -> int:
-        """Return the highest tenure that has begun. Its state shows that even if its claim is lost."""
+        """Return the highest tenure that has a claim or, in case that was lost, a stored state."""
         return max(self._last_in("states"), self._last_in("tenures"))
 
     def _write_twice(self, key: str, content: bytes) -> None:
@@ -285,7 +286,8 @@ class StoredRun:
             UnsupportedFormat: A newer release has written the state.
         """
         tenure = tenure if tenure is not None else self._last_in("states")
-        key, damage = self._key("states", tenure), None
+        key = self._key("states", tenure)
+        damage = None
         for one in (key, key + COPY):
             if (content := self._storage.read(one, MAX_STATE_BYTES)) is None:
                 continue
@@ -339,13 +341,14 @@ class StoredRun:
         if not self._storage.create(self._key("tenures", tenure), claim.model_dump_json().encode()):
             raise LockLost(f"another peer has taken over run {self.name}")
 
-    def submit(self, submission: Part, now: float) -> RunState:
+    def submit(self, submission: FilePart, now: float) -> RunState:
         """Record a new run, which replaces any earlier run of this name that has ended.
 
         Raises:
             UserError: Another run of this name has not ended.
         """
-        (tenure, _), state = self.latest_tenure(), self.state()
+        tenure, _ = self.latest_tenure()
+        state = self.state()
         if state is not None and not state.ended:
             if state.submission != submission:  # or else the request was repeated
                 raise already_training(self.name)
@@ -365,7 +368,7 @@ class StoredRun:
         self._write_twice(self._key("open", 0), b"")
         return state
 
-    def has_inputs(self, submission: Part) -> bool:
+    def has_inputs(self, submission: FilePart) -> bool:
         """Return True if the storage has this `Submission`, and every input file that it lists."""
         sizes = self._storage.list(self._key("inputs"))
         if self.part_key(submission) not in sizes:
@@ -391,7 +394,8 @@ class StoredRun:
         Raises:
             LockLost: It has been submitted again.
         """
-        inputs, marker = self._storage.list(self._key("inputs")), self._key("open", 0)
+        inputs = self._storage.list(self._key("inputs"))
+        marker = self._key("open", 0)
         self.check_tenure(tenure)
         self._storage.delete([*inputs, self._key("stop"), marker + COPY, marker])
 
@@ -405,7 +409,8 @@ class StoredRun:
         tenure = self._last_in("tenures")  # read first, so that no submission is missed
         state = None
         with contextlib.suppress(InvalidDocument):
-            if (state := self.state()) is not None and not state.ended:
+            state = self.state()
+            if state is not None and not state.ended:
                 raise UserError(f"run {self.name} has not ended: `paramserver runs stop` ends it")
         if not any(self._keys_in(one) for one in FOLDERS if one != "tenures"):
             raise UserError(f"the cluster's storage has no run {self.name}")
@@ -435,32 +440,32 @@ class StoredRun:
         """Return the key in the storage of a file in the directory of `checkpoints`."""
         return self._key("checkpoints", name)
 
-    def part_key(self, part: Part) -> str:
+    def part_key(self, part: FilePart) -> str:
         """Return the key of a part in the storage."""
         if not part.tenure:
             return self._key("inputs", part.digest)
         return self._key("outputs", f"{part.tenure}-{part.digest}")
 
-    def write_part(self, part: Part, content: bytes | bytearray) -> None:
+    def write_part(self, part: FilePart, content: bytes | bytearray) -> None:
         """Store one piece of a run's file, so that `read_part` can return it."""
         self._storage.write(self.part_key(part), content)
 
-    def link_part(self, part: Part, source: Path) -> None:
+    def link_part(self, part: FilePart, source: Path) -> None:
         """Like `write_part`, with the content of a local file that is never modified."""
         self._storage.write_file(self.part_key(part), source)
 
-    def read_part(self, part: Part) -> bytes:
+    def read_part(self, part: FilePart) -> bytes:
         """Return the verified content of a part; raise `BlobUnavailable` if there is none."""
         content = self._storage.read(self.part_key(part), part.size) or b""
         verify(part, content, self.name)
         return content
 
-    def read_index(self, state: RunState) -> dict[str, tuple[Part, ...]]:
+    def read_index(self, state: RunState) -> dict[str, tuple[FilePart, ...]]:
         """Return the run's output files as of ``state``, each with the pieces in which it is stored."""
         content = self.read_part(state.index) if state.index is not None else b"{}"
         return parse(Index, content, f"the index of run {self.name}").files
 
-    def delete_unused(self, tenure: int, used: Iterable[Part]) -> None:
+    def delete_unused(self, tenure: int, used: Iterable[FilePart]) -> None:
         """Delete the stored pieces of output files that the run no longer needs.
 
         These are the pieces written in ``tenure`` or earlier that are not in ``used``.
@@ -468,12 +473,9 @@ class StoredRun:
         Call it only after `write_state` has succeeded for a state that needs no others.
         """
         kept = set(map(self.part_key, used))
-        self._storage.delete(
-            [
-                key
-                for key in self._storage.list(self._key("outputs"))
-                if key not in kept
-                and (writer := key.rpartition("/")[2].partition("-")[0]).isdecimal()
-                and int(writer) <= tenure
-            ]
-        )
+        unused = []
+        for key in self._storage.list(self._key("outputs")):
+            writer = key.rpartition("/")[2].partition("-")[0]
+            if key not in kept and writer.isdecimal() and int(writer) <= tenure:
+                unused.append(key)
+        self._storage.delete(unused)

@@ -33,7 +33,7 @@ from paramserver.errors import (
     TryAgain,
 )
 from paramserver.training.context import PeerContext
-from paramserver.training.detached.messages import Part
+from paramserver.training.detached.messages import FilePart
 from paramserver.training.detached.stored import (
     MANIFEST_FILE,
     PART_BYTES,
@@ -77,11 +77,13 @@ def adopt_checkpoint(directory: Path, run_log: RunLog) -> Manifest | None:
     Raises:
         BadCheckpoint: The checkpoint is damaged.
     """
-    if not (path := directory / MANIFEST_FILE).exists():
+    path = directory / MANIFEST_FILE
+    if not path.exists():
         return None
     names = [path.name]
     try:
-        names += (manifest := decode_manifest(path.read_bytes())).files
+        manifest = decode_manifest(path.read_bytes())
+        names += manifest.files
         return run_log.add_copy(manifest.flattened(), path.parent)
     finally:
         for name in names:  # a user's directory may have a folder of this name, with other files
@@ -103,22 +105,24 @@ class RunWriter:
     """
 
     def __init__(self, stored: StoredRun, state: RunState, directory: Path) -> None:
-        self.stored, self.state, self.directory = stored, state, directory
+        self.stored = stored
+        self.state = state
+        self.directory = directory
         self.transferred = 0
         self.log = stored.log(state)
-        self.returned: Mapping[str, tuple[Part, ...]] = {}
+        self.returned: Mapping[str, tuple[FilePart, ...]] = {}
         self._writing = threading.RLock()
-        self._files: Mapping[str, tuple[Part, ...]] = {}
-        self._parts: dict[str, Part] = {}  # by digest: those that are known to be stored
-        self._seen: dict[str, tuple[tuple[int, ...], tuple[Part, ...]]] = {}
+        self._files: Mapping[str, tuple[FilePart, ...]] = {}
+        self._parts: dict[str, FilePart] = {}  # by digest: those that are known to be stored
+        self._seen: dict[str, tuple[tuple[int, ...], tuple[FilePart, ...]]] = {}
 
-    def read(self, part: Part) -> bytes:
+    def read(self, part: FilePart) -> bytes:
         """Read one piece of a run's file from the storage, and count that as progress."""
         content = self.stored.read_part(part)
         self.transferred += 1
         return content
 
-    def download(self, files: Mapping[str, Iterable[Part]]) -> None:
+    def download(self, files: Mapping[str, Iterable[FilePart]]) -> None:
         """Copy the given files from the storage into the run's local directory."""
         for name, parts in files.items():
             (self.directory / name).parent.mkdir(parents=True, exist_ok=True)
@@ -205,7 +209,7 @@ class RunWriter:
         with contextlib.suppress(StorageFailed):  # a policy may allow writing, but not deleting
             self.stored.delete_unused(state.tenure, used)
 
-    def _upload(self, name: str, file: BinaryIO) -> tuple[Part, ...]:
+    def _upload(self, name: str, file: BinaryIO) -> tuple[FilePart, ...]:
         status = os.fstat(file.fileno())
         identity = status.st_ino, status.st_size, status.st_mtime_ns
         seen, parts = self._seen.get(name, ((), self._files.get(name, ())))
@@ -219,7 +223,9 @@ class RunWriter:
             self._seen[name] = (identity, parts)
         return parts
 
-    def _extend(self, file: BinaryIO, previous: tuple[Part, ...], trusted: int) -> tuple[Part, ...]:
+    def _extend(
+        self, file: BinaryIO, previous: tuple[FilePart, ...], trusted: int
+    ) -> tuple[FilePart, ...]:
         """Store a file, and keep those of its ``previous`` parts with which it still begins.
 
         The first ``trusted`` of them are not compared. The new tail absorbs each last part that is
@@ -240,7 +246,7 @@ class RunWriter:
         pieces = (file.read(min(PART_BYTES, size - at)) for at in range(offset, size, PART_BYTES))
         return (*kept, *map(self._write, filter(None, pieces)))
 
-    def _write(self, content: bytes) -> Part:
+    def _write(self, content: bytes) -> FilePart:
         part = part_of(content, self.state.tenure)
         if part.digest not in self._parts:
             self.stored.write_part(part, content)
@@ -297,7 +303,8 @@ class StoredDriver:
             LockLost: Another driver has taken over.
             ParamserverError: The storage failed.
         """
-        writer, result = self.writer, self.result
+        writer = self.writer
+        result = self.result
         await self._call(writer.restore)
         training = asyncio.ensure_future(train())
         try:
@@ -307,9 +314,11 @@ class StoredDriver:
             if not training.cancelled():
                 training.exception()  # or asyncio logs it if the storage has raised an error too
         code = result.exit_code if result.status == "failed" else 0
+        error = None if training.cancelled() else training.exception()
         if training.cancelled():
-            result.status, code = "stopped", 0
-        elif isinstance(error := training.exception(), ParamserverError):
+            result.status = "stopped"
+            code = 0
+        elif isinstance(error, ParamserverError):
             if isinstance(error, LockLost):
                 raise error
             result.fail(error)
@@ -374,14 +383,16 @@ class StoredDriver:
             TryAgain: It hangs. The tenure must end, because its write might still arrive.
         """
         loop = asyncio.get_running_loop()
-        future, seen = loop.run_in_executor(None, call), self.writer.transferred
+        future = loop.run_in_executor(None, call)
+        seen = self.writer.transferred
         clock = PauseAwareClock(loop.time(), 2 * SYNC_INTERVAL)
         since = clock.read(loop.time())
         try:
             while not (await asyncio.wait({future}, timeout=SYNC_INTERVAL))[0]:
                 now = clock.read(loop.time())
                 if self.writer.transferred != seen:
-                    seen, since = self.writer.transferred, now
+                    seen = self.writer.transferred
+                    since = now
                 if now - since > STALL_TIMEOUT:
                     raise TryAgain(f"cluster.storage did not respond for {STALL_TIMEOUT:g} s")
             return future.result()

@@ -100,11 +100,14 @@ class BaseDriver(ABC):
         listener: StateListener,
         poll_peers: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.plan, self.output = replace(plan, log=plan.log or RunLog(open_log(output))), output
+        self.plan = replace(plan, log=plan.log or RunLog(open_log(output)))
+        self.output = output
         self.started = False
         self.expected_hosts = 1
         self._spec = spec.model_copy(update={"driver": tuple(peer.me)})
-        self._peer, self._listener, self._poll_peers = peer, listener, poll_peers
+        self._peer = peer
+        self._listener = listener
+        self._poll_peers = poll_peers
         kinds = plan.resume.checkpoint.run.get("kinds", ()) if plan.resume is not None else ()
         self._device_kinds = frozenset(kinds)
         self._submitted_minimums = (spec.min_workers, spec.min_shards)
@@ -112,7 +115,9 @@ class BaseDriver(ABC):
         self._stop_timeout: asyncio.Timeout | None = None
         self._long_poll: asyncio.Timeout | None = None  # lets `stop` interrupt it
         self._announced_wait: str | None = None
-        self._unreachable = self._warned_unreachable = self._warned_idle = False
+        self._unreachable = False
+        self._warned_unreachable = False
+        self._warned_idle = False
         self._saver: RunSaver | None = None  # while `_drive` runs
         self._copies = CopyKeeper(self.plan, self._spec, peer)
         self._loop = asyncio.get_running_loop()
@@ -176,17 +181,20 @@ class BaseDriver(ABC):
 
     def _behind_others(self) -> str | None:
         """Describe what this run waits for if other runs are holding it up; otherwise return None."""
-        cluster_map, name = self._peer.view.map, self._spec.name
+        cluster_map = self._peer.view.map
+        name = self._spec.name
         if name in cluster_map.runs:
             return STARVED if cluster_map.runs[name].starved else None
-        if (queued := cluster_map.queued(name)) is not None:
+        queued = cluster_map.queued(name)
+        if queued is not None:
             return queued.waits_for if queued.behind_others else None
         full = len(cluster_map.queue) >= MAX_QUEUED_RUNS and not self.started
         return "a place in the queue" if full else None
 
     def _announce_wait(self) -> None:
         """Tell the user each new reason for which this run waits for other runs."""
-        reason, last = self._behind_others(), self._announced_wait
+        reason = self._behind_others()
+        last = self._announced_wait
         self._announced_wait = reason
         if reason not in (None, last):
             state = "paused" if self._is_starved else "queued"
@@ -194,15 +202,18 @@ class BaseDriver(ABC):
 
     def waits_for(self) -> str | None:
         """Describe what the run is waiting for; return None if it is in progress."""
-        if (queued := self._peer.view.map.queued(self._spec.name)) is not None:
+        queued = self._peer.view.map.queued(self._spec.name)
+        if queued is not None:
             return queued.waits_for
-        if (reason := self._behind_others()) is not None:
+        reason = self._behind_others()
+        if reason is not None:
             return reason
         if self._unreachable:
             return "an unreachable peer"
         if self.started:
             return None
-        spec, members = self._spec, self._peer.coordinator.members.current.values()
+        spec = self._spec
+        members = self._peer.coordinator.members.current.values()
         missing = missing_peers(members, spec.name, spec.task, spec.min_workers, spec.min_shards)
         return missing or "the cluster to start it"
 
@@ -273,7 +284,8 @@ class BaseDriver(ABC):
         Raises:
             UserError: Another live driver owns the run.
         """
-        records, name = self._peer.coordinator.records, self._spec.name
+        records = self._peer.coordinator.records
+        name = self._spec.name
         for remaining in reversed(range(MAX_SUBMISSIONS)):
             document, previous = await read_submitted(records, name)
             await wait_for_turn(self._peer, self._spec, previous)
@@ -289,7 +301,7 @@ class BaseDriver(ABC):
         await self._begin_attempt()
 
     async def _update_minimums(self) -> None:
-        """Tell the leader if a queued run no longer waits for the peers that it was submitted with."""
+        """Resubmit a queued run's specification if its minimum of workers or shards has changed."""
         spec = self._spec
         minimums = (spec.min_workers, spec.min_shards)
         if minimums != self._submitted_minimums and self._peer.view.map.queued(spec.name):
@@ -318,11 +330,13 @@ class BaseDriver(ABC):
             LockLost: Another driver has taken the run over.
             SlicesLost: Late shards have brought back an earlier run with this name and attempt.
         """
-        spec, run = self._spec, self._peer.view.map.runs.get(self._spec.name)
-        if run is not None and run.attempt >= spec.attempt and run.tenure > spec.tenure:
+        spec = self._spec
+        run = self._peer.view.map.runs.get(self._spec.name)
+        if run is None:
+            return
+        if run.attempt >= spec.attempt and run.tenure > spec.tenure:
             raise taken_over(spec.name)
-        is_same = run is not None and (run.attempt, run.tenure) == (spec.attempt, spec.tenure)
-        if run is not None and is_same and run.driver != spec.driver:
+        if run.attempt == spec.attempt and run.tenure == spec.tenure and run.driver != spec.driver:
             raise SlicesLost(
                 f"attempt {spec.attempt} of run {spec.name} is left over from before the "
                 "coordinator's restart"
@@ -361,8 +375,11 @@ class BaseDriver(ABC):
         self, result: Result, saver: RunSaver, group: asyncio.TaskGroup
     ) -> RunDocument:
         """Execute the scheduler's directives until the run finishes; checkpoints run in ``group``."""
-        name, timeout, pool = self._spec.name, self._spec.timeout, self._peer.pool
-        revision, stop_sent = -1, False
+        name = self._spec.name
+        timeout = self._spec.timeout
+        pool = self._peer.pool
+        revision = -1
+        stop_sent = False
         failing_since: float | None = None
         while True:
             if self._poll_peers():
@@ -374,16 +391,11 @@ class BaseDriver(ABC):
                 if self._stop_reason is not None and not stop_sent:
                     await pool.request(address, StopRun(name, self._stop_reason), timeout=timeout)
                     stop_sent = self.started  # until then, an earlier attempt may have replied
-                if (directive := await self._next_directive(address, revision)) is None:
+                directive = await self._next_directive(address, revision)
+                if directive is None:
                     continue
                 self._check_tenure()
-                if directive.attempt != self._spec.attempt:
-                    raise UnknownTable(f"run {name} is still at an earlier attempt")
-                if directive.state["cause"] == WorkersOutOfMemory.__name__:
-                    result.steps = directive.state["steps"]
-                    raise WorkersOutOfMemory(str(directive.state["error"]))
-                if directive.lost:
-                    raise SlicesLost(str(directive.state["error"]))
+                self._check_directive(directive, result)
                 await saver.unblock(directive)
                 if directive.state["steps"] == result.steps and not directive.finished:
                     await probe_shards(self._peer, self._spec)
@@ -405,6 +417,16 @@ class BaseDriver(ABC):
                 saver.maybe_checkpoint(directive.checkpoint, requested=requested, group=group)
             if directive.finished:
                 return directive.state
+
+    def _check_directive(self, directive: Directive, result: Result) -> None:
+        """Raise an error if a directive is from another attempt, or if the run has to restart."""
+        if directive.attempt != self._spec.attempt:
+            raise UnknownTable(f"run {self._spec.name} is still at an earlier attempt")
+        if directive.state["cause"] == WorkersOutOfMemory.__name__:
+            result.steps = directive.state["steps"]
+            raise WorkersOutOfMemory(str(directive.state["error"]))
+        if directive.lost:
+            raise SlicesLost(str(directive.state["error"]))
 
     async def _observe(self, result: Result, state: RunDocument, group: asyncio.TaskGroup) -> None:
         """Act on a new state of the run. Work that takes longer runs in ``group``."""
@@ -443,7 +465,9 @@ class BaseDriver(ABC):
         queued run whose configuration was lost, and withdraws a queued run whose driver was
         unreachable.
         """
-        coordinator, view, spec = self._peer.coordinator, self._peer.view, self._spec
+        coordinator = self._peer.coordinator
+        view = self._peer.view
+        spec = self._spec
         placed = view.map.has_run(spec.name, spec.attempt)
         dropped = not self.started and not placed and view.map.queued(spec.name) is None
         flagged = placed and view.map.runs[spec.name].config_lost
@@ -469,16 +493,19 @@ class BaseDriver(ABC):
         if state["consistency"] != "bsp":
             return
         kinds = {worker["kind"] for worker in state["workers"].values() if worker["kind"]}
-        if self._device_kinds and (new := kinds - self._device_kinds):
+        new = kinds - self._device_kinds
+        if self._device_kinds and new:
             echo(
                 f"new kind of device: {', '.join(sorted(new))}; the run started on "
                 f"{', '.join(sorted(self._device_kinds))}, so its result will not be bit-identical to "
                 "that of an uninterrupted run"
             )
             self._device_kinds = frozenset()
-        if not self._warned_idle and (note := self._explain_idle_workers(state)):
-            self._warned_idle = True
-            echo(note)
+        if not self._warned_idle:
+            note = self._explain_idle_workers(state)
+            if note:
+                self._warned_idle = True
+                echo(note)
 
     def _explain_idle_workers(self, state: RunDocument) -> str | None:
         """Return how to use the workers for which a step has no microbatch, if there are any."""
@@ -494,7 +521,7 @@ class BaseDriver(ABC):
 
     @abstractmethod
     def _microbatch_settings(self, current: int, wanted: int) -> tuple[str, str]:
-        """Return how the user has set the ``current`` microbatches, and can set the ``wanted`` ones."""
+        """Return the user's settings, as text, for ``current`` and for ``wanted`` microbatches."""
 
     def _record_failure(self, since: float | None, error: ParamserverError) -> float:
         """Record a failed request, and return the time of the first of the consecutive failures.
@@ -504,11 +531,14 @@ class BaseDriver(ABC):
         Raises:
             TryAgain: Requests have failed for longer than `_patience`, without a sign of overload.
         """
-        spec, now = self._spec, self._clock.read(self._loop.time())
-        since = since if since is not None else now
+        spec = self._spec
+        now = self._clock.read(self._loop.time())
+        if since is None:
+            since = now
         if self._behind_others() is not None and not self._is_starved:
             return now
-        self._unreachable |= self.may_have_trained if self.stopping else self.started
+        if self.started or (self.stopping and self.may_have_trained):
+            self._unreachable = True
         elapsed = now - since
         if self._unreachable and not self._warned_unreachable and elapsed >= WARN_UNREACHABLE_AFTER:
             self._warned_unreachable = True
@@ -553,7 +583,9 @@ class BaseDriver(ABC):
             self._stop_timeout.reschedule(None)
         if self._warned_unreachable:
             log.warning("run %s is reachable again", self._spec.name)
-        self.started, self._unreachable, self._warned_unreachable = True, False, False
+        self.started = True
+        self._unreachable = False
+        self._warned_unreachable = False
 
     async def _withdraw(self) -> None:
         """Remove the run from the cluster, so that the shards free its slices."""

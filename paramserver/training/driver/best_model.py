@@ -86,7 +86,8 @@ def restore_best(checkpoint: Checkpoint, directory: Path) -> None:
 
     A best model that is damaged, or that an abandoned attempt has left, is renamed rather than deleted.
     """
-    validation, target = checkpoint.run["early_stopping"]["best"], directory / BEST_FILE
+    validation = checkpoint.run["early_stopping"]["best"]
+    target = directory / BEST_FILE
     digest = checkpoint.manifest.opaque.get(BEST_FILE)
 
     def matches(model: Path) -> bool:
@@ -107,7 +108,8 @@ def restore_best(checkpoint: Checkpoint, directory: Path) -> None:
 
 def set_best_aside(directory: Path) -> None:
     """Rename the best model's file in ``directory``, so that a new attempt does not use it."""
-    if (path := directory / BEST_FILE).exists():
+    path = directory / BEST_FILE
+    if path.exists():
         found = read_validation(path)
         epoch = f"epoch-{found['epoch']}" if found is not None else "unknown"
         renamed = set_aside(path, f"best-{epoch}", path.suffix)

@@ -42,7 +42,8 @@ def explain_no_contact(peer: PeerContext, spec: RunSpec) -> str | None:
     """Name a worker that is in the cluster although the scheduler never heard from it, if any."""
     members = peer.coordinator.members.current
     workers = sorted(name for name in members if members[name].serves(spec.name, spec.task))
-    if not workers or (scheduler := peer.view.map.scheduler(spec.name)) is None:
+    scheduler = peer.view.map.scheduler(spec.name)
+    if not workers or scheduler is None:
         return None
     return (
         f"worker {workers[0]} has joined the cluster, but did not reach the run's scheduler at "

@@ -31,7 +31,7 @@ from paramserver.training.blobs.server import BlobServer
 from paramserver.training.context import PeerContext
 from paramserver.training.driver.base import BaseDriver, StateListener
 from paramserver.training.driver.best_model import set_best_aside
-from paramserver.training.driver.follower import Follower, Rewound
+from paramserver.training.driver.follower import FileFollower, Rewound
 from paramserver.training.driver.ownership import (
     can_adopt,
 )
@@ -66,7 +66,7 @@ class Driver(BaseDriver):
         super().__init__(plan, spec, peer, output, listener, poll_peers)
         self._solver: RunSolver | None = None
         self._solving: asyncio.Task[None] | None = None
-        self._follower: Follower | None = None
+        self._follower: FileFollower | None = None
         self._has_adopted = False
         self._growth = HostGrowth()
 
@@ -109,7 +109,7 @@ class Driver(BaseDriver):
         self._saver = saver
         try:
             if self._spec.follows:
-                self._follower = Follower(
+                self._follower = FileFollower(
                     self.plan, self._spec, self._peer, self.output, saver, self._fetch_test_payloads
                 )
             async with asyncio.TaskGroup() as group:
@@ -158,7 +158,8 @@ class Driver(BaseDriver):
         """Serve the task's blobs, if it has any, until cancelled."""
         peer = self._peer
         spec = self._spec
-        if (blobs := self.plan.task.blobs()) or spec.follows:
+        blobs = self.plan.task.blobs()
+        if blobs or spec.follows:
             server = BlobServer(spec, blobs, peer.blob_pool, lambda: peer.runs.address(spec.name))
             await server.run(peer.handlers)
 

@@ -22,9 +22,9 @@ from paramserver.base import POLL_INTERVAL, Backoff, Notifier, escape_controls
 from paramserver.checkpoint import MODEL_FILE, Checkpoint, Version, open_directory, parse_location
 from paramserver.client import SCHEDULER_UNAVAILABLE
 from paramserver.config import Phase, TableRunSpec
-from paramserver.errors import Diverged, Moved, NonFinite, ParamserverError, TryAgain, UserError
+from paramserver.errors import Diverged, Moved, NonFinite, TryAgain, UserError
 from paramserver.scheduler import RunDocument
-from paramserver.scheduler.messages import DataFile, FeedStatus, LearnFile, VersionDone
+from paramserver.scheduler.messages import DataFile, FeedStatus, StartFilePass, VersionDone
 from paramserver.training.context import PeerContext
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.rollback import apply_rollback
@@ -46,7 +46,7 @@ class Rewound(Exception):
     """
 
 
-class Follower:
+class FileFollower:
     """The part of a follow run's driver that has each new file learned, and saves a version after it.
 
     Each attempt has its own follower, which is idle during the first fit.
@@ -75,9 +75,14 @@ class Follower:
     ) -> None:
         if plan.feed is None or plan.log is None:
             raise UserError(f"run {spec.name} follows files: resume it with `paramserver train`")
-        self._plan, self._feed, self._log = plan, plan.feed, plan.log
-        self._spec, self._peer, self._output = spec, peer, output
-        self._saver, self._fetch_payloads = saver, fetch_payloads
+        self._plan = plan
+        self._feed = plan.feed
+        self._log = plan.log
+        self._spec = spec
+        self._peer = peer
+        self._output = output
+        self._saver = saver
+        self._fetch_payloads = fetch_payloads
         start = plan.resume.checkpoint if plan.resume is not None else None
         self.newest = start if start is not None and start.version is not None else None
         self.committing = asyncio.Lock()
@@ -85,7 +90,10 @@ class Follower:
         self._state: RunDocument | None = None
         self._changes = Notifier()
         self._file: NewFile | None = None
+        self._passes = 0
         self._quarantined: tuple[int, str | None] = 0, None
+        self._warnings: dict[str, str] = {}
+        self._skipped_rows = 0
         self._reported: FeedStatus | None = None
         self._call: asyncio.Future[Any] | None = None
 
@@ -109,7 +117,7 @@ class Follower:
             Rewound: The run was rolled back, or a file has made its table overflow.
             LockLost: Another driver has taken over.
         """
-        files, score = await self._wait_until_learned(0)
+        score = await self._wait_for_pass()
         if self.newest is None:
             await self._commit(
                 Version(position=self._feed.start, examples=self._spec.examples, score=score)
@@ -119,18 +127,33 @@ class Follower:
             await self._blocking(self._saver.delete_leftovers)
         while True:
             file = self._file = await self._wait_for_file()
-            data = DataFile(escape_controls(file.name), file.fingerprint, file.examples)
-            await self._send(LearnFile(self._spec.name, self._spec.attempt, files, data))
-            files, score = await self._wait_until_learned(files + 1)
-            score |= await self._score(file)
-            version = Version(
-                file=file.name, position=file.position, examples=file.examples, score=score
-            )
-            try:
-                await self._commit(version)
-            except NonFinite as error:
-                await self._quarantine(file, str(error))
+            await self._learn(file)
             self._file = None
+
+    async def _learn(self, file: NewFile) -> None:
+        """Score a file. Unless the feed then holds it back, train on it and commit a version."""
+        score = await self._pass_over(file, trains=False)
+        payloads = await self._retry(partial(self._fetch_payloads, file.examples))
+        details = await self._retry(partial(self._blocking, self._feed.judge, file, payloads))
+        if details is None:
+            return
+        score |= {name: float(value) for name, value in details.items() if math.isfinite(value)}
+        await self._pass_over(file, trains=True)
+        version = Version(
+            file=file.name, position=file.position, examples=file.examples, score=score
+        )
+        try:
+            await self._commit(version)
+        except NonFinite as error:
+            await self._quarantine(file, str(error))
+
+    async def _pass_over(self, file: NewFile, *, trains: bool) -> dict[str, float]:
+        data = DataFile(escape_controls(file.name), file.fingerprint, file.examples)
+        await self._send(
+            StartFilePass(self._spec.name, self._spec.attempt, self._passes, data, trains)
+        )
+        self._passes += 1
+        return await self._wait_for_pass()
 
     async def settle(self) -> None:
         """Wait for any blocking call that is still running on a thread after `run` was cancelled.
@@ -145,19 +168,20 @@ class Follower:
         if self._plan.upload is not None:  # the old result there would make the run seem stopped
             await self._retry(partial(self._blocking, self._plan.upload))
         _, head = await self._retry(partial(self._blocking, self._log.take_over))
-        last, own = head and head.version, start.version
+        last = head.version if head is not None else None
+        own = start.version
         if last and own and last.restored_from and last.number > own.number and not start.is_named:
             raise TryAgain(
                 f"run {self._spec.name} was rolled back while it started: resume it again"
             )
 
-    async def _wait_until_learned(self, files: int) -> tuple[int, dict[str, float]]:
-        """Wait until the run holds after at least ``files`` files; return the count and the score."""
+    async def _wait_for_pass(self) -> dict[str, float]:
+        """Wait for the end of the first fit and of all requested passes; return the last score."""
         while True:  # the driver cancels this wait if the run ends or is unreachable
             state = self._state
             follow = state["follow"] if state and state["phase"] == Phase.WAIT.value else None
-            if state and follow and follow["files"] >= files:
-                return follow["files"], dict(state["test_metrics"])
+            if state and follow and follow["passes"] >= self._passes:
+                return dict(state["test_metrics"])
             await self._changes.until(partial(self._differs_from, state), self._spec.timeout)
 
     def _differs_from(self, state: RunDocument | None) -> bool:
@@ -187,22 +211,15 @@ class Follower:
             raise Rewound
         file = await self._blocking(self._feed.next_file, self.newest.version.position)
         self._quarantined = await self._blocking(self._feed.quarantined)
+        warnings = await self._blocking(self._feed.warnings)
+        self._warnings = {kind: escape_controls(text) for kind, text in warnings.items()}
+        self._skipped_rows = await self._blocking(self._feed.skipped_rows)
         return file
 
     def _delete_model(self, _: Checkpoint) -> None:
-        """Delete the model file of an earlier stop, because it may have learned what is undone."""
+        """Delete the run's model file, because it may have learned the files that a rollback undoes."""
         run = parse_location(self._plan.url) if self._plan.url else self._output
         open_directory(run).delete([MODEL_FILE])
-
-    async def _score(self, file: NewFile) -> dict[str, float]:
-        """Return the feed's detailed metrics of a file; a failure only logs a warning."""
-        payloads = await self._retry(partial(self._fetch_payloads, file.examples))
-        try:
-            score = await self._blocking(self._feed.score, file, payloads)
-        except (ParamserverError, ArithmeticError) as error:
-            log.warning("could not compute the detailed score of %s: %s", file.name, error)
-            return {}
-        return {name: float(value) for name, value in score.items() if math.isfinite(value)}
 
     async def _commit(self, version: Version) -> None:
         async def commit() -> None:
@@ -222,7 +239,8 @@ class Follower:
         A follow run outlasts an outage of its files or its output, and loses nothing by waiting. If the
         cluster is what fails, the driver cancels this call after ``recovery_timeout``.
         """
-        backoff, failures = Backoff(POLL_INTERVAL, self._spec.timeout), 0
+        backoff = Backoff(POLL_INTERVAL, self._spec.timeout)
+        failures = 0
         while True:
             try:
                 return await work()
@@ -237,19 +255,31 @@ class Follower:
     async def _report(self, error: str | None = None) -> None:
         """Tell the scheduler the newest version and the feed's problems, if they have changed."""
         done = None
-        if self.newest is not None and (version := self.newest.version) is not None:
-            name, path = version.file and escape_controls(version.file), self.newest.directory
+        if self.newest is not None and self.newest.version is not None:
+            version = self.newest.version
+            name = None if version.file is None else escape_controls(version.file)
+            path = self.newest.directory
             done = VersionDone(
                 version.number, name, version.score, version.restored_from, str(path.absolute())
             )
-        status = FeedStatus(self._spec.name, self._spec.attempt, done, *self._quarantined, error)
+        status = FeedStatus(
+            self._spec.name,
+            self._spec.attempt,
+            done,
+            *self._quarantined,
+            error,
+            self._warnings,
+            self._skipped_rows,
+        )
         if status != self._reported:
             await self._send(status)
             self._reported = status
 
-    async def _send(self, message: LearnFile | FeedStatus) -> None:
+    async def _send(self, message: StartFilePass | FeedStatus) -> None:
         """Send a request to the scheduler, through failovers. The driver bounds the wait."""
-        peer, spec, backoff = self._peer, self._spec, Backoff()
+        peer = self._peer
+        spec = self._spec
+        backoff = Backoff()
         while True:
             try:
                 await peer.pool.request(peer.runs.address(spec.name), message, timeout=spec.timeout)

@@ -41,7 +41,7 @@ class OverloadDetector:
         self._present = set(members)
 
     async def watch(self, coordinator: Coordinator) -> None:
-        """Look for both signs until cancelled."""
+        """Watch the cluster's members and this process's own pauses for overload, until cancelled."""
         clock = asyncio.get_running_loop().time
         while True:
             now = clock()

@@ -83,7 +83,8 @@ async def wait_for_turn(peer: PeerContext, spec: RunSpec, previous: RunSpec | No
         return
     if 0 < spec.tenure < previous.tenure:
         raise taken_over(spec.name)
-    coordinator, owner = peer.coordinator, previous.driver
+    coordinator = peer.coordinator
+    owner = previous.driver
     timeout = DEAD_DRIVER_SESSIONS * peer.config.cluster.session_timeout
     if owner and not await coordinator.changes.until(
         lambda: not is_member(coordinator, owner), timeout
@@ -164,7 +165,8 @@ async def withdraw(peer: PeerContext, run: str, tenure: int, attempt: int | None
     If the coordinator has lost the specification, ``tenure`` and ``attempt`` identify the driver. The
     attempt is needed only in tenure 0, which successive drivers share.
     """
-    records, view = peer.coordinator.records, peer.view
+    records = peer.coordinator.records
+    view = peer.view
     try:
         document, spec = await read_submitted(records, run)
         entry = view.map.runs.get(run)

@@ -24,7 +24,7 @@ from paramserver.checkpoint import (
 from paramserver.config import ScriptRunSpec, TableRunSpec, TableSpec
 from paramserver.errors import BadCheckpoint
 from paramserver.training.feed import Feed
-from paramserver.training.task import BaseTask, ReplicaTask, S_co, Task
+from paramserver.training.task import BaseTask, MemberTask, S_co, Task
 
 if TYPE_CHECKING:
     from paramserver.checkpoint import OptimizerState
@@ -208,9 +208,11 @@ class BasePlan(ABC, Generic[S_co]):
         ``options`` are appended and take precedence.
         """
         has_written = self.log is not None and self.log.newest is not None
-        location, overrides = ["--resume", self.url or str(output)], tuple[str, ...]()
+        location = ["--resume", self.url or str(output)]
+        overrides = tuple[str, ...]()
         if self.resume is not None and not has_written:
-            checkpoint, overrides = self.resume.checkpoint, self.resume.overrides
+            checkpoint = self.resume.checkpoint
+            overrides = self.resume.overrides
             source = run_location(checkpoint.directory)
             location = ["--resume", str(checkpoint.directory if checkpoint.is_named else source)]
             location += ["--output", str(self.url)] if self.url not in (None, str(source)) else []
@@ -291,7 +293,7 @@ class ScriptPlan(BasePlan[ScriptRunSpec]):
         script: The path and arguments of the script, as its user gave them.
     """
 
-    task: ReplicaTask
+    task: MemberTask
     script: tuple[str, ...] = ()
 
     @property

@@ -42,7 +42,8 @@ from paramserver.training.driver.directory import RunDirectory, is_locked
 from paramserver.training.result import RESULT_FILE, Result
 
 FORMAT = StoredFormat("paramserver-rollback", version=1, oldest=1)
-REQUEST_FILE, ANSWER_FILE = "rollback-request.json", "rollback-answer.json"
+REQUEST_FILE = "rollback-request.json"
+ANSWER_FILE = "rollback-answer.json"
 
 Rewind = Callable[[int, Sequence[str]], None]
 """A function that prepares a follow run to learn files again after a rollback; see
@@ -75,7 +76,7 @@ def roll_back(
     Args:
         run: The directory or URL of a follow run, which may be running or stopped.
         to: The version to return to.
-        exclude: The names of later files that must not be learned again.
+        exclude: The names of later files, or of their folders, that must not be learned again.
         rewind: Prepares the file log for learning the later files again; see `Feed.rewind`. It is
             called only if the run is stopped, because a running driver does that itself.
         export: Called only if the run is stopped, to replace its model file.
@@ -92,7 +93,8 @@ def roll_back(
     log = RunLog(open_log(run))
     directory = log.checkpoints.directory
     request = request_rollback(directory, to, exclude)
-    deadline, backoff = time.monotonic() + timeout, Backoff()
+    deadline = time.monotonic() + timeout
+    backoff = Backoff()
     while True:
         with _locked_if_stopped(run) as is_stopped:
             if is_stopped:
@@ -140,7 +142,8 @@ def read_answer(directory: Directory, request: str) -> int | None:
     pending = _read(directory, REQUEST_FILE, _Request)
     if pending is not None and pending.id == request:
         return None
-    if (answer := _read(directory, ANSWER_FILE, _Answer)) is None or answer.id != request:
+    answer = _read(directory, ANSWER_FILE, _Answer)
+    if answer is None or answer.id != request:
         return None
     if answer.version is None:
         raise UserError(answer.refusal)
@@ -235,7 +238,8 @@ def _locked_if_stopped(run: Path) -> Iterator[bool]:
 
 def _replace_outcome(run: Path, export: Export, version: Checkpoint) -> None:
     """Make the model file and the result of a stopped run those of ``version``."""
-    store, is_remote = open_directory(run, needs_links=False), isinstance(run, ObjectUrl)
+    store = open_directory(run, needs_links=False)
+    is_remote = isinstance(run, ObjectUrl)
     with tempfile.TemporaryDirectory() as scratch:
         model = (Path(scratch) if is_remote else run) / MODEL_FILE
         export(version, model)

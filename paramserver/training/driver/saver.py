@@ -137,7 +137,9 @@ class RunSaver(ABC):
         """
         tries = 0
         while True:
-            tries, revision, transfers = tries + 1, self._peer.view.map.revision, self._transfers
+            tries = tries + 1
+            revision = self._peer.view.map.revision
+            transfers = self._transfers
             try:
                 return (await self._save(self._log, final=False)).directory, None
             except LockLost:
@@ -211,10 +213,13 @@ class RunSaver(ABC):
             TryAgain: The peers stayed unreachable for ``timeout()`` seconds.
             StorageFailed: A directory cannot be written.
         """
-        started, first, warned = self._loop.time(), self._transfers, False
+        started = self._loop.time()
+        first = self._transfers
+        warned = False
         clock = PauseAwareClock(started, 2 * self._spec.timeout)
         while True:
-            before, revision = self._transfers, self._peer.view.map.revision
+            before = self._transfers
+            revision = self._peer.view.map.revision
             try:
                 return await save()
             except _TRANSIENT as error:

@@ -46,7 +46,8 @@ class ScriptSaver(RunSaver):
 
     def maybe_checkpoint(self, number: int, *, requested: bool, group: asyncio.TaskGroup) -> None:
         """Ask the scheduler for checkpoint ``number`` if it is due and nobody has asked yet."""
-        self._number, now = number, self._loop.time()
+        self._number = number
+        now = self._loop.time()
         if not requested and now - self._saved_at >= self._plan.checkpoint_interval:
             self._saved_at = now
             group.create_task(self._request_checkpoint())
@@ -63,7 +64,8 @@ class ScriptSaver(RunSaver):
         """
 
         async def fetch() -> RunDocument:
-            request, seconds = AwaitDirective(self._spec.name, -1), self._spec.timeout
+            request = AwaitDirective(self._spec.name, -1)
+            seconds = self._spec.timeout
             reply = await self._peer.pool.request(self._scheduler(), request, timeout=seconds)
             return {**reply.state, "phase": Phase.FINISHED.value, "status": status, "error": None}
 
@@ -71,7 +73,8 @@ class ScriptSaver(RunSaver):
 
     async def commit(self, file: Path, step: int, ending: RunDocument | None) -> None:
         """Commit a state as the next checkpoint; see `ScriptDriver.commit_state`."""
-        self._state, self._committed = (file, step), None
+        self._state = (file, step)
+        self._committed = None
         await self._save_and_report(self._number)
         self.ending = ending if self._committed is not None else None
 

@@ -81,7 +81,7 @@ class TableSaver(RunSaver):
         self._uploaded_at = -math.inf
 
     async def unblock(self, directive: Directive) -> None:
-        """Also load a warm start's weights, and save the best model; see `RunSaver.unblock`."""
+        """Do what training waits for: load a checkpoint or a warm start, or save the best model."""
         if self._weights is not None and directive.initializing:
             await self._checkpointer.warm_start(self._weights, self._plan.rows, self._plan.state)
             self._weights = None
@@ -197,14 +197,16 @@ class TableSaver(RunSaver):
                 folder.rmdir()
 
     async def _check_divergence(self, checkpoint: Checkpoint) -> None:
-        task, table = self._plan.task, self._spec.table
+        task = self._plan.task
+        table = self._spec.table
         if table.size > MAX_PROBED_PARAMETERS:
             return
         with self._checkpointer.new_export() as export:
             await self._checkpointer.export_checkpoint(checkpoint, export, rows=False)
             weights = export.weights()
         if table.rows and isinstance(task, SparseTask):
-            rows, call = RowFetcher(table, self._client), RowCall(None, training=False)
+            rows = RowFetcher(table, self._client)
+            call = RowCall(None, training=False)
             probe = partial(task.has_diverged_with_rows, weights, rows)
             has_diverged = await rows.serve(call, probe, None)
         else:
@@ -276,7 +278,8 @@ class TableSaver(RunSaver):
 
     async def _report_download(self, pass_id: int) -> None:
         """Ask the scheduler to keep training paused for as long as a slow download progresses."""
-        pool, message = self._peer.pool, BestModelSaved(self._spec.name, pass_id, in_progress=True)
+        pool = self._peer.pool
+        message = BestModelSaved(self._spec.name, pass_id, in_progress=True)
         # Rows take long enough for a failover to interrupt them, and for their file to sync slowly.
         patience = self._spec.recovery_timeout if self._spec.table.rows else 0.0
         progressed = self._loop.time()
@@ -327,7 +330,7 @@ class TableSaver(RunSaver):
             result.describe_version(resume.checkpoint)
 
     async def save_fallback(self, result: Result) -> str | None:
-        """Prefer the best model, if there is one; see `RunSaver.save_fallback`."""
+        """Give a run that has diverged its best model, or else that of its last checkpoint."""
         best = self._output / BEST_FILE
         model = self._output / MODEL_FILE
         if (validation := best_model.read_validation(best)) is not None:

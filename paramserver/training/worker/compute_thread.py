@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class Examples(NamedTuple):
+class SparseExamples(NamedTuple):
     """Identifies the examples of one call of a `SparseCompute`, and the rows to read for them.
 
     Attributes:
@@ -77,7 +77,7 @@ def with_valid_weight(result: StepResult, what: str) -> StepResult:
 
 
 def _measured(result: StepResult, update: Floats) -> StepResult:
-    """Return ``result`` with the norm of ``update``, and as not finite if that has NaN or infinity."""
+    """Return a copy of ``result`` whose ``norm`` and ``finite`` describe the array ``update``."""
     norm = euclidean_norm(update)
     return replace(result, finite=not math.isnan(norm), norm=norm)
 
@@ -124,7 +124,7 @@ class ComputeThread:
         """The `Window.data` that `use_data` was last asked for."""
         self._has_data = True
         self._has_reader = False
-        self._ahead: tuple[Examples, asyncio.Future[RowCall]] | None = None
+        self._ahead: tuple[SparseExamples, asyncio.Future[RowCall]] | None = None
 
     def run(self, function: Callable[..., T], *arguments: object) -> Awaitable[T]:
         """Run blocking numerical work on the compute thread."""
@@ -138,11 +138,13 @@ class ComputeThread:
         """Switch the `Compute` of a follow run to a file, unless it has that file already."""
         if not self.has_data(data):
             self.drop_ahead()
-            self.data, self._has_data = data, False  # the call may fail, or be cancelled
+            # the call may fail, or be cancelled
+            self.data = data
+            self._has_data = False
             await self.run(cast(FollowCompute, self.compute).use_data, data)
             self._has_data = True
 
-    async def pull_rows(self, examples: Examples) -> RowCall | None:
+    async def pull_rows(self, examples: SparseExamples) -> RowCall | None:
         """Pull the rows that examples are known to need, for `train` or `evaluate`.
 
         Returns:
@@ -154,7 +156,8 @@ class ComputeThread:
         if self._rows is None:
             return None
         if self._ahead is not None and self._ahead[0] == examples:
-            (_, planning), self._ahead = self._ahead, None
+            _, planning = self._ahead
+            self._ahead = None
             call = await planning
         else:
             self.drop_ahead()
@@ -162,7 +165,7 @@ class ComputeThread:
         await self._rows.prefetch(call)
         return call
 
-    def plan_ahead(self, examples: Examples) -> None:
+    def plan_ahead(self, examples: SparseExamples) -> None:
         """Start to read the row ids of the examples that will probably be passed to `pull_rows` next.
 
         The rows themselves are not pulled before that call, so a wrong guess does not affect any
@@ -175,15 +178,17 @@ class ComputeThread:
     def drop_ahead(self) -> None:
         """Cancel the reading of row ids that `plan_ahead` started, and ignore any error from it."""
         if self._ahead is not None:
-            (_, planning), self._ahead = self._ahead, None
+            _, planning = self._ahead
+            self._ahead = None
             if not planning.cancel() and not planning.cancelled():
                 planning.exception()
 
-    def _plan(self, examples: Examples) -> RowCall:
+    def _plan(self, examples: SparseExamples) -> RowCall:
         """Ask the `Compute` for the row ids of some examples, and sort them, on the compute thread."""
         assert self._rows is not None
         split, epoch, span, step, info = examples
-        call, compute = RowCall(step, training=split == "train"), cast(SparseCompute, self.compute)
+        call = RowCall(step, training=split == "train")
+        compute = cast(SparseCompute, self.compute)
         if not self._has_reader:
             compute.use_rows(self._rows)
             self._has_reader = True
@@ -303,7 +308,10 @@ class ComputeThread:
         return self._checked(result)
 
     def _checked(self, result: StepResult, info: MicrobatchInfo = FULL_BATCH) -> StepResult:
-        """Return a training result with a valid weight, or raise `UserError` if the run takes none."""
+        """Validate the loss weight of a training result, if it has one, and return the result.
+
+        The method raises `UserError` if the weight is invalid, or if the run does not support weights.
+        """
         spec = self._spec
         if result.weight is None or not result.finite:
             return result

@@ -48,7 +48,7 @@ from paramserver.config import MAX_STEPS_PER_CALL
 from paramserver.errors import NonFinite
 from paramserver.scheduler import MAX_RESERVED
 from paramserver.scheduler.messages import RangeDone, SyncProgress, SyncState, TrainRange
-from paramserver.shard import Encoded
+from paramserver.shard import EncodedGradient
 from paramserver.shard.messages import RoundRules
 from paramserver.training.task import StepResult
 from paramserver.training.worker.trainer import Trainer
@@ -150,7 +150,8 @@ class DilocoTrainer(Trainer):
         assert self.spec.diloco is not None
         self._settings = self.spec.diloco
         self._now = asyncio.get_running_loop().time
-        self._local, self._trained = aligned(self.spec.table.size), aligned(self.spec.table.size)
+        self._local = aligned(self.spec.table.size)
+        self._trained = aligned(self.spec.table.size)
         self._pushed = aligned(
             self.spec.table.size
         )  # the local weights at each fragment's last push
@@ -175,7 +176,8 @@ class DilocoTrainer(Trainer):
             ParamserverError: A pull, push or report failed; unsynchronized examples are trained again.
         """
         self.stopwatch.start()
-        bounds, count = self.spec.table.bounds, self.spec.table.slices
+        bounds = self.spec.table.bounds
+        count = self.spec.table.slices
         spans = Span(0, count).split(min(self._settings.fragments, count))
         fragments = [
             Fragment(range(s.start, s.stop), slice(bounds[s.start], bounds[s.stop])) for s in spans
@@ -217,7 +219,8 @@ class DilocoTrainer(Trainer):
             due = max(own_due, session.state.due)
             # A worker that is behind pushes every fragment that the others are waiting for.
             for sync in range(max(session.sync, due - len(session.fragments)) + 1, due + 1):
-                session.sync, session.steps = sync, 0
+                session.sync = sync
+                session.steps = 0
                 self._report_now.set()
                 await self._synchronize(session, sync, group)
                 if not self._settings.overlap:
@@ -233,7 +236,8 @@ class DilocoTrainer(Trainer):
         """
         work = session.ranges[0]
         count = max(min(most, MAX_STEPS_PER_CALL, int(CALL_SECONDS / self._step_seconds)), 1)
-        size, stop = work.batch_size, min(work.start + count * work.batch_size, work.stop)
+        size = work.batch_size
+        stop = min(work.start + count * work.batch_size, work.stop)
         batches = [Span(at, min(at + size, stop)) for at in range(work.start, stop, size)]
         started = self._now()
         # Schedules count the minibatches of all workers, so a recipe means the same on any cluster.
@@ -269,7 +273,8 @@ class DilocoTrainer(Trainer):
         """Start a fragment's exchange with the shards, once its previous one has ended."""
         fragment = session.fragment(sync)
         await self._wait_for(session, fragment)
-        examples, fragment.sent = session.trained - fragment.sent, session.trained
+        examples = session.trained - fragment.sent
+        fragment.sent = session.trained
         if examples:
             fragment.in_flight = True
             with self.stopwatch.measure("network"):
@@ -278,7 +283,7 @@ class DilocoTrainer(Trainer):
             session.pushed = max(session.pushed, sync)  # only now, because the thread may hang
             self._report_now.set()
 
-    def _change_of(self, fragment: Fragment, shared: Floats) -> Floats | Encoded:
+    def _change_of(self, fragment: Fragment, shared: Floats) -> Floats | EncodedGradient:
         """Return the fragment's outer gradient, which is the shared weights minus the local ones.
 
         The difference overwrites ``shared``, which is not needed again until the next pull refills it.
@@ -293,21 +298,29 @@ class DilocoTrainer(Trainer):
         return self.table.encode(shared, fragment.slices)
 
     def _split(self, span: slice) -> tuple[slice, slice]:
-        """Return the trainable weights of a span, and its non-trainable state."""
+        """Split a range of the table into its trainable weights and its non-trainable state."""
         middle = min(max(self.spec.table.size - self.spec.table.state, span.start), span.stop)
         return slice(span.start, middle), slice(middle, span.stop)
 
     async def _exchange(
-        self, session: _Session, sync: int, change: Floats | Encoded, examples: int, *, last: bool
+        self,
+        session: _Session,
+        sync: int,
+        change: Floats | EncodedGradient,
+        examples: int,
+        *,
+        last: bool,
     ) -> None:
         fragment = session.fragment(sync)
 
         def rules() -> RoundRules:
             assert session.state is not None
             workers = max(session.state.workers, 1)
-            quorum, grace = math.ceil(self._settings.quorum * workers), self._settings.grace
+            quorum = math.ceil(self._settings.quorum * workers)
+            grace = self._settings.grace
             if self._leaving:  # the others may not push this fragment before it has to be gone
-                quorum, grace = 1, min(grace, ASSIGNMENT_SECONDS)
+                quorum = 1
+                grace = min(grace, ASSIGNMENT_SECONDS)
             elif last:  # the others need up to two assignments to get to their last push
                 grace += 4 * ASSIGNMENT_SECONDS
             awaited = max(workers - session.state.stalled, quorum)
@@ -331,7 +344,8 @@ class DilocoTrainer(Trainer):
         if not last:
             session.closed = max(session.closed, sync)
             await self._pull(session, fragment.slices)
-        fragment.arrived, fragment.in_flight = not last, not last
+        fragment.arrived = not last
+        fragment.in_flight = not last
         self._changes.notify()
 
     async def _pull(self, session: _Session, slices: range) -> None:
@@ -354,7 +368,8 @@ class DilocoTrainer(Trainer):
             self._local[span] -= self._pushed[span]
             self._local[span] += session.shared.weights[span]
             # State stays between two valid values, so that a variance cannot become negative.
-            own, mean = self._local[state], session.shared.weights[state]
+            own = self._local[state]
+            mean = session.shared.weights[state]
             limits = np.minimum(own, mean), np.maximum(own, mean)
             np.clip(own - self._pushed[state] + mean, *limits, out=own)
 
@@ -430,7 +445,8 @@ class DilocoTrainer(Trainer):
                 continue
             assert isinstance(reply, SyncState)
             for assignment, epoch, start, stop in reply.assignments:
-                size, rate = reply.batch_size, reply.learning_rate
+                size = reply.batch_size
+                rate = reply.learning_rate
                 session.ranges.append(TrainRange(assignment, epoch, start, stop, size, 0, rate))
                 session.known = assignment
             session.state = reply

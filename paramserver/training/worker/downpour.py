@@ -50,11 +50,14 @@ class Downpour:
             if not self._steps_until_pull or prefetcher.iteration != self._pulls:
                 self._pulls += 1
                 await prefetcher.next(self._pulls)
-                self._steps_until_pull, self._pushes_since_pull = self.pull_every, 0
-            now, batches = batches[: self._steps_until_pull], batches[self._steps_until_pull :]
+                self._steps_until_pull = self.pull_every
+                self._pushes_since_pull = 0
+            now = batches[: self._steps_until_pull]
+            batches = batches[self._steps_until_pull :]
             self._steps_until_pull -= len(now)
             update = int(prefetcher.front.versions.min()) + self._pushes_since_pull
-            weights, add = prefetcher.weights(), result is not None
+            weights = prefetcher.weights()
+            add = result is not None
             found = await self.train_locally(weights, epoch, now, update, out, fixed_rate, add)
             result = found if result is None else result + found
         assert result is not None

@@ -32,7 +32,7 @@ from paramserver.shard import Shard
 from paramserver.training.blobs.client import BlobClient
 from paramserver.training.task import Compute, DeviceCompute
 from paramserver.training.worker.bsp.trainer import BspTrainer
-from paramserver.training.worker.compute_thread import ComputeThread, Examples
+from paramserver.training.worker.compute_thread import ComputeThread, SparseExamples
 from paramserver.training.worker.diloco import DilocoTrainer
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.ranges import RangeTrainer
@@ -68,7 +68,10 @@ class RunWorker:
     shard: Shard | None
 
     def __post_init__(self) -> None:
-        spec, reporter, table, compute = self.spec, self.reporter, self.table, self.compute
+        spec = self.spec
+        reporter = self.reporter
+        table = self.table
+        compute = self.compute
         self._thread = ComputeThread(spec, compute, self.executor, reporter, table)
         wait_for_permit = self._wait_for_permit if spec.table.consistency == "ssp" else None
         self._stopwatch = Stopwatch(
@@ -114,7 +117,8 @@ class RunWorker:
             TryAgain: The scheduler was unreachable for ``recovery_timeout`` seconds.
             ParamserverError: A request failed permanently; the scheduler has been told.
         """
-        backoff, last_error = Backoff(), ""
+        backoff = Backoff()
+        last_error = ""
         while True:
             try:
                 return await self._work()
@@ -133,7 +137,8 @@ class RunWorker:
                         f"run {self.spec.name} was unreachable for "
                         f"{self.spec.recovery_timeout:g} s: {error}"
                     ) from error
-                await asyncio.sleep(delay := backoff.next())
+                delay = backoff.next()
+                await asyncio.sleep(delay)
                 if self.reporter.seconds_since_reply < 2 * delay:
                     backoff.reset()
                 self._prefetcher.invalidate()
@@ -221,9 +226,10 @@ class RunWorker:
         elif self._eval_pass != work.pass_id:
             await self._prefetcher.pull_latest()
         self._eval_pass = work.pass_id
-        span, split = Span(work.start, work.stop), cast(Split, work.split)
+        span = Span(work.start, work.stop)
+        split = cast(Split, work.split)
         try:
-            rows = await self._thread.pull_rows(Examples(split, 0, span, work.step))
+            rows = await self._thread.pull_rows(SparseExamples(split, 0, span, work.step))
             result = await self._thread.evaluate(self._prefetcher.weights(), span, split, rows)
         except StepPassed:
             return

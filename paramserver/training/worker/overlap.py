@@ -54,12 +54,15 @@ class Overlap:
     """
 
     def __init__(self, table: WorkerTable, *, has_weights: bool) -> None:
-        self._table, self._bounds = table, table.router.entry.spec.bounds
-        self._loop, self._now = asyncio.get_running_loop(), precise_clock()
+        self._table = table
+        self._bounds = table.router.entry.spec.bounds
+        self._loop = asyncio.get_running_loop()
+        self._now = precise_clock()
         self._arrivals = [
             Future[None]() for _ in range(0 if has_weights else len(self._bounds) - 1)
         ]
-        self._started, self._waited = self._now(), 0.0
+        self._started = self._now()
+        self._waited = 0.0
         self._blocked_since: float | None = None
         self._unfinished = np.diff(self._bounds).tolist()  # elements of the gradient, by slice
         self._finished = asyncio.PriorityQueue[int]()
@@ -81,14 +84,18 @@ class Overlap:
                 arrival.set_result(None)
 
     def wait_for_weights(self, start: int, stop: int) -> None:
-        """Block until the weights have arrived, which the push that receives them bounds in time."""
+        """Block until the weights ``[start, stop)`` have arrived.
+
+        The wait needs no timeout, because the push that receives the weights has one.
+        """
         if self._arrivals:
             for index in self._slices(start, stop):
                 if not self._arrivals[index].done():
                     self._blocked_since = self._blocked_since or self._now()
                     self._block(self._arrivals[index])
         if (since := self._blocked_since) is not None:
-            self._blocked_since, self._waited = None, self._waited + self._now() - since
+            self._blocked_since = None
+            self._waited = self._waited + self._now() - since
 
     def _block(self, arrival: Future[None]) -> None:
         arrival.result()

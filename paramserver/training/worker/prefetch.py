@@ -113,7 +113,8 @@ class WeightPrefetcher:
         if self._prefetched != iteration:
             self.stop()
             await self._fetch(iteration)
-        self._task, self._prefetched = None, NO_WEIGHTS
+        self._task = None
+        self._prefetched = NO_WEIGHTS
         self.swap(iteration)
 
     async def pull_latest(self, *, exact: bool = True) -> None:

@@ -22,9 +22,9 @@ from paramserver.client import PushResult
 from paramserver.config import Rows
 from paramserver.errors import DeadlineExceeded, NonFinite
 from paramserver.scheduler.messages import Ack, RangeDone, TrainRange
-from paramserver.shard import Encoded
+from paramserver.shard import EncodedGradient
 from paramserver.training.task import StepResult
-from paramserver.training.worker.compute_thread import Examples
+from paramserver.training.worker.compute_thread import SparseExamples
 from paramserver.training.worker.downpour import Downpour
 from paramserver.training.worker.trainer import Trainer
 
@@ -40,7 +40,7 @@ class Minibatch(NamedTuple):
     step: int
 
 
-class Update(NamedTuple):
+class PreparedPush(NamedTuple):
     """A push that is ready to be sent.
 
     ``values`` is the dense update, float32 [size] or compressed, and ``rows`` has the gradients of the
@@ -48,7 +48,7 @@ class Update(NamedTuple):
     """
 
     result: StepResult
-    values: Floats | Encoded
+    values: Floats | EncodedGradient
     versions: list[int]
     rows: Rows = ()
 
@@ -142,12 +142,13 @@ class RangeTrainer(Trainer):
             queue.extend(minibatches(reply, current.step + 1))
         return not (isinstance(reply, Ack) and reply.revoked)
 
-    async def _compute(self, minibatch: Minibatch, group: asyncio.TaskGroup) -> Update:
+    async def _compute(self, minibatch: Minibatch, group: asyncio.TaskGroup) -> PreparedPush:
         """Wait for the weights that a minibatch needs, and compute the update to push for it.
 
         The update is written to a buffer that no push in flight is reading.
         """
-        (work, span, step), prefetcher = minibatch, self.prefetcher
+        work, span, step = minibatch
+        prefetcher = self.prefetcher
         index = step % 2 if self._overlaps else 0
         if index not in self._buffers:
             self._buffers[index] = aligned(self.spec.table.size)
@@ -165,26 +166,30 @@ class RangeTrainer(Trainer):
             call = None
             if self.spec.table.rows:
                 with self.stopwatch.measure("network"):
-                    call = await self.thread.pull_rows(Examples("train", work.epoch, span, None))
-            weights, rate = prefetcher.weights(), work.learning_rate
+                    call = await self.thread.pull_rows(
+                        SparseExamples("train", work.epoch, span, None)
+                    )
+            weights = prefetcher.weights()
+            rate = work.learning_rate
             with self.stopwatch.measure("compute"):
                 result, rows = await self.thread.train(
                     weights, work.epoch, span, batches, updates, out, rate, call=call
                 )
         result = await self.thread.verified(result, out)
-        values: Floats | Encoded = out
+        values: Floats | EncodedGradient = out
         if self.spec.table.compression is not None and result.finite:
             with self.stopwatch.measure("network"):
                 values = await self.thread.run(self.table.encode, out)
-        return Update(result, values, prefetcher.front.versions.tolist(), rows)
+        return PreparedPush(result, values, prefetcher.front.versions.tolist(), rows)
 
     async def _train_locally(self, *arguments: Any) -> StepResult:
         with self.stopwatch.measure("compute"):
             return await self.thread.train_locally(*arguments)
 
-    async def _push(self, minibatch: Minibatch, update: Update) -> bool:
+    async def _push(self, minibatch: Minibatch, update: PreparedPush) -> bool:
         """Push an update and add it to the pending report; return False if it was refused."""
-        reporter, span = self.reporter, minibatch.span
+        reporter = self.reporter
+        span = minibatch.span
         self._pushing = True
         try:
             with self.stopwatch.measure("network"):
@@ -206,7 +211,9 @@ class RangeTrainer(Trainer):
         )
         return True
 
-    async def _send(self, update: Update, examples: int, fixed_rate: float | None) -> PushResult:
+    async def _send(
+        self, update: PreparedPush, examples: int, fixed_rate: float | None
+    ) -> PushResult:
         """Send a push, retrying for ``recovery_timeout`` seconds.
 
         Giving up while the update is still replicating over a slow link would train its examples

@@ -27,11 +27,11 @@ from paramserver.scheduler.messages import (
     Ack,
     Heartbeat,
     Leave,
+    MemberProgress,
     MicrobatchDone,
     PushCounts,
     RangeDone,
     RangeEvaluated,
-    ReplicaProgress,
     Report,
     RequestPull,
     Speed,
@@ -76,7 +76,7 @@ class PendingReport:
     fatal_cause: str | None = None
     sync: SyncProgress | None = None
     full_shard: str | None = None
-    replica: ReplicaProgress | None = None
+    member: MemberProgress | None = None
 
     def record_fatal_error(self, error: Exception) -> None:
         """Record for the next report that ``error`` keeps this worker from working on the run."""
@@ -178,7 +178,8 @@ class Reporter:
             Evicted: This incarnation was evicted.
             ParamserverError: The scheduler rejected the report.
         """
-        results, self.pending = vars(self.pending), PendingReport()
+        results = vars(self.pending)
+        self.pending = PendingReport()
         body = results.pop("measured")
         self._reports += 1
         report = Report(
@@ -243,10 +244,12 @@ class Reporter:
                 downloads make progress. Other traffic of its peer would hide a hung device.
         """
         delay = interval = self.spec.heartbeat_interval
-        progress, warned = transferred(), False
+        progress = transferred()
+        warned = False
         while True:
             await asyncio.sleep(delay)
-            transferring, progress = transferred() > progress, transferred()
+            transferring = transferred() > progress
+            progress = transferred()
             try:
                 await self._request(
                     Heartbeat(self.spec.name, *self.me, self.activity, transferring)

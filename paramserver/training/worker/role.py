@@ -58,7 +58,8 @@ class _Participation:
 
         The first join uses the peer's own identity. Each later join uses a new incarnation.
         """
-        again, self.joined = self.joined, True
+        again = self.joined
+        self.joined = True
         return new_identity(peer.name) if again else peer
 
 
@@ -178,7 +179,8 @@ class WorkerRole:
         The record names the task or run that the worker is limited to, and the runs that it has
         declined.
         """
-        members, (task, run) = peer.coordinator.members, self.scope
+        members = peer.coordinator.members
+        task, run = self.scope
         if members.own_info is None:
             return
         declined = tuple(key for key, past in self._history.items() if past.declined)
@@ -242,10 +244,12 @@ class WorkerRole:
         async def announce() -> None:
             with contextlib.suppress(ParamserverError):  # joining that run deals with its errors
                 run = self._allotted(peer)
-                if run is not None and (following := await peer.runs.spec(run)) is not None:
-                    reporter = self._reporter(peer.me, peer, following, "")
-                    reporter.activity = f"finishing a step of run {spec.name}"
-                    await reporter.send_heartbeats()
+                if run is not None:
+                    following = await peer.runs.spec(run)
+                    if following is not None:
+                        reporter = self._reporter(peer.me, peer, following, "")
+                        reporter.activity = f"finishing a step of run {spec.name}"
+                        await reporter.send_heartbeats()
 
         def has_ended() -> bool:
             return not peer.view.map.has_run(spec.name, spec.attempt)
@@ -347,7 +351,8 @@ class WorkerRole:
 
     def _reporter(self, me: PeerId, peer: PeerContext, spec: RunSpec, fingerprint: str) -> Reporter:
         address = partial(peer.runs.address, spec.name)
-        kind, host = self._backend.kind, peer.address.rpartition(":")[0]
+        kind = self._backend.kind
+        host = peer.address.rpartition(":")[0]
         return Reporter(spec, me, self.device, kind, fingerprint, peer.pool, address, host)
 
     async def _train(self, worker: RunWorker) -> str:

@@ -26,7 +26,9 @@ class ShadowClient:
     """
 
     def __init__(self, codec: SliceCodec, runner: CodecRunner, worker: str) -> None:
-        self._codec, self._runner, self._worker = codec, runner, worker
+        self._codec = codec
+        self._runner = runner
+        self._worker = worker
         self._shadows: dict[int, Floats] = {}
         self._decoding = asyncio.Lock()  # or many replies would occupy all of the loop's threads
         self._names = [NO_SHADOW] * len(codec.sizes)
@@ -46,7 +48,8 @@ class ShadowClient:
 
     async def _pull(self, call: GroupCall, message: Pull, out: Floats) -> PullReply:
         group = call.group
-        bounds, names = self._codec.bounds, [self._names[index] for index in group.indices]
+        bounds = self._codec.bounds
+        names = [self._names[index] for index in group.indices]
         sizes = [
             4 * (bounds[index + 1] - bounds[index])
             if name == NO_SHADOW
@@ -84,7 +87,8 @@ class ShadowClient:
                     shadow = await self._advanced(index, payload)
                 else:
                     raise ShadowLost("another pull has replaced the shadow")
-                self._names[index], self._shadows[index] = new[at], shadow
+                self._names[index] = new[at]
+                self._shadows[index] = shadow
                 out[slice(*self._codec.bounds[index : index + 2])] = shadow
                 await asyncio.sleep(0)
 

@@ -7,18 +7,19 @@ from statistics import median_low
 
 from paramserver.scheduler.messages import Speed
 
-MIN_SAMPLES, MAX_SAMPLES, SAMPLE_SECONDS = 3, 31, 2.0
-"""An estimate uses the samples of the last `SAMPLE_SECONDS`, but at least `MIN_SAMPLES` of them.
-
-It never uses more than `MAX_SAMPLES`.
-"""
-MIN_WARMUP_SECONDS, MAX_WARMUP_SECONDS = 0.25, 1.0
-"""How long a worker must compute before its estimate is warm, which means reliable.
-
-The minimum applies once there are `MIN_SAMPLES` samples, and the maximum while there are fewer.
+MIN_SAMPLES = 3
+"""The number of samples that an estimate keeps, however old they are."""
+MAX_SAMPLES = 31
+"""The most samples that an estimate uses."""
+SAMPLE_SECONDS = 2.0
+"""The age in seconds at which a sample is dropped, as long as `MIN_SAMPLES` remain."""
+MIN_WARMUP_SECONDS = 0.25
+"""The seconds for which a worker must compute before its estimate is warm, which means reliable.
 
 The first microbatches of a process take several times as long, for page faults and cold caches.
 """
+MAX_WARMUP_SECONDS = 1.0
+"""The seconds after which an estimate is warm even with fewer than `MIN_SAMPLES` samples."""
 
 
 class _Samples:
@@ -61,10 +62,16 @@ class SpeedMeter:
         self.reset()
 
     def reset(self) -> None:
-        """Forget the measurements, except those of updates, which a calibration cannot repeat."""
-        self._example, self._transfer, self._step = _Samples(), _Samples(), _Samples()
+        """Forget the measurements before a calibration.
+
+        The time of the shard's updates is kept, because a calibration cannot measure it again.
+        """
+        self._example = _Samples()
+        self._transfer = _Samples()
+        self._step = _Samples()
         self._changed = self.is_warm = self._is_remote = False
-        self._samples, self._first_start = 0, 0.0
+        self._samples = 0
+        self._first_start = 0.0
         self._computing: tuple[float, int, int] | None = None
 
     def start_microbatch(self, examples: int, following: int, now: float) -> None:
@@ -79,7 +86,8 @@ class SpeedMeter:
         measurement.
         """
         assert self._computing is not None
-        (started, examples, _), self._computing = self._computing, None
+        started, examples, _ = self._computing
+        self._computing = None
         if examples and (typical or not self._samples):
             self._record_speed((now - started) / examples, 1, started, now)
         return now - started
@@ -90,7 +98,8 @@ class SpeedMeter:
         The gradients of its ``examples`` have taken ``compute`` seconds.
         """
         assert self._computing is not None
-        (started, _, _), self._computing = self._computing, None
+        started, _, _ = self._computing
+        self._computing = None
         if steps and examples:
             self._record_speed(compute / examples, steps, started, now)
             self.record_step((now - started) / steps, now)
@@ -98,7 +107,8 @@ class SpeedMeter:
     def _record_speed(self, per_example: float, samples: int, started: float, now: float) -> None:
         self._example.add(per_example, now)
         self._first_start = self._first_start if self._samples else started
-        self._changed, self._samples = True, self._samples + samples
+        self._changed = True
+        self._samples = self._samples + samples
         warmup = MIN_WARMUP_SECONDS if self._samples >= MIN_SAMPLES else MAX_WARMUP_SECONDS
         self.is_warm = now - self._first_start >= warmup or self._samples >= MAX_SAMPLES
 
@@ -145,12 +155,14 @@ class SpeedMeter:
         if self._computing is None:
             return None
         started, examples, following = self._computing
-        expected, elapsed = self._example.median * examples, now - started
+        expected = self._example.median * examples
+        elapsed = now - started
         return abs(expected - elapsed) + following * max(expected, elapsed)
 
     def pop_speed(self) -> Speed | None:
         """Return the estimate if a microbatch has ended since the last call, else None."""
-        changed, self._changed = self._changed, False
+        changed = self._changed
+        self._changed = False
         speed = Speed(
             self._example.median,
             self.transfer,

@@ -51,7 +51,8 @@ class Stopwatch:
     def lap(self) -> None:
         """Attribute the time since the last call to the current activity, unless stopped."""
         if self._since is not None:
-            now, active = self._clock(), self._active
+            now = self._clock()
+            active = self._active
             if active["compute"]:
                 use = "compute"
             elif active["network"]:

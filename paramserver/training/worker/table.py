@@ -32,7 +32,7 @@ from paramserver.client import (
 )
 from paramserver.cluster import STAGED_COPIES, Member
 from paramserver.errors import ParamserverError
-from paramserver.shard import Encoded, ErrorFeedback, SliceCodec
+from paramserver.shard import EncodedGradient, ErrorFeedback, SliceCodec
 from paramserver.shard.messages import (
     Pull,
     PullReply,
@@ -63,7 +63,8 @@ class WorkerTable(TableClient):
     @property
     def crosses_hosts(self) -> bool:
         """True if the table has dense BSP steps, and a primary on another host than the worker's."""
-        known, groups = self._crosses_hosts, self.router.groups()
+        known = self._crosses_hosts
+        groups = self.router.groups()
         if known is None or known[0] is not groups:
             is_remote = self._host is not None and any(g.member.host != self._host for g in groups)
             known = self._crosses_hosts = groups, is_remote and self._spec.has_dense_steps
@@ -72,7 +73,8 @@ class WorkerTable(TableClient):
     @property
     def shares_sums(self) -> bool:
         """True if shards on this host can read the worker's gradients in place, in shared memory."""
-        spec, members = self._spec, self.router.source.view.map.members
+        spec = self._spec
+        members = self.router.source.view.map.members
         has_neighbors = any(one.host == self._host and one.id != self.me for one in members)
         return has_neighbors and spec.has_dense_steps and spec.compression is None
 
@@ -85,7 +87,8 @@ class WorkerTable(TableClient):
         ``bodies`` is the number of sums of each slice that must fit, this worker's included. A sum that
         a shard refuses would have to be sent twice.
         """
-        entry, members = self.router.entry, self.router.source.view.map.members
+        entry = self.router.entry
+        members = self.router.source.view.map.members
         held = Counter(chain[0] for chain in entry.chains)
         return {
             index
@@ -103,9 +106,13 @@ class WorkerTable(TableClient):
         """
         entry = self.router.entry
         near = (i for i in reversed(range(entry.slices)) if self._primary(i).host == self._host)
-        if step < 0 or (index := next(near, None)) is None:
+        if step < 0:
             return
-        refs, router = [SliceRef(index, entry.chain_versions[index])], self.router
+        index = next(near, None)
+        if index is None:
+            return
+        refs = [SliceRef(index, entry.chain_versions[index])]
+        router = self.router
         poll = PushSums(self.name, *self.me, step, 1, [], slices=refs, wait=MAX_ORDERING_DELAY)
         with contextlib.suppress(ParamserverError, TimeoutError):
             async with asyncio.timeout(MAX_ORDERING_DELAY):  # progress extends the shard's wait
@@ -122,7 +129,8 @@ class WorkerTable(TableClient):
         Returns:
             The token by which the push refers to the sums, or 0 if the replica does not have them.
         """
-        router, token = self.router, next(self._tokens)
+        router = self.router
+        token = next(self._tokens)
         try:
             reply = await router.pool.request(
                 (replica or self._primary(index)).address,
@@ -139,14 +147,15 @@ class WorkerTable(TableClient):
 
     def use_compression(self, runner: CodecRunner = REFERENCE) -> None:
         """Set up the state for compressing pushes and pulls, if the table uses compression."""
-        if (spec := self._spec).compression is not None:
+        spec = self._spec
+        if spec.compression is not None:
             codec = SliceCodec(spec)
             self._shadows = ShadowClient(codec, runner, str(self.me))
             self._feedback = ErrorFeedback(codec, runner)
 
     def encode(
         self, gradient: Floats, slices: Sequence[int] | None = None, *, feedback: bool = True
-    ) -> Floats | Encoded:
+    ) -> Floats | EncodedGradient:
         """Compress slices of a gradient for one push, with error feedback.
 
         This method blocks. Any thread may call it, but only one at a time.

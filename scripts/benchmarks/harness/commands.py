@@ -126,7 +126,8 @@ async def running(
             its final evaluation and checkpoint, which no benchmark needs.
     """
     with TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as directory:
-        output, log = Path(directory, "run"), Path(directory, "log")
+        output = Path(directory, "run")
+        log = Path(directory, "log")
         words = [word.replace(OUTPUT, str(output)) for word in arguments]
         with log.open("wb") as errors:  # noqa: ASYNC230
             process = await asyncio.create_subprocess_exec(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-from nodes.run.peers import environment
+from nodes.run.driver.peers import environment
 
 TUNING_PREFIXES = (
     *("OPENBLAS_", "GOTO_", "MKL_", "BLIS_", "VECLIB_", "NVPL_", "NPY_", "NUMEXPR_"),

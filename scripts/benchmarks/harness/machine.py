@@ -31,7 +31,9 @@ async def wait_until_idle(pid: int) -> None:
     NumPy's OpenBLAS), which would slow down the next contender.
     """
     loop = asyncio.get_running_loop()
-    deadline, before, idle_polls = loop.time() + IDLE_TIMEOUT, _cpu_time(pid), 0
+    deadline = loop.time() + IDLE_TIMEOUT
+    before = _cpu_time(pid)
+    idle_polls = 0
     while loop.time() < deadline and idle_polls < IDLE_POLLS:
         start = loop.time()
         await asyncio.sleep(POLL_INTERVAL)
@@ -102,7 +104,8 @@ def cpu_name(cpuinfo: Path = CPUINFO) -> str:
     name = fields.get("model name") or "unknown"
     if name != "AMD EPYC":
         return name
-    family, model = fields.get("cpu family", "?"), fields.get("model", "?")
+    family = fields.get("cpu family", "?")
+    model = fields.get("model", "?")
     generation = EPYC_GENERATIONS.get((family, model), f"family {family} model {model}")
     return f"{name} {generation}"
 

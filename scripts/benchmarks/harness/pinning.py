@@ -43,7 +43,10 @@ if __name__ == "__main__":
     main()
 
 
-M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4  # from glibc's malloc.h
+M_TRIM_THRESHOLD = -1
+"""The option in glibc's malloc.h for the free bytes at which memory returns to the system."""
+M_MMAP_MAX = -4
+"""The option in glibc's malloc.h for the number of allocations that may use mmap."""
 
 
 def keep_freed_memory() -> None:

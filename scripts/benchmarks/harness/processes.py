@@ -74,7 +74,8 @@ class BenchProcess(ProbeProcess, Contender):
     async def wait_started(self) -> None:
         """Wait for the child to start, and record its description and address."""
         message = await self.read_reply("startup", START_TIMEOUT)
-        self.description, self.address = message.get("description", ""), message.get("address", "")
+        self.description = message.get("description", "")
+        self.address = message.get("address", "")
 
     async def request(self, what: str, timeout: float, **request: Any) -> dict[str, Any]:
         """Send a request and return the reply; raises like `read_reply`."""
@@ -159,7 +160,8 @@ class Children(AsyncExitStack):
 
     def __init__(self, suite: str, settings: Settings) -> None:
         super().__init__()
-        self._suite, self.settings = suite, settings
+        self._suite = suite
+        self.settings = settings
 
     async def start(self, role: str, *, ours: bool = True, **options: Any) -> BenchProcess:
         """Start a child with the options of `spawn`, and wait until it is ready."""

@@ -40,7 +40,8 @@ async def serve(cores: Sequence[int], *options: str) -> AsyncIterator[str]:
     """Run a Redis server on ``cores`` with further ``options``, and yield the path of its socket."""
     libraries = UNPACKED / "lib" / (sysconfig.get_config_var("MULTIARCH") or "")
     with TemporaryDirectory(prefix="bench-") as directory:
-        address, log = Path(directory) / "socket", Path(directory) / "log"
+        address = Path(directory) / "socket"
+        log = Path(directory) / "log"
         with log.open("wb") as output:
             process = await asyncio.create_subprocess_exec(
                 str(_find_server()),

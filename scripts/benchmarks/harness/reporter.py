@@ -50,7 +50,9 @@ class Reporter:
         After an error or a signal, the rows collected so far are printed without the mean.
         ``recorder`` gets each row, and the mean unless only some cases were selected.
         """
-        self._rows, self._suite, self._recorder = [], name, recorder
+        self._rows = []
+        self._suite = name
+        self._recorder = recorder
         self._print(f"{name}: {summary}", style="bold")
         finished = False
         try:

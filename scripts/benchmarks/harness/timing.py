@@ -67,8 +67,11 @@ class TimingLoop:
         return (time.perf_counter() - start) / self._count
 
     def _run_round(self, *, wait_each: bool) -> None:
-        run, finish, sets = self._run, self._finish, self._sets
-        first, stop = self._next, self._next + self._count
+        run = self._run
+        finish = self._finish
+        sets = self._sets
+        first = self._next
+        stop = self._next + self._count
         self._next = stop % sets
         for number in range(first, stop):
             run(number % sets)

@@ -36,15 +36,20 @@ from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.cluster import Shards, client_role, durable_shards
 from scripts.benchmarks.suites.sparse import workload
 
-ROWS, QUICK_ROWS = 64_000_000, 1_000_000
+ROWS = 64_000_000
+QUICK_ROWS = 1_000_000
 SMALL_FRACTION = 64
 """The table that steps are compared with has one row for this many of the large one."""
-SHARDS, RESTORED_SHARDS, REPLICAS = 4, 3, 2
+SHARDS = 4
+RESTORED_SHARDS = 3
+REPLICAS = 2
 TOUCHED_BYTES = 8 + 4 * workload.DIM
 """An id and its float32 weights or gradient."""
 HELD_BYTES = TOUCHED_BYTES + 4
 """With the one accumulator of row-wise AdaGrad."""
-MEMORY_FACTOR, STEP_FACTOR, TRAFFIC_FACTOR = 1.5, 1.5, 1.2
+MEMORY_FACTOR = 1.5
+STEP_FACTOR = 1.5
+TRAFFIC_FACTOR = 1.2
 WORKER_MEGABYTES = 500.0
 WATCH_INTERVAL = 0.1
 TIMEOUT = 1800.0
@@ -77,7 +82,9 @@ class _Bench:
     """The stages of the suite, which share one storage."""
 
     def __init__(self, settings: Settings, reporter: Reporter, directory: Path) -> None:
-        self._settings, self._reporter, self._directory = settings, reporter, directory
+        self._settings = settings
+        self._reporter = reporter
+        self._directory = directory
         self._rows = QUICK_ROWS if settings.quick else ROWS
         self._stored = (self._rows + self._rows // SMALL_FRACTION) * HELD_BYTES
         self._budget = MEMORY_FACTOR * REPLICAS * self._stored
@@ -184,7 +191,8 @@ async def _create(client: Client, name: str) -> SparseTableClient:
 
 async def _longest_pull(table: SparseTableClient, task: asyncio.Task[None]) -> float:
     """Pull a few rows from every shard until ``task`` ends; return the longest time in seconds."""
-    ids, longest = workload.ids_of(np.arange(256)), 0.0
+    ids = workload.ids_of(np.arange(256))
+    longest = 0.0
     try:
         while not (longest and task.done()):
             started = time.perf_counter()
@@ -208,7 +216,9 @@ async def _digest(table: SparseTableClient, rows: int) -> int:
 @contextlib.contextmanager
 def _count_traffic() -> Iterator[tuple[Traffic, Traffic]]:
     """Count this process's requests and their replies, also what travels in shared memory."""
-    sent, received, request = Traffic(), Traffic(), ConnectionPool.request
+    sent = Traffic()
+    received = Traffic()
+    request = ConnectionPool.request
 
     async def counted(
         pool: ConnectionPool, address: str, message: Any, body: Any = (), **how: Any
@@ -226,7 +236,8 @@ class Worker:
     """Trains a table through the client library."""
 
     def __init__(self, client: Client, *, quick: bool) -> None:
-        self._client, self._quick = client, quick
+        self._client = client
+        self._quick = quick
 
     async def prepare(self, grow: tuple[str, int] | None = None) -> Prepared:
         """Train once on each row of the table that ``grow`` names and sizes; then warm up."""

@@ -23,8 +23,10 @@ INTERVALS = {"always": 0.001, "every-second": 1.0}
 
 ONE_DAY = 86400
 
-WIDTH, QUICK_WIDTH = 8912, 256
-"""Two hidden layers of `WIDTH` units give a model of the digits 80 million parameters."""
+WIDTH = 8912
+"""The units in each of two hidden layers, which give a model of the digits 80 million parameters."""
+QUICK_WIDTH = 256
+"""The units in each hidden layer with ``--quick``."""
 DRIVER_MEGABYTES = 200.0
 PERIODIC = Case("driver-memory/periodic", "MB", target=1.0)
 LAST = Case("driver-memory/last-and-export", "MB")

@@ -36,7 +36,8 @@ def secret_of(channel: ParentChannel) -> bytes:
 
 async def shard_role(channel: ParentChannel) -> None:
     """Run a shard of `Children.start_shards`. With a secret, it is reached over TLS."""
-    settings, secret = channel.settings, secret_of(channel)
+    settings = channel.settings
+    secret = secret_of(channel)
     # A peer that advertises another address than its own offers no Unix socket.
     advertise = "localhost" if secret or settings.get("tcp") else None
     config = ClusterConfig(advertise=advertise, replicas=settings["replicas"])
@@ -79,7 +80,8 @@ def client_role(
     """Return a role that connects to the shard and times ``create_workload(client)``."""
 
     async def role(channel: ParentChannel) -> None:
-        settings, name = channel.settings, PeerConfig().cluster.name
+        settings = channel.settings
+        name = PeerConfig().cluster.name
         async with open_client(
             Client, [settings["address"]], cluster=name, secret=secret_of(channel), timeout=TIMEOUT
         ) as client:
@@ -101,7 +103,8 @@ async def durable_shards(directory: Path, count: int, settings: Settings) -> Asy
     init_storage(directory)
     keys = {"cluster.storage": str(directory), "cluster.checkpoint_interval": 86400}
     options = [f"--set={text}" for text in set_options({**keys, "device.select": settings.device})]
-    address, pids = "", []
+    address = ""
+    pids = []
     async with AsyncExitStack() as stack:
         for _ in range(count):
             command = "paramserver", "start", f"--join={address}" if address else "--embedded"

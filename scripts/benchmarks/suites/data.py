@@ -27,10 +27,14 @@ from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.jobs import CLASSES, FEATURES, Job
 from scripts.benchmarks.suites.steady_run import SteadyRun, first_step
 
-CSV_BYTES, QUICK_CSV_BYTES = 10**9, 20 * 10**6
-ARRAY_BYTES, QUICK_ARRAY_BYTES = 10**10, 100 * 10**6
-RESIDENT_BYTES, QUICK_RESIDENT_BYTES = 200 * 10**6, 50 * 10**6
-"""The baseline for speed: few enough blocks that a worker keeps all of them mapped."""
+CSV_BYTES = 10**9
+QUICK_CSV_BYTES = 20 * 10**6
+ARRAY_BYTES = 10**10
+QUICK_ARRAY_BYTES = 100 * 10**6
+RESIDENT_BYTES = 200 * 10**6
+"""The size of the baseline dataset, which is so small that a worker keeps all its blocks mapped."""
+QUICK_RESIDENT_BYTES = 50 * 10**6
+"""The size of the baseline dataset with ``--quick``."""
 NUMERIC_COLUMNS = 20
 CSV_ROW_BYTES = 160
 PARQUET_FACTOR = 2.5
@@ -64,7 +68,8 @@ def write_csv(path: Path, size: int) -> None:
 
 def write_arrays(path: Path, size: int) -> Job:
     """Write an .npz file of about ``size`` bytes, sorted by class; return a job that trains on it."""
-    rows, source = size // (4 * FEATURES), np.random.default_rng(1)
+    rows = size // (4 * FEATURES)
+    source = np.random.default_rng(1)
     noise = source.standard_normal((4096, FEATURES), np.float32)
     centers = source.standard_normal((CLASSES, FEATURES), np.float32) / 10
     with zipfile.ZipFile(path, "w") as archive:
@@ -101,7 +106,8 @@ class FirstStep(Contender):
     ) -> None:
         self._cores = settings.cores
         self._job = job.with_keys({"device.select": settings.device})
-        self._emptied, self._allowance = emptied, allowance
+        self._emptied = emptied
+        self._allowance = allowance
         self.peak = 0.0
 
     async def prepare(self, case: Case) -> Prepared:
@@ -131,7 +137,8 @@ class FirstStep(Contender):
 
             def trained() -> float | None:
                 self.peak = max([self.peak, *_anonymous_megabytes(run.process.pid)])
-                first, is_done = first_step(run.events), run.process.returncode == 0
+                first = first_step(run.events)
+                is_done = run.process.returncode == 0
                 return first if first and (is_done or time.time() >= first + train_for) else None
 
             return await run.until(trained, "train") - start
@@ -151,7 +158,8 @@ class ToParquet(Contender):
     """Converts a CSV file to Parquet with DuckDB's defaults."""
 
     def __init__(self, path: Path, settings: Settings) -> None:
-        self._path, self._threads = path, len(settings.cores)
+        self._path = path
+        self._threads = len(settings.cores)
 
     async def prepare(self, case: Case) -> Prepared:
         """Report the number of threads."""
@@ -176,7 +184,8 @@ class CachedRun(SteadyRun):
 
     def __init__(self, cache: Path, settings: Settings, job: Job, *, evict: bool) -> None:
         super().__init__(settings, settings.cores, job)
-        self._cache, self._evict = cache, evict
+        self._cache = cache
+        self._evict = evict
 
     async def measure(self) -> dict[str, float]:
         """Evict or read the blocks, then return the seconds per example."""
@@ -198,7 +207,8 @@ async def _run_csv(directory: Path, cache: Path, settings: Settings, reporter: R
     cached = Case("csv/cached", "s", target=1.0)
     if not any(map(reporter.selects, (first, cached))):
         return
-    path, rounds = directory / "rows.csv", settings.rounds_or(ROUNDS, quick=1)
+    path = directory / "rows.csv"
+    rounds = settings.rounds_or(ROUNDS, quick=1)
     write_csv(path, QUICK_CSV_BYTES if settings.quick else CSV_BYTES)
     reporter.note(f"csv: {path.stat().st_size / 1e6:,.0f} MB")
     job = Job(str(path), {"data.label": "label"})
@@ -239,7 +249,8 @@ async def _run_arrays(directory: Path, cache: Path, settings: Settings, reporter
 async def run(settings: Settings, reporter: Reporter) -> None:
     """Measure all cases with a private data cache."""
     with TemporaryDirectory(prefix="bench-") as name:
-        directory, cache = Path(name), Path(name) / "cache"
+        directory = Path(name)
+        cache = Path(name) / "cache"
         with patch.dict(os.environ, {DIRECTORY_VARIABLE: str(cache), SIZE_VARIABLE: "32GiB"}):
             await _run_csv(directory, cache, settings, reporter)
             await _run_arrays(directory, cache, settings, reporter)

@@ -39,7 +39,9 @@ from scripts.benchmarks.suites.kernels.torch_network import build_network
 WARMUP_STEPS = 6
 """Untimed steps: DDP rebuilds its buckets, PowerSGD starts, and TCP's window opens."""
 MIN_STEPS = 3
-TRIAL_SECONDS, ROUND_SECONDS, QUICK_SECONDS = 1.0, 3.0, 0.1
+TRIAL_SECONDS = 1.0
+ROUND_SECONDS = 3.0
+QUICK_SECONDS = 0.1
 VALIDATION_BATCH = 64
 ONE_BUCKET = 1024
 """In MB. PowerSGD takes three all-reduces per bucket. The others are faster with DDP's default."""
@@ -53,7 +55,8 @@ class Ranks(Contender):
     """The processes of all ranks."""
 
     def __init__(self, processes: Sequence[BenchProcess]) -> None:
-        self._processes, self.description = processes, processes[0].description
+        self._processes = processes
+        self.description = processes[0].description
 
     async def prepare(self, case: Case) -> Prepared:
         """Prepare all ranks concurrently."""
@@ -107,9 +110,11 @@ class Rank:
         bucket: float | None = None,
     ) -> None:
         self._torch = torch = library.api
-        self._rank, self._is_local = torch.distributed.get_rank(), method == "local"
+        self._rank = torch.distributed.get_rank()
+        self._is_local = method == "local"
         self._ranks = torch.distributed.get_world_size()
-        self._recipe, self._dataset = task.recipe, task.dataset
+        self._recipe = task.recipe
+        self._dataset = task.dataset
         module = build_network(torch, task.model, task.model.initial_weights(task.recipe.seed))
         self._module = self._network = module.to(memory_format=getattr(torch, layout))
         self._optimizer = fused_optimizer(torch, list(module.parameters()), task.recipe.train)
@@ -136,7 +141,9 @@ class Rank:
 
     def train(self) -> list[tuple[int, float]]:
         """Train for the recipe's epochs; return the step and the validation loss after each."""
-        steps, curve, schedule = 0, [], self._recipe.train.build_optimizer()
+        steps = 0
+        curve = []
+        schedule = self._recipe.train.build_optimizer()
         for epoch in range(self._recipe.train.epochs):
             for x, y in self._minibatches(epoch):
                 for group in self._optimizer.param_groups:
@@ -177,7 +184,9 @@ class Rank:
 
     def _validate(self) -> float:
         """Return the validation loss; in local SGD, that of the ranks' mean weights."""
-        torch, module, rows = self._torch, self._module, len(self._dataset.validation)
+        torch = self._torch
+        module = self._module
+        rows = len(self._dataset.validation)
         total = torch.zeros((), dtype=torch.float64)
         with torch.no_grad():
             if self._is_local:
@@ -200,7 +209,8 @@ class Rank:
 
 def fused_optimizer(torch: Any, parameters: list[Any], train: TrainConfig) -> Any:
     """Return PyTorch's single-pass implementation of a recipe's optimizer."""
-    name, rate = train.optimizer, 0.0005 if train.optimizer.startswith("adam") else 0.01
+    name = train.optimizer
+    rate = 0.0005 if train.optimizer.startswith("adam") else 0.01
     common = {"lr": rate, "weight_decay": train.weight_decay, "fused": True}
     if name in ("sgd", "nesterov"):
         momentum = {"momentum": train.momentum, "nesterov": True} if name == "nesterov" else {}
@@ -219,14 +229,17 @@ class TunedRank:
     """The `Workload` of a rank: the fastest variant of `Rank` for each case."""
 
     def __init__(self, library: Torch, interface: str, *, quick: bool) -> None:
-        self._library, self._interface, self._quick = library, interface, quick
+        self._library = library
+        self._interface = interface
+        self._quick = quick
 
     async def prepare(
         self, recipe: str, options: list[str], buckets: Sequence[float | None] = (None,)
     ) -> Prepared:
         """Build a recipe's model; select the fastest layout, execution mode and bucket size."""
         task = load_task(recipe, options)
-        self._batch_size, self._seconds = task.recipe.train.batch_size, math.inf
+        self._batch_size = task.recipe.train.batch_size
+        self._seconds = math.inf
         network = build_network(self._library.api, task.model, task.model.initial_weights(0))
         # The layout is that of convolutions' weights, so it is the same for any other model.
         layouts = LAYOUTS[: 2 if any(p.dim() == 4 for p in network.parameters()) else 1]
@@ -237,7 +250,8 @@ class TunedRank:
             rank = Rank(self._library, task, layout=layout, compiled=compiled, bucket=bucket)
             rank.time(WARMUP_STEPS)
             if (seconds := rank.time(self._steps_in(TRIAL_SECONDS, rank.time(1)))) < self._seconds:
-                self._rank, self._seconds = rank, seconds
+                self._rank = rank
+                self._seconds = seconds
                 variant = "compiled" if compiled else f"{layout}, eager"
                 variant += f", buckets of {bucket:g} MB" if bucket else ""
         return Prepared(variant=variant)
@@ -248,7 +262,8 @@ class TunedRank:
         Between hosts, the result also has the ``megabytes`` sent per host and step.
         """
         self._rank.time(1)
-        steps, before = self._steps_in(ROUND_SECONDS, self._seconds), self._sent()
+        steps = self._steps_in(ROUND_SECONDS, self._seconds)
+        before = self._sent()
         costs = {"seconds": self._rank.time(steps) / self._batch_size}
         if self._interface != LOOPBACK:
             costs["megabytes"] = (self._sent() - before) / steps / 1e6
@@ -256,7 +271,8 @@ class TunedRank:
 
     def _sent(self) -> float:
         """Return the bytes that the ranks' interfaces have sent so far, on average."""
-        torch, counters = self._library.api, psutil.net_io_counters(pernic=True)
+        torch = self._library.api
+        counters = psutil.net_io_counters(pernic=True)
         total = torch.tensor(counters[self._interface].bytes_sent)
         torch.distributed.all_reduce(total)
         return int(total) / int(torch.distributed.get_world_size())
@@ -282,7 +298,8 @@ async def rank_role(channel: ParentChannel) -> None:
 
 def main() -> None:
     """Run one rank of ``slowlink``: train, or time ``timed_steps``. Argument and result are JSON."""
-    job, library = json.loads(sys.argv[1]), Torch()
+    job = json.loads(sys.argv[1])
+    library = Torch()
     join_group(library.api, job["rendezvous"], job["rank"])
     rank = Rank(library, load_task(job["recipe"], job["sets"]), job["method"], job["options"])
     if count := job["timed_steps"]:

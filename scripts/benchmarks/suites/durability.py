@@ -25,8 +25,10 @@ from scripts.benchmarks.harness.results import Case, Measurements, build_row
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.cluster import durable_shards
 
-ROUNDS, QUICK_ROUNDS = 5, 2
-BYTES, QUICK_BYTES = 10**9, 16 * 10**6
+ROUNDS = 5
+QUICK_ROUNDS = 2
+BYTES = 10**9
+QUICK_BYTES = 16 * 10**6
 SHARDS = 2
 MAX_PAUSE = 0.5
 """Seconds for which a checkpoint may hold up pushes."""
@@ -50,7 +52,8 @@ async def run(settings: Settings, reporter: Reporter) -> None:
             table = await client.create_table("large", gradient, optimizer=optimizer)
             await table.checkpoint()
             await table.push(gradient)
-            rounds, samples = settings.rounds_or(ROUNDS, quick=QUICK_ROUNDS), []
+            rounds = settings.rounds_or(ROUNDS, quick=QUICK_ROUNDS)
+            samples = []
             for number in range(1, rounds + 1):
                 reporter.show_progress(case.name, number, rounds)
                 samples.append(await _round(table, gradient))
@@ -94,7 +97,8 @@ async def _push_during(
 @contextlib.contextmanager
 def _acknowledgments() -> Iterator[list[float]]:
     """Record the current time, and each time that a shard acknowledges a part of a push."""
-    times, request = [time.perf_counter()], ConnectionPool.request
+    times = [time.perf_counter()]
+    request = ConnectionPool.request
 
     async def timed(
         pool: ConnectionPool, address: str, message: Any, *body: Any, **how: Any

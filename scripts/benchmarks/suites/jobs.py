@@ -17,9 +17,11 @@ from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.kernels.networks import CHARACTERS, LEARNING_RATE
 
-FEATURES, CLASSES = 784, 10
+FEATURES = 784
+CLASSES = 10
 PEERS = 2
-ROWS, QUICK_ROWS = 60000, 2560
+ROWS = 60000
+QUICK_ROWS = 2560
 TEXT_LENGTH = 1_000_000
 SGD = {"train.optimizer": "sgd", "train.learning_rate": LEARNING_RATE}
 
@@ -59,7 +61,8 @@ def set_options(values: Mapping[str, Any]) -> list[str]:
 
 def prepare_jobs(directory: Path, settings: Settings, reporter: Reporter) -> tuple[Job, Job, Job]:
     """Return the recipes `mnist`, `lenet` and `charlm-transformer`, without downloading data."""
-    images, text = image_keys(directory, quick=settings.quick), text_keys(directory)
+    images = image_keys(directory, quick=settings.quick)
+    text = text_keys(directory)
     reporter.note(f"data: {images['data.path']}, {text['data.path']}")
     return Job("mnist", images), Job("lenet", images), Job("charlm-transformer", text)
 
@@ -72,7 +75,8 @@ def image_keys(directory: Path, *, quick: bool) -> dict[str, Any]:
     data_root = os.environ.get("PARAMSERVER_DATA")
     if data_root and not quick and (mnist := Path(data_root).absolute() / "mnist").is_dir():
         return {"data.source": "mnist", "data.path": str(mnist)}
-    source, arrays = np.random.default_rng(1), {}
+    source = np.random.default_rng(1)
+    arrays = {}
     for suffix, count in (("", QUICK_ROWS if quick else ROWS), ("_test", 256)):
         x = source.integers(0, 256, (count, FEATURES), np.uint8)
         arrays[f"x{suffix}"] = x.reshape(count, 28, 28)

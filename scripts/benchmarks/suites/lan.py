@@ -62,7 +62,10 @@ HALF_SPEED_PERIODS = Periods(warmup=Period(1.0, 10), window=PERIODS.window)
 RUN_SECONDS = 0.005
 """How long a host at half speed runs between two pauses."""
 
-OURS, DDP, ONE_HOST, INT8 = "ours", "ddp", "one-host", "int8"
+OURS = "ours"
+DDP = "ddp"
+ONE_HOST = "one-host"
+INT8 = "int8"
 Costs = dict[str, float]
 """One round's ``seconds`` per example, and its ``megabytes`` sent per host and step."""
 Measure = Callable[[], Awaitable[Costs]]
@@ -242,7 +245,8 @@ async def _start_ddp(
     children: Children, reporter: Reporter, scenario: Scenario, network: Network
 ) -> Measure:
     """Start and tune one rank per host; return the function that measures a round."""
-    settings, directory = children.settings, TemporaryDirectory(prefix="bench-")
+    settings = children.settings
+    directory = TemporaryDirectory(prefix="bench-")
     start = partial(
         children.start,
         "rank",

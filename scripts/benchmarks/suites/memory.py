@@ -74,7 +74,8 @@ class Worker:
 
     async def prepare(self, size: int, index: int) -> Prepared:
         """Create or open the table, and pull it."""
-        self._index, self._gradient = index, np.full(size, 0.01, np.float32)
+        self._index = index
+        self._gradient = np.full(size, 0.01, np.float32)
         optimizer = Optimizer(name="adam", learning_rate=1e-3)
         self._table = await self._client.create_table(
             "model", self._gradient, optimizer=optimizer, microbatches=WORKERS, exist_ok=True

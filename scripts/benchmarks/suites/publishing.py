@@ -28,9 +28,14 @@ from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.cluster import client_role, shard_role
 
-SIZE, QUICK_SIZE, READERS, REPLICAS = 25_000_000, 1_000_000, 4, 2
-VERSIONS, VERSIONS_WHILE_FROZEN = 4, 30
-"""The versions that are published in a round."""
+SIZE = 25_000_000
+QUICK_SIZE = 1_000_000
+READERS = 4
+REPLICAS = 2
+VERSIONS = 4
+"""The number of versions that are published in a round."""
+VERSIONS_WHILE_FROZEN = 30
+"""The number of versions that are published in a round of the case with a frozen reader."""
 LOCAL = Case("publish/four-readers", "ms", target=1.0)
 TCP = Case("publish/four-readers-tcp", "ms", target=1.0)
 FROZEN = Case("publish/frozen-reader", "ms", target=0.95)
@@ -47,7 +52,8 @@ async def run(settings: Settings, reporter: Reporter) -> None:
     if reporter.selects(FROZEN):
         async with Children("publishing", settings) as children:
             clients = await _start_ours(children, 1, tcp=False)
-            frozen, idle = WriterAlone(clients, freezes=True), WriterAlone(clients, freezes=False)
+            frozen = WriterAlone(clients, freezes=True)
+            idle = WriterAlone(clients, freezes=False)
             await compare(reporter, "wire", [FROZEN], frozen, {"no reader": idle}, settings.rounds)
 
 
@@ -57,7 +63,8 @@ async def _start_ours(children: Children, readers: int, *, tcp: bool) -> list[Be
 
 
 async def _start_redis(children: Children, *, tcp: bool) -> list[BenchProcess]:
-    ports, addresses = [], list[str | int]()
+    ports = []
+    addresses = list[str | int]()
     for index in range(REPLICAS):
         with socket.create_server(("127.0.0.1", 0)) as free:
             ports.append(free.getsockname()[1])
@@ -131,7 +138,8 @@ class Ours:
 
     async def prepare(self, *, writes: bool) -> Prepared:
         """Create or open the table."""
-        self._writes, self._weights = writes, _weights(quick=self.quick)
+        self._writes = writes
+        self._weights = _weights(quick=self.quick)
         self._table = await self.client.create_table(
             "weights", self._weights, versioned=True, exist_ok=True
         )
@@ -158,7 +166,8 @@ class Redis:
         else:
             self._socket = socket.socket(socket.AF_UNIX)
             self._socket.connect(address)
-        self._replies, self._weights = self._socket.makefile("rb"), _weights(quick=quick)
+        self._replies = self._socket.makefile("rb")
+        self._weights = _weights(quick=quick)
 
     async def prepare(self, *, writes: bool) -> Prepared:
         """Write or read the key for the first time."""
@@ -168,7 +177,8 @@ class Redis:
 
     async def measure(self) -> dict[str, float]:
         """Set the key and wait for the replica, or get the key into a new array."""
-        start, length = time.perf_counter(), b"$%d\r\n" % self._weights.nbytes
+        start = time.perf_counter()
+        length = b"$%d\r\n" % self._weights.nbytes
         if self._writes:
             self._socket.sendall(b"*3\r\n$3\r\nSET\r\n$7\r\nweights\r\n" + length)
             self._socket.sendall(self._weights.data)

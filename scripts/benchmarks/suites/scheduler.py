@@ -58,7 +58,8 @@ class SchedulerWorkload(Contender):
 
     async def prepare(self, case: Case) -> Prepared:
         """Record the workers' reports and warm up."""
-        workers, bsp = case.params["workers"], case.params["bsp"]
+        workers = case.params["workers"]
+        bsp = case.params["bsp"]
         table = TableSpec(size=1, consistency="bsp", microbatches=workers)
         self._spec = TableRunSpec(
             name="run",
@@ -69,7 +70,8 @@ class SchedulerWorkload(Contender):
             epochs=MAX_EPOCHS,
         )
         reports = record_reports(self._spec, workers, self._count)
-        self._setup_reports, self._reports = reports[: -self._count], reports[-self._count :]
+        self._setup_reports = reports[: -self._count]
+        self._reports = reports[-self._count :]
         await self.measure()
         return Prepared()
 
@@ -86,7 +88,9 @@ class SchedulerWorkload(Contender):
 
 def record_reports(spec: TableRunSpec, workers: int, count: int) -> list[Report]:
     """Simulate workers that join, initialize the weights and complete ``count`` work items."""
-    run, reports, steps = TableRun(spec, 0.0), list[Report](), Counter[PeerId]()
+    run = TableRun(spec, 0.0)
+    reports = list[Report]()
+    steps = Counter[PeerId]()
     busy = deque[tuple[PeerId, Work | None]](
         (PeerId(f"worker-{n}", 1), None) for n in range(workers)
     )
@@ -104,7 +108,8 @@ def _report(peer: PeerId, number: int, work: Work | None, step: int) -> Report:
     """Return a report that completes an assignment or BSP ``step``, and requests more work."""
     microbatches: list[MicrobatchDone] = []
     ranges: list[RangeDone] = []
-    pushes, versions = PushCounts(), VersionStaleness()
+    pushes = PushCounts()
+    versions = VersionStaleness()
     progress = None
     if isinstance(work, StepPlan):
         index = work.windows[0].ranges[0][0]
@@ -116,7 +121,8 @@ def _report(peer: PeerId, number: int, work: Work | None, step: int) -> Report:
                 work.assignment, work.stop, work.stop - work.start, {"loss": 1.0, "accuracy": 1.0}
             )
         ]
-        pushes, versions = PushCounts(applied=1), VersionStaleness(slices=1)
+        pushes = PushCounts(applied=1)
+        versions = VersionStaleness(slices=1)
     return Report(
         run="run",
         worker=peer.name,

@@ -77,7 +77,8 @@ class Load(Contender):
         return {"seconds": (time.monotonic() - started) / count}
 
     async def _client(self, until: float) -> int:
-        body, count = json.dumps(ROW), 0
+        body = json.dumps(ROW)
+        count = 0
         head = f"POST /predict HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
         reader, writer = await asyncio.open_connection(*split_address(self._server.address))
         while time.monotonic() < until:

@@ -25,7 +25,9 @@ class Startup(Contender):
     """Runs `paramserver train digits` with private kernel caches in ``directory``."""
 
     def __init__(self, directory: Path, settings: Settings, *, cold: bool) -> None:
-        self._directory, self._settings, self._cold = directory, settings, cold
+        self._directory = directory
+        self._settings = settings
+        self._cold = cold
 
     async def prepare(self, case: Case) -> Prepared:
         """Populate the kernel caches for the warm case."""
@@ -37,7 +39,8 @@ class Startup(Contender):
         """Return the seconds from launching the command to the end of the first step."""
         cache = mkdtemp(dir=self._directory) if self._cold else str(self._directory)
         env = {**os.environ, "XDG_CACHE_HOME": cache, "POCL_CACHE_DIR": cache}
-        job, start = Job("digits", {"device.select": self._settings.device}), time.time()
+        job = Job("digits", {"device.select": self._settings.device})
+        start = time.time()
         async with running(job.command("--epochs=1"), self._settings.cores, env) as run:
             await run.result()
             return {"seconds": await run.until(lambda: first_step(run.events), "train") - start}

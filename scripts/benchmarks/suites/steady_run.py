@@ -59,7 +59,8 @@ def steady_progress(events: Sequence[Event], periods: Periods) -> list[Event] | 
     ]
     if not steady:
         return None
-    first, last = steady[0], steady[-1]
+    first = steady[0]
+    last = steady[-1]
     if not periods.window.covered_by(last["time"] - first["time"], last["step"] - first["step"]):
         return None
     return steady

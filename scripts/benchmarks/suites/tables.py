@@ -67,7 +67,8 @@ async def run(settings: Settings, reporter: Reporter) -> None:
             path = root / "tables" / f"{table.name}.csv"
             if _is_wanted(Case(table.name, table.unit), path, reporter):
                 reporter.add(await _compare(table, path, splits, Path(scratch), settings, reporter))
-        train, test = root / "banking77/train.csv", root / "banking77/test.csv"
+        train = root / "banking77/train.csv"
+        test = root / "banking77/test.csv"
         if not settings.quick and _is_wanted(Case("banking77", "accuracy"), train, reporter):
             reporter.show_progress("banking77", 1, 1)
             ours = await _train(train, test, {}, settings)
@@ -86,12 +87,14 @@ async def _compare(
     table: Table, path: Path, splits: int, scratch: Path, settings: Settings, reporter: Reporter
 ) -> Row:
     lines = (await asyncio.to_thread(path.read_text)).strip().splitlines()
-    head, rows = lines[: table.header], lines[table.header :]
+    head = lines[: table.header]
+    rows = lines[table.header :]
     ours: list[float] = []
     baselines: dict[str, list[float]] = {}
     for seed in range(splits):
         reporter.show_progress(table.name, seed + 1, splits)
-        order, held = np.random.default_rng(seed).permutation(len(rows)), TEST_FRACTION * len(rows)
+        order = np.random.default_rng(seed).permutation(len(rows))
+        held = TEST_FRACTION * len(rows)
         test, train = (scratch / f"{table.name}-{seed}-{split}.csv" for split in ("test", "train"))
         for file, part in zip((test, train), np.split(order, [round(held)]), strict=True):
             file.write_text("\n".join([*head, *(rows[index] for index in part), ""]))
@@ -115,7 +118,8 @@ def _score_baselines(table: Table, train: Path, test: Path) -> dict[str, float]:
     pandas, linear, trees = map(load, ("pandas", "sklearn.linear_model", "sklearn.ensemble"))
     options = {"header": 0 if table.header else None, "skipinitialspace": True}
     frames = [pandas.read_csv(path, **options).rename(columns=str) for path in (train, test)]
-    x, fitted = pandas.concat(frames, ignore_index=True), len(frames[0])
+    x = pandas.concat(frames, ignore_index=True)
+    fitted = len(frames[0])
     y = x.pop(x.columns[-1])
     x = x.drop(columns=[*table.leaks, *table.ids])
     for name in table.dates:
@@ -161,7 +165,8 @@ def _row(
     """Compare our mean score with that of the baseline whose mean is best."""
     means = {name: statistics.fmean(scores) for name, scores in baselines.items()}
     against = max(means, key=means.__getitem__)
-    mean, other = statistics.fmean(ours), means[against]
+    mean = statistics.fmean(ours)
+    other = means[against]
     required = other - TOLERANCES[unit] if unit in TOLERANCES else MIN_TEXT_ACCURACY
     ratios = tuple(a / b for a, b in zip(ours, baselines[against], strict=True))
     target = round(required / other, 5)

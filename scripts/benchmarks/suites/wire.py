@@ -29,7 +29,8 @@ from scripts.benchmarks.suites import publishing
 from scripts.benchmarks.suites.cluster import client_role, create, pull, secret_of, shard_role
 
 SIZES = {"1KiB": 1 << 10, "1MiB": 1 << 20, "4MiB": 4 << 20, "16MiB": 16 << 20, "64MiB": 64 << 20}
-TLS_TARGET, SMALL_PUSH_TARGET = 0.85, 0.2
+TLS_TARGET = 0.85
+SMALL_PUSH_TARGET = 0.2
 MAX_TRANSFERS = 1000
 BYTES_PER_ROUND = 128 << 20
 QUICK_BYTES_PER_ROUND = 4 << 20
@@ -111,13 +112,16 @@ class Ours:
 
     async def prepare(self, kind: str, size: int) -> Prepared:
         """Create the table if necessary, and run one round to fault in its memory."""
-        self._kind, self._size, bsp = kind, size // 4, kind == "received"
+        self._kind = kind
+        self._size = size // 4
+        bsp = kind == "received"
         table = self._tables.get((bsp, size))
         if table is None:
             name = f"{'bsp' if bsp else 'asp'}-{size}"
             table = await create(self._client, name, self._size, bsp=bsp)
             self._tables[bsp, size] = table
-        self._table, self._worker = table, WorkerTable(table.router, table.me)
+        self._table = table
+        self._worker = WorkerTable(table.router, table.me)
         self._pulled = PulledTable(TableSpec(size=self._size))
         self._gradient = aligned(self._size)
         self._gradient[:] = np.random.default_rng(1).random(self._size, np.float32)

@@ -122,7 +122,8 @@ def test_table_has_a_column_per_baseline_and_names_the_fastest() -> None:
 
 async def test_ratio_uses_medians_and_spread_uses_rounds() -> None:
     stream = io.StringIO()
-    reporter, cases = Reporter(stream, as_json=True), [Case("a/1", "GB/s", 6.0)]
+    reporter = Reporter(stream, as_json=True)
+    cases = [Case("a/1", "GB/s", 6.0)]
     ours = FakeContender("", Prepared(1.0), 1.0, 2.0, 4.0)
     baseline = FakeContender("", Prepared(1.001), 2.0, 6.0, 16.0)
     await compare(reporter, "made", cases, ours, {"them": baseline}, 3)
@@ -134,7 +135,8 @@ async def test_ratio_uses_medians_and_spread_uses_rounds() -> None:
 
 def test_table_names_the_baseline_of_each_row() -> None:
     stream = io.StringIO()
-    reporter, ours = Reporter(stream, as_json=False), Measurements([{"seconds": 1.0}])
+    reporter = Reporter(stream, as_json=False)
+    ours = Measurements([{"seconds": 1.0}])
     with reporter.open("made", "up"):
         for name, seconds in (("them", 2.0), ("us before", 3.0)):
             baselines = {name: Measurements([{"seconds": seconds}])}

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.run.peers import environment
+from nodes.run.driver.peers import environment
 from paramserver.errors import NotReady
 from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.machine import wait_until_idle

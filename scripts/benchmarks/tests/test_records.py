@@ -75,7 +75,8 @@ async def test_whole_suite_is_recorded_with_its_mean_and_caveats(
 
     monkeypatch.setattr(cli, "MAX_CPU_LOAD", -1.0)
     settings = Settings("cpu", (0,), torch_compile=False)
-    reporter, recorder = Reporter(io.StringIO(), as_json=False), Recorder(root, "A", 1, "0123abcd")
+    reporter = Reporter(io.StringIO(), as_json=False)
+    recorder = Recorder(root, "A", 1, "0123abcd")
     await cli.run_suite(Suite("wire", "", (), run), settings, reporter, recorder)
     mean, pull = read_records(root, "wire")
     assert (mean.case, pull.caveats) == ("geomean", ("no torch.compile", "busy machine"))

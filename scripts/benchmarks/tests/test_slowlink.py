@@ -22,7 +22,8 @@ from scripts.benchmarks.suites.slowlink.time_to_loss import crossing, time_row
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
 SLOWLINK = (sys.executable, "-m", "scripts.benchmarks", "slowlink", "--quick", "--json")
-MNIST_BYTES, MNIST_STEPS = 4 * 669_706, 20
+MNIST_BYTES = 4 * 669_706
+MNIST_STEPS = 20
 
 
 def bench(*arguments: str) -> tuple[dict[str, dict[str, Any]], str]:

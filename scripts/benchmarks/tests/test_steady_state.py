@@ -54,7 +54,8 @@ def test_train_cases_name_their_batch_and_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("PARAMSERVER_DATA", raising=False)
-    images, sizes = image_keys(tmp_path, quick=True), []
+    images = image_keys(tmp_path, quick=True)
+    sizes = []
     jobs = (
         Job("mnist", images),
         Job("lenet", images),
@@ -70,7 +71,8 @@ def test_train_cases_name_their_batch_and_size(
 
 def test_lan_ranks_get_equal_shares_of_the_batch(tmp_path: Path) -> None:
     images = image_keys(tmp_path, quick=True)
-    mlp, text = Job("mnist", images).with_keys(MLP), text_keys(tmp_path)
+    mlp = Job("mnist", images).with_keys(MLP)
+    text = text_keys(tmp_path)
     for scenario in scenarios(mlp, Job("lenet", images), Job("charlm-transformer", text)):
         size = trainer.BATCH_SIZE
         if (job := scenario.job) is not None:

@@ -46,7 +46,8 @@ async def run_trial(seconds: float) -> ChurnResult:
     async with peer.running():
         await run_session(peer.address)  # warm up: opens the kernel cache, for example
         await asyncio.sleep(DISCONNECT_DELAY)
-        monitor, sessions = FootprintMonitor(), 0
+        monitor = FootprintMonitor()
+        sessions = 0
         command = (sys.executable, "-m", "tests.harness.faults.churn_clients", peer.address)
         clients = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
         assert clients.stdout is not None

@@ -14,7 +14,8 @@ from paramserver.client.connect import connect
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer
 
-TABLE, SIZE = "churn", 1 << 16
+TABLE = "churn"
+SIZE = 1 << 16
 CONCURRENCY = 8
 """Number of concurrent clients."""
 PUSHES = 3

@@ -16,7 +16,8 @@ class Counting:
 
     def __init__(self, inner: Compute) -> None:
         self._size = len(inner.initial_weights(0))
-        self.evaluate, self.release_buffers = inner.evaluate, inner.release_buffers
+        self.evaluate = inner.evaluate
+        self.release_buffers = inner.release_buffers
 
     def initial_weights(self, seed: int) -> Floats:
         """Return zeros."""

@@ -42,7 +42,8 @@ class Interceptor(Proxy):
         upstream_reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> tuple[Coroutine[Any, Any, None], Coroutine[Any, Any, None]]:
-        up, down = bytearray(), bytearray()
+        up = bytearray()
+        down = bytearray()
         self.streams.append((up, down))
         return (
             self._intercept(reader, upstream, writer, up, from_client=True),
@@ -72,7 +73,8 @@ class Interceptor(Proxy):
         while True:
             record = await read()
             if self.attack is not None and self.attack[1] == from_client and len(record) > LARGE:
-                attack, self.attack = self.attack[0], None
+                attack = self.attack[0]
+                self.attack = None
                 match attack:
                     case "alter":
                         record = record[:100] + bytes([record[100] ^ 1]) + record[101:]

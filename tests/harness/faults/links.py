@@ -47,8 +47,10 @@ REFUSAL_DURATION = 0.5
 """Seconds for which reconnections are refused."""
 LOSS_DURATION = TIMEOUT * (IDLE_TIMEOUT_FRACTION + 1 / HEARTBEATS_PER_TIMEOUT) + REFUSAL_DURATION
 """Seconds after which probes and heartbeats have replaced connections that lose their frames."""
-EXAMPLES, BATCH = 1024, 32
-"""Powers of 2, so that the mean of a minibatch's ones is exactly 1."""
+EXAMPLES = 1024
+"""The number of examples. It is a multiple of `BATCH`, so that every minibatch is full."""
+BATCH = 32
+"""The batch size. It is a power of 2, so that the mean of a minibatch's ones is exactly 1."""
 WORKERS = 2
 TABLE = 4096
 """Elements of the client's table."""
@@ -96,7 +98,8 @@ class Counter:
     async def run(self) -> None:
         """Push until ``stopping`` is set."""
         optimizer = Optimizer(name="sgd", learning_rate=1.0)
-        zeros, ones = np.zeros(TABLE, np.float32), np.ones(TABLE, np.float32)
+        zeros = np.zeros(TABLE, np.float32)
+        ones = np.ones(TABLE, np.float32)
         table = await self._client.create_table(
             self._name, zeros, optimizer=optimizer, min_slice_bytes=MIN_SLICE_BYTES
         )
@@ -165,7 +168,8 @@ class Trial:
             try:
                 await self._wait_for_progress(counter, {training, pushing}, "at startup", 30.0)
                 for _ in range(faults):
-                    name, proxy = rng.choice(list(FAULTS)), rng.choice(self._proxies)
+                    name = rng.choice(list(FAULTS))
+                    proxy = rng.choice(self._proxies)
                     await self._inject(name, proxy, counter, {training, pushing})
                 driver.stop("all faults were injected")
                 await training
@@ -208,7 +212,8 @@ class Trial:
         self, counter: Counter, tasks: set[asyncio.Task[Any]], when: str, seconds: float
     ) -> None:
         """Wait until both the run and the client complete work that started after this call."""
-        steps, pushes = self.outcome.steps, counter.pushes
+        steps = self.outcome.steps
+        pushes = counter.pushes
         end = time.monotonic() + seconds
         while self.outcome.steps < steps + 4 or counter.pushes < pushes + 2:
             for task in tasks:
@@ -221,7 +226,8 @@ class Trial:
 
     def _verify(self, result: Result, output: Path, counter: Counter, surplus: float) -> None:
         """Compare the weights with the step and push counts."""
-        self.outcome.steps, self.outcome.pushes = result.steps, counter.pushes
+        self.outcome.steps = result.steps
+        self.outcome.pushes = counter.pushes
         if surplus:
             self._fail(f"the client's table is {surplus:g} pushes off")
         off = float(np.abs(load(output).weights + result.steps).max())

@@ -34,7 +34,9 @@ from tests.harness.process import ROOT, peers_of, signal_all
 START_TIMEOUT = 60.0
 FINISH_TIMEOUT = 120.0
 
-DRIVER, SCHEDULER, WORKERS = "train", "shard-0", ("worker-0", "worker-1")
+DRIVER = "train"
+SCHEDULER = "shard-0"
+WORKERS = ("worker-0", "worker-1")
 
 FreezeTarget = Literal["everything", "scheduler", "worker", "workers"]
 """The processes to freeze: all of them, the scheduler's peer alone, one worker, or both."""

@@ -53,7 +53,8 @@ def _freeze(
     run: PausableRun, target: FreezeTarget, seconds: float, expected: str | None
 ) -> dict[str, Any]:
     """Freeze and resume part of a run; ``expected`` is the digest of the correct weights."""
-    recovery, failures = 0.0, []
+    recovery = 0.0
+    failures = []
     with run:
         try:
             run.freeze(target)

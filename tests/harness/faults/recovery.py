@@ -36,8 +36,12 @@ SIZE = 3 << 18
 """Elements of a table: 3 MiB."""
 REQUEST_INTERVAL = 0.005
 """Seconds between two pushes of a client."""
-WARM_UP, BEFORE, AFTER = 0.5, 1.0, 1.0
-"""Seconds of warm-up, and the throughput measurement windows before and after a fault."""
+WARM_UP = 0.5
+"""Seconds for which the clients push before their throughput is measured."""
+BEFORE = 1.0
+"""Seconds over which the throughput is measured before a fault."""
+AFTER = 1.0
+"""Seconds over which the throughput is measured after a fault."""
 RECOVERY_TIMEOUT = 30.0
 """Seconds to wait for a recovery; recorded as the recovery time, which exceeds every limit."""
 PLACEMENT_TIMEOUT = 10.0
@@ -45,8 +49,10 @@ PLACEMENT_TIMEOUT = 10.0
 
 MAX_MEDIAN = 0.4
 """Limit on the median recovery time after a kill, in seconds."""
-MAX_KILLED, MAX_KILLED_LEADER = 1.0, 2.0
-"""Limits on the recovery time after killing a primary or the leader, in seconds."""
+MAX_KILLED = 1.0
+"""Limit on the recovery time after killing a primary that is not the leader, in seconds."""
+MAX_KILLED_LEADER = 2.0
+"""Limit on the recovery time after killing the leader, in seconds."""
 MAX_FROZEN = 3.0
 """Limit on the recovery time after freezing a primary that is not the leader, in seconds."""
 FROZEN_LEADER_MARGIN = 1.0
@@ -199,7 +205,8 @@ class Trial:
         Raises:
             NotReady: The leader did not reach every shard within `PLACEMENT_TIMEOUT`.
         """
-        client, zeros = self._clients[0], np.zeros(SIZE, np.float32)
+        client = self._clients[0]
+        zeros = np.zeros(SIZE, np.float32)
         deadline = time.monotonic() + PLACEMENT_TIMEOUT
         while True:
             await client.create_table(
@@ -223,7 +230,8 @@ def check_recoveries(fault: Fault, recoveries: list[Recovery], max_frozen_leader
     if not recoveries:
         return outcome
     seconds = [one.seconds for one in recoveries]
-    outcome.median, outcome.maximum = statistics.median(seconds), max(seconds)
+    outcome.median = statistics.median(seconds)
+    outcome.maximum = max(seconds)
     outcome.throughput = statistics.median(one.throughput for one in recoveries)
     if fault.frozen:
         limit = max_frozen_leader if fault.is_leader else MAX_FROZEN

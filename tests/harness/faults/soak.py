@@ -49,7 +49,8 @@ async def run_trial(
         clients = [
             await stack.enter_async_context(connect(cluster.address)) for _ in range(CLIENTS)
         ]
-        trial, recoveries = Trial(cluster, clients, rng), list[float]()
+        trial = Trial(cluster, clients, rng)
+        recoveries = list[float]()
 
         async def kill() -> None:
             is_leader = cluster.leader in cluster.victims and rng.random() < 0.5

@@ -29,7 +29,7 @@ from paramserver.base.identity import PeerId
 from paramserver.client.connect import Client, open_client
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.errors import ParamserverError
-from paramserver.peer.launch.local_runs import find_local_run
+from paramserver.launch.local_runs import find_local_run
 from paramserver.training.events import EVENTS_FILE
 from tests.harness.process import ROOT, SEPARATE_HOSTS, peers_of
 
@@ -169,7 +169,8 @@ def _regressions(result: dict[str, Any], baseline: dict[str, Any]) -> Iterator[s
     """Yield a message for each sign that a kill lost training progress."""
     if result["accuracy"] < baseline["accuracy"] - ACCURACY_TOLERANCE:
         yield f"accuracy {result['accuracy']:.4f}, baseline {baseline['accuracy']:.4f}"
-    losses, others = result["history"]["loss"], baseline["history"]["loss"]
+    losses = result["history"]["loss"]
+    others = baseline["history"]["loss"]
     for epoch, (before, loss, other) in enumerate(
         zip(losses, losses[1:], others[1:], strict=False)
     ):
@@ -273,7 +274,8 @@ class Killer:
             due = time.monotonic() + self._every
             while self.kills < self._max_kills:
                 await asyncio.sleep(max(due - time.monotonic(), POLL_INTERVAL))
-                holders, processes = await self._holders(client), peers_of(launcher)
+                holders = await self._holders(client)
+                processes = peers_of(launcher)
                 holders = [one for one in holders if one.name in processes]  # none as the run ends
                 if holders:
                     victim = self._rng.choice(holders)

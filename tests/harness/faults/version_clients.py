@@ -14,7 +14,9 @@ from pathlib import Path
 import paramserver
 from tests.harness.versions import History, tag_of, tagged_weights
 
-TABLE, SIZE, WRITER = "policy", 1 << 18, "writer"
+TABLE = "policy"
+SIZE = 1 << 18
+WRITER = "writer"
 
 
 def main(name: str, address: str, path: str) -> None:
@@ -23,7 +25,8 @@ def main(name: str, address: str, path: str) -> None:
         paramserver.connect_sync(address, timeout=60) as client,
         Path(path).open("a", buffering=1, encoding="utf-8") as journal,
     ):
-        table, number = client.open_table(TABLE), 0
+        table = client.open_table(TABLE)
+        number = 0
         for call in itertools.count():
             journal.write(f"{name}\n")
             if name == WRITER:
@@ -34,7 +37,8 @@ def main(name: str, address: str, path: str) -> None:
                 found = table.wait_for_version(newer_than=number) if waits else table.pull_version()
                 assert found is not None
                 assert found.number >= number + waits
-                number, tag = found.number, tag_of(found.weights)
+                number = found.number
+                tag = tag_of(found.weights)
             journal.write(f"{name} {number} {tag}\n")
 
 
@@ -43,7 +47,9 @@ class Journal:
 
     def __init__(self, path: Path) -> None:
         path.touch()
-        self.path, self.history, self.pulls = path, History(), 0
+        self.path = path
+        self.history = History()
+        self.pulls = 0
         self.seen: dict[str, int] = {}
         self._at_least: dict[str, int] = {}
         self._offset = 0

@@ -19,7 +19,8 @@ from typing import NamedTuple
 
 MAX_LOCAL_BYTES = 32 * 1024
 """The local memory that OpenCL 1.2 guarantees, and that Apple's GPUs have."""
-CLANG, LIBCLC = "clang-19", Path("/usr/lib/clc")
+CLANG = "clang-19"
+LIBCLC = Path("/usr/lib/clc")
 UNPACKED_OCLOC = Path(sys.prefix) / "ocloc" / "usr"
 OCLOC = shutil.which("ocloc", path=UNPACKED_OCLOC / "bin") or "ocloc"
 SOURCE = "program.cl"
@@ -111,7 +112,8 @@ def _intel(directory: Path) -> Iterator[tuple[str, Usage]]:
     (binary,) = directory.glob("*.bin")
     text = binary.read_bytes().decode("latin-1").partition("\nkernels:")[2]
     for entry in re.split(r"\n\S", text)[0].split("\n  - name:")[1:]:
-        name, lanes = entry.split()[0], _number(r"simd_size: +(\d+)", entry)
+        name = entry.split()[0]
+        lanes = _number(r"simd_size: +(\d+)", entry)
         usage = Usage(
             registers=_number(r"grf_count: +(\d+)", entry) * 8 // lanes,
             spilled=int(spills.get(name, 0)) * 32 // lanes,

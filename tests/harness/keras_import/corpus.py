@@ -62,7 +62,8 @@ def recorded(model: Path) -> tuple[npt.NDArray[Any], npt.NDArray[Any]] | None:
     with importlib.import_module("h5py").File(path) as file:
         if "predictions" not in file:
             return None
-        (x,), (y,) = file["inputs"].values(), file["predictions"].values()
+        (x,) = file["inputs"].values()
+        (y,) = file["predictions"].values()
         return x[()], flat(y[()])
 
 
@@ -91,14 +92,16 @@ def judge(path: Path, file: KerasFile, expected: npt.NDArray[Any] | None) -> tup
 
 
 def main(directory: Path, outputs: Path) -> int:
-    counts, references = Counter[str](), np.load(outputs)
+    counts = Counter[str]()
+    references = np.load(outputs)
     for path in model_files(directory):
         try:
             file = read(path)
         except ModelError as refusal:
             if "has no architecture" in str(refusal):
                 continue
-            verdict, details = "refused", str(refusal)
+            verdict = "refused"
+            details = str(refusal)
         else:
             verdict, details = judge(path, file, references.get(str(path.relative_to(directory))))
         counts[verdict] += 1

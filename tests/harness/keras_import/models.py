@@ -9,7 +9,8 @@ import numpy as np
 
 
 def convolutions(keras: Any) -> Any:
-    nn, image = keras.layers, keras.Input((9, 8, 3))
+    nn = keras.layers
+    image = keras.Input((9, 8, 3))
     x = nn.Rescaling([0.5, 2.0, 1.0], offset=0.25)(image)
     x = nn.Normalization(mean=[0.1, 0.2, 0.3], variance=[1.0, 2.0, 0.5])(x)
     x = nn.Conv2D(4, (2, 3), strides=2, padding="same", activation="hard_sigmoid")(x)
@@ -52,7 +53,8 @@ def passes_masks(keras: Any) -> bool:
 
 
 def masked_ids(keras: Any) -> Any:
-    nn, ids = keras.layers, keras.Input((6,))
+    nn = keras.layers
+    ids = keras.Input((6,))
     x = nn.Dropout(0.1)(nn.Embedding(5, 3, mask_zero=True)(ids))
     both = nn.Bidirectional(nn.LSTM(2, return_sequences=True))(x)
     source = both if passes_masks(keras) else x
@@ -62,7 +64,8 @@ def masked_ids(keras: Any) -> Any:
 
 
 def masked_steps(keras: Any) -> Any:
-    nn, steps = keras.layers, keras.Input((6, 2))
+    nn = keras.layers
+    steps = keras.Input((6, 2))
     x = nn.Masking(1.0)(nn.Rescaling(2.0, 1.0)(steps))
     if passes_masks(keras):
         x = nn.LSTM(2, return_sequences=True)(nn.TimeDistributed(nn.Dense(3))(x))
@@ -70,14 +73,18 @@ def masked_steps(keras: Any) -> Any:
 
 
 def nested(keras: Any) -> Any:
-    nn, frame = keras.layers, keras.Input((4, 4, 2))
+    nn = keras.layers
+    frame = keras.Input((4, 4, 2))
     x = nn.BatchNormalization()(nn.Conv2D(2, 3, trainable=False)(frame))
     encoder = keras.Model(frame, nn.BatchNormalization()(nn.Conv2D(2, 1)(x)))
     scaler = nn.Normalization()
     scaler.adapt(np.arange(12.0).reshape(4, 3) / 5)
     tower = keras.Sequential([keras.Input((3,)), nn.Dense(3), nn.BatchNormalization(), nn.Dense(3)])
-    image, video, row = keras.Input((4, 4, 2)), keras.Input((2, 3, 3, 2)), keras.Input((3,))
-    frames, flatten = nn.TimeDistributed(nn.Conv2D(2, 2))(video), nn.Flatten()
+    image = keras.Input((4, 4, 2))
+    video = keras.Input((2, 3, 3, 2))
+    row = keras.Input((3,))
+    frames = nn.TimeDistributed(nn.Conv2D(2, 2))(video)
+    flatten = nn.Flatten()
     parts = [flatten(encoder(image, training=False)), flatten(frames), tower(scaler(row))]
     return keras.Model([image, video, row], nn.Dense(1, "sigmoid")(nn.Concatenate()(parts)))
 

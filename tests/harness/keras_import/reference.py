@@ -53,7 +53,8 @@ def model_files(directory: Path) -> list[Path]:
 
 def record(directory: Path, output: Path) -> None:
     """Save the outputs of every model that Keras loads, by relative path. Trusted files only."""
-    keras, outputs = importlib.import_module("keras"), {}
+    keras = importlib.import_module("keras")
+    outputs = {}
     for path in model_files(directory):
         if b'"Lambda"' in path.read_bytes():  # another Python's bytecode can crash this one
             continue

@@ -16,7 +16,7 @@ from typing import Protocol
 import psutil
 import pytest
 
-from paramserver.peer.launch.local_runs import PUBLISHED_NAME
+from paramserver.launch.local_runs import PUBLISHED_NAME
 from tests.harness.managers.sandbox import Sandbox, wait_for
 from tests.harness.process import ROOT, Running, run
 from tests.harness.searches import read_lines

@@ -28,7 +28,8 @@ from typing import Any
 
 BRIDGE = "pods"
 GATEWAY = "10.88.0.1"
-API_PORT, KUBELET_PORT = 6443, 10250
+API_PORT = 6443
+KUBELET_PORT = 10250
 SERVER = f"https://{GATEWAY}:{API_PORT}"
 INTERVAL = 0.5
 
@@ -71,7 +72,8 @@ class Kubelet:
         subprocess.run(["mount", "--bind", self.directory / "hosts", "/etc/hosts"], check=True)
         threading.Thread(target=self._serve_logs).start()
         while True:
-            known, pods = self.pods, self.call("GET", "pods?fieldSelector=spec.nodeName!=")["items"]
+            known = self.pods
+            pods = self.call("GET", "pods?fieldSelector=spec.nodeName!=")["items"]
             self.pods = {pod["metadata"]["uid"]: pod for pod in pods}
             for uid in self.pods.keys() - known.keys():
                 threading.Thread(target=Pod(self, self.pods[uid]).run).start()
@@ -102,11 +104,14 @@ class Pod:
     """One pod with one container."""
 
     def __init__(self, kubelet: Kubelet, pod: Any) -> None:
-        self._kubelet, self._metadata, self._spec = kubelet, pod["metadata"], pod["spec"]
+        self._kubelet = kubelet
+        self._metadata = pod["metadata"]
+        self._spec = pod["spec"]
         (self._container,) = self._spec["containers"]
         self._number = next(kubelet.numbers)
         self._address = f"{GATEWAY.removesuffix('1')}{self._number}"
-        self._namespace, self._name = self._metadata["namespace"], self._metadata["name"]
+        self._namespace = self._metadata["namespace"]
+        self._name = self._metadata["name"]
         self._path = f"pods/{self._name}"
         self._enter: list[str] = []
 
@@ -150,7 +155,8 @@ class Pod:
                 "ip link set lo up && ip link set eth0 up && mount -t tmpfs none /run",
             ]
             for mount in self._container["volumeMounts"]:
-                source, target = shlex.quote(str(volumes[mount["name"]])), mount["mountPath"]
+                source = shlex.quote(str(volumes[mount["name"]]))
+                target = mount["mountPath"]
                 inside.append(f"mkdir -p {target} && mount --bind {source} {target}")
             subprocess.run(["sh", "-c", " && ".join(outside)], check=True)
             subprocess.run([*self._enter, "sh", "-c", " && ".join(inside)], check=True)
@@ -164,7 +170,9 @@ class Pod:
         """Create a volume's directory; return None if its source does not exist yet."""
         claim = volume.get("persistentVolumeClaim", {}).get("claimName")
         name = claim or f"{self._metadata['uid']}-{volume['name']}"
-        folder, files, mode = self._kubelet.directory / "volumes" / name, {}, 0o644
+        folder = self._kubelet.directory / "volumes" / name
+        files = {}
+        mode = 0o644
         if source := volume.get("secret"):
             if (secret := self._call("GET", f"secrets/{source['secretName']}")) is None:
                 return None

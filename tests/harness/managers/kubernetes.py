@@ -36,7 +36,8 @@ class Kubernetes:
     """A `Manager`. Its namespace enforces the restricted Pod Security Standard."""
 
     def __init__(self, sandbox: Sandbox, directory: Path) -> None:
-        self.sandbox, self.directory = sandbox, directory
+        self.sandbox = sandbox
+        self.directory = directory
         self.options: Sequence[str] = (
             *("--on", "kubernetes", "--set", f"launch.kubernetes.image={IMAGE}"),
             *("--set", f"cluster.advertise={GATEWAY}"),
@@ -108,7 +109,8 @@ class Kubernetes:
 
     def start(self) -> None:
         """Start the control plane and the kubelet, and create the nodes and the namespace."""
-        folder, token = self.directory, secrets.token_hex(16)
+        folder = self.directory
+        token = secrets.token_hex(16)
         for name in ("images", "logs"):
             (folder / name).mkdir()
         (folder / "tokens").write_text(f"{token},admin,1,system:masters\n")
@@ -121,7 +123,8 @@ class Kubernetes:
         )
         if self.sandbox.run(["sh", "-c", script]).returncode != 0:
             pytest.skip("NO NETWORK OF ONE'S OWN: pods need bridge and veth interfaces")
-        key, certificate = folder / "tls.key", folder / "tls.crt"
+        key = folder / "tls.key"
+        certificate = folder / "tls.crt"
         openssl = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=test"]
         openssl += ["-addext", f"subjectAltName=IP:{GATEWAY}"]
         self.sandbox.run([*openssl, "-keyout", key, "-out", certificate]).check_returncode()

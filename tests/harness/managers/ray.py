@@ -60,7 +60,8 @@ class RayManager:
     def __init__(
         self, sandbox: Sandbox, server: subprocess.Popen[str], variables: dict[str, str]
     ) -> None:
-        self.sandbox, self._server = sandbox, server
+        self.sandbox = sandbox
+        self._server = server
         self._log = Path(variables["HOME"]) / "server.log"
         self.nodes: dict[str, dict[str, Any]] = {}
         self._head = self._call("add_node", {"num_cpus": 0})

@@ -70,7 +70,8 @@ class Sandbox:
 
     def processes(self) -> dict[psutil.Process, list[str]]:
         """Return the live processes inside with their command lines; their PIDs are the outer ones."""
-        namespace, found = os.readlink(f"/proc/{self.init}/ns/pid"), {}
+        namespace = os.readlink(f"/proc/{self.init}/ns/pid")
+        found = {}
         for process in psutil.process_iter():
             with contextlib.suppress(OSError, psutil.Error):
                 inside = os.readlink(f"/proc/{process.pid}/ns/pid") == namespace

@@ -124,14 +124,16 @@ def run_slurm() -> Iterator[Slurm]:
         pytest.skip("Slurm is not installed: run scripts/test --integration")
     # Not pytest's directory, whose path may be too long for a socket.
     with tempfile.TemporaryDirectory(prefix="slurm-") as name, open_sandbox() as sandbox:
-        directory, host = Path(name), socket.gethostname().partition(".")[0]
+        directory = Path(name)
+        host = socket.gethostname().partition(".")[0]
         for inner in ("state", "n1", "n2"):
             (directory / inner).mkdir()
         (directory / "slurm.conf").write_text(CONFIGURATION.format(host=host, directory=name))
         (directory / "gres.conf").write_text("Name=gpu File=/dev/full\n")
         (directory / "munge.key").write_bytes(os.urandom(128))
         (directory / "munge.key").chmod(0o600)
-        env, log = {"SLURM_CONF": f"{name}/slurm.conf", "PATH": path}, directory / "daemons.log"
+        env = {"SLURM_CONF": f"{name}/slurm.conf", "PATH": path}
+        log = directory / "daemons.log"
         files = [f"--{kind}-file={name}/munge.{kind}" for kind in ("key", "pid", "seed")]
         sandbox.start(["munged", "-F", "-f", f"--socket={name}/munge.socket", *files], log, env)
         wait_for((directory / "munge.socket").exists, log.read_text, TIMEOUT)

@@ -22,8 +22,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from paramserver.peer.launch.managers.ssh.cache import MARKER
-from paramserver.peer.launch.managers.ssh.wheel import PACKAGES, own_wheel
+from paramserver.launch.managers.ssh.cache import MARKER
+from paramserver.launch.managers.ssh.wheel import PACKAGES, own_wheel
 from tests.harness.machines import add_firewall
 from tests.harness.managers.machine import Machine, execute
 from tests.harness.managers.sandbox import Sandbox, open_sandbox, wait_for
@@ -63,7 +63,8 @@ class Host(Machine):
         super().power_on()
         if self._only_port_22:
             add_firewall(self.prefix, "ct state new tcp dport != 22 drop")
-        pid_file, log = self._directory / "sshd.pid", self._directory / "sshd.log"
+        pid_file = self._directory / "sshd.pid"
+        log = self._directory / "sshd.log"
         pid_file.unlink(missing_ok=True)
         libraries = os.pathsep.join(map(str, UNPACKED.glob("usr/lib/*-linux-*")))
         server = ["env", "-i", f"LD_LIBRARY_PATH={libraries}", _find_server()]
@@ -209,7 +210,8 @@ def _configure_client(directory: Path, hosts: Sequence[Host]) -> None:
     """Write the client's files, so that it knows the hosts and may log in to them."""
     directory.mkdir(mode=0o700)
     key = _generate_key(directory / "id_ed25519")
-    configuration, known_hosts = "IdentityAgent none\n", ""
+    configuration = "IdentityAgent none\n"
+    known_hosts = ""
     for host in hosts:
         host.authorized_keys.write_text(key)
         configuration += f"Host {host.name}\n  HostName {host.address}\n  User {host.user}\n"

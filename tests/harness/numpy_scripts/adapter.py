@@ -9,8 +9,8 @@ import numpy as np
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Collective, Total
-from nodes.frameworks.loop import AdapterOptions, Backend, Microbatch, ModelTensors, Run
-from nodes.frameworks.loop.sums import SubtreeSum
+from nodes.frameworks.loop import AdapterOptions, FrameworkBackend, Microbatch, ModelTensors, Run
+from nodes.frameworks.loop.step.sums import SubtreeAccumulator
 from nodes.frameworks.state import Framework
 from paramserver.base.arrays import Floats
 from paramserver.shard.reducer.messages import FloatType
@@ -20,7 +20,8 @@ class Model:
     """Weights, and the gradient of the last step."""
 
     def __init__(self, size: int) -> None:
-        self.weights, self.gradient = np.zeros(size, np.float32), np.zeros(size, np.float32)
+        self.weights = np.zeros(size, np.float32)
+        self.gradient = np.zeros(size, np.float32)
 
 
 class _Numpy(Framework):
@@ -65,8 +66,8 @@ class NumpyRun(Run):
         self._backend.pending = (gradient * factor).astype(np.float32)
 
 
-class _NumpyBackend(Backend):
-    """The `Backend` of a `Model`. It is its own `Gradients`."""
+class _NumpyBackend(FrameworkBackend):
+    """The `FrameworkBackend` of a `Model`. It is its own `Gradients`."""
 
     expects_overflow = False
     statistics = 0
@@ -94,10 +95,10 @@ class _NumpyBackend(Backend):
     def assign(self, name: str, tensor: Any, values: Any) -> None:
         tensor[:] = values
 
-    def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
+    def start(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> None:
         self.pending = None
 
-    def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
+    def stop(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> None:
         sums.add(0, self.pending)
 
     def widen(self, array: Any) -> Any:

@@ -42,7 +42,9 @@ def passed(home: Path) -> list[int]:
 
 def assert_trained(home: Path, epochs: int = regression.EPOCHS) -> None:
     """Compare the weights that the script has saved with those of plain gradient descent."""
-    (x, y), weights, velocity = regression.make_data(3), np.zeros(3), np.zeros(3)
+    x, y = regression.make_data(3)
+    weights = np.zeros(3)
+    velocity = np.zeros(3)
     for _ in range(epochs):
         for rows in np.arange(regression.EXAMPLES).reshape(STEPS_PER_EPOCH, -1):
             gradient = (x[rows] @ weights - y[rows]) @ x[rows] / len(rows)

@@ -13,7 +13,8 @@ import numpy as np
 
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 
-EPOCHS, STEPS_PER_EPOCH = 30, 4
+EPOCHS = 30
+STEPS_PER_EPOCH = 4
 
 
 def main() -> None:

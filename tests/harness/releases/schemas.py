@@ -16,14 +16,14 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 from pydantic import BaseModel
 from typing_extensions import is_typeddict
 
-from nodes.builtin.data.blocks.manifest import Manifest as DataManifest
+from nodes.builtin.data.blocks.manifest import DatasetManifest
 from nodes.builtin.data.following import file_log
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
 from nodes.builtin.models import file as model_file
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.search import journal, records
 from nodes.frameworks.settings import ScriptConfig
-from nodes.run.ssh import record as ssh_record
+from nodes.run.detached.ssh import record as ssh_record
 from paramserver.checkpoint import manifest, saved_map
 from paramserver.checkpoint.messages import Holder
 from paramserver.checkpoint.tables import holders
@@ -39,7 +39,7 @@ from paramserver.training.driver import rollback
 from tests.harness.messages import message_classes
 from tests.harness.releases.lists import ANY_DEFAULT, Entries, Sections
 
-_RUN_INPUTS = {"recipe": Recipe, "dataset": DataManifest, "pipeline": FittedPipeline}
+_RUN_INPUTS = {"recipe": Recipe, "dataset": DatasetManifest, "pipeline": FittedPipeline}
 STORED: dict[str, dict[str, type]] = {
     model_file.FORMAT.tag: {"model": model_file._ModelInfo, "pipeline": FittedPipeline},
     manifest.FORMAT.tag: {
@@ -53,6 +53,8 @@ STORED: dict[str, dict[str, type]] = {
         "file": file_log.FileRecord,
         "failure": file_log.FailureRecord,
         "rollback": file_log.RollbackRecord,
+        "verdict": file_log.VerdictRecord,
+        "review": file_log.ReviewRecord,
     },
     rollback.FORMAT.tag: {"request": rollback._Request, "answer": rollback._Answer},
     journal.FORMAT.tag: {"settings": records.Settings, "trial": records.Trial},
@@ -140,7 +142,8 @@ def _walk(
 
 def _options(annotation: Any) -> Iterator[Any]:
     """Yield the alternatives of a type, with each allowed constant as a `Literal` of its own."""
-    origin, arguments = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    arguments = get_args(annotation)
     if origin is Annotated:
         yield from _options(arguments[0])
     elif origin in (Union, UnionType):
@@ -155,7 +158,8 @@ def _options(annotation: Any) -> Iterator[Any]:
 
 
 def _name(option: Any) -> str:
-    origin, arguments = get_origin(option), get_args(option)
+    origin = get_origin(option)
+    arguments = get_args(option)
     if origin is Literal:
         return json.dumps(arguments[0])
     if _is_record(option):

@@ -40,7 +40,8 @@ def _connect(home: Path, running: Shards) -> SyncClient:
 
 def _update(client: SyncClient, value: int) -> None:
     """Change every table, and checkpoint it."""
-    dense, policy = client.open_table("team/dense"), client.open_table("policy")
+    dense = client.open_table("team/dense")
+    policy = client.open_table("policy")
     rows = client.open_sparse_table("rows")
     dense.pull()
     dense.push_microbatch(np.arange(SIZE) * value, step=dense.step, microbatch=0)
@@ -53,7 +54,8 @@ def _update(client: SyncClient, value: int) -> None:
 
 
 def _read(client: SyncClient, when: str) -> Results:
-    dense, version = client.open_table("team/dense"), client.open_table("policy").pull_version()
+    dense = client.open_table("team/dense")
+    version = client.open_table("policy").pull_version()
     rows = {}
     for ids, weights in client.open_sparse_table("rows").scan():
         rows.update(zip(ids.tolist(), weights.tolist(), strict=True))
@@ -122,7 +124,8 @@ def write_detached_run(home: Path) -> None:
     write_inputs(home, "dense")
     hold = Hold(home, gradients=10)
     with shards(home, str(home / "storage"), 1) as running:
-        join, storage = f"--join={running.address}", open_directory(home / "storage/local")
+        join = f"--join={running.address}"
+        storage = open_directory(home / "storage/local")
         with Running(
             "paramserver", "worker", join, cwd=home, **THROTTLED_ENV, **hold.env
         ) as worker:

@@ -91,8 +91,11 @@ def simulate(
         _report_mutations(seed, seeds or SEEDS_PER_MUTATION, jobs, as_json)
         return
     count = seeds or (1 if seed is not None else DEFAULT_SEEDS)
-    completed, failed, events = 0, 0, Counter[str]()
-    selected, jobs = range(seed or 0, (seed or 0) + count), min(jobs, count)
+    completed = 0
+    failed = 0
+    events = Counter[str]()
+    selected = range(seed or 0, (seed or 0) + count)
+    jobs = min(jobs, count)
     for result in run_seeds(
         selected,
         jobs,

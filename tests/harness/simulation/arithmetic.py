@@ -130,9 +130,11 @@ class Arithmetic:
     def _pace_burst(self, info: MicrobatchInfo) -> None:
         """Let each further step of a burst take time, so that faults can strike between them."""
         loop = cast(SimulatedLoop, asyncio.get_running_loop())
-        previous, self._callback = self._callback, loop.callbacks
+        previous = self._callback
+        self._callback = loop.callbacks
         if previous == loop.callbacks and info.assigned and not info.microbatch:
-            process, pause = loop.running(), loop.create_future()
+            process = loop.running()
+            pause = loop.create_future()
             seconds = info.microbatches * loop.random.uniform(process.min_work, process.work)
             loop.call_later(seconds, pause.set_result, None)
             raise WouldBlock(pause)
@@ -146,7 +148,8 @@ class Arithmetic:
     ) -> Blocking:
         """Read the weights layer by layer, and announce the gradient in the opposite order."""
         loop = cast(SimulatedLoop, asyncio.get_running_loop())
-        process, cuts = loop.running(), loop.random.sample(range(1, out.size), LAYERS - 1)
+        process = loop.running()
+        cuts = loop.random.sample(range(1, out.size), LAYERS - 1)
         layers = [*pairwise([0, *sorted(cuts), out.size])]
         overlap._block = _would_block  # type: ignore[method-assign]
         if weights is not None:
@@ -156,12 +159,15 @@ class Arithmetic:
                 yield arrival
             if weights is not None and not overlap.abandoned:
                 self._weights[start:stop] = weights[start:stop]
-        out[:], gradient = GARBAGE, np.full_like(out, GARBAGE)
+        gradient = np.full_like(out, GARBAGE)
+        out[:] = GARBAGE
         result = _result(1) if overlap.abandoned else mark(gradient)
         if process.next_gradient_is_nan and not overlap.abandoned:
-            process.next_gradient_is_nan, result = False, replace(result, finite=False)
+            process.next_gradient_is_nan = False
+            result = replace(result, finite=False)
         if not result.finite:  # only the last piece shows it
-            gradient[:], gradient[0] = GARBAGE, math.nan
+            gradient[:] = GARBAGE
+            gradient[0] = math.nan
         for start, stop in reversed(layers):
             out[start:stop] = gradient[start:stop]
             if start or loop.random.random() < 0.8:  # a `Compute` need not announce everything
@@ -176,7 +182,8 @@ class Arithmetic:
     def _mark(
         self, epoch: int, start: int, stop: int, info: MicrobatchInfo, out: Floats
     ) -> StepResult:
-        spec, optimizer = self._spec, self._spec.table.optimizer
+        spec = self._spec
+        optimizer = self._spec.table.optimizer
         if spec.table.consistency == "bsp" and not (info.discarded or spec.table.compression):
             steps = spec.examples // spec.batch_size
             self._check(epoch, (info.step % steps) * spec.batch_size)
@@ -195,7 +202,8 @@ class Arithmetic:
 
     def _accumulate(self, info: MicrobatchInfo, out: Floats) -> None:
         """Replace the gradient in ``out`` as a `SummingCompute` does, and verify the order of calls."""
-        expected, self._next = self._next, (info.step, info.subtree, info.microbatch + 1)
+        expected = self._next
+        self._next = (info.step, info.subtree, info.microbatch + 1)
         if (subtree := info.subtree) is not None:
             is_first = info.microbatch == subtree.start
             assert len(subtree) <= self.max_subtree
@@ -279,7 +287,8 @@ class RowArithmetic(Arithmetic):
         info: MicrobatchInfo = FULL_BATCH,
     ) -> StepResult:
         """Add the gradients of `tests.harness.simulation.rows` to the dense one."""
-        result, gradients = super().gradient(weights, epoch, start, stop, out, info), {}
+        result = super().gradient(weights, epoch, start, stop, out, info)
+        gradients = {}
         steps = self._spec.examples // self._spec.batch_size
         step = None if info.discarded else epoch * steps + info.step % steps
         for name, ids in self._ids.items():
@@ -295,7 +304,8 @@ class RowArithmetic(Arithmetic):
         self, weights: Floats | None, start: int, stop: int, split: Split = "test"
     ) -> StepResult:
         """Also verify the rows of the training examples with the same positions."""
-        result, spec = super().evaluate(weights, start, stop, split), self._spec
+        result = super().evaluate(weights, start, stop, split)
+        spec = self._spec
         step = int(counts(spec, self._weights).min()) * spec.examples // spec.batch_size
         for name in self._ids:
             self._read(name, rows.uses(name, start, stop)[0], step, training=False)

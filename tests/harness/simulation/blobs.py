@@ -53,7 +53,9 @@ class BlobCache:
     """Holds one blob at a time, so that a worker keeps fetching throughout a run."""
 
     def __init__(self, spec: TableRunSpec, client: BlobClient) -> None:
-        self._data, self._examples, self._client = SimulatedData.of(spec), spec.examples, client
+        self._data = SimulatedData.of(spec)
+        self._examples = spec.examples
+        self._client = client
         self._index = -1
         self._download: asyncio.Task[bytearray] | None = None
         client._direct = not self._data.relayed
@@ -64,7 +66,8 @@ class BlobCache:
             return
         index = position * self._data.count // self._examples
         if self._download is None or (index != self._index and self._download.done()):
-            self._index, self._download = index, self._client.start(self._data.digest(index))
+            self._index = index
+            self._download = self._client.start(self._data.digest(index))
         download = self._download
         if not download.done():
             raise WouldBlock(download)

@@ -22,8 +22,10 @@ from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
 
-TIMEOUT, RECOVERY_TIMEOUT = 10.0, 60.0
-"""The defaults of ``cluster.timeout`` and ``cluster.recovery_timeout``."""
+TIMEOUT = 10.0
+"""The default of ``cluster.timeout``."""
+RECOVERY_TIMEOUT = 60.0
+"""The default of ``cluster.recovery_timeout``."""
 HOSTS = "abc"
 SAMPLE_INTERVAL = 0.25
 MAX_STEP_SECONDS = 4.0
@@ -164,7 +166,9 @@ def train_with_broken_link(
 
     async def advances(seconds: float) -> list[float]:
         """Return the times at which the run advanced during the next ``seconds``."""
-        started, steps, times = loop.time(), scheduled()[0], []
+        started = loop.time()
+        steps = scheduled()[0]
+        times = []
         while loop.time() < started + seconds:
             await asyncio.sleep(SAMPLE_INTERVAL)
             if (now := scheduled()[0]) > steps:
@@ -185,7 +189,8 @@ def train_with_broken_link(
                 await asyncio.sleep(SAMPLE_INTERVAL)
         break_link()
         times = [0.0, *await advances(broken_for), broken_for]
-        broken, before = newest_map(), scheduled()
+        broken = newest_map()
+        before = scheduled()
         assert not training.done(), training.exception()
         assert driver.state is not None
         assert before[0] - driver.state["steps"] < 20, "the driver has lost touch with its run"

@@ -25,7 +25,8 @@ def checked_bursts(fail: Callable[[str], None], events: Counter[str]) -> Iterato
     commit = StepTransaction.commit
 
     def on_commit(transaction: StepTransaction) -> bool:
-        table, steps = transaction._table, transaction.step - transaction._first
+        table = transaction._table
+        steps = transaction.step - transaction._first
         if not commit(transaction):
             events["discarded bursts"] += 1
             return False

@@ -37,9 +37,12 @@ class Controls:
     """
 
     def __init__(self, cluster: Cluster, driver: SimulatedRun) -> None:
-        self._cluster, self._driver = cluster, driver
-        config, me = cluster.config.cluster, PeerId("operator", FIRST_INCARNATION)
-        identity, idle = Identity(config.name, *me, "client"), idle_timeout_for(config.timeout)
+        self._cluster = cluster
+        self._driver = driver
+        config = cluster.config.cluster
+        me = PeerId("operator", FIRST_INCARNATION)
+        identity = Identity(config.name, *me, "client")
+        idle = idle_timeout_for(config.timeout)
         self._pool = ConnectionPool(
             SimulatedNetwork(cluster.fabric, cluster.host.process, identity, idle)
         )
@@ -91,9 +94,11 @@ class Controls:
         Raises:
             InvariantViolation: A change was lost, or an update had the wrong rate.
         """
-        spec, found = outcome.spec, counts(outcome.spec, outcome.weights)
+        spec = outcome.spec
+        found = counts(outcome.spec, outcome.weights)
         applied = np.floor(found)
-        in_bsp, first_attempt = spec.table.consistency == "bsp", spec.attempt == 1
+        in_bsp = spec.table.consistency == "bsp"
+        first_attempt = spec.attempt == 1
         units = (found - applied) / RATE_UNIT
         if (units != units.round()).any() or (units > self._rates * applied).any():
             raise InvariantViolation("an update had a learning rate that was never set")

@@ -39,8 +39,12 @@ from tests.harness.simulation.scenario import draw_hosts, generate_scenario
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import ArithmeticTask, RunOutcome
 
-SHARDS, WORK, CHECKPOINT_INTERVAL, KEPT = 3, 0.3, 1.0, 2
-PAUSE_TIMEOUT, RUN_TIMEOUT = 60.0, 400.0
+SHARDS = 3
+WORK = 0.3
+CHECKPOINT_INTERVAL = 1.0
+KEPT = 2
+PAUSE_TIMEOUT = 60.0
+RUN_TIMEOUT = 400.0
 DRIVER_FAULTS = ("kill driver", "freeze driver", "kill host", "freeze host", "freeze both")
 FAULTS = (*DRIVER_FAULTS, *DRIVER_FAULTS, "kill all", "full disk", "depose", "lossy")
 
@@ -56,7 +60,8 @@ class DetachedScenario:
     @classmethod
     def generate(cls, seed: int, *, rows: bool = False) -> DetachedScenario:
         """Return the scenario of a seed; with ``rows``, its run always has sparse tables."""
-        rng, spec = Random(-seed - 1), generate_scenario(seed, rows=rows).spec
+        rng = Random(-seed - 1)
+        spec = generate_scenario(seed, rows=rows).spec
         spec = spec.model_copy(update={"epochs": 3, "min_workers": 1, "min_shards": 1})
         faults = tuple(
             (rng.choice(FAULTS), rng.uniform(0.0, 3.0), rng.choice((0.3, 3.0, 6.0)) * spec.timeout)
@@ -77,7 +82,8 @@ class CheckedDirectory(MemoryDirectory):
 
     def __init__(self, loop: SimulatedLoop, run: str) -> None:
         super().__init__()
-        self._loop, self._run = loop, StoredRun(self, run)
+        self._loop = loop
+        self._run = StoredRun(self, run)
 
     def delete(self, keys: Sequence[str]) -> None:
         """See `Directory.delete`."""
@@ -117,7 +123,9 @@ class DetachedCluster:
         directory: Path,
         hosts: str = "",
     ) -> None:
-        self._spec, self._loop, self._directory = spec, loop, directory
+        self._spec = spec
+        self._loop = loop
+        self._directory = directory
         self.cluster = Cluster(
             Fabric(loop, trace),
             [(True, True)] * SHARDS,
@@ -150,7 +158,8 @@ class DetachedCluster:
             driver.down = True
 
     async def _drive(self, state: RunState, peer: Peer) -> None:
-        spec, output = self._spec, self._directory / peer.me.name
+        spec = self._spec
+        output = self._directory / peer.me.name
         output.mkdir()
         result = Result(spec.name, "simulation")
         assert self.cluster.storage is not None
@@ -175,7 +184,8 @@ class DetachedCluster:
 
     async def inject(self, kind: str, seconds: float) -> None:
         """Inject a fault into the newest driver or its shard, and wait until it is over."""
-        cluster, (host, driver) = self.cluster, self.drivers[-1]
+        cluster = self.cluster
+        host, driver = self.drivers[-1]
         cluster.record(f"fault: {kind}")
         shard = [host]
         if kind == "kill driver":

@@ -130,7 +130,8 @@ class Oracle:
             document = json.loads(content)
             folder = f"{match[1]}/{document['folder']}/"
             files = {name: data for name, data in self._written.items() if name.startswith(folder)}
-            run, slices = document["run"], document["slices"]
+            run = document["run"]
+            slices = document["slices"]
             version = run["progress"]["steps"] if run else slices[0][0]
             folders = document["folder"], *document["chain"]
             rows = [
@@ -225,7 +226,8 @@ class _Call:
     """
 
     def __init__(self, disk: FaultyDisk, function: Callable[[], Any]) -> None:
-        self._disk, self._function = disk, function
+        self._disk = disk
+        self._function = function
         self.began = 0
         self.has_hung = False
         self.thread: threading.Thread | None = None
@@ -239,7 +241,8 @@ class _Call:
                 self._run()
                 self._disk.call = None
             else:
-                self._turn, self._loops_turn = threading.Semaphore(0), threading.Semaphore(0)
+                self._turn = threading.Semaphore(0)
+                self._loops_turn = threading.Semaphore(0)
                 self._done = self._disk.loop.create_future()
                 self.thread = threading.Thread(
                     target=copy_context().run, args=[self._run_on_thread], daemon=True
@@ -299,7 +302,8 @@ class FaultyDisk(Directory):
     location = "disk"
 
     def __init__(self, loop: SimulatedLoop, trace: Trace) -> None:
-        self.loop, self._trace = loop, trace
+        self.loop = loop
+        self._trace = trace
         self.files: dict[str, bytes] = {}
         self.oracle = Oracle(self.files, lambda text: loop.violations.append(text))
         self.outage: str | None = None
@@ -322,7 +326,8 @@ class FaultyDisk(Directory):
             fired.set()
             fault()
 
-        self._trigger, timer = (self.operations + count, fire), self.loop.call_later(limit, fire)
+        self._trigger = (self.operations + count, fire)
+        timer = self.loop.call_later(limit, fire)
         try:
             await fired.wait()
         finally:
@@ -332,15 +337,18 @@ class FaultyDisk(Directory):
     def end_outage(self) -> None:
         """Make the disk work again. The calls that hung go on, in any order."""
         self._trace.add(self.loop.time(), f"the disk is no longer {self.outage}")
-        self.outage, self.may_hang = None, False
-        hung, self._hung = self._hung, []
+        self.outage = None
+        self.may_hang = False
+        hung = self._hung
+        self._hung = []
         self.loop.random.shuffle(hung)
         for call in hung:
             call.resume()
 
     def damage(self, key: str, kind: str) -> None:
         """Damage a file in one of the ways of `DAMAGE`. An empty file can only go missing."""
-        content, random = self.files.pop(key), self.loop.random
+        content = self.files.pop(key)
+        random = self.loop.random
         kind = kind if content else "missing"
         if kind == "flipped":
             flipped = bytearray(content)
@@ -353,7 +361,8 @@ class FaultyDisk(Directory):
 
     def _begin(self) -> dict[str, bytes]:
         """Start an operation, and return the files that it sees."""
-        process, call = self.loop.running(), self.call
+        process = self.loop.running()
+        call = self.call
         if process not in self.dead:
             self.operations += 1
             if self._trigger is not None and self.operations >= self._trigger[0]:
@@ -389,7 +398,8 @@ class FaultyDisk(Directory):
 
     def list(self, prefix: str) -> dict[str, int]:
         """See `Directory.list`."""
-        files, folder = self._begin(), f"{prefix}/" if prefix else ""
+        files = self._begin()
+        folder = f"{prefix}/" if prefix else ""
         return {key: len(content) for key, content in files.items() if key.startswith(folder)}
 
     def delete(self, keys: Sequence[str]) -> None:

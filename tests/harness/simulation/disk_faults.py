@@ -37,7 +37,7 @@ from paramserver.checkpoint.manifest import Manifest, Version
 from paramserver.checkpoint.retention import Retention
 from paramserver.checkpoint.runs.checkpointer import Checkpointer
 from paramserver.checkpoint.runs.saved import MODEL_FILE, Checkpoint
-from paramserver.checkpoint.storage.directory import MARKER, View, marker
+from paramserver.checkpoint.storage.directory import MARKER, Subdirectory, marker
 from paramserver.checkpoint.tables.catalog import roll_back
 from paramserver.client.table import TableClient
 from paramserver.config.spec.run import TableRunSpec
@@ -80,7 +80,10 @@ T = TypeVar("T")
 SUBJECTS = ("table", "direct run", "relayed run", "detached run")
 OUTAGES = ("full", "hanging", "unmounted", "damaged marker")
 KILLS = ("kill all", "kill shards")
-TIMEOUT, RECOVERY_TIMEOUT, WORK, INTERVAL = 2.0, 5.0, 0.2, 0.05
+TIMEOUT = 2.0
+RECOVERY_TIMEOUT = 5.0
+WORK = 0.2
+INTERVAL = 0.05
 SETTLE_TIMEOUT = 200.0
 """Virtual seconds within which a scenario must end."""
 IDLE_LIMIT = 3.0
@@ -123,7 +126,8 @@ class DiskScenario:
     @classmethod
     def generate(cls, seed: int, *, rows: bool = False) -> DiskScenario:
         """Return the scenario of a seed; with ``rows``, its run always has sparse tables."""
-        rng, subject = Random(seed), SUBJECTS[seed % len(SUBJECTS)]
+        rng = Random(seed)
+        subject = SUBJECTS[seed % len(SUBJECTS)]
         table = TableSpec(
             size=2 * MIN_SLICE_BYTES // ITEMSIZE,
             consistency=rng.choice(("bsp", "bsp", "asp")),
@@ -152,7 +156,8 @@ class DiskScenario:
             faults += [draw(30)] * (rng.random() < 0.3)
             faults.append(DiskFault(rng.choice(KILLS), rng.randint(1, rng.choice((3, 10, 60)))))
             faults += [draw(25)] * (rng.random() < 0.5)  # these hit the restore
-        shards, hosts = rng.choice((1, 1, 2)), draw_hosts(rng, SHARDS) * (subject != "table")
+        shards = rng.choice((1, 1, 2))
+        hosts = draw_hosts(rng, SHARDS) * (subject != "table")
         return cls(
             subject,
             shards,
@@ -183,9 +188,13 @@ class _Subject(logging.Handler, ABC):
         self, scenario: DiskScenario, disk: FaultyDisk, directory: Path, events: Counter[str]
     ) -> None:
         super().__init__(logging.WARNING)
-        self.scenario, self.disk, self.directory, self.events = scenario, disk, directory, events
-        self.loop, self.oracle = disk.loop, disk.oracle
-        self.storage = View(disk, "", "right")
+        self.scenario = scenario
+        self.disk = disk
+        self.directory = directory
+        self.events = events
+        self.loop = disk.loop
+        self.oracle = disk.oracle
+        self.storage = Subdirectory(disk, "", "right")
         disk.files[MARKER] = marker("right")
         self.messages: list[str] = []
         self.has_checkpoints = asyncio.Event()
@@ -250,7 +259,8 @@ class _Subject(logging.Handler, ABC):
 
     async def inject(self) -> None:
         """Inject the scenario's faults. An outage goes on during the faults after it."""
-        disk, outage = self.disk, None
+        disk = self.disk
+        outage = None
         await self.has_checkpoints.wait()
         async with asyncio.TaskGroup() as group:
             for fault in self.scenario.faults:
@@ -265,7 +275,8 @@ class _Subject(logging.Handler, ABC):
         self.faults_are_over = True
 
     def _strike(self, fault: DiskFault) -> None:
-        disk, random = self.disk, self.loop.random
+        disk = self.disk
+        random = self.loop.random
         if fault.kind in KILLS:
             disk.dead.update(member.process for member in self.victims(fault.kind))
         elif fault.kind in DAMAGE:
@@ -371,10 +382,12 @@ class _Table(_Subject):
             await cancel_and_wait(operator)
 
     async def _push_and_checkpoint(self) -> None:
-        size, left = self.scenario.spec.table.size, 2
+        size = self.scenario.spec.table.size
+        left = 2
         while True:
             try:
-                is_restore, self._is_restarted = self._is_restarted, False
+                is_restore = self._is_restarted
+                self._is_restarted = False
                 table = await self._world.client.create_table(
                     "table",
                     np.zeros(size, np.float32),
@@ -383,7 +396,8 @@ class _Table(_Subject):
                     min_slice_bytes=MIN_SLICE_BYTES,
                     exist_ok=True,
                 )
-                floor, found = self._floor, np.unique(await table.pull())
+                floor = self._floor
+                found = np.unique(await table.pull())
                 if len(found) > 1 or found[0] not in range(min(floor, self._floor), self._sent + 1):
                     raise InvariantViolation(
                         f"the table has {found} steps, not {self._floor} to {self._sent}"
@@ -472,7 +486,8 @@ class _Run(_Subject):
 
     def _check_rows(self, saved: Saved) -> None:
         """Check that a checkpoint's files add up to the rows and admission counts of its step."""
-        spec, step = self.scenario.spec, saved.version
+        spec = self.scenario.spec
+        step = saved.version
         counters = itertools.count(len(spec.table.rows))
         for store, (name, table) in enumerate(spec.table.sparse_tables):
             expected = row_history(spec, name)[step]
@@ -486,7 +501,8 @@ class _Run(_Subject):
             counts, deletions = saved.replay(next(counters)) if table.admit_after > 1 else ({}, 0)
             self.events["deletions"] += bool(deletions)
             self.events["expiries"] += len(found) < len(records)
-            keys, weights = KEYS[expected.stored], expected.weights[expected.stored]
+            keys = KEYS[expected.stored]
+            weights = expected.weights[expected.stored]
             if found != dict(zip(keys.tolist(), weights.tolist(), strict=True)):
                 self.loop.violations.append(f"{saved.folder} has wrong rows in {name}")
             if [counts.get(key, [0])[0] for key in KEYS.tolist()] != expected.sightings.tolist():
@@ -496,7 +512,9 @@ class _Run(_Subject):
         """Check the state that a driver hands to the scheduler; the workers check the weights."""
         if not isinstance(request, ResumeRun) or self.loop.running() in self.disk.dead:
             return
-        step, saved, last = request.state["steps"], self.oracle.saved, self.oracle.acknowledged[-1]
+        step = request.state["steps"]
+        saved = self.oracle.saved
+        last = self.oracle.acknowledged[-1]
         restored = next((one for one in reversed(saved) if one.version == step), last)
         self.events["restored increments"] += restored.is_increment
         if step in [one.version for one in saved[saved.index(last) :]]:
@@ -504,7 +522,8 @@ class _Run(_Subject):
             return
         self.events["fallbacks"] += 1
         self.events["fallbacks across chains"] += last.is_increment and restored.is_apart_from(last)
-        intact, warnings = self.oracle.newest_intact, "\n".join(self.messages)
+        intact = self.oracle.newest_intact
+        warnings = "\n".join(self.messages)
         allowed = saved[saved.index(intact) :] if intact is not None else saved
         repeats = sum(map(int, re.findall("which repeats ([0-9]+) step", warnings)))
         if step not in [one.version for one in allowed]:
@@ -518,7 +537,8 @@ class _Run(_Subject):
     @contextlib.contextmanager
     def observed(self) -> Iterator[None]:
         """Also check where each attempt starts."""
-        run, save = Driver.run, Checkpointer.save
+        run = Driver.run
+        save = Checkpointer.save
 
         async def save_version(*arguments: Any, **options: Any) -> Checkpoint:
             options |= {"version": Version(), "keep": Retention(2, versions=3)}
@@ -574,10 +594,14 @@ class _DetachedRun(_Run):
     """A run whose drivers the shards start."""
 
     def build(self, trace: Trace) -> None:
-        spec, hosts = self.scenario.spec, self.scenario.hosts
+        spec = self.scenario.spec
+        hosts = self.scenario.hosts
         world = self._world = DetachedCluster(spec, self.loop, trace, self.directory, hosts)
-        self.cluster, self._training = world.cluster, None
-        self.cluster.work, self.cluster.members[1].worker, world.interval = WORK, False, INTERVAL
+        self.cluster = world.cluster
+        self._training = None
+        self.cluster.work = WORK
+        self.cluster.members[1].worker = False
+        world.interval = INTERVAL
         self.cluster.storage = self.storage
         # The harness itself reads the real files, whatever the mount does.
         files = MemoryDirectory()

@@ -49,14 +49,18 @@ from tests.harness.simulation.network import Fabric, SimulatedNetwork
 from tests.harness.simulation.trace import Trace
 
 TABLE = "durable"
-MACHINES, HOST_PORT = 5, 4000
-TIMEOUT, RECOVERY_TIMEOUT, CLIENT_TIMEOUT = 4.0, 6.0, 30.0
+MACHINES = 5
+HOST_PORT = 4000
+TIMEOUT = 4.0
+RECOVERY_TIMEOUT = 6.0
+CLIENT_TIMEOUT = 30.0
 SETTLE_TIMEOUT = 90.0
 """Virtual seconds after the last fault within which the table must work again."""
 MAX_PUSHES = 20_000
 RESET_EVERY = 10
 """Updates after which the momentum is zeroed, or it would converge and hide a stale state."""
-ROWS_PER_SLICE, ADAGRAD_RATE = 16, 16.0
+ROWS_PER_SLICE = 16
+ADAGRAD_RATE = 16.0
 SMALL_PARTS = (
     ("paramserver.shard.rows.scan.CHUNK_BYTES", 64),
     ("paramserver.shard.rows.scan.MAX_INLINE_SORT", 0),
@@ -66,9 +70,14 @@ SMALL_PARTS = (
 FAULTS = ("kill_all", "restart", "shutdown", "kill_some", "freeze", "replace", "full_disk", "join")
 CLEAN_FAULTS = {"kill_all", "restart", "shutdown", "full_disk"}
 """The faults that never delay a push to only some slices."""
-REFUSALS, SLOW_PUSH_INTERVAL, CHECKPOINT_TIMEOUT = (1, 2, 60, 60), 0.6, 25.0
-"""The fault "refuse" has this many pushes refused. A checkpoint must then end within the timeout, in
-virtual seconds, which is too short for the slow pushes that follow to make up for the refused ones.
+REFUSALS = (1, 2, 60, 60)
+"""The numbers of refused pushes, from which the fault "refuse" draws one."""
+SLOW_PUSH_INTERVAL = 0.6
+"""Virtual seconds between the pushes that follow the refused ones."""
+CHECKPOINT_TIMEOUT = 25.0
+"""Virtual seconds within which a checkpoint must end after pushes were refused.
+
+The time is too short for the slow pushes that follow to make up for the refused ones.
 """
 HUGE_SCALE = 2.0**60
 
@@ -169,7 +178,8 @@ class DurableCluster:
     """Shards with a storage, a coordinator that is no shard, and a client on its own machine."""
 
     def __init__(self, loop: SimulatedLoop, trace: Trace, scenario: DurableScenario) -> None:
-        self.loop, self.scenario = loop, scenario
+        self.loop = loop
+        self.scenario = scenario
         self.storage = MemoryDirectory()
         self.cluster = cluster = Cluster(
             Fabric(loop, trace),
@@ -182,7 +192,8 @@ class DurableCluster:
         settings = {"checkpoint_interval": scenario.interval, "restore_delay": 1.0}
         config = cluster.config.cluster.model_copy(update=settings)
         cluster.config = cluster.config.model_copy(update={"cluster": config})
-        cluster.storage, cluster.host_port = self.storage, HOST_PORT
+        cluster.storage = self.storage
+        cluster.host_port = HOST_PORT
         cluster.disk = scenario.disk
         self.up: list[Member] = []
         me = PeerId("client", FIRST_INCARNATION)
@@ -245,7 +256,8 @@ class _Clients:
     """
 
     def __init__(self, world: DurableCluster) -> None:
-        self._world, self._random = world, world.loop.random
+        self._world = world
+        self._random = world.loop.random
         self._mode = world.scenario.mode
         self._sparse = world.scenario.sparse
         per_slice = ROWS_PER_SLICE if self._sparse else MIN_SLICE_BYTES // ITEMSIZE
@@ -269,7 +281,8 @@ class _Clients:
         )
         self._weights = np.cumsum([0, *(2 - 0.5 ** (np.arange(MAX_PUSHES) % RESET_EVERY))])
         if self._mode == "shared":
-            self._optimizer, self._weights = Optimizer(learning_rate=1.0), np.arange(MAX_PUSHES)
+            self._optimizer = Optimizer(learning_rate=1.0)
+            self._weights = np.arange(MAX_PUSHES)
         if self._sparse:  # likewise with AdaGrad
             steps = ADAGRAD_RATE / np.sqrt(np.arange(1, MAX_PUSHES))
             self._weights = np.cumsum([0, *steps], dtype=np.float32)
@@ -278,7 +291,8 @@ class _Clients:
         """Check every checkpoint as it is committed, since only a few are ever restored."""
         if not content or self._mode == "shared":
             return
-        manifest, violations = decode_manifest(content), self._world.loop.violations
+        manifest = decode_manifest(content)
+        violations = self._world.loop.violations
         updates = sorted({file.updates for file in manifest.slices})
         if self._mode == "bsp" and len(updates) > 1:
             violations.append(f"{key} mixes steps {updates}")
@@ -286,7 +300,8 @@ class _Clients:
         for index, file in enumerate(manifest.slices):
             stored = self._world.storage.files.get(f"{folder}/{slice_file_name(index, 0)}")
             if stored is not None and not self._sparse and (count := file.updates):
-                tensors, weight = decode(stored), self._weights[count]
+                tensors = decode(stored)
+                weight = self._weights[count]
                 found = tensors["weights"][0], abs(tensors["state.0"][0])
                 # An update that is due to zero the momentum has done so even if it was refused.
                 is_zeroed = count % RESET_EVERY == 0 and not found[1]
@@ -330,7 +345,9 @@ class _Clients:
                 counts = await self._pull(table)
                 self._check(counts, rolled_back=opened != attempt)
                 if opened != attempt:
-                    self.floor, self.acked, self.sent = counts.copy(), counts.copy(), counts.copy()
+                    self.floor = counts.copy()
+                    self.acked = counts.copy()
+                    self.sent = counts.copy()
                 attempt = opened
                 await self._use(table)
                 self._check(await self._pull(table), rolled_back=False)
@@ -432,7 +449,8 @@ class _Clients:
 
     async def require_checkpoint(self) -> None:
         """Take a checkpoint, which must succeed in time."""
-        table, before = await self._open(), self.acked.copy()
+        table = await self._open()
+        before = self.acked.copy()
         try:
             await asyncio.wait_for(table.checkpoint(), CHECKPOINT_TIMEOUT)
         except (TimeoutError, ParamserverError) as error:
@@ -460,7 +478,9 @@ class _Faults:
     """The faults of `FAULTS`, as methods."""
 
     def __init__(self, world: DurableCluster, clients: _Clients) -> None:
-        self._world, self._clients, self._random = world, clients, world.loop.random
+        self._world = world
+        self._clients = clients
+        self._random = world.loop.random
 
     async def _pause(self, most: float) -> None:
         await asyncio.sleep(self._random.uniform(0, most))
@@ -492,13 +512,16 @@ class _Faults:
 
     async def refuse(self) -> None:
         """Have some slices refuse pushes, and then take a checkpoint or shut down, or both."""
-        world, clients = self._world, self._clients
+        world = self._world
+        clients = self._clients
         await self._settle()
         primary = world.client._maps.view.map.chains_of(TABLE)[-1].members[0]
         memory = (await world.cluster.member(primary.name).running()).store.memory
-        limit, memory.limit = memory.limit, 0 if world.scenario.sparse else memory.limit
+        limit = memory.limit
+        memory.limit = 0 if world.scenario.sparse else memory.limit
         clients.refused.clear()
-        clients.refusals, clients.interval = self._random.choice(REFUSALS), SLOW_PUSH_INTERVAL
+        clients.refusals = self._random.choice(REFUSALS)
+        clients.interval = SLOW_PUSH_INTERVAL
         await asyncio.wait_for(clients.refused.wait(), SETTLE_TIMEOUT)
         outcome = self._random.choice(("checkpoint", "shutdown", "both"))
         if outcome != "shutdown":
@@ -506,7 +529,8 @@ class _Faults:
             await world.loop.create_task(clients.require_checkpoint(), context=context)
         if outcome != "checkpoint":
             await self._shut_down()
-        memory.limit, clients.interval = limit, None
+        memory.limit = limit
+        clients.interval = None
 
     async def _settle(self) -> None:
         """Wait until the storage has room, and the table has recovered from the earlier faults."""
@@ -518,7 +542,8 @@ class _Faults:
     async def _shut_down(self) -> None:
         await self._pause(0.05)
         self._clients.may_roll_back = True
-        host, spread = self._world.cluster.host, self._random.choice((0.01, 0.05, 0.5, 5.0))
+        host = self._world.cluster.host
+        spread = self._random.choice((0.01, 0.05, 0.5, 5.0))
         peers = [*self._world.up, *([host] if self._random.random() < 0.7 else [])]
         await self._world.terminate({peer: self._random.uniform(0, spread) for peer in peers})
         await asyncio.sleep(0.1)
@@ -591,7 +616,8 @@ async def run_durable_scenario(
         await asyncio.sleep(loop.random.uniform(1, 3))
         clients.healthy.clear()
         await asyncio.wait_for(clients.healthy.wait(), SETTLE_TIMEOUT)
-        world.storage.full, clients.finishing = False, True
+        world.storage.full = False
+        clients.finishing = True
 
     using = loop.create_task(clients.run(), context=world.process.context.copy())
     async with asyncio.timeout(SETTLE_TIMEOUT * (len(scenario.faults) + 2)):

@@ -106,7 +106,8 @@ async def _partition(cluster: Cluster, fault: Fault) -> None:
 
 async def _lossy(cluster: Cluster, fault: Fault) -> None:
     """Drop random requests and replies on all links."""
-    before, cluster.fabric.lossy = cluster.fabric.lossy, 0.05
+    before = cluster.fabric.lossy
+    cluster.fabric.lossy = 0.05
     try:
         await asyncio.sleep(fault.seconds)
     finally:
@@ -186,7 +187,8 @@ def _link_to_a_backup(member: Member) -> tuple[str, str] | None:
 async def _slow_disk(cluster: Cluster, fault: Fault) -> None:
     """Slow down checkpoint writes."""
     process = cluster.host.process
-    before, process.disk = process.disk, fault.seconds
+    before = process.disk
+    process.disk = fault.seconds
     try:
         await asyncio.sleep(SLOW_DISK)
     finally:
@@ -248,7 +250,8 @@ async def _old_map(cluster: Cluster, fault: Fault) -> None:
 
 async def _lost_state(cluster: Cluster, fault: Fault) -> None:
     """Let the coordinator lose its sessions, the map and the runs, while one peer is cut off."""
-    tree, base = cluster.tree, cluster.base
+    tree = cluster.tree
+    base = cluster.base
     own = cluster.host.peer.coordinator.session.id if cluster.host.peer else 0
     with contextlib.suppress(StoreError):
         for folder in ("config", "outcomes"):

@@ -19,9 +19,12 @@ from paramserver.config.spec.run import TableRunSpec
 from paramserver.scheduler.dispatch.evaluation import Split
 from paramserver.training.task import FULL_BATCH, MicrobatchInfo, RowGradient, RowReader, StepResult
 
-BATCH_SIZE, ROWS = 8, 50
-NAN_GRADIENT, NAN_SCORE = 100, 200
-"""Added to the number of a file whose gradient, or whose loss, is not finite."""
+BATCH_SIZE = 8
+ROWS = 50
+NAN_GRADIENT = 100
+"""The offset that is added to a file's number to make its gradient not finite."""
+NAN_SCORE = 200
+"""The offset that is added to a file's number to make its loss not finite."""
 
 
 def _ids(file: int, start: int, stop: int) -> Ids:
@@ -46,11 +49,9 @@ def expected_model(
     spec: TableRunSpec, files: Sequence[tuple[int, int]]
 ) -> tuple[Floats, Floats, list[float]]:
     """Return the weights, the rows and the scores after the files with these numbers and sizes."""
-    weights, rows, scores = (
-        np.zeros(spec.table.size, np.float32),
-        np.zeros((ROWS, 1), np.float32),
-        [],
-    )
+    weights = np.zeros(spec.table.size, np.float32)
+    rows = np.zeros((ROWS, 1), np.float32)
+    scores = []
     for epoch, (file, examples) in enumerate([*[(0, spec.examples)] * spec.epochs, *files]):
         scores.append(_loss(weights, file))
         for start in range(0, examples, BATCH_SIZE):
@@ -66,7 +67,8 @@ class FileArithmetic:
     checks_finite = True
 
     def __init__(self, spec: TableRunSpec) -> None:
-        self._spec, self._file = spec, 0
+        self._spec = spec
+        self._file = 0
         self._weights = np.empty(0, np.float32)
         self._ids: dict[str, Ids] = {}
 

@@ -25,6 +25,7 @@ from paramserver.checkpoint import (
     VersionReader,
     open_log,
 )
+from paramserver.cluster.messages import ProblemKind
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
@@ -49,6 +50,8 @@ from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import MAX_RESTARTS, ArithmeticTask
 
 RUN_TIMEOUT = 600.0
+UNUSUAL_EXAMPLES = (BATCH_SIZE + 2, 2 * BATCH_SIZE + 4, 3 * BATCH_SIZE + 1)
+"""The feed holds back the files of these sizes, once they are scored."""
 OWN_FAULTS = ("kill driver", "stop driver", "rollback", "rollback", "feed outage")
 
 
@@ -66,7 +69,8 @@ class FollowScenario:
     @classmethod
     def generate(cls, seed: int, *, rows: bool = False) -> FollowScenario:
         """Return the scenario of a seed; with ``rows``, its run always has a sparse table."""
-        rng, sgd = Random(f"{seed} follow"), {"name": "sgd", "learning_rate": 1.0}
+        rng = Random(f"{seed} follow")
+        sgd = {"name": "sgd", "learning_rate": 1.0}
         members = ((True, True),) * rng.randint(1, 3) + ((False, True),) * (rng.random() < 0.3)
         sparse = {"ids": {"dim": 1, "optimizer": sgd, "init_scale": 0.0}}
         table = {
@@ -97,10 +101,12 @@ class FollowScenario:
             else (number, BATCH_SIZE * rng.randrange(5) + rng.choice((1, 2, 4, 8)))
             for number in range(1, rng.randint(5, 8))
         )
-        names, faults = ["host", *(f"peer-{index}" for index in range(len(members)))], []
+        names = ["host", *(f"peer-{index}" for index in range(len(members)))]
+        faults = []
         for _ in range(rng.randint(1, 5)):
             kind = rng.choice(rng.choice((OWN_FAULTS, WEIGHTED_KINDS)))
-            seconds, (target, other) = rng.choice((0.2, 1.0, 4.0)), rng.sample(names, 2)
+            seconds = rng.choice((0.2, 1.0, 4.0))
+            target, other = rng.sample(names, 2)
             fault = Fault(kind, rng.uniform(0.0, 0.6), seconds, target, other)
             faults.append((rng.randrange(len(files)), fault))
         hosts = draw_hosts(rng, len(members))
@@ -120,15 +126,19 @@ class MemoryFeed:
     Attributes:
         files: The files that have arrived.
         reached: The greatest position that a driver has come to.
+        held: The names of the files that were held back.
         is_down: True during an outage.
     """
 
-    start, poll_interval = 0, 0.2
+    start = 0
+    poll_interval = 0.2
 
     def __init__(self) -> None:
         self.files: list[NewFile] = []
-        self.reached, self.is_down = 0, False
+        self.reached = 0
+        self.is_down = False
         self._excluded: set[str] = set()
+        self.held: set[str] = set()
         self._bad: list[NewFile] = []
 
     def next_file(self, after: int) -> NewFile | None:
@@ -137,12 +147,17 @@ class MemoryFeed:
             raise StorageFailed("the files are unreachable")
         for file in self.files[after:]:
             self.reached = max(self.reached, file.position)
-            if file.name not in self._excluded and file not in self._bad:
+            if file.name not in self._excluded | self.held and file not in self._bad:
                 return file
         return None
 
-    def score(self, file: NewFile, payloads: Sequence[bytes]) -> Mapping[str, float]:
-        """Return a metric that is not finite, which must be left out."""
+    def judge(self, file: NewFile, payloads: Sequence[bytes]) -> Mapping[str, float] | None:
+        """Hold a file back, or return a metric that is not finite, which must be left out."""
+        if self.is_down:
+            raise StorageFailed("the file log is unreachable")
+        if file.examples in UNUSUAL_EXAMPLES:
+            self.held.add(file.name)
+            return None
         return {"auc": np.nan}
 
     def quarantine(self, file: NewFile, reason: str) -> None:
@@ -152,6 +167,14 @@ class MemoryFeed:
     def quarantined(self) -> tuple[int, str | None]:
         """See `Feed.quarantined`."""
         return len(self._bad), self._bad[-1].name if self._bad else None
+
+    def skipped_rows(self) -> int:
+        """See `Feed.skipped_rows`."""
+        return 0
+
+    def warnings(self) -> dict[ProblemKind, str]:
+        """See `Feed.warnings`."""
+        return {}
 
     def rewind(self, position: int, exclude: Sequence[str]) -> None:
         """See `Feed.rewind`. During an outage, it fails halfway."""
@@ -172,8 +195,12 @@ class FollowedRun:
     def __init__(
         self, spec: TableRunSpec, cluster: Cluster, output: Path, events: Counter[str]
     ) -> None:
-        self._spec, self._cluster, self._output, self._events = spec, cluster, output, events
-        self.feed, self.excluded = MemoryFeed(), set[str]()
+        self._spec = spec
+        self._cluster = cluster
+        self._output = output
+        self._events = events
+        self.feed = MemoryFeed()
+        self.excluded = set[str]()
         self.state: RunDocument | None = None
         self._process: Member | None = None
         self._driver: Driver | None = None
@@ -194,21 +221,21 @@ class FollowedRun:
             await asyncio.sleep(RESTART_DELAY)
 
     async def _drive(self, peer: Peer) -> None:
-        spec, output = self._spec, self._output
+        spec = self._spec
+        output = self._output
         plan = Plan(ArithmeticTask(spec, output), spec.name, 0.2, 2, keep_versions=4, keep_days=0)
         plan = replace(plan, log=RunLog(open_log(output)), feed=self.feed)
         plan = replace(plan, resume=plan.latest_resume())
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
-        driver, result = (
-            Driver(plan, spec, peer, output, self._receive),
-            Result(spec.name, "simulation"),
-        )
+        driver = Driver(plan, spec, peer, output, self._receive)
+        result = Result(spec.name, "simulation")
         await drive(driver, result, self._begin_attempt, restarts=MAX_RESTARTS)
         if result.status != "stopped":
             self._cluster.fabric.loop.violations.append(f"the run {result.status}: {result.error}")
 
     def _begin_attempt(self, driver: Driver) -> None:
-        self._driver, self.state = driver, None
+        self._driver = driver
+        self.state = None
         if self._is_over:
             driver.stop("simulation")
 
@@ -243,7 +270,8 @@ class FollowedRun:
     async def _roll_back(self, rng: Random) -> None:
         if not (listed := VersionReader(self._output).list()):
             return
-        target, directory = rng.choice(listed).version, open_log(self._output).directory
+        target = rng.choice(listed).version
+        directory = open_log(self._output).directory
         exclude = [
             file.name for file in self.feed.files[target.position :][:2] if rng.random() < 0.6
         ]
@@ -295,7 +323,8 @@ async def run_follow_scenario(
     cluster.first_map = cluster.tree.get(f"{cluster.base}/map")[0]
     for member in cluster.members:
         member.start()
-    run, files = FollowedRun(spec, cluster, directory, events), [*scenario.files, (99, 1)]
+    run = FollowedRun(spec, cluster, directory, events)
+    files = [*scenario.files, (99, 1)]
     supervising = asyncio.create_task(run.supervise())
     async with asyncio.timeout(RUN_TIMEOUT):
         faults = asyncio.gather(*itertools.starmap(run.disturb, scenario.faults))
@@ -308,6 +337,8 @@ async def run_follow_scenario(
         await supervising
     events["quarantined files"] += status["quarantined"]
     good = [file for file in files if file[0] < NAN_GRADIENT and str(file[0]) not in run.excluded]
+    good = [file for file in good if file[1] not in UNUSUAL_EXAMPLES]
+    events["held files"] += len(run.feed.held)
     _check_model(spec, good, status, directory / MODEL_FILE)
     for member in (*cluster.members, cluster.host):
         await member.leave()

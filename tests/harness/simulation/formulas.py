@@ -125,7 +125,8 @@ class Exchange:
 
         The count follows the placement of `paramserver.cluster.leader.placement.place`.
         """
-        links, branches = 0, self.primaries
+        links = 0
+        branches = self.primaries
         for hop in range(1, self.replicas):
             branches *= min(BACKUP_FANOUT, self.cluster.shards - hop)
             links += min(branches, self.slices)
@@ -150,12 +151,14 @@ def exchange_of(table: TableSpec, cluster: Cluster, workers: int, *, rounds: boo
     else:
         replicated *= min(workers, 2)  # pushes that arrive during a batch share the next one
         pulled = pulled if workers <= MAX_SHADOWS else size
-    by_slice, compressed = table.has_dense_steps and cluster.machines > 1, bool(table.compression)
+    by_slice = table.has_dense_steps and cluster.machines > 1
+    compressed = bool(table.compression)
     sizes = pushed, pulled, size if by_slice else replicated  # backups replay a step from its sum
     exchange = Exchange(
         cluster, workers, table.slices, microbatches, pushes, *sizes, by_slice, compressed
     )
-    hops, clamps = exchange.replicas - 1, table.optimizer.clip_value is not None
+    hops = exchange.replicas - 1
+    clamps = table.optimizer.clip_value is not None
     if by_slice and compressed and hops and pushes <= MAX_ENCODED_PUSHES and not clamps:
         # The worker beside the first backup hands its own pushes to that backup.
         first = pushes * pushed * (1 - exchange.served / hops / workers)
@@ -177,22 +180,30 @@ def traffic(exchange: Exchange, seconds: float, round_trip: float) -> dict[str, 
         seconds: How long the exchange takes, including the computation.
         round_trip: The network's round-trip time in seconds.
     """
-    workers, primaries, slices = exchange.workers, exchange.primaries, exchange.slices
-    backups, peers = exchange.replicas - 1, exchange.cluster.machines + 1
+    workers = exchange.workers
+    primaries = exchange.primaries
+    slices = exchange.slices
+    backups = exchange.replicas - 1
+    peers = exchange.cluster.machines + 1
     reports = workers / report_interval(workers)
     timers = (workers * HEARTBEATS_PER_TIMEOUT + LIVENESS_CHECKS_PER_TIMEOUT) / DEFAULT_TIMEOUT
-    commands, polls = reports + timers, min(1 / seconds, 10)
+    commands = reports + timers
+    polls = min(1 / seconds, 10)
     reported = 220 * reports + 38 * exchange.microbatches / seconds
-    pushing, pulling = workers * exchange.remote_pushes, workers * exchange.remote_pulls
+    pushing = workers * exchange.remote_pushes
+    pulling = workers * exchange.remote_pulls
     arrays = exchange.pushes * exchange.pushed * exchange.remote_pushes + pulling * exchange.pulled
-    requests, batches, metadata = pushing * primaries, exchange.links, 25
+    requests = pushing * primaries
+    batches = exchange.links
+    metadata = 25
     if exchange.by_slice:
         stripes = min(slices, MAX_STRIPES) if primaries > 1 else 1
         requests = pushing * slices
         if exchange.compressed:
             requests += pulling * stripes
         # The slices that close while all lanes are busy share one more message.
-        batches, metadata = min((STEP_LANES + 1) * exchange.links, backups * slices), 80
+        batches = min((STEP_LANES + 1) * exchange.links, backups * slices)
+        metadata = 80
     away = 1 - exchange.cluster.colocated / workers  # one worker shares the scheduler's peer
     per_second = {
         "Reports": (2 * reports * away, reported * away),

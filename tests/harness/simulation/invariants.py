@@ -232,7 +232,8 @@ def check_final_state(
     Raises:
         Broken: An example was lost, or applied more often than the run reports.
     """
-    spec, state = outcome.spec, outcome.state
+    spec = outcome.spec
+    state = outcome.state
     applied = counts(spec, outcome.weights) if applied is None else applied
     expected = spec.examples * spec.epochs
     if state["status"] != "done" or state["epochs"] != spec.epochs:
@@ -265,7 +266,8 @@ def check_final_state(
 
 def _check_rows(outcome: RunOutcome, applied: Floats) -> None:
     """Check the rows in the model file; ``applied`` is how often each element's example was."""
-    spec, numbers = outcome.spec, np.arange(rows.VOCABULARY)
+    spec = outcome.spec
+    numbers = np.arange(rows.VOCABULARY)
     if outcome.rows.keys() != spec.table.rows.keys():
         raise InvariantViolation(f"the model has the sparse tables {[*outcome.rows]}")
     for name, (count, found) in outcome.rows.items():

@@ -13,7 +13,7 @@ from paramserver.cluster.messages import CreateTable
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.network import Fabric, Uplink
@@ -22,8 +22,12 @@ from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
 
 MBIT = 1e6 / 8
-ETHERNET, WIFI, REMOTE = (0.0, 50 * MBIT), (0.003, 40 * MBIT), (0.025, 1000 * MBIT)
-"""One-way delay in seconds, and bytes per second."""
+ETHERNET = (0.0, 50 * MBIT)
+"""The one-way delay in seconds, and the bytes per second, of a wired link."""
+WIFI = (0.003, 40 * MBIT)
+"""The one-way delay in seconds, and the bytes per second, of a wireless link."""
+REMOTE = (0.025, 1000 * MBIT)
+"""The one-way delay in seconds, and the bytes per second, of a link to a distant host."""
 TABLE = TableSpec(
     size=64 * 128,
     optimizer=Optimizer(name="sgd", learning_rate=1.0),
@@ -34,7 +38,9 @@ RUN = TableRunSpec(
 )
 SETTLE_TIMEOUT = 25.0
 Roles = tuple[bool, bool]
-SHARD, WORKER, BOTH = (True, False), (False, True), (True, True)
+SHARD = (True, False)
+WORKER = (False, True)
+BOTH = (True, True)
 LARGE = TableSpec(size=1 << 18, optimizer=TABLE.optimizer, min_slice_bytes=1 << 17)
 SLOW = (0.003, 8 * MBIT)
 
@@ -80,7 +86,7 @@ class Lab:
         return {int(m.name[-1]) for chain in self.map.chains for m in chain.all_members}
 
     @property
-    def run(self) -> Run:
+    def run(self) -> BaseRun:
         """The state of the run at its scheduler."""
         scheduler = self.map.scheduler(RUN.name)
         assert scheduler is not None
@@ -105,10 +111,8 @@ class Lab:
         return set()
 
     async def create_table(self) -> None:
-        host, request = (
-            await self.cluster.host.running(),
-            CreateTable("t", TABLE.model_dump(mode="json")),
-        )
+        host = await self.cluster.host.running()
+        request = CreateTable("t", TABLE.model_dump(mode="json"))
         leader = host.coordinator.leader()
         assert leader is not None
         await host.pool.request(leader.address, request, timeout=10.0)
@@ -119,7 +123,8 @@ class Lab:
 
     async def settles_on(self, *peers: int, within: float = SETTLE_TIMEOUT) -> None:
         """Wait until exactly these peers have slices, and nothing has changed for two seconds."""
-        deadline, revision = self.loop.time() + within, 0
+        deadline = self.loop.time() + within
+        revision = 0
         while self.used != {*peers} or self.map.revision != revision:
             assert self.loop.time() < deadline, self.used
             revision = self.map.revision

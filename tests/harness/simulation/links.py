@@ -124,7 +124,8 @@ class End:
     def _tick(self) -> None:
         if self.closed:
             return
-        received, self._received = self._received or self._is_transferring(), False
+        received = self._received or self._is_transferring()
+        self._received = False
         step = self._liveness.tick(
             received=received,
             sent=True,
@@ -169,7 +170,8 @@ class End:
         """Close this end now."""
         if self.closed:
             return
-        self.closed, self.error = True, error
+        self.closed = True
+        self.error = error
         if self._timer is not None:
             self._timer.cancel()
         self.abort_requests()
@@ -212,7 +214,8 @@ class Link:
         """True if the link carries tables. Only these are scaled down with the bandwidth."""
         self.client = ClientEnd(self, process, listener.identity)
         self.server = ServerEnd(self, listener, me)
-        self.client.other, self.server.other = self.server, self.client
+        self.client.other = self.server
+        self.server.other = self.client
         fabric.links[self] = None
         self.client.start_liveness_timer()
         self.server.start_liveness_timer()
@@ -302,7 +305,8 @@ class ClientEnd(End):
     def _tick(self) -> None:
         """Extend the requests that wait for a body in transit, as real connections do."""
         super()._tick()
-        now, other = self._loop.time(), self.other
+        now = self._loop.time()
+        other = self.other
         if not (self.closed or other.closed or other.process.frozen):
             for pending in self._pending.values():
                 if max(pending.arrives, other.body_arrives) > now:

@@ -25,8 +25,10 @@ START_TIME = 1000.0
 """The virtual time at which every simulation starts, in seconds."""
 MAX_CALLBACKS = 3_000_000
 """Number of callbacks after which a simulation counts as livelocked."""
-MIN_WORK, MAX_WORK = 0.0002, 0.004
-"""Seconds that a call in an executor takes."""
+MIN_WORK = 0.0002
+"""The shortest time that a call in an executor takes, in seconds."""
+MAX_WORK = 0.004
+"""The longest time that a call in an executor takes, in seconds."""
 
 _process: ContextVar[Process | None] = ContextVar("process", default=None)
 
@@ -55,10 +57,13 @@ class _Handle:
         due: float = 0.0,
     ) -> None:
         self.callback: Callable[..., object] | None = callback
-        self.args, self.context, self.due = args, context, due
+        self.args = args
+        self.context = context
+        self.due = due
 
     def cancel(self) -> None:
-        self.callback, self.args = None, ()
+        self.callback = None
+        self.args = ()
 
     def cancelled(self) -> bool:
         return self.callback is None
@@ -223,7 +228,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         if getattr(executor, "_thread_name_prefix", None) == "storage":
             executor = None  # these threads wait for a disk, and several of them at a time
         if self.wrap_call is not None and getattr(executor, "name", None) != "compute":
-            func, args = self.wrap_call(partial(func, *args)), ()
+            func = self.wrap_call(partial(func, *args))
+            args = ()
         bounds = process.min_work, process.work
         if executor is None:
             bounds = process.min_disk, process.disk
@@ -310,7 +316,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     def _run_once(self) -> None:
         """Run callbacks until the loop is stopped."""
-        busy, draw = self._busy, self.random.random
+        busy = self._busy
+        draw = self.random.random
         while not self._stopping:
             if self.violations:
                 raise InvariantViolation(self.violations[0])

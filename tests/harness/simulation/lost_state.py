@@ -39,14 +39,19 @@ from tests.harness.simulation.trace import Trace
 
 T = TypeVar("T")
 
-PORT, OTHER_PORT = 4000, 4100
-TIMEOUT, RECOVERY_TIMEOUT, CLIENT_TIMEOUT = 4.0, 8.0, 20.0
+PORT = 4000
+OTHER_PORT = 4100
+TIMEOUT = 4.0
+RECOVERY_TIMEOUT = 8.0
+CLIENT_TIMEOUT = 20.0
 SETTLE = 8.0
 """Virtual seconds after the last shard's return within which the cluster must be whole again."""
 SIZE = 3 * MIN_SLICE_BYTES // ITEMSIZE
 MACHINES = 6
-NEW_VALUE, OTHER_VALUE = -1000.0, -7.0
-"""The weights of the new client's table, and of the other cluster's. Pushes count up from 0."""
+NEW_VALUE = -1000.0
+"""The value of each weight in the new client's table. Pushes count up from 0, and never give it."""
+OTHER_VALUE = -7.0
+"""The value of each weight in the other cluster's table."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +109,8 @@ class LostStateScenario:
         )
         flags = (random.random() < rate for rate in (0.3, 0.6, 0.6, 0.3))
         durable, disk, host_leads, stray = flags
-        shards, replicas = random.randint(1, 3), random.choice((1, 2, 2))
+        shards = random.randint(1, 3)
+        replicas = random.choice((1, 2, 2))
         return cls(shards, replicas, durable, disk, host_leads, stray, restarts)
 
 
@@ -112,7 +118,9 @@ class World:
     """A cluster whose coordinator can restart, with clients on machines of their own."""
 
     def __init__(self, fabric: Fabric, scenario: LostStateScenario, port: int = PORT) -> None:
-        self.fabric, self.loop, self.scenario = fabric, fabric.loop, scenario
+        self.fabric = fabric
+        self.loop = fabric.loop
+        self.scenario = scenario
         self.cluster = cluster = Cluster(
             fabric,
             [(True, False)] * MACHINES,
@@ -121,7 +129,8 @@ class World:
             work=0.01,
             replicas=scenario.replicas,
         )
-        cluster.host_port, cluster.host.candidate = port, scenario.host_leads
+        cluster.host_port = port
+        cluster.host.candidate = scenario.host_leads
         cluster.storage = MemoryDirectory() if scenario.durable else None
         cluster.state = MemoryDirectory() if scenario.disk else None
         self.address = f"{cluster.config.cluster.host}:{port}"
@@ -168,7 +177,8 @@ class World:
 
     def connect(self, name: str, address: str | None = None) -> Client:
         """Return a new client of the coordinator's peer, or of the peer at ``address``."""
-        me, process = PeerId(name, FIRST_INCARNATION + len(self._clients)), Process(name)
+        me = PeerId(name, FIRST_INCARNATION + len(self._clients))
+        process = Process(name)
         identity = Identity(self.cluster.config.cluster.name, *me, "client")
         network = SimulatedNetwork(self.fabric, process, identity, idle_timeout_for(TIMEOUT))
         pool = ConnectionPool(network)
@@ -183,7 +193,8 @@ class World:
 
     async def create(self, client: Client, name: str, value: float) -> TableClient:
         """Open a table as a script that starts over would, with initial weights at hand."""
-        initial, sgd = np.full(SIZE, value, np.float32), Optimizer(learning_rate=1.0)
+        initial = np.full(SIZE, value, np.float32)
+        sgd = Optimizer(learning_rate=1.0)
         creation = client.create_table(
             name, initial, optimizer=sgd, min_slice_bytes=MIN_SLICE_BYTES, exist_ok=True
         )
@@ -241,14 +252,17 @@ class _Trial:
     """The faults of a scenario, and the checks of what must survive them."""
 
     def __init__(self, world: World, events: Counter[str]) -> None:
-        self._world, self._events, self._random = world, events, world.loop.random
+        self._world = world
+        self._events = events
+        self._random = world.loop.random
         self._client = world.connect("client")
         self._acked = self._sent = 0
         self._created: list[str] = []
         self._finishing = False
 
     async def run(self) -> None:
-        world, scenario = self._world, self._world.scenario
+        world = self._world
+        scenario = self._world.scenario
         table = await world.create(self._client, "t", 0.0)
         await asyncio.sleep(0.2)
         original = world.map
@@ -289,7 +303,9 @@ class _Trial:
 
     async def _restart(self, restart: Restart) -> list[Member]:
         """Restart the coordinator, let the shards return, and return those that outlived it."""
-        world, random, stale = self._world, self._random, []
+        world = self._world
+        random = self._random
+        stale = []
         await asyncio.sleep(random.uniform(0.0, 2.0))
         if restart.before == "join" and len(world.shards) < MACHINES - 2:
             await world.add_shard().running()
@@ -324,7 +340,8 @@ class _Trial:
         """Create a table through the restarted coordinator, or read the old one if it is back."""
         if name is None:
             return
-        world, client = self._world, self._world.connect("new client")
+        world = self._world
+        client = self._world.connect("new client")
         await asyncio.sleep(self._random.uniform(0.0, 5.0))
         with contextlib.suppress(RequestFailed, NotReady):
             table = await world.create(client, name, NEW_VALUE)
@@ -338,7 +355,8 @@ class _Trial:
 
     def _has_diverged(self, original: ClusterMap, restart: Restart) -> bool:
         """Return True if the cluster went on without the old table, which must have had a reason."""
-        scenario, current = self._world.scenario, self._world.map
+        scenario = self._world.scenario
+        current = self._world.map
         entry = current.tables.get("t")
         if entry is not None and entry.attempt == original.tables["t"].attempt:
             self._events["merges" if restart.new_table in self._created else "recoveries"] += 1

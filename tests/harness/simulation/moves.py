@@ -28,13 +28,16 @@ from tests.harness.simulation.loop import InvariantViolation
 from tests.harness.simulation.network import SimulatedNetwork
 
 TABLE = "library"
-SLICES, SPARSE_SLICES = 8, 5
+SLICES = 8
+SPARSE_SLICES = 5
 SIZE = SLICES * MIN_SLICE_BYTES // ITEMSIZE
 HOT_IDS = np.arange(-32, 0)
 """The rows of a sparse table that every push updates. Each also adds one row."""
 PUSHERS = 2
-PUSH_INTERVAL, SPARSE_PUSH_INTERVAL = 0.2, 0.5
-"""Maximum seconds between the pushes of one client."""
+PUSH_INTERVAL = 0.2
+"""Maximum seconds between one client's pushes to a dense table."""
+SPARSE_PUSH_INTERVAL = 0.5
+"""Maximum seconds between one client's pushes to a sparse table."""
 MAX_WINDOWS = 12
 """The number of clients that a shard remembers. Most pushes come from a new client."""
 CLIENT_TIMEOUT = 30.0
@@ -59,11 +62,15 @@ class Library:
         self, cluster: Cluster, *, keeps_a_replica: bool, needs_backups: bool, sparse: bool
     ) -> None:
         assert cluster.host.peer is not None
-        self._cluster, self._host = cluster, cluster.host.peer
-        self._keeps_a_replica, self._needs_backups = keeps_a_replica, needs_backups
+        self._cluster = cluster
+        self._host = cluster.host.peer
+        self._keeps_a_replica = keeps_a_replica
+        self._needs_backups = needs_backups
         self._sparse = sparse
-        config, me = cluster.config.cluster, PeerId("client", FIRST_INCARNATION)
-        identity, idle = Identity(config.name, *me, "client"), idle_timeout_for(config.timeout)
+        config = cluster.config.cluster
+        me = PeerId("client", FIRST_INCARNATION)
+        identity = Identity(config.name, *me, "client")
+        idle = idle_timeout_for(config.timeout)
         self._pool = ConnectionPool(
             SimulatedNetwork(cluster.fabric, cluster.host.process, identity, idle)
         )
@@ -151,7 +158,8 @@ class Library:
         return SparseTableClient(table) if self._sparse else table
 
     async def _push(self, index: int, settled: asyncio.Future[None]) -> None:
-        table, loop = self._open(index), self._cluster.fabric.loop
+        table = self._open(index)
+        loop = self._cluster.fabric.loop
         interval = SPARSE_PUSH_INTERVAL if self._sparse else PUSH_INTERVAL
         while not settled.done():
             # A push that many later clients overtake fails, because the shards may have forgotten it.
@@ -169,7 +177,8 @@ class Library:
             await asyncio.sleep(loop.random.uniform(0.0, interval))
 
     async def _check_sums(self) -> None:
-        table, pushes = self._open(PUSHERS), self._acknowledged
+        table = self._open(PUSHERS)
+        pushes = self._acknowledged
         if isinstance(table, SparseTableClient):
             if (await table.pull(np.arange(pushes)) != -1).any():
                 raise InvariantViolation("a row that one push has added was lost or doubled")
@@ -210,7 +219,8 @@ class Library:
             return "a shard has not joined"
         shards = [registered[name].id for name in names if not registered[name].leaving]
         chains = self._host.view.map.chains_of(TABLE)
-        primaries, held = Counter(dict.fromkeys(shards, 0)), Counter(dict.fromkeys(shards, 0))
+        primaries = Counter(dict.fromkeys(shards, 0))
+        held = Counter(dict.fromkeys(shards, 0))
         for chain in chains:
             primaries[chain.members[0].id] += chain.slices
             held.update({member.id: chain.slices for member in chain.members})

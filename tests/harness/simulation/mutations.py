@@ -79,7 +79,8 @@ def mutated_sources(mutation: Path) -> dict[str, str]:
     """
     sources: dict[str, str] = {}
     for edit in tomllib.loads(mutation.read_text("utf-8"))["edits"]:
-        file, old = edit["file"], edit["old"]
+        file = edit["file"]
+        old = edit["old"]
         text = sources.get(file) or (ROOT / file).read_text("utf-8")
         if (count := text.count(old)) != 1:
             raise NotReady(f"update {mutation.name}: {old!r} occurs {count} times in {file}")

@@ -16,8 +16,10 @@ from tests.harness.simulation.links import ClientEnd, Link
 from tests.harness.simulation.loop import Process, SimulatedLoop
 from tests.harness.simulation.trace import Trace
 
-MIN_LATENCY, MAX_LATENCY = 0.00005, 0.002
-"""Range of normal message latencies in seconds."""
+MIN_LATENCY = 0.00005
+"""Minimum latency of a message in seconds."""
+MAX_LATENCY = 0.002
+"""Maximum latency of a message that is not delayed, in seconds."""
 MAX_SLOW_LATENCY = 0.15
 """Maximum latency of a delayed message in seconds."""
 REFUSAL_DELAY = 0.001
@@ -148,7 +150,8 @@ class Fabric:
         for link in list(self.links):
             for end in (link.client, link.server):
                 if (end.process.name, end.other.process.name) == direction:
-                    held, end.held = end.held, []
+                    held = end.held
+                    end.held = []
                     for callback, args in held:
                         end.send(callback, *args)
 
@@ -216,7 +219,8 @@ class SimulatedNetwork:
 
     async def connect(self, address: str, timeout: float) -> ClientEnd:
         """Open a link, which takes one round trip."""
-        fabric, loop = self._fabric, self._fabric.loop
+        fabric = self._fabric
+        loop = self._fabric.loop
         here = self._process.name
         until = loop.time() + timeout
         while loop.time() < until and self._process not in fabric.dead:

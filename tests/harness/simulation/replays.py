@@ -17,7 +17,7 @@ from paramserver.shard.dense.steps import StepWork
 from paramserver.shard.jobs import Job
 from paramserver.shard.messages import SliceVersion
 from paramserver.shard.replication.messages import SliceBatch, StepUpdate
-from paramserver.shard.replication.replay import Replay
+from paramserver.shard.replication.replay import UpdateReplay
 from paramserver.shard.replication.replicated_table import ReplicatedTable
 from paramserver.shard.replication.replicator import Replicator
 from paramserver.shard.rounds.state import RoundWork
@@ -38,21 +38,22 @@ class ReplayChecker:
     """
 
     def __init__(self, seed: int, fail: Callable[[str], None], events: Counter[str]) -> None:
-        self._rng, self._fail, self._events = Random(f"replays {seed}"), fail, events
+        self._rng = Random(f"replays {seed}")
+        self._fail = fail
+        self._events = events
         self._fault_rate = self._rng.choice(FAULT_RATES)
-        self._spoiled: dict[int, Replay] = {}
+        self._spoiled: dict[int, UpdateReplay] = {}
         self._states: dict[tuple[str, int, int, int], set[bytes]] = {}
         """The weights and state that primaries have produced, by table, attempt, slice and update."""
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
         """Observe all steps, rounds, batches, and pulls from backups."""
-        finish_round, finish_step = RoundWork.finish, StepWork.finish
-        replay_all, receive, pull = (
-            Replicator._replay,
-            ReplicatedTable.receive,
-            StepPush._pull_backup,
-        )
+        finish_round = RoundWork.finish
+        finish_step = StepWork.finish
+        replay_all = Replicator._replay
+        receive = ReplicatedTable.receive
+        pull = StepPush._pull_backup
 
         def on_round(work: RoundWork, job: Job) -> None:
             finish_round(work, job)
@@ -66,7 +67,9 @@ class ReplayChecker:
                     work.table, [slice_ for slice_ in work._closing if slice_.n > before[slice_]]
                 )
 
-        async def on_replay(replicator: Replicator, request: Any) -> list[tuple[Replay, bool]]:
+        async def on_replay(
+            replicator: Replicator, request: Any
+        ) -> list[tuple[UpdateReplay, bool]]:
             results = await replay_all(replicator, request)
             for replay, matches in results:
                 kind = "step" if isinstance(replay.source.update, StepUpdate) else "round"
@@ -90,8 +93,10 @@ class ReplayChecker:
         with (
             mock.patch.object(RoundWork, "finish", on_round),
             mock.patch.object(StepWork, "finish", on_step),
-            mock.patch.object(Replay, "_apply_step", self._faulty(Replay._apply_step)),
-            mock.patch.object(Replay, "_apply_round", self._faulty(Replay._apply_round)),
+            mock.patch.object(UpdateReplay, "_apply_step", self._faulty(UpdateReplay._apply_step)),
+            mock.patch.object(
+                UpdateReplay, "_apply_round", self._faulty(UpdateReplay._apply_round)
+            ),
             mock.patch.object(Replicator, "_replay", on_replay),
             mock.patch.object(ReplicatedTable, "receive", on_receive),
             mock.patch.object(StepPush, "_pull_backup", on_pull),
@@ -99,7 +104,7 @@ class ReplayChecker:
             yield
 
     def _faulty(self, apply: Callable[..., None]) -> Callable[..., None]:
-        def on_apply(replay: Replay, *arguments: Any) -> None:
+        def on_apply(replay: UpdateReplay, *arguments: Any) -> None:
             apply(replay, *arguments)
             if self._rng.random() < self._fault_rate:
                 self._spoiled[id(replay)] = replay
@@ -116,7 +121,8 @@ class ReplayChecker:
             states.add(_bits(slice_))
 
     def _check_stored(self, table: ReplicatedTable, batch: SliceBatch) -> None:
-        local, update = table.slices[batch.slice], batch.update
+        local = table.slices[batch.slice]
+        update = batch.update
         states = self._states.get((table.name, table.attempt, batch.slice, local.backup.n), ())
         if not states and update is None:
             return  # initial or restored weights, or a table that has neither steps nor rounds

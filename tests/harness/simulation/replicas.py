@@ -37,7 +37,8 @@ class ReplicaChecker:
 
     def _compare(self, sender: Process, backup: Process, table: str, batch: SliceBatch) -> None:
         """Compare the batch's version; after a snapshot, also the steps that it can undo."""
-        mine, theirs = self._rows(sender, table, batch), self._rows(backup, table, batch)
+        mine = self._rows(sender, table, batch)
+        theirs = self._rows(backup, table, batch)
         if mine is None or theirs is None or batch.rows is None:
             return
         undone = batch.rows.updates if batch.rows.snapshot else 0

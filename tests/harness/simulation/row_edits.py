@@ -25,7 +25,9 @@ from tests.harness.simulation.rows import IDS, draw_limits
 from tests.harness.simulation.trace import Trace
 
 TABLE = "edited"
-SHARDS, REPLICAS, VOCABULARY = 3, 2, 40
+SHARDS = 3
+REPLICAS = 2
+VOCABULARY = 40
 FAULTS = ("crash", "crash", "join", "drain", "lossy", "freeze", "cut", "partition")
 
 Rows = dict[int, float]
@@ -82,7 +84,8 @@ class Model:
 
     def apply(self, action: str, ids: list[int], weight: float) -> None:
         """Append the result of a "push", a "delete", or a "set" to ``weight``."""
-        rows, n = dict(self.history[-1]), len(self.history)
+        rows = dict(self.history[-1])
+        n = len(self.history)
         for id_ in ids:
             self._written[id_] = n
             if action == "push":
@@ -114,7 +117,8 @@ class _Clients:
     def __init__(
         self, world: DurableCluster, scenario: RowEditScenario, events: Counter[str]
     ) -> None:
-        self._random, self._events = world.loop.random, events
+        self._random = world.loop.random
+        self._events = events
         self._model = Model(scenario)
         self._acknowledged = 0
         self._ids: list[int] = IDS[:VOCABULARY].tolist()
@@ -145,7 +149,8 @@ class _Clients:
         self._events[f"{action} calls"] += 1
 
     async def _check_scan(self, table: SparseTableClient) -> None:
-        first, found = self._acknowledged, Rows()
+        first = self._acknowledged
+        found = Rows()
         chain_version = table._table.router.entry.chain_version
         async for ids, weights in table.scan():
             if repeated := found.keys() & ids.tolist():
@@ -188,7 +193,8 @@ async def _wait_for_backups(world: DurableCluster) -> None:
 
 
 async def _inject(world: DurableCluster, kind: str) -> None:
-    random, fabric = world.loop.random, world.cluster.fabric
+    random = world.loop.random
+    fabric = world.cluster.fabric
     chain = random.choice((await world.cluster.host.running()).view.map.chains_of(TABLE))
     primary, backup = (one.name for one in chain.members[:2])
     # Holding back the backup's batches loses updates, and holding back replies causes retries.

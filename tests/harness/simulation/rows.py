@@ -130,7 +130,8 @@ def hashed_gradient(rows: Floats, examples: Numbers) -> Floats:
 def counting_gradient(numbers: Numbers) -> Floats:
     """Return the gradient that counts one use of each row."""
     gradient = np.zeros((len(numbers), COUNTING_DIM), np.float32)
-    gradient[:, 0], gradient[:, 1] = -1, -(numbers % 5)
+    gradient[:, 0] = -1
+    gradient[:, 1] = -(numbers % 5)
     return gradient
 
 
@@ -157,8 +158,10 @@ def history(
     """
     fresh = new_records(spec, KEYS)
     unstored = fresh[:, : spec.dim] if spec.admit_after == 1 else np.float32(0)
-    records, stored = fresh.copy(), np.zeros(VOCABULARY, np.bool_)
-    sightings, idle = np.zeros(VOCABULARY, np.intp), np.zeros(VOCABULARY, np.intp)
+    records = fresh.copy()
+    stored = np.zeros(VOCABULARY, np.bool_)
+    sightings = np.zeros(VOCABULARY, np.intp)
+    idle = np.zeros(VOCABULARY, np.intp)
     versions: list[Version] = []
     for step in range(epochs * examples // batch + 1):
         weights = np.where(stored[:, np.newaxis], records[:, : spec.dim], unstored)
@@ -171,7 +174,9 @@ def history(
         seen = np.bincount(numbers, minlength=VOCABULARY) > 0
         sightings += seen & ~stored
         admitted = sightings >= spec.admit_after
-        records[admitted], stored[admitted], sightings[admitted] = fresh[admitted], True, 0
+        records[admitted] = fresh[admitted]
+        stored[admitted] = True
+        sightings[admitted] = 0
         updated = records[seen & stored]
         rate = rate_at(spec.optimizer.learning_rate, step, spec.optimizer.warmup)
         optimize(spec, updated, gradient[seen & stored], rate, step + 1)
@@ -186,17 +191,21 @@ class Counter:
     """Checks the rows of one sparse table in SSP or ASP against the dense elements of their slices."""
 
     def __init__(self, spec: TableRunSpec, table: str) -> None:
-        self._spec, self._table, self._rows = spec, table, spec.table.rows[table]
+        self._spec = spec
+        self._table = table
+        self._rows = spec.table.rows[table]
         self._initial = initial_rows(self._rows, KEYS)
         self._uses = np.zeros((VOCABULARY, spec.examples))
         np.add.at(self._uses, uses(table, 0, spec.examples), 1)
         per_push = self._uses.reshape(VOCABULARY, -1, spec.batch_size).sum(axis=2)
         dropped = self._rows.admit_after - 1
-        self._least_dropped, self._most_dropped = dropped, dropped * per_push.max(axis=1)
+        self._least_dropped = dropped
+        self._most_dropped = dropped * per_push.max(axis=1)
         self._may_forget = np.full(VOCABULARY, self._rows.max_candidates < VOCABULARY)
         if self._rows.expire_after is not None:
             self._may_forget |= per_push.min(axis=1) == 0
-        order, bounds = KEYS.argsort(), np.array(spec.table.bounds)
+        order = KEYS.argsort()
+        bounds = np.array(spec.table.bounds)
         slices = np.empty(VOCABULARY, np.intp)
         sizes = np.diff(slice_offsets(KEYS[order], spec.table.slices))
         slices[order] = np.repeat(np.arange(len(sizes)), sizes)

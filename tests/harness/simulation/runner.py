@@ -165,11 +165,14 @@ def simulate_scenario(
 ) -> SeedResult:
     """Simulate a scenario with the interleaving of a seed; see `simulate`."""
     started = time.process_time()
-    loop, trace = SimulatedLoop(seed), Trace()
+    loop = SimulatedLoop(seed)
+    trace = Trace()
     loop.set_exception_handler(lambda _, context: loop.violations.append(_describe_error(context)))
     random.seed(seed)  # for the backoff jitter
     names = random.Random(seed)  # for the IDs of drivers, which are part of their files' names
-    failure, ledger, events = None, None, Counter[str]()
+    failure = None
+    ledger = None
+    events = Counter[str]()
     with (
         tempfile.TemporaryDirectory(dir=TMPFS if TMPFS.is_dir() else None) as directory,
         suppress_echo(),
@@ -275,7 +278,8 @@ async def _run_scenario(
     """Start the cluster, train while injecting faults, and shut down."""
     spec = scenario.spec
     fabric = Fabric(loop, trace)
-    fabric.slow, fabric.bandwidth = scenario.slow, scenario.bandwidth
+    fabric.slow = scenario.slow
+    fabric.bandwidth = scenario.bandwidth
     cluster = Cluster(
         fabric,
         scenario.members,
@@ -334,7 +338,8 @@ async def _run_scenario(
     controls = Controls(cluster, driver) if scenario.controlled else None
     if controls is not None:
         chaos.append(loop.create_task(controls.run(), context=cluster.host.process.context.copy()))
-    library, using = None, None
+    library = None
+    using = None
     if scenario.has_library:
         crashes = any(fault.kind == "crash" for fault in scenario.faults)
         library = (Publisher if scenario.publishes else Library)(
@@ -420,7 +425,8 @@ def _capture_logs(loop: SimulatedLoop, trace: Trace) -> Iterator[None]:
             trace.last.append(f"{loop.time():.6f} {record.name}: {text}")
 
     root = logging.getLogger()
-    handlers, level = root.handlers, root.level
+    handlers = root.handlers
+    level = root.level
     root.handlers = [TraceHandler()]
     root.setLevel(logging.DEBUG)
     gc.disable()  # finalizers would run at nondeterministic times

@@ -21,16 +21,22 @@ from tests.harness.simulation.rows import describe_rows, draw_limits, draw_rows
 RECOVERY_TIMEOUT = 30.0
 STARTUP_TIME = 1.5
 """Seconds allowed for cluster startup and shutdown."""
-MESSAGES, SOLVER_MESSAGES = 8, 10
-"""Sequential messages per step with one replica, and the extra ones that a solver needs."""
-BACKUP_MESSAGES, SOLVER_BACKUP_MESSAGES = 4, 8
-"""Extra sequential messages per step for each backup, and the extra ones that a solver needs."""
+MESSAGES = 8
+"""The sequential messages in a step with one replica."""
+SOLVER_MESSAGES = 10
+"""The sequential messages that a solver's step needs beyond `MESSAGES`."""
+BACKUP_MESSAGES = 4
+"""The sequential messages that each backup adds to a step."""
+SOLVER_BACKUP_MESSAGES = 8
+"""The sequential messages that each backup adds to a solver's step, beyond `BACKUP_MESSAGES`."""
 SLOW_MARGIN = 3
 """Standard deviations by which the number of slow messages may exceed its mean."""
 WEIGHTED_KINDS = (*KINDS, "crash", "crash", "slow device", "partition")
 """The fault kinds to sample from; those that find the most bugs are repeated."""
-CORRELATION, MAX_CORRELATED_GAP = 0.4, 0.05
-"""Probability that a fault closely follows another, and the largest gap as a fraction of the run."""
+CORRELATION = 0.4
+"""The probability that a fault closely follows the previous one."""
+MAX_CORRELATED_GAP = 0.05
+"""The largest gap between two correlated faults, as a fraction of the run."""
 CATCH_UP_TIME = 8.0
 """Seconds from a member's restart until every slice is fully replicated again."""
 RUN_VARIANTS = 4
@@ -165,14 +171,19 @@ class Scenario:
         steps = spec.epochs * spec.examples / spec.batch_size
         steps += 2 * spec.epochs * bool(spec.validation_examples)  # evaluate, and save the best
         rounds = -(-spec.table.microbatches // workers)
-        replicas, messages, forwarded = min(self.replicas, self.shards), MESSAGES, BACKUP_MESSAGES
+        replicas = min(self.replicas, self.shards)
+        messages = MESSAGES
+        forwarded = BACKUP_MESSAGES
         if spec.uses_solver:
-            messages, forwarded = messages + SOLVER_MESSAGES, forwarded + SOLVER_BACKUP_MESSAGES
+            messages = messages + SOLVER_MESSAGES
+            forwarded = forwarded + SOLVER_BACKUP_MESSAGES
         work = self.work
         if spec.table.rows:  # each microbatch first lists its ids, and pulls their rows
-            messages, work = messages + 2 * rounds, 2 * work
+            messages = messages + 2 * rounds
+            work = 2 * work
         if self.hosts:  # the pauses between layers, and a trip to a backup before or after the push
-            messages, work = messages + 4, work * (1 + LAYERS * MAX_PAUSE)
+            messages = messages + 4
+            work = work * (1 + LAYERS * MAX_PAUSE)
         if self.limits:
             return math.inf
         slow = steps * (messages + forwarded * (replicas - 1)) * self.slow
@@ -180,7 +191,8 @@ class Scenario:
         return STARTUP_TIME + steps * (rounds * work + 0.02) + delays
 
     def __str__(self) -> str:
-        spec, optimizer = self.spec, self.spec.table.optimizer
+        spec = self.spec
+        optimizer = self.spec.table.optimizer
         roles = "".join({(1, 1): "b", (1, 0): "s", (0, 1): "w"}[member] for member in self.members)
         return (
             f"{spec.table.consistency} {spec.table.combine} {roles} "
@@ -238,18 +250,23 @@ def draw_hosts(rng: Random, members: int) -> str:
 
 def with_hosts(rng: Random, scenario: Scenario) -> Scenario:
     """Perhaps spread the members over hosts, where BSP steps are overlapped and replayed."""
-    members, spec = scenario.members, scenario.spec
+    members = scenario.members
+    spec = scenario.spec
     if not (hosts := draw_hosts(rng, len(members))):
         return scenario
     if members[0] == (True, True) and rng.random() < 0.3 and not scenario.resizes:
         # The worker of the first host becomes a peer of its own.
-        members, hosts = ((True, False), *members[1:], (False, True)), hosts + hosts[0]
-    faults, workers = scenario.faults, [i for i, (_, worker) in enumerate(members) if worker]
+        members = ((True, False), *members[1:], (False, True))
+        hosts = hosts + hosts[0]
+    faults = scenario.faults
+    workers = [i for i, (_, worker) in enumerate(members) if worker]
     is_quiet = not (faults or scenario.resizes or scenario.neighbors or scenario.stops_after)
     if is_quiet and spec.table.has_dense_steps and len(workers) > 1 and rng.random() < 0.5:
-        at, target = rng.uniform(0.1, 0.3 + 3 * scenario.work), f"peer-{rng.choice(workers)}"
+        at = rng.uniform(0.1, 0.3 + 3 * scenario.work)
+        target = f"peer-{rng.choice(workers)}"
         faults = (Fault(NOT_FINITE, at, 0.0, target, "host"),)
-        members, hosts = (*members, (False, True)), hosts + rng.choice(hosts)
+        members = (*members, (False, True))
+        hosts = hosts + rng.choice(hosts)
     runs = [spec, *(neighbor.spec for neighbor in scenario.neighbors)]
     changed = [_with_state(rng, run) for run in runs]
     growth = max(
@@ -272,7 +289,8 @@ def with_hosts(rng: Random, scenario: Scenario) -> Scenario:
 
 def _with_state(rng: Random, spec: TableRunSpec) -> TableRunSpec:
     """Give most BSP runs momentum, and some of them clipping; see `Arithmetic` for why it is exact."""
-    table, changes = spec.table, dict[str, object]()
+    table = spec.table
+    changes = dict[str, object]()
     if not table.has_dense_steps or rng.random() >= MOMENTUM_RATE:
         return spec
     # Only plain runs cancel a momentum: a codec would round that gradient, and weights rescale it.
@@ -304,7 +322,8 @@ def generate_dense(rng: Random, seed: int, *, plain: bool) -> Scenario:
         scenario = replace(scenario, controlled=True)
     if seed % SHARED_EVERY == SHARED_EVERY - 1:
         scenario = _with_neighbors(rng, scenario)
-    kind, rest = seed % RUN_VARIANTS, seed // RUN_VARIANTS
+    kind = seed % RUN_VARIANTS
+    rest = seed // RUN_VARIANTS
     consistency = scenario.spec.table.consistency
     if kind == 0 and consistency == "bsp" and not plain:
         return _with_solver(scenario)
@@ -393,11 +412,13 @@ def _with_serial_crashes(rng: Random, scenario: Scenario) -> Scenario:
     """Crash shards one after another, leaving time for replica catch-up in between."""
     members = [(True, True)] * rng.choice((2, 3, 4)) + [(True, False)] * rng.choice((0, 1))
     faults: list[Fault] = []
-    at, in_bsp = 0.0, scenario.spec.table.consistency == "bsp"
+    at = 0.0
+    in_bsp = scenario.spec.table.consistency == "bsp"
     for _ in range(rng.choice((1, 2, 3))):
         at += rng.uniform(0.2, 6.0)
         target = f"peer-{rng.randrange(len(members))}"
-        seconds, other = rng.uniform(0.1, 3.0), rng.choice(("host", target))
+        seconds = rng.uniform(0.1, 3.0)
+        other = rng.choice(("host", target))
         faults.append(Fault("crash", at, seconds, target, other, stalls=in_bsp))
         at += faults[-1].seconds + CATCH_UP_TIME
     spec = scenario.spec.model_copy(
@@ -419,7 +440,8 @@ def _with_lost_slices(rng: Random, scenario: Scenario) -> Scenario:
 
     A random crash rarely does this: most spare a replica, or come before the first checkpoint.
     """
-    at, seconds = rng.uniform(0.0, 1.0), rng.uniform(0.1, 3.0)
+    at = rng.uniform(0.0, 1.0)
+    seconds = rng.uniform(0.1, 3.0)
     crash = Fault(
         "crash", at, seconds, "peer-0", rng.choice(("host", "peer-0")), after_checkpoint=True
     )
@@ -435,7 +457,8 @@ def _with_lost_slices(rng: Random, scenario: Scenario) -> Scenario:
 
 def _with_resizing(rng: Random, scenario: Scenario) -> Scenario:
     """Add late shards and perhaps a drain, with faults that start while slices move."""
-    first, late = rng.choice((1, 2, 2, 3)), rng.choice((1, 1, 2))
+    first = rng.choice((1, 2, 2, 3))
+    late = rng.choice((1, 1, 2))
     members = [(True, True)] * (first + 1) + [(True, rng.random() < 0.5)] * (late - 1)
     names = [f"peer-{index}" for index in range(len(members))]
     joins = tuple((rng.uniform(1.0, 3.0), name) for name in names[first:])
@@ -468,7 +491,8 @@ def _draw_scenario(rng: Random) -> Scenario:
     members += [(True, False)] * rng.choice((0, 0, 0, 1)) + [(False, True)] * rng.choice((0, 0, 1))
     workers = sum(worker for _, worker in members)
     consistency: Consistency = rng.choice(("bsp", "bsp", "ssp", "asp"))
-    examples, batch = rng.choice((64, 128)), rng.choice((8, 16))
+    examples = rng.choice((64, 128))
+    batch = rng.choice((8, 16))
     spec = TableRunSpec(
         name="run",
         min_in_use=1024,
@@ -510,8 +534,10 @@ def _draw_scenario(rng: Random) -> Scenario:
 
 def _draw_lone_peer(rng: Random) -> Scenario:
     """Draw a BSP run with short steps on one peer. A second peer joins, and is drained or crashes."""
-    scenario, second = _draw_scenario(rng), rng.choice(((True, True), (True, False), (False, True)))
-    microbatches, joins_at = rng.choice((1, 2, 3, 5)), rng.uniform(1.0, 2.0)
+    scenario = _draw_scenario(rng)
+    second = rng.choice(((True, True), (True, False), (False, True)))
+    microbatches = rng.choice((1, 2, 3, 5))
+    joins_at = rng.uniform(1.0, 2.0)
     table = scenario.spec.table.model_copy(
         update={"consistency": "bsp", "microbatches": microbatches}
     )
@@ -523,7 +549,8 @@ def _draw_lone_peer(rng: Random) -> Scenario:
         "min_workers": 1,
         "min_shards": 1,
     }
-    leaves_at, drains = joins_at + rng.uniform(0.3, 2.0), second[0] and rng.random() < 0.5
+    leaves_at = joins_at + rng.uniform(0.3, 2.0)
+    drains = second[0] and rng.random() < 0.5
     crash = Fault("crash", leaves_at, 3.0, rng.choice(("peer-0", "peer-1", "peer-1")), "host")
     return replace(
         scenario,

@@ -24,7 +24,7 @@ from paramserver.client.results import PushResult
 from paramserver.config.spec.run import DilocoSpec, TableRunSpec
 from paramserver.config.spec.table import CodecName, Compression, Optimizer, shadow_bytes
 from paramserver.shard.compression.shadows import NO_SHADOW, Shadow, SliceShadows
-from paramserver.shard.compression.slices import Encoded, SliceCodec
+from paramserver.shard.compression.slices import EncodedGradient, SliceCodec
 from paramserver.shard.jobs import Job, Merge
 from paramserver.shard.messages import RoundRules
 from paramserver.shard.rounds import state as rounds
@@ -70,11 +70,14 @@ def generate_slow_network(seed: int) -> Scenario:
         faults = tuple(fault._replace(at_pull=seed % 2 == 0) for fault in scenario.faults)
         scenario = replace(scenario, spec=spec, faults=faults)
         scenario = with_rows(rng, scenario) if rng.random() < 0.2 else scenario
-    spec, faults, names = scenario.spec, scenario.faults, range(len(scenario.members))
+    spec = scenario.spec
+    faults = scenario.faults
+    names = range(len(scenario.members))
     if rng.random() < 0.3:
         spec = spec.model_copy(update={"validation_examples": 16})
     if rng.random() < 0.25 and not scenario.resizes and not scenario.neighbors:
-        at, target = rng.uniform(1.0, 2.0 + 10 * scenario.work), f"peer-{rng.choice(names)}"
+        at = rng.uniform(1.0, 2.0 + 10 * scenario.work)
+        target = f"peer-{rng.choice(names)}"
         faults = (*faults, Fault(TERMINATE, at, rng.uniform(0.1, 3.0), target, "host"))
     shadows = ("paramserver.shard.compression.shadows.MAX_SHADOWS", rng.choice((1, 32, 32)))
     inline = ("paramserver.shard.compression.slices.MAX_INLINE_SIZE", rng.choice((0, 1 << 17)))
@@ -139,14 +142,18 @@ class ShadowChecker:
     """
 
     def __init__(self, fail: Callable[[str], None], events: Counter[str]) -> None:
-        self._fail, self._events = fail, events
+        self._fail = fail
+        self._events = events
         self._recorded: dict[tuple[int, int], Floats] = {}
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
         """Observe all compressed pulls, also those from a worker's own peer."""
-        knows, pull, advance = SliceShadows.knows, SliceShadows.pull, ShadowClient._advance
-        hold, newest = SliceShadows._hold, list[Shadow]()
+        knows = SliceShadows.knows
+        pull = SliceShadows.pull
+        advance = ShadowClient._advance
+        hold = SliceShadows._hold
+        newest = list[Shadow]()
 
         def on_hold(shadows: SliceShadows, worker: str, *held: Shadow) -> None:
             # The new shadow must be caught here: if its worker has left, the same pull frees it again.
@@ -166,7 +173,8 @@ class ShadowChecker:
 
         async def on_advance(client: ShadowClient, indices: Sequence[int], *rest: Any) -> None:
             await advance(client, indices, *rest)
-            (_, names, _, out), bounds = rest, client._codec.bounds
+            _, names, _, out = rest
+            bounds = client._codec.bounds
             for index, name in zip(indices, names, strict=True):
                 if (out[bounds[index] : bounds[index + 1]] != self._recorded[index, name]).any():
                     self._fail(f"{client._worker} and its shard differ on its shadow of {index}")
@@ -178,7 +186,8 @@ class ShadowChecker:
             yield
 
     def _record(self, shadows: SliceShadows, old: int, shadow: Shadow, weights: Floats) -> None:
-        index, held = shadows._index, shadow.base
+        index = shadows._index
+        held = shadow.base
         if shadow.payload is not None:
             held = shadows._codec.advance(index, held, shadow.payload)
         self._recorded[index, shadow.name] = held
@@ -221,7 +230,9 @@ class Ledger:
     def __init__(
         self, spec: TableRunSpec, fail: Callable[[str], None], events: Counter[str]
     ) -> None:
-        self._spec, self._fail, self._events = spec, fail, events
+        self._spec = spec
+        self._fail = fail
+        self._events = events
         self._spans = [*map(slice, spec.table.bounds, spec.table.bounds[1:])]
         self._pushes: dict[tuple[PushId, int], Pushed] = {}
         self._acknowledged: list[tuple[PushId, int]] = []
@@ -234,7 +245,9 @@ class Ledger:
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
         """Observe all pushes and rounds."""
-        encode, push, finish = WorkerTable.encode, WorkerTable.push_checked, rounds.RoundWork.finish
+        encode = WorkerTable.encode
+        push = WorkerTable.push_checked
+        finish = rounds.RoundWork.finish
 
         def on_encode(client: WorkerTable, change: Floats, slices: Any = None, *rest: Any) -> Any:
             for index in slices or ():
@@ -282,12 +295,18 @@ class Ledger:
             yield
 
     def _record_push(
-        self, client: WorkerTable, push: PushId, index: int, values: Floats | Encoded, examples: int
+        self,
+        client: WorkerTable,
+        push: PushId,
+        index: int,
+        values: Floats | EncodedGradient,
+        examples: int,
     ) -> None:
         """Check that a push holds the steps on its examples and nothing else, such as a rebase."""
-        spec, unit = self._spec, RATE_UNIT / self._spec.batch_size
+        spec = self._spec
+        unit = RATE_UNIT / self._spec.batch_size
         sent = change = self._changes.pop((client, index))
-        if isinstance(values, Encoded):
+        if isinstance(values, EncodedGradient):
             sent = SliceCodec(spec.table).decode([index], np.asarray(values.of([index])))
         exact = (change / unit).round() * unit
         trained = np.floor(exact * spec.batch_size).sum() * spec.examples / len(exact)
@@ -297,7 +316,9 @@ class Ledger:
 
     def _record_round(self, index: int, merge: Merge, pushes: list[PushId]) -> None:
         """Check that a round applies the weighted mean of pushes that the slice did not have."""
-        old, new, share = merge.old[0], merge.new[0], merge.step.share
+        old = merge.old[0]
+        new = merge.new[0]
+        share = merge.step.share
         merged = (*self._contents(index, old), *pushes)
         if len(set(merged)) < len(merged):
             self._fail(f"slice {index} applied one of {pushes} twice")
@@ -321,7 +342,8 @@ class Ledger:
         Raises:
             InvariantViolation: The weights lack a push that the last attempt acknowledged.
         """
-        weights, applied = np.full_like(outcome.weights, INITIAL_WEIGHT), set()
+        weights = np.full_like(outcome.weights, INITIAL_WEIGHT)
+        applied = set()
         for index, span in enumerate(self._spans):
             for push in self._contents(index, outcome.weights[span]):
                 weights[span] -= self._pushes[push, index].change

@@ -34,15 +34,20 @@ class StagingChecker:
     """
 
     def __init__(self, fail: Callable[[str], None], events: Counter[str]) -> None:
-        self._fail, self._events = fail, events
+        self._fail = fail
+        self._events = events
         self._pushed: dict[tuple[str, str, int, int], list[Floats]] = {}
         """The sums of each push, float32 [sums, table size], by table, worker and step."""
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
         """Observe all pushes and staged sums, also those for a worker's own peer."""
-        push, put, take, events = WorkerTable.push_sums, Staging.put, Staging.take, self._events
-        finish, drop = StepGradients._finish_ahead, StepGradients.drop_ahead
+        push = WorkerTable.push_sums
+        put = Staging.put
+        take = Staging.take
+        events = self._events
+        finish = StepGradients._finish_ahead
+        drop = StepGradients.drop_ahead
         check_finite = ComputeThread.check_finite
 
         async def on_push(table: WorkerTable, sums: list[PartialSum], **more: Any) -> StepOutcome:

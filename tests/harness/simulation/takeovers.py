@@ -19,7 +19,9 @@ def checked_takeovers(fail: Callable[[str], None]) -> Iterator[None]:
     Such a worker would stall another step. The weights would still be right, so no check of the
     result can see this. A worker without any speed may get microbatches, if there is no other worker.
     """
-    reclaim, admit, distribute = BspSteps.reclaim, BspSteps.admit, WindowAssignment.distribute
+    reclaim = BspSteps.reclaim
+    admit = BspSteps.admit
+    distribute = WindowAssignment.distribute
     uncalibrated: dict[int, Worker] = {}  # by identity: each replica has its own record of a worker
 
     def on_reclaim(steps: BspSteps, worker: Worker, workers: Workers) -> None:

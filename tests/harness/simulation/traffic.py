@@ -44,7 +44,8 @@ LARGE_SETUPS = (
     Setup(workers=128, shards=4, replicas=3, microbatches=128),
     Setup(workers=512, shards=2, replicas=2, microbatches=512),
 )
-WARMUP_STEPS, STEPS = 8, 20
+WARMUP_STEPS = 8
+STEPS = 20
 STEP_SECONDS = 0.25
 """The compute time of a step, to which the simulated network adds a few milliseconds."""
 TIMEOUT = 120.0

@@ -75,13 +75,15 @@ class SgdSolver:
     """Computes what SGD with learning rate 1 would, using vector operations on the shards."""
 
     def __init__(self, spec: TableRunSpec, peer: PeerContext) -> None:
-        self._spec, self._peer = spec, peer
+        self._spec = spec
+        self._peer = peer
         self.outcome = SolverOutcome()
         self.weights: Floats | None = None
 
     async def run(self) -> None:
         """Take one step per minibatch until the epochs are done."""
-        spec, peer = self._spec, self._peer
+        spec = self._spec
+        peer = self._peer
         table = TableClient(run_router(peer, spec, spec.recovery_timeout), peer.me)
         steps = spec.epochs * spec.examples // spec.batch_size
         async with table.vectors() as vectors:
@@ -89,7 +91,9 @@ class SgdSolver:
             await objective.begin(used=True)
             await vectors.compute({"0": {WEIGHTS: 1.0}})
             for step in range(steps):
-                point, following, gradient = str(step), str(step + 1), f"gradient {step}"
+                point = str(step)
+                following = str(step + 1)
+                gradient = f"gradient {step}"
                 await objective.evaluate(point, gradient)
                 update = {following: {point: 1.0, gradient: -1.0 / spec.batch_size}}
                 await vectors.compute(update, drop=[point, gradient])
@@ -141,7 +145,9 @@ class SimulatedRun:
         checkpoints: Directory | None = None,
     ) -> None:
         self._log = CheckpointLog(checkpoints) if checkpoints else open_log(output)
-        self._peer, self._spec, self._output = peer, spec, output
+        self._peer = peer
+        self._spec = spec
+        self._output = output
         self._plan = Plan(ArithmeticTask(spec, output), spec.name, interval, keep_checkpoints=2)
         self._driver: Driver | None = None
         self._stop_after: int | None = None
@@ -178,7 +184,8 @@ class SimulatedRun:
 
     async def run(self) -> RunOutcome:
         """Drive the run to its end, resuming from a checkpoint if it has one."""
-        plan, given = replace(self._plan, log=RunLog(self._log)), self._spec
+        plan = replace(self._plan, log=RunLog(self._log))
+        given = self._spec
         plan = replace(plan, resume=plan.latest_resume())
         spec = plan.spec(
             workers=given.workers,

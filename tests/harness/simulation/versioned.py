@@ -77,11 +77,13 @@ class Program:
     def __init__(
         self, world: DurableCluster, name: str, main: Callable[[Client], Awaitable[None]]
     ) -> None:
-        self._world, self.process = world, Process(name)
+        self._world = world
+        self.process = Process(name)
         self.task = world.loop.create_task(self._run(main), context=self.process.context.copy())
 
     async def _run(self, main: Callable[[Client], Awaitable[None]]) -> None:
-        cluster, me = self._world.cluster, PeerId(self.process.name, FIRST_INCARNATION)
+        cluster = self._world.cluster
+        me = PeerId(self.process.name, FIRST_INCARNATION)
         name = cluster.config.cluster.name
         identity = Identity(name, *me, "client")
         pool = ConnectionPool(
@@ -106,7 +108,9 @@ class _Clients:
     """The writers and the readers, none of whose calls may fail."""
 
     def __init__(self, world: DurableCluster, events: Counter[str]) -> None:
-        self._world, self._events, self._random = world, events, world.loop.random
+        self._world = world
+        self._events = events
+        self._random = world.loop.random
         self._size = world.scenario.slices * MIN_SLICE_BYTES // ITEMSIZE
         self._tags = itertools.count()
         self.history = History()
@@ -136,7 +140,8 @@ class _Clients:
     async def _write(self, name: str, client: Client) -> None:
         table = await self.open(client)
         while True:
-            tag, at_least = next(self._tags), self.history.newest + 1
+            tag = next(self._tags)
+            at_least = self.history.newest + 1
             weights = tagged_weights(tag, self._size)
             call = self.publishing = asyncio.create_task(table.publish(weights))
             try:
@@ -156,7 +161,8 @@ class _Clients:
             await asyncio.sleep(self._random.choice(self.pauses))
 
     async def _read(self, name: str, client: Client) -> None:
-        table, number = await client.open_table(TABLE), 0
+        table = await client.open_table(TABLE)
+        number = 0
         while True:
             at_least = self.history.newest
             if self._random.random() < 0.3:
@@ -178,7 +184,8 @@ class _Clients:
         """Check each checkpoint as it is committed, like a pull."""
         if not content or "/log/" not in key:
             return
-        manifest, files = decode_manifest(content), self._world.storage.files
+        manifest = decode_manifest(content)
+        files = self._world.storage.files
         folder = f"{key.partition('/log/')[0]}/{manifest.folder}"
         names = [f"{folder}/{slice_file_name(index, 0)}" for index in range(len(manifest.slices))]
         try:
@@ -191,7 +198,8 @@ class _Clients:
 
     async def make_progress(self) -> None:
         """Wait until the newest writer and every reader have had a further version."""
-        names, before = [self.writers[-1].process.name, *self.readers], self.history.newest
+        names = [self.writers[-1].process.name, *self.readers]
+        before = self.history.newest
         await until(lambda: all(self.seen.get(name, 0) > before for name in names), "a new version")
 
 
@@ -208,8 +216,12 @@ class _Faults:
     """The faults, each of which begins in the middle of a version."""
 
     def __init__(self, world: DurableCluster, clients: _Clients, events: Counter[str]) -> None:
-        self._world, self._clients, self._random = world, clients, world.loop.random
-        self._fabric, self._events, self._writing = world.cluster.fabric, events, asyncio.Event()
+        self._world = world
+        self._clients = clients
+        self._random = world.loop.random
+        self._fabric = world.cluster.fabric
+        self._events = events
+        self._writing = asyncio.Event()
         self._fabric.request_hooks.append(self._on_request)
 
     def _on_request(self, request: object) -> None:
@@ -288,7 +300,8 @@ class _Faults:
 
     async def isolate_shard(self) -> None:
         """Cut a shard off from its peers, but not from the readers, and replace the writer."""
-        cluster, name = self._world.cluster, self._random.choice(self._world.up).name
+        cluster = self._world.cluster
+        name = self._random.choice(self._world.up).name
         others = [peer.name for peer in (cluster.host, *cluster.members) if peer.name != name]
         directions = [pair for other in others for pair in ((name, other), (other, name))]
         self._fabric.silent.update(directions)
@@ -323,7 +336,8 @@ async def run_versioned_scenario(
     await asyncio.wait([program.task for program in clients.programs])
 
     async def check_last_version(client: Client) -> None:
-        table, at_least = await client.open_table(TABLE), clients.history.newest
+        table = await client.open_table(TABLE)
+        at_least = clients.history.newest
         number, weights = await table.pull_version()
         clients.history.record(number, tag_of(weights), at_least=at_least)
         await table.checkpoint()

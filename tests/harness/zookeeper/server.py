@@ -28,7 +28,8 @@ class NotServing(Exception):
 
 def free_ports(count: int) -> list[int]:
     """Return ``count`` unused ports below the operating system's ephemeral port range."""
-    rng, found = random.Random(), set[int]()
+    rng = random.Random()
+    found = set[int]()
     while len(found) < count:
         port = rng.randrange(20000, 32000)
         with socket.socket() as one, contextlib.suppress(OSError):

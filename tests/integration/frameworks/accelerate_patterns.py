@@ -30,7 +30,7 @@ from tqdm import tqdm
 
 import paramserver.accelerate
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from tests.harness.gate import gate
 
 Pattern = Callable[[Any], Any]
@@ -92,7 +92,8 @@ def mlp() -> nn.Sequential:
 
 def loader(**options: Any) -> DataLoader:
     """Return a loader of five batches, the last one short. Some targets are ignored, as padding is."""
-    x, y = torch.randn(41, 6), torch.randint(4, (41,))
+    x = torch.randn(41, 6)
+    y = torch.randint(4, (41,))
     y[::5] = -100
     defaults = {"batch_size": 9, "shuffle": True, "generator": torch.Generator().manual_seed(0)}
     return DataLoader(TensorDataset(x, y), **defaults | options)
@@ -101,7 +102,8 @@ def loader(**options: Any) -> DataLoader:
 @pattern
 def accumulation_by_hand(accelerator: Any) -> Any:
     """The loop of accelerate's nlp_example.py."""
-    accelerator, model = accelerator(microbatches=4), mlp()
+    accelerator = accelerator(microbatches=4)
+    model = mlp()
     optimizer = Adam(model.parameters(), 0.05)
     scheduler = lr_scheduler.LinearLR(optimizer, 0.1, total_iters=6)
     model, optimizer, train, held_out, scheduler = accelerator.prepare(
@@ -128,8 +130,10 @@ def accumulation_by_hand(accelerator: Any) -> Any:
 @pattern
 def accumulate(accelerator: Any) -> Any:
     """The loop of Hugging Face's no_trainer scripts, with a moving average as in diffusers."""
-    accelerator, model = accelerator(gradient_accumulation_steps=2), mlp()
-    optimizer, average = SGD(model.parameters(), 0.5, 0.9), copy.deepcopy(model)
+    accelerator = accelerator(gradient_accumulation_steps=2)
+    model = mlp()
+    optimizer = SGD(model.parameters(), 0.5, 0.9)
+    average = copy.deepcopy(model)
     model, optimizer, train = accelerator.prepare(model, optimizer, loader())
     scheduler = accelerator.prepare(lr_scheduler.StepLR(optimizer.optimizer, 2, 0.7))
     accelerator.register(average.to(accelerator.device))
@@ -156,7 +160,8 @@ def accumulate(accelerator: Any) -> Any:
 @pattern
 def in_batch_negatives(accelerator: Any) -> Any:
     """A loss that needs its whole batch, which the run must find out by itself."""
-    accelerator, model = accelerator(), mlp()
+    accelerator = accelerator()
+    model = mlp()
     model, optimizer, train = accelerator.prepare(model, SGD(model.parameters(), 0.2), loader())
     for _ in accelerator.run.epochs(2):
         for step in accelerator.steps(train):
@@ -196,7 +201,8 @@ def seedable_sampler(accelerator: Any) -> Any:
 
 class Stream(IterableDataset):
     def __init__(self) -> None:
-        self.examples, self.epoch = list(loader().dataset), 0
+        self.examples = list(loader().dataset)
+        self.epoch = 0
 
     def set_epoch(self, epoch: int) -> None:
         self.epoch = epoch
@@ -225,7 +231,9 @@ def loss_scaling(accelerator: Any) -> Any:
 class Lines(GeneralTracker):
     """Appends each logged step to a file."""
 
-    name, requires_logging_directory, tracker = "lines", False, None
+    name = "lines"
+    requires_logging_directory = False
+    tracker = None
 
     def start(self) -> None:
         self.path = Path("output/steps")

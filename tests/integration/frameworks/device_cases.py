@@ -18,7 +18,7 @@ from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.state import Generators, decode, encode
 from nodes.frameworks.state.variables import fingerprint
 from nodes.frameworks.torch import devices, transfers
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.torch import prepare
 from tests.harness.script_threads import Threads
 from tests.harness.scripts import SavingGroup, new_script
@@ -55,7 +55,7 @@ class UnlikeThreads(Threads):
                 table.update(own)
 
     def results(self, script: Callable[[str], Any], older: str, younger: str) -> list[Any]:
-        """Call ``script`` with the device ``older`` in the founder, and ``younger`` in the others."""
+        """Call ``script`` on ``older`` in the first worker, and ``younger`` in the others."""
         workers = self.run(lambda name: script(older if name == "a" else younger))
         return [worker.result() for worker in workers.values()]
 

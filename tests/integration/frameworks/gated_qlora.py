@@ -7,7 +7,7 @@ from typing import Any
 
 from nodes.frameworks.adapters.transformers.step import TrainerSteps
 from nodes.frameworks.loop.script import Script, script_of
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from tests.harness.gate import gate
 
 EXAMPLE = Path(__file__).parents[3] / "examples/finetune_qlora.py"

@@ -13,8 +13,11 @@ import optax
 import paramserver.jax
 from tests.harness.gate import gate
 
-EPOCHS, EXAMPLES, BATCH_SIZE, MICROBATCHES = 3, 316, 32, 2
-"""Ten steps per epoch, the last one short."""
+EPOCHS = 3
+EXAMPLES = 316
+"""The number of examples, which gives ten steps per epoch, the last one short."""
+BATCH_SIZE = 32
+MICROBATCHES = 2
 OPTIMIZER = optax.chain(
     optax.clip_by_global_norm(0.5), optax.adamw(optax.cosine_decay_schedule(0.02, 30))
 )
@@ -79,7 +82,8 @@ def batches(epoch: int) -> list[dict[str, Any]]:
 @jax.jit
 @jax.value_and_grad
 def loss_and_grads(params: Any, batch: Any, key: Any, keep: float = 0.8) -> Any:
-    (hidden, last), y = params["layers"], batch["y"]
+    hidden, last = params["layers"]
+    y = batch["y"]
     x = jnp.tanh(batch["x"] @ hidden["w"] + hidden["b"])
     x = x * jax.random.bernoulli(key, keep, x.shape)
     scores = jax.nn.log_softmax(params["scale"] * (x @ last["w"] + last["b"]))

@@ -97,10 +97,12 @@ class Logging(Classifier):
         self.f1 = torchmetrics.F1Score("multiclass", num_classes=4, average="macro")
         self.area = torchmetrics.AUROC("multiclass", num_classes=4)
         both = [torchmetrics.Precision("binary"), torchmetrics.Recall("binary")]
-        self.both, self.seen = torchmetrics.MetricCollection(both), []
+        self.both = torchmetrics.MetricCollection(both)
+        self.seen = []
 
     def training_step(self, batch: Any, batch_idx: int) -> Any:
-        logits, labels = self(batch), batch[1]
+        logits = self(batch)
+        labels = batch[1]
         loss = cross_entropy(logits, labels, ignore_index=3)
         self.f1(logits, labels)
         self.area.update(logits, labels)
@@ -211,7 +213,9 @@ def a_loader_per_epoch(strategy: Any) -> Any:
 def hooks_that_use_batches_and_gradients(strategy: Any) -> Any:
     class Mixing(pl.Callback):
         def __init__(self) -> None:
-            self.count, self.outputs, self.mean = 0, [], torchmetrics.MeanMetric()
+            self.count = 0
+            self.outputs = []
+            self.mean = torchmetrics.MeanMetric()
 
         def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, index: int) -> None:
             self.count += 1
@@ -228,7 +232,8 @@ def hooks_that_use_batches_and_gradients(strategy: Any) -> Any:
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             if batch_idx == 1:
                 return None
-            logits, mask = self(batch), batch[1] > 0
+            logits = self(batch)
+            mask = batch[1] > 0
             loss = (cross_entropy(logits, batch[1], reduction="none") * mask).sum() / mask.sum()
             return {"loss": loss, "loss_weight": mask.sum(), "logits": logits.detach()}
 
@@ -274,7 +279,8 @@ def bfloat16(strategy: Any) -> Any:
 
 @pattern
 def a_second_fit(strategy: Any) -> Any:
-    trainer, model = trainer_of(strategy, max_epochs=1), Classifier()
+    trainer = trainer_of(strategy, max_epochs=1)
+    model = Classifier()
     trainer.validate(model, loader(20), verbose=False)
     trainer.fit(model, loader(shuffle=True))
     trainer.fit_loop.max_epochs = 3

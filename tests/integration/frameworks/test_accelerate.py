@@ -66,7 +66,8 @@ def files(directory: Path) -> list[str]:
 
 
 def prepared(**options: Any) -> Any:
-    accelerator, model = Accelerator(cpu=True, **options), mlp()
+    accelerator = Accelerator(cpu=True, **options)
+    model = mlp()
     return accelerator, *accelerator.prepare(model, SGD(model.parameters(), 0.1), loader())
 
 
@@ -93,7 +94,7 @@ def test_a_worker_that_starts_in_the_last_phase_skips_the_earlier_ones(tmp_path:
         with new_script(group):
             execute("accumulate")
             execute("stream")
-            assert Accelerator(cpu=True).is_main_process  # a successor needs this phase's set-up
+            assert Accelerator(cpu=True).is_main_process  # this phase now has a main set-up
             return execute("seedable_sampler")
 
     expected = phases(group := SavingGroup(tmp_path, every=5))
@@ -153,7 +154,7 @@ def test_a_checkpoint_before_a_barrier_is_written_although_its_writer_dies(
 
 @pytest.mark.long  # an earlier test kills workers, and test_torch_runs.py joins and resumes
 @pytest.mark.usefixtures("no_orphans")
-def test_kills_a_late_joiner_and_a_resume_change_no_bit_and_no_file(
+def test_kills_a_newcomer_and_a_resume_change_no_bit_and_no_file(
     tmp_path: Path, references: Any
 ) -> None:
     result = train_with_faults(tmp_path, SCRIPT, "saving")
@@ -213,7 +214,8 @@ def test_a_script_resumes_from_its_own_checkpoint(tmp_path: Path) -> None:
     def fit(done: int, group: SavingGroup) -> Any:
         torch.manual_seed(0)
         with new_script(group):
-            accelerator, model = Accelerator(cpu=True, gradient_accumulation_steps=2), mlp()
+            accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+            model = mlp()
             model, optimizer, data = accelerator.prepare(
                 model, SGD(model.parameters(), 0.1, 0.9), loader(shuffle=False)
             )
@@ -269,7 +271,7 @@ def test_what_belongs_to_a_step_is_refused_in_a_microbatch(name: str) -> None:
 
 
 @pytest.mark.parametrize("flag", ["is_main_process", "is_local_main_process"])
-def test_only_the_scripts_own_read_makes_a_successor_repeat_the_set_up(flag: str) -> None:
+def test_only_the_scripts_own_read_makes_a_new_main_worker_repeat_the_set_up(flag: str) -> None:
     group = SavingGroup()
     with new_script(group), mock.patch.object(group, "require_main_setup") as require:
         accelerator, *_ = prepared()
@@ -326,7 +328,7 @@ def test_a_model_that_is_split_over_devices_is_refused() -> None:
 
 
 @pytest.mark.parametrize(("arguments", "expected"), [([], "first"), (["--out=second"], "second")])
-def test_a_successor_continues_in_the_first_directory_unless_an_argument_names_another(
+def test_a_new_main_worker_continues_in_the_first_directory_unless_an_argument_names_another(
     arguments: list[str], expected: str, tmp_path: Path
 ) -> None:
     def fit(directory: str, group: SavingGroup) -> Any:

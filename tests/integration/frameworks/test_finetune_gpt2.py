@@ -14,7 +14,8 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
-torch, peft = pytest.importorskip("torch"), pytest.importorskip("peft")
+torch = pytest.importorskip("torch")
+peft = pytest.importorskip("peft")
 
 from huggingface_hub import snapshot_download
 from safetensors.torch import load_file
@@ -28,7 +29,8 @@ from tests.harness.scripts import PATIENCE, THREADS
 pytestmark = [pytest.mark.usefixtures("no_orphans"), pytest.mark.timeout(900)]
 
 SCRIPT = Path(__file__).with_name("gated_gpt2.py")
-BATCH_SIZE, MAX_LENGTH = 4, 16
+BATCH_SIZE = 4
+MAX_LENGTH = 16
 
 
 @pytest.fixture(scope="module")
@@ -97,7 +99,8 @@ def mean_loss(model: Any, saved: Path, text: Path) -> float:
 
 
 def assert_has_final_weights(model: Any, directory: Path, names: set[str]) -> None:
-    final, loaded = load_file(directory / "run/model.safetensors"), model.state_dict()
+    final = load_file(directory / "run/model.safetensors")
+    loaded = model.state_dict()
     assert final.keys() == names
     assert all(torch.equal(loaded[name], weights) for name, weights in final.items())
 

@@ -112,13 +112,13 @@ def train_with_faults(directory: Path, arguments: list[str]) -> tuple[int, int]:
             return len(re.findall(r'"kind": ?"(?:joined|recovered)"', events))
 
         running.wait_until(lambda: len(gate.arrived()) == 2, PATIENCE)
-        founders = gate.arrived()
+        first_workers = gate.arrived()
         os.kill(int(Path("main").read_text()), signal.SIGKILL)
         gate.move(2)
         running.wait_until(lambda: registrations() > 2, PATIENCE)
         gate.move(3, crawl=True)
         running.wait_until(lambda: len(gate.arrived()) == 2, PATIENCE)
-        (newcomer,) = set(gate.arrived()) - set(founders)
+        (newcomer,) = set(gate.arrived()) - set(first_workers)
         running.signal(signal.SIGINT)
         _, stopped = running.finish(PATIENCE)
     assert (stopped["status"], stopped["restarts"]) == ("stopped", 0), running.stderr

@@ -16,7 +16,8 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-jax, optax = pytest.importorskip("jax"), pytest.importorskip("optax")
+jax = pytest.importorskip("jax")
+optax = pytest.importorskip("optax")
 jnp = jax.numpy
 
 from types import SimpleNamespace
@@ -24,7 +25,7 @@ from types import SimpleNamespace
 from nodes.frameworks.jax.gradients import JaxGradients
 from nodes.frameworks.jax.state import JAX, Params
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.state import ScriptState, Snapshot, export_model
+from nodes.frameworks.state import OpenState, ScriptState, export_model
 from paramserver.errors import ParamserverError, UserError
 from paramserver.jax import JaxRun, prepare
 from tests.harness.gate import Gate
@@ -37,7 +38,8 @@ from tests.integration.frameworks.jax_mlp import Module, flatten
 pytestmark = [pytest.mark.usefixtures("no_orphans"), pytest.mark.timeout(900)]
 
 PATIENCE = 300.0
-X, COUNTER = np.arange(1, 11, dtype=np.float32), itertools.count()
+X = np.arange(1, 11, dtype=np.float32)
+COUNTER = itertools.count()
 square = jax.jit(jax.value_and_grad(lambda w, x: ((w * x) ** 2).mean()))
 
 
@@ -52,7 +54,8 @@ def test_a_run_is_bit_identical_through_a_kill_and_a_resume(tmp_path: Path) -> N
     """There are three workers for two microbatches, so at first one of them gets none."""
     env = {**os.environ, "PJRT_NPROC": "1", "PYTHONPATH": str(ROOT)}
     subprocess.run([sys.executable, mlp.__file__, "alone"], cwd=tmp_path, env=env, check=True)
-    gate, script = Gate(tmp_path / "gate", 4), (mlp.__file__, "final")
+    gate = Gate(tmp_path / "gate", 4)
+    script = (mlp.__file__, "final")
     options = ("--json", "--cpus", "1", "--workers", "3", "--shards", "1", "--output", "out")
     with Running("paramserver", "run", *options, *script, cwd=tmp_path, **gate.env) as running:
         running.wait_until(lambda: bool(gate.arrived()), PATIENCE)
@@ -74,7 +77,8 @@ def test_a_run_is_bit_identical_through_a_kill_and_a_resume(tmp_path: Path) -> N
 
 
 def test_microbatches_give_the_result_of_whole_batches() -> None:
-    params, mean = mlp.initial_params(), np.zeros(12)
+    params = mlp.initial_params()
+    mean = np.zeros(12)
     opt_state = mlp.OPTIMIZER.init(params)
     for batch in (batch for epoch in range(mlp.EPOCHS) for batch in mlp.batches(epoch)):
         _, grads = mlp.loss_and_grads(params, batch, jax.random.key(0), 1.0)
@@ -94,7 +98,8 @@ def test_the_example_learns(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_each_microbatch_has_random_numbers_of_its_own() -> None:
     rngs: Any = Module(key=mlp.RngKey(jax.random.key(7)), count=mlp.RngState(jnp.array(0)))
-    run, keys = prepare(rngs, w=jnp.ones(()), microbatches=3), set()
+    run = prepare(rngs, w=jnp.ones(()), microbatches=3)
+    keys = set()
     for batch in run.steps([X, X]):
         for x in batch:
             rngs.count.value += 1
@@ -160,7 +165,8 @@ def test_noise_from_the_runs_key_does_not_hide_a_wrong_weight() -> None:
 
 def test_the_run_keeps_one_partial_sum_on_the_device(monkeypatch: pytest.MonkeyPatch) -> None:
     def gradient() -> tuple[list[float], int]:
-        run, copies = prepare(w=jnp.ones((7, 11)), microbatches=16), []
+        run = prepare(w=jnp.ones((7, 11)), microbatches=16)
+        copies = []
         for batch in run.steps([np.linspace(0, 1, 16)]):
             for x in batch:
                 run.accumulate(0.0, run.state.w * x[0])
@@ -242,7 +248,8 @@ class TrainState:
 
 def test_any_pytree_reaches_another_worker(tmp_path: Path) -> None:
     def build(value: int) -> tuple[ScriptState, Any]:
-        params, tx = {"w": jnp.full(3, value, jnp.bfloat16)}, optax.adam(0.1)
+        params = {"w": jnp.full(3, value, jnp.bfloat16)}
+        tx = optax.adam(0.1)
         rest = tx.init(params), jax.random.key(value, impl="rbg"), jnp.asarray(1.0 * value), value
         model = Module(
             inner=Module(w=mlp.Param(params["w"] + 1), deterministic=bool(value)),
@@ -255,13 +262,15 @@ def test_any_pytree_reaches_another_worker(tmp_path: Path) -> None:
         state.variables.train = TrainState(params, rest, tx)
         return state, lambda: model  # a local variable would be saved too
 
-    (donor, trained), (joiner, model) = build(5), build(0)
-    donor.save(tmp_path / "state", None)
-    joiner.load(Snapshot(tmp_path / "state", JAX), final=True)
-    assert joiner.checksums() == donor.checksums()
-    assert joiner.variables.train.tx != donor.variables.train.tx
+    source, trained = build(5)
+    newcomer, model = build(0)
+    source.save(tmp_path / "state", None)
+    newcomer.load(OpenState(tmp_path / "state", JAX), final=True)
+    assert newcomer.checksums() == source.checksums()
+    assert newcomer.variables.train.tx != source.variables.train.tx
     assert model().inner.deterministic
-    ours, theirs = (joiner.variables.train, model()), (donor.variables.train, trained())
+    ours = (newcomer.variables.train, model())
+    theirs = (source.variables.train, trained())
     for own, other in zip(jax.tree.leaves(ours), jax.tree.leaves(theirs), strict=True):
         assert jax.typeof(own) == jax.typeof(other)
         assert np.all(own == other)

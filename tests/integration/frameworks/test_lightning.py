@@ -29,7 +29,7 @@ from torch.nn.functional import cross_entropy
 
 from nodes.frameworks.adapters import decisions
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.errors import UserError
 from paramserver.lightning import Strategy
 from tests.harness.previews import long_except, results_of_newcomers
@@ -201,7 +201,9 @@ class Average(callbacks.Callback):
     """Averages a weight in rank zero only, and stops there after 12 steps."""
 
     def __init__(self, *, fails: bool) -> None:
-        self.fails, self.mean, self.steps = fails, torch.zeros(9), 0
+        self.fails = fails
+        self.mean = torch.zeros(9)
+        self.steps = 0
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
         if self.fails and trainer.global_step == 10:
@@ -316,11 +318,16 @@ def test_an_effect_that_only_one_worker_would_have_is_refused(effect: Any, named
     class Model(Classifier):
         def __init__(self) -> None:
             super().__init__()
-            self.count, self.total, self.meter = 0, torch.zeros(()), Meter()
-            self.mean, self.pearson = torchmetrics.MeanMetric(), torchmetrics.PearsonCorrCoef()
+            self.count = 0
+            self.total = torch.zeros(())
+            self.meter = Meter()
+            self.mean = torchmetrics.MeanMetric()
+            self.pearson = torchmetrics.PearsonCorrCoef()
             self.meter.total = 0.0
-            self.by_stage, self.sums = {"train": torchmetrics.MeanMetric()}, torch.zeros(6)
-            self.teacher, self.annealing = torch.nn.Linear(2, 2).requires_grad_(False), Annealing()
+            self.by_stage = {"train": torchmetrics.MeanMetric()}
+            self.sums = torch.zeros(6)
+            self.teacher = torch.nn.Linear(2, 2).requires_grad_(False)
+            self.annealing = Annealing()
 
         def configure_optimizers(self) -> Any:
             optimizer = super().configure_optimizers()
@@ -335,7 +342,7 @@ def test_an_effect_that_only_one_worker_would_have_is_refused(effect: Any, named
 
 
 @pytest.mark.parametrize("root", ["first", "second"])
-def test_a_successor_continues_in_the_first_directory(root: str, tmp_path: Path) -> None:
+def test_a_new_main_worker_continues_in_the_first_directory(root: str, tmp_path: Path) -> None:
     def script(directory: str, strategy: Any) -> Any:
         script_of(TORCH).is_local = False  # as in a worker, whose loggers wait for the run
         logger = CSVLogger(directory)

@@ -127,7 +127,8 @@ def test_a_ported_loss_has_the_gradient_of_the_whole_batch(
     name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     loss, options = PORTED[name]
-    model, batches = mlp(), list(labeled())
+    model = mlp()
+    batches = list(labeled())
     fit(model, loss, batches, **options)
     assert_gradient(model, loss(model, *batches[-1]))
     assert not caplog.messages
@@ -142,7 +143,8 @@ def test_fixed_microbatches_turn_the_refusal_into_one_warning(
 
 
 def test_all_targets_ignored(caplog: pytest.LogCaptureFixture) -> None:
-    model, batches = mlp(), list(labeled())
+    model = mlp()
+    batches = list(labeled())
     batches[-1][1][:8] = -100
     fit(model, classify, batches, weight=lambda _, y: (y >= 0).sum())
     assert_gradient(model, classify(model, *batches[-1]))
@@ -198,7 +200,8 @@ def noisy(model: Any, x: Any, y: Any) -> Any:
 
 
 def diffusion(model: Any, x: Any, _: Any) -> Any:
-    level, noise = torch.randint(10, (len(x), 1)) / 10, torch.randn(x.shape)
+    level = torch.randint(10, (len(x), 1)) / 10
+    noise = torch.randn(x.shape)
     return (model(x + level * noise) - noise[:, :4]).square().mean()
 
 
@@ -273,7 +276,8 @@ def test_the_gradient_of_sparse_rows_is_checked_too() -> None:
 
 def test_mixup_is_inconclusive(caplog: pytest.LogCaptureFixture) -> None:
     def mixup(model: Any, x: Any, y: Any) -> Any:
-        share, targets = np.random.beta(0.8, 0.8), one_hot(y, 4).float()
+        share = np.random.beta(0.8, 0.8)
+        targets = one_hot(y, 4).float()
         return noisy(model, x.lerp(x.flip(0), share), targets.lerp(targets.flip(0), share))
 
     fit(Noisy(), mixup)
@@ -282,7 +286,8 @@ def test_mixup_is_inconclusive(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_a_compiled_model_is_compiled_once_and_stays_compiled() -> None:
-    graphs, calls = [], []
+    graphs = []
+    calls = []
 
     def backend(graph: Any, _: Any) -> Any:
         graphs.append(graph)
@@ -297,13 +302,16 @@ def test_a_compiled_model_is_compiled_once_and_stays_compiled() -> None:
 def test_probes_leave_no_trace(monkeypatch: pytest.MonkeyPatch) -> None:
     def result() -> Any:
         torch.manual_seed(0)
-        model, unregistered = Noisy(), torch.ones(6, requires_grad=True)
+        model = Noisy()
+        unregistered = torch.ones(6, requires_grad=True)
         with new_script():
             fit(model, lambda model, x, y: noisy(model, x * unregistered, y), microbatches=2)
         return model.state_dict(), [one.grad for one in (*model.parameters(), unregistered)]
 
     checked = result()
-    monkeypatch.setattr("nodes.frameworks.loop.checks.LoopChecks.run_if_due", lambda _: ())
+    monkeypatch.setattr(
+        "nodes.frameworks.loop.checks.microbatches.LoopChecks.run_if_due", lambda _: ()
+    )
     torch.testing.assert_close(checked, result(), rtol=0, atol=0)
 
 
@@ -329,7 +337,10 @@ def test_center_in_the_criterion_is_refused_unless_it_is_registered() -> None:
 
 
 def test_codebook_through_data() -> None:
-    model, batches, criterion, plain = mlp(), list(labeled()), Centered(), Centered()
+    model = mlp()
+    batches = list(labeled())
+    criterion = Centered()
+    plain = Centered()
     run = paramserver.torch.prepare(model, criterion, microbatches=1)
     for batch in run.steps(batches):
         model.zero_grad()
@@ -351,7 +362,8 @@ def test_graph_shared_by_microbatches() -> None:
             for rows in batch:
                 run.backward(nodes[rows].square().mean(), **options)
 
-    model, features = mlp(), torch.randn(8, 6)
+    model = mlp()
+    features = torch.randn(8, 6)
     step(retain_graph=True)
     assert_gradient(model, model(features).square().mean())
     with pytest.raises(UserError, match=r"second backward pass .* retain_graph=True"):
@@ -375,7 +387,8 @@ def test_all_findings_come_in_one_message() -> None:
         teacher[0].bias.data.lerp_(model[0].bias.data, 0.01)
         return classify(model, x, y, reduction="sum")
 
-    model, teacher = mlp(), mlp()
+    model = mlp()
+    teacher = mlp()
     model.calls = 0
     with pytest.raises(UserError, match=r"`Sequential_2.0.bias`, `Sequential.calls`, but .* a sum"):
         fit(model, loss, objects=(teacher,))
@@ -393,7 +406,9 @@ def test_metric_object_is_called(caplog: pytest.LogCaptureFixture) -> None:
         def forward(self, hits: Any) -> None:
             self.counts += hits.long().bincount(minlength=2)
 
-    inside, after, history = Accuracy(), Accuracy(), defaultdict(list)
+    inside = Accuracy()
+    after = Accuracy()
+    history = defaultdict(list)
     run = paramserver.torch.prepare(model := mlp())
     for batch in run.steps([torch.arange(8)] * 2):
         for rows in batch:

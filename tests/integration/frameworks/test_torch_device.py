@@ -48,7 +48,8 @@ def test_unlike_workers_train_to_the_end(options: Any, names: Any, tmp_path: Pat
 
 def test_the_device_holds_two_copies_of_the_gradient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tensors stand for the device's memory, and lists for the host's. The checks count too."""
-    storages, counts = [], []
+    storages = []
+    counts = []
 
     def count(tensor: Any) -> Any:
         storages.append(StorageWeakRef(tensor.untyped_storage()))

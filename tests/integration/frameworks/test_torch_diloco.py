@@ -42,16 +42,20 @@ def test_the_outer_optimizer_matches_a_reference(create: Callable[[Any], Any]) -
     model = nn.Sequential(nn.Linear(5, 9, False), nn.BatchNorm1d(9), nn.Tanh(), nn.Linear(9, 3))
     model[0].weight.data = model[0].weight.data.T.contiguous().T
     model[3].bias.requires_grad_(False)
-    sets, plain, shared = (*DILOCO, "diloco.learning_rate=0.7"), *map(copy.deepcopy, [model] * 2)
+    sets = (*DILOCO, "diloco.learning_rate=0.7")
+    plain = copy.deepcopy(model)
+    shared = copy.deepcopy(model)
 
-    optimizer, momenta = create(plain.parameters()), iter(outer_momenta(sets, 5))
+    optimizer = create(plain.parameters())
+    momenta = iter(outer_momenta(sets, 5))
     velocities = [torch.zeros_like(parameter) for parameter in shared.parameters()]
     for step, (x, y) in enumerate(batches * 2, 1):
         optimizer.zero_grad()
         cross_entropy(plain(x), y).backward()
         optimizer.step()
         if step in (6, 10, 13, 19, 20):
-            momentum, local = next(momenta), plain.parameters()
+            momentum = next(momenta)
+            local = plain.parameters()
             for old, new, velocity in zip(shared.parameters(), local, velocities, strict=True):
                 change = old.data - new.data
                 velocity.mul_(momentum).add_(change)
@@ -124,7 +128,8 @@ torch.save([model.state_dict(), accuracy, scaler.get_scale()], f"final-{os.getpi
 
 
 def assert_trained(directory: Path, workers: int) -> None:
-    saved, finals = load_file(directory / "run/model.safetensors"), [*directory.glob("final-*")]
+    saved = load_file(directory / "run/model.safetensors")
+    finals = [*directory.glob("final-*")]
     assert len(finals) >= workers
     for final, accuracy, scale in map(torch.load, finals):
         assert all(torch.equal(final[name], saved[name]) for name in final)

@@ -27,8 +27,8 @@ import paramserver.torch
 from nodes.frameworks.description import Description
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import export_model
-from nodes.frameworks.torch.embedding import row_modules
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.sparse.embedding import row_modules
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver import SparseOptimizer
 from paramserver.checkpoint.rows import add_rows
 from paramserver.config.spec.rows import coalesce, initial_rows, keys_of
@@ -91,7 +91,8 @@ def on_torch(model: nn.Module) -> Clicks:
 
 
 def fit(model: nn.Module, batches: Any) -> list[float]:
-    optimizer, losses = optim.Adam(model.parameters(), 0.01), []
+    optimizer = optim.Adam(model.parameters(), 0.01)
+    losses = []
     training = paramserver.torch.prepare(model, optimizer, microbatches=3)
     for batch in training.steps(batches):
         optimizer.zero_grad()
@@ -105,10 +106,14 @@ def fit(model: nn.Module, batches: Any) -> list[float]:
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_training_matches_pytorch(name: str) -> None:
     ours, theirs = OPTIMIZERS[name]
-    model, loader = on_rows(ours), words()
-    reference, start, batches = on_torch(model), initial_weights(model), [*loader, *loader]
+    model = on_rows(ours)
+    loader = words()
+    reference = on_torch(model)
+    start = initial_weights(model)
+    batches = [*loader, *loader]
     dense = optim.Adam(reference.head.parameters(), 0.01)
-    sparse, losses = theirs([*reference.pair.parameters(), *reference.bags.parameters()]), []
+    sparse = theirs([*reference.pair.parameters(), *reference.bags.parameters()])
+    losses = []
     for x, y in batches:
         reference.zero_grad()
         (loss := cross_entropy(reference(x), y)).backward()
@@ -123,7 +128,8 @@ def test_training_matches_pytorch(name: str) -> None:
     assert not torch.equal(start["pair"][:, :2], start["bags.mean"])
     for table, used in seen.items():
         ids, rows = model.get_submodule(table).rows()
-        used, expected = used.unique(), reference.get_submodule(table).weight
+        used = used.unique()
+        expected = reference.get_submodule(table).weight
         assert sorted(ids.tolist()) == sorted(IDS[used].tolist())
         expected_rows = expected[used][IDS[used].argsort()]
         assert (rows[ids.argsort()] - expected_rows).abs().max() < 1e-5
@@ -132,7 +138,8 @@ def test_training_matches_pytorch(name: str) -> None:
 
 
 def test_validation_stores_no_rows_and_the_result_is_saved_and_loaded(tmp_path: Path) -> None:
-    model, loader = on_rows(SGD), words()
+    model = on_rows(SGD)
+    loader = words()
     x = loader.dataset[:40][0].index_fill(1, torch.tensor([0, 2]), WORDS - 1)
     fit(model, loader)
     expected = model(x)
@@ -144,7 +151,8 @@ def test_validation_stores_no_rows_and_the_result_is_saved_and_loaded(tmp_path: 
         spans = [line.split()[0].split("-") for line in lines if line.endswith(str(path))]
         return any(int(start, 16) <= tensor.data_ptr() < int(stop, 16) for start, stop in spans)
 
-    file, saved = tmp_path / "model.safetensors", tmp_path / "model.pt"
+    file = tmp_path / "model.safetensors"
+    saved = tmp_path / "model.pt"
     script_of(TORCH).state.save(tmp_path / "state", None)
     export_model(tmp_path / "state", file)
     assert "pair.weights" not in load_file(file)
@@ -164,7 +172,8 @@ def test_validation_stores_no_rows_and_the_result_is_saved_and_loaded(tmp_path: 
     best.state_dict()["pair.weights"].zero_()
     assert not best.pair(IDS).any()
     assert file.read_bytes() == content
-    damaged, row = tmp_path / "damaged.safetensors", load_file(file)["rows.pair.weights"][0].numpy()
+    damaged = tmp_path / "damaged.safetensors"
+    row = load_file(file)["rows.pair.weights"][0].numpy()
     damaged.write_bytes(content.replace(row.tobytes(), (-row).tobytes()))
     with pytest.raises(BadCheckpoint, match="checksum mismatch"):
         load_model(lacking, damaged)
@@ -225,7 +234,8 @@ def counter(**options: Any) -> Embedding:
 
 def test_a_model_of_only_embeddings_with_admission_and_expiry() -> None:
     model = nn.ModuleDict({"all": counter(), "frequent": counter(admit_after=2)})
-    model["recent"], model["alias"] = counter(expire_after=2), model["all"]
+    model["alias"] = model["all"]
+    model["recent"] = counter(expire_after=2)
 
     def body(ids: torch.Tensor, training: Any) -> torch.Tensor:
         return sum(module(ids).sum() for module in model.values())
@@ -238,7 +248,8 @@ def test_a_model_of_only_embeddings_with_admission_and_expiry() -> None:
 
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # by the compiler, at a graph break
 def test_freezing_checkpointing_compiling_and_other_gradients() -> None:
-    fixed, model = counter(), nn.ModuleDict({name: counter() for name in ("late", "plain")})
+    fixed = counter()
+    model = nn.ModuleDict({name: counter() for name in ("late", "plain")})
     keys = torch.from_numpy(keys_of(np.array([7])).view(np.int64))
     fixed.load_state_dict({"anchor": torch.zeros(0), "keys": keys, "weights": torch.ones(1, 1) * 3})
     model["fixed"] = fixed.requires_grad_(False)
@@ -283,7 +294,8 @@ def test_rows_are_unscaled_and_skip_steps_with_the_other_parameters(kind: str) -
 
 
 def test_rows_follow_the_optimizers_calls() -> None:
-    model, seen = counter(), []
+    model = counter()
+    seen = []
     optimizer = optim.SGD(model.parameters(), 0.5)
 
     def after(step: int) -> None:
@@ -437,8 +449,10 @@ def test_a_run_is_bit_identical_under_faults(
     expected = calm.state_dict()
     assert 10 < len(calm.pair.rows()[0]) < WORDS / 2
 
-    gate, script = Gate(tmp_path / "gate", 8), torch_rows.__file__
-    command, env = ("paramserver", "run", "--cpus", "1"), {"RESULT": str(tmp_path / "run.pt")}
+    gate = Gate(tmp_path / "gate", 8)
+    script = torch_rows.__file__
+    command = ("paramserver", "run", "--cpus", "1")
+    env = {"RESULT": str(tmp_path / "run.pt")}
     options = ("--json", "--workers", "3", "--shards", "2", "--output", "out")
     with Running(*command, *options, script, cwd=tmp_path, **env, **gate.env) as running:
         running.wait_until(lambda: bool(gate.arrived()), PATIENCE)

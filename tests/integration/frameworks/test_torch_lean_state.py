@@ -18,14 +18,14 @@ torch = pytest.importorskip("torch")
 import paramserver.torch
 from nodes.frameworks.loop import rounds
 from nodes.frameworks.settings import load_script_config
-from nodes.frameworks.state import Snapshot
+from nodes.frameworks.state import OpenState
 from nodes.frameworks.state.framework import PIECE_BYTES
 from nodes.frameworks.state.restorable import require_restorable
-from nodes.frameworks.torch import spent_gradients
 from nodes.frameworks.torch.backend import TorchBackend
 from nodes.frameworks.torch.scalers import GradScalers
-from nodes.frameworks.torch.state import TORCH
-from nodes.frameworks.torch.tensors import sums_of
+from nodes.frameworks.torch.state import spent_gradients
+from nodes.frameworks.torch.state.conversion import TORCH
+from nodes.frameworks.torch.state.tensors import sums_of
 from paramserver.errors import UserError
 from tests.harness.script_threads import Threads
 from tests.harness.scripts import script_with
@@ -109,7 +109,7 @@ def test_a_mark_lacks_the_base_and_still_leads_back_to_it(tmp_path: Path) -> Non
     models[0].table.data[5, 7] += 1
     assert source.originals(source.checksums()) == {"dict.model.weight", "dict.model.bias"}
     source.save(tmp_path / "state", None)
-    newcomer.load(Snapshot(tmp_path / "state", TORCH), final=False)
+    newcomer.load(OpenState(tmp_path / "state", TORCH), final=False)
     assert torch.equal(models[1].table, models[0].table)
     newcomer.load_values(mark)
     assert torch.equal(models[1].table, build().table)

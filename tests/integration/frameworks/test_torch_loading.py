@@ -9,7 +9,7 @@ from torch.utils import data
 from nodes.frameworks.data import Part, probes
 from nodes.frameworks.state import Generators, decode, encode
 from nodes.frameworks.torch.loading import open_source
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.errors import UserError
 from tests.integration.frameworks.torch_models import draw_seeded
 
@@ -43,7 +43,8 @@ class Lazy:
     """A batch sampler that shuffles in place, counts its passes, and draws before each batch."""
 
     def __init__(self):
-        self.order, self.passes = list(range(20)), 0
+        self.order = list(range(20))
+        self.passes = 0
 
     def __iter__(self):
         random.shuffle(self.order)
@@ -88,7 +89,8 @@ def test_the_batches_are_those_of_a_plain_loop_also_after_a_restore(name, option
         assert epoch(loader) == plain[0]
         source = opened(loader)
         assert rest(source, 2) == plain[1][:2]
-        state, shared = encode(source.state(), TORCH), GENERATORS.get()
+        state = encode(source.state(), TORCH)
+        shared = GENERATORS.get()
         source.close()
     with GENERATORS.seeded(1):
         source = opened(loader := LOADERS[name](**options))
@@ -103,7 +105,8 @@ class Noisy(data.Dataset):
     """Only a process that has run `initialize` can load an example."""
 
     def __init__(self, label=0, rng=random):
-        self.label, self.rng = label, rng
+        self.label = label
+        self.rng = rng
 
     def __len__(self):
         return 4
@@ -149,7 +152,8 @@ def test_a_microbatch_that_was_changed_in_place_is_loaded_afresh(options):
 
 @pytest.mark.parametrize("persistent", [False, True])
 def test_a_changed_dataset_is_seen_unless_the_processes_persist(persistent):
-    loader, seen = noisy(persistent_workers=persistent), []
+    loader = noisy(persistent_workers=persistent)
+    seen = []
     for loader.dataset.label in (1, 2):
         seen.append(first(loader, lambda examples: examples.load(Part(0, 1, 0))[1].item()))
     assert seen == [1, 1 if persistent else 2]

@@ -18,8 +18,8 @@ from safetensors.torch import load_file
 from torchao import optim, quantization
 
 import paramserver.torch
-from nodes.frameworks.state import Snapshot, decode, encode, export_model
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.state import OpenState, decode, encode, export_model
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.errors import UserError
 from tests.harness.script_threads import Threads
 from tests.harness.scripts import script_with
@@ -100,7 +100,7 @@ def test_a_quantized_base_continues(name: str, tmp_path: Path) -> None:
     export_model(tmp_path / "state", tmp_path / "model")
     stored = {key for key, one in load_file(tmp_path / "model").items() if one.ndim}
     assert stored == {"1.weight", "1.bias"}
-    snapshot = Snapshot(tmp_path / "state", TORCH)
+    snapshot = OpenState(tmp_path / "state", TORCH)
     other = Worker(BASES[name], seed=1).state
     with pytest.raises(UserError, match="same base model"):
         other.frozen.require(snapshot.tree["frozen"])

@@ -107,7 +107,8 @@ def test_a_break_from_the_microbatches_is_refused() -> None:
 
 
 def test_an_optimizer_of_unregistered_parameters_is_refused() -> None:
-    run, head = prepare(model := mlp()), nn.Linear(4, 4)
+    run = prepare(model := mlp())
+    head = nn.Linear(4, 4)
     optimizer = torch.optim.Adam(head.parameters())
     for batch in run.steps([next(iter(loader()))]):
         for microbatch in batch:
@@ -117,7 +118,8 @@ def test_an_optimizer_of_unregistered_parameters_is_refused() -> None:
 
 
 def test_an_unregistered_tensor_that_is_trained_by_hand_is_refused() -> None:
-    run, scale = prepare(model := mlp()), torch.ones(4, requires_grad=True)
+    run = prepare(model := mlp())
+    scale = torch.ones(4, requires_grad=True)
     with pytest.raises(UserError, match=r"shape \[4\] .* prepare\(\)"):  # noqa: PT012
         for batch in run.steps(loader()):
             for x, y in batch:
@@ -132,7 +134,8 @@ def test_divergence_names_a_parameter() -> None:
 
 
 def test_microbatches_have_their_own_random_numbers() -> None:
-    run, drawn = prepare(model := mlp()), []
+    run = prepare(model := mlp())
+    drawn = []
     for batch in run.steps([torch.ones(4, 6)] * 3):
         for x in batch:
             run.output(torch.rand(()).item())

@@ -14,12 +14,14 @@ torch = pytest.importorskip("torch")
 
 from safetensors.torch import load_file
 
-from nodes.frameworks.state import ScriptState, Snapshot, decode, encode, export_model
+from nodes.frameworks.state import OpenState, ScriptState, decode, encode, export_model
 from nodes.frameworks.torch.model_file import load_model
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.errors import UserError
 
-nn, optim, rates = torch.nn, torch.optim, torch.optim.lr_scheduler
+nn = torch.nn
+optim = torch.optim
+rates = torch.optim.lr_scheduler
 OPTIMIZERS = [
     name
     for name, value in vars(optim).items()
@@ -45,9 +47,9 @@ def registered(*objects: object) -> ScriptState:
     return state
 
 
-def transfer(donor: ScriptState, joiner: ScriptState, path: Path) -> None:
-    donor.save(path / "state", None)
-    joiner.load(Snapshot(path / "state", TORCH), final=True)
+def transfer(source: ScriptState, newcomer: ScriptState, path: Path) -> None:
+    source.save(path / "state", None)
+    newcomer.load(OpenState(path / "state", TORCH), final=True)
 
 
 def assert_continues(build: Callable[[], list[Any]], path: Path) -> None:
@@ -68,12 +70,12 @@ def assert_continues(build: Callable[[], list[Any]], path: Path) -> None:
                     other.step(*[loss] * isinstance(other, rates.ReduceLROnPlateau))
 
     objects = build(), build()
-    donor, joiner = (registered(*one) for one in objects)
+    source, newcomer = (registered(*one) for one in objects)
     train(2, *objects[0])
-    transfer(donor, joiner, path)
+    transfer(source, newcomer, path)
     for one in objects:
         train(3, *one)
-    assert joiner.checksums() == donor.checksums()
+    assert newcomer.checksums() == source.checksums()
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -108,10 +110,10 @@ def test_a_module_keeps_what_its_state_dict_lacks(tmp_path: Path) -> None:
     models = [nn.Sequential(nn.Linear(2, 2), nn.Dropout(0.1)) for _ in range(2)]
     for model in models:
         model.register_buffer("table", torch.randn(2), persistent=False)
-    donor, joiner = map(registered, models)
+    source, newcomer = map(registered, models)
     models[0][1].eval().p = 0.3
     models[0][0].bias.requires_grad_(False)
-    transfer(donor, joiner, tmp_path)
+    transfer(source, newcomer, tmp_path)
     linear, dropout = models[1]
     assert (dropout.training, dropout.p, linear.training) == (False, 0.3, True)
     assert (linear.bias.requires_grad, linear.weight.requires_grad) == (False, True)
@@ -122,14 +124,15 @@ def test_frozen_parameters_are_only_compared_until_they_change(tmp_path: Path) -
     model = nn.Linear(300, 300)
     model.weight.requires_grad_(False)
     other = copy.deepcopy(model)
-    donor, joiner = registered(model), registered(other)
-    transfer(donor, joiner, tmp_path)
+    source = registered(model)
+    newcomer = registered(other)
+    transfer(source, newcomer, tmp_path)
     assert (tmp_path / "state").stat().st_size < model.weight.nbytes
     other.weight.data += 1
     with pytest.raises(UserError, match=r"frozen parameter Linear\.weight differs"):
-        transfer(donor, joiner, tmp_path)
+        transfer(source, newcomer, tmp_path)
     model.weight.data += 2
-    transfer(donor, joiner, tmp_path)
+    transfer(source, newcomer, tmp_path)
     assert torch.equal(other.weight, model.weight)
 
 
@@ -139,14 +142,15 @@ def test_another_shape_or_type_is_refused_by_name(other: Any, tmp_path: Path) ->
         transfer(registered(nn.Linear(2, 2)), registered(other), tmp_path)
 
 
-def test_a_copy_of_the_model_from_the_loop_reaches_a_joiner(tmp_path: Path) -> None:
+def test_a_copy_of_the_model_from_the_loop_reaches_a_newcomer(tmp_path: Path) -> None:
     def script(*, joins: bool) -> list[Any]:
         state = registered(model := nn.Linear(2, 2))
         own = state.variables
         if joins:
-            state.load(Snapshot(tmp_path / "state", TORCH), final=True)
+            state.load(OpenState(tmp_path / "state", TORCH), final=True)
         else:
-            own.best, own.view = copy.deepcopy(model), model.state_dict()
+            own.best = copy.deepcopy(model)
+            own.view = model.state_dict()
             model.weight.data += 1
             state.save(tmp_path / "state", None)
         own.view["weight"] *= 2
@@ -179,12 +183,12 @@ def test_a_fused_optimizer_continues_in_the_format_channels_last(tmp_path: Path)
         optimizer.step()
 
     models = [nn.Conv2d(3, 2, 3).to(memory_format=torch.channels_last) for _ in range(2)]
-    donor, joiner = ((m, optim.SGD(m.parameters(), 0.1, 0.9, fused=True)) for m in models)
-    states = registered(*donor), registered(*joiner)
-    step(*donor)
+    source, newcomer = ((m, optim.SGD(m.parameters(), 0.1, 0.9, fused=True)) for m in models)
+    states = registered(*source), registered(*newcomer)
+    step(*source)
     transfer(*states, tmp_path)
-    step(*donor)
-    step(*joiner)
+    step(*source)
+    step(*newcomer)
     assert torch.equal(models[0].weight, models[1].weight)
 
 
@@ -199,10 +203,10 @@ CHANGES = {
 def test_a_skipped_change_that_is_no_state_is_refused(message: str, tmp_path: Path) -> None:
     models = [nn.Sequential(nn.Linear(2, 2), nn.ReLU()) for _ in range(2)]
     optimizers = [optim.SGD(model.parameters()) for model in models]
-    donor, joiner = map(registered, models, optimizers)
+    source, newcomer = map(registered, models, optimizers)
     models[0].register_forward_hook(lambda *_: None)  # as the main worker may, to log something
-    donor.end_setup()
-    transfer(donor, joiner, tmp_path)
+    source.end_setup()
+    transfer(source, newcomer, tmp_path)
     CHANGES[message](models[0])
     with pytest.raises(UserError, match=message):
-        transfer(donor, joiner, tmp_path)
+        transfer(source, newcomer, tmp_path)

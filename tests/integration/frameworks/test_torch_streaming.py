@@ -24,7 +24,8 @@ def stream(*, shuffle: bool) -> Any:
 
 
 def script(shuffle: bool) -> list[Any]:
-    rows, seen = stream(shuffle=shuffle), list[Any]()
+    rows = stream(shuffle=shuffle)
+    seen = list[Any]()
     run = paramserver.torch.prepare(torch.nn.Linear(1, 1), seen, microbatches=2)
     for epoch in run.epochs(EPOCHS):
         rows.set_epoch(epoch)
@@ -41,7 +42,8 @@ def test_a_stream_continues_where_it_was(shuffle: bool, tmp_path: Path) -> None:
         with new_script(group):
             return script(shuffle)
 
-    rows, expected = stream(shuffle=shuffle), []
+    rows = stream(shuffle=shuffle)
+    expected = []
     for epoch in range(EPOCHS):
         rows.set_epoch(epoch)
         expected += [(row["id"], row["text"]) for row in rows]

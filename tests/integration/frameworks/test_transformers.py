@@ -125,13 +125,16 @@ def test_the_code_after_the_training_can_run_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("step", [3, 6])
-def test_resume_from_checkpoint_changes_no_bit_also_for_a_joiner(step: int, tmp_path: Path) -> None:
+def test_resume_from_checkpoint_changes_no_bit_also_for_a_newcomer(
+    step: int, tmp_path: Path
+) -> None:
     def create() -> Any:
         trainer = cases.language_model(tmp_path / "out", save_strategy="steps", save_steps=3)
         trainer.model.model.layers[0].self_attn.attention_dropout = 0.1
         return trainer
 
-    whole, group = alone(create), SavingGroup(tmp_path)
+    whole = alone(create)
+    group = SavingGroup(tmp_path)
     resumed = alone(create, group, resume_from_checkpoint=str(tmp_path / f"out/checkpoint-{step}"))
     assert_identical(
         [resumed["weights"], resumed["log"][:-1]], [whole["weights"], whole["log"][:-1]]
@@ -254,7 +257,7 @@ def test_trainer_sampler_longer_than_its_length(tmp_path: Path) -> None:
     assert [one.result() for one in workers.values()] == [12] * 4
 
 
-def test_trainer_joiner_overwrites_fold(tmp_path: Path) -> None:
+def test_trainer_newcomer_overwrites_fold(tmp_path: Path) -> None:
     def folds(group: SavingGroup) -> Any:
         with new_script(group):
             for fold in range(2):
@@ -337,8 +340,9 @@ def test_sharding_is_refused(flag: str, name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("no_orphans")
-def test_kills_a_late_joiner_and_a_resume_change_no_bit_and_no_file(tmp_path: Path) -> None:
-    gate, output = Gate(tmp_path / "gate", 7), tmp_path / "out"
+def test_kills_a_newcomer_and_a_resume_change_no_bit_and_no_file(tmp_path: Path) -> None:
+    gate = Gate(tmp_path / "gate", 7)
+    output = tmp_path / "out"
     options = ("--json", *THREADS, "--workers", "3", "--shards", "1", "--output", "run")
     with Running(
         "paramserver", "run", *options, cases.__file__, cwd=tmp_path, **gate.env
@@ -375,7 +379,7 @@ def test_kills_a_late_joiner_and_a_resume_change_no_bit_and_no_file(tmp_path: Pa
     assert (tmp_path / state["best_model_checkpoint"]).is_dir()
 
 
-def test_a_successor_continues_in_the_first_directory(tmp_path: Path) -> None:
+def test_a_new_main_worker_continues_in_the_first_directory(tmp_path: Path) -> None:
     def fit(name: str, group: SavingGroup) -> None:
         with new_script(group):
             trainer = cases.language_model(tmp_path / name, max_steps=3)

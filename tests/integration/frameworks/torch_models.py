@@ -18,10 +18,11 @@ from torch.utils.data import DataLoader, TensorDataset
 import paramserver.torch
 from nodes.frameworks.loop.position import END
 from nodes.frameworks.state import Generators
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from tests.harness.gate import gate
 
-SEED, PADDING = 3, -100
+SEED = 3
+PADDING = -100
 
 
 def classification_loss(model: nn.Module, batch: Any) -> tuple[torch.Tensor, int]:
@@ -87,7 +88,8 @@ def pad(sequences: list[torch.Tensor]) -> tuple[torch.Tensor, torch.Tensor]:
 
 def transformer() -> Problem:
     model = Transformer(words=19, width=16, length=8)
-    starts, lengths = torch.randint(19, (310,)), torch.randint(2, 10, (310,))
+    starts = torch.randint(19, (310,))
+    lengths = torch.randint(2, 10, (310,))
     data: Any = [(start + torch.arange(n)) % 19 for start, n in zip(starts, lengths, strict=True)]
     groups = [
         {"params": [p for p in model.parameters() if p.dim() > 1], "weight_decay": 0.1},
@@ -105,7 +107,8 @@ def build(create: Callable[[], Problem]) -> Problem:
 
 def draw_seeded(data: Any) -> Iterator[Any]:
     """Iterate over data with the seeds under which a run draws each batch."""
-    generators, batches = Generators(TORCH), itertools.chain(data)
+    generators = Generators(TORCH)
+    batches = itertools.chain(data)
     seeds = generators.new_seeds()
     for index in itertools.count():
         with generators.seeded(seeds.derive(index)):
@@ -119,16 +122,21 @@ class PlainBatch:
     """A whole batch, or its consecutive parts, in place of a run's batch."""
 
     def __init__(self, run: PlainRun, batch: Any) -> None:
-        self._run, self._batch, self.index = run, batch, run.index
+        self._run = run
+        self._batch = batch
+        self.index = run.index
         self.size = len(batch if isinstance(batch, torch.Tensor) else batch[0])
 
     def __iter__(self) -> Iterator[Any]:
-        run, batch, self.metrics = self._run, self._batch, dict[str, float]()
+        run = self._run
+        batch = self._batch
+        self.metrics = dict[str, float]()
         self.outputs = run.outputs = list[Any]()
         parts = min(run.parts, max(self.size // 2, 1))
         for index in range(parts):
             rows = slice(self.size * index // parts, self.size * (index + 1) // parts)
-            run.share, run.metrics = (rows.stop - rows.start) / self.size, self.metrics
+            run.share = (rows.stop - rows.start) / self.size
+            run.metrics = self.metrics
             yield batch[rows] if isinstance(batch, torch.Tensor) else [one[rows] for one in batch]
         run.passes += 1
         run.seed(*run.iteration, run.passes)
@@ -153,10 +161,14 @@ class PlainRun:
         layers = [layer for model in self._models for layer in model.modules()]
         has_statistics = any(isinstance(layer, nn.modules.batchnorm._NormBase) for layer in layers)
         self.parts = microbatches if has_statistics else 1
-        self.state, self.step, self.share, self.metrics = SimpleNamespace(), 0, 1.0, {}
+        self.state = SimpleNamespace()
+        self.step = 0
+        self.share = 1.0
+        self.metrics = {}
         self._generators = Generators(TORCH)
         self._seeds = self._generators.new_seeds()
-        self._next_loop, self.index = [1], 0
+        self._next_loop = [1]
+        self.index = 0
 
     @contextlib.contextmanager
     def _loop(self) -> Iterator[list[int]]:
@@ -183,7 +195,9 @@ class PlainRun:
         with self._loop() as position:
             self.seed(*position)
             for index, batch in enumerate(draw_seeded(data)):
-                self.index, self.iteration, self.passes = index, [*position, index], 0
+                self.index = index
+                self.iteration = [*position, index]
+                self.passes = 0
                 self.seed(*position, index)
                 try:
                     yield batch if isinstance(data, range) else self.split(batch)
@@ -218,7 +232,9 @@ class PlainRun:
 
 def train_elastic(problem: Problem, prepare: Any = None, **options: Any) -> list[float]:
     """Train as one worker of a run, and return each step's loss."""
-    model, optimizer, losses = problem.model, problem.optimizer, []
+    model = problem.model
+    optimizer = problem.optimizer
+    losses = []
     schedulers = [problem.scheduler] if problem.scheduler else []
     run = (prepare or paramserver.torch.prepare)(
         model, optimizer, *schedulers, losses, microbatches=problem.microbatches, **options

@@ -104,7 +104,8 @@ def train(prepare: Any, model: Any, data: Any, rate: float = 0.1, **options: Any
 
 @pattern
 def adadelta_with_a_rate_per_epoch(prepare: Any) -> Any:
-    model, data = mlp(), loader()
+    model = mlp()
+    data = loader()
     optimizer = torch.optim.Adadelta(model.parameters())
     scheduler = lr_scheduler.StepLR(optimizer, 1, 0.7)
     run = prepare(model, optimizer, scheduler)
@@ -120,7 +121,9 @@ def adadelta_with_a_rate_per_epoch(prepare: Any) -> Any:
 
 @pattern
 def several_optimizers_and_a_rate_by_hand(prepare: Any) -> Any:
-    model, data, temperature = mlp(), loader(), torch.ones((), requires_grad=True)
+    model = mlp()
+    data = loader()
+    temperature = torch.ones((), requires_grad=True)
     first = torch.optim.RMSprop(model[0].parameters())
     second = torch.optim.NAdam([*model[2].parameters(), temperature])
     run = prepare(model, first, second)
@@ -137,7 +140,9 @@ def several_optimizers_and_a_rate_by_hand(prepare: Any) -> Any:
 
 @pattern
 def plateau_and_early_stopping(prepare: Any) -> Any:
-    model, data, noise = mlp(), loader(), loader(shuffle=False)
+    model = mlp()
+    data = loader()
+    noise = loader(shuffle=False)
     optimizer = SGD(model.parameters(), 0.5)
     scheduler = lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, threshold=0.5)
     run = prepare(model, optimizer, scheduler)
@@ -157,7 +162,8 @@ def plateau_and_early_stopping(prepare: Any) -> Any:
 
 @pattern
 def clipping_and_metrics(prepare: Any) -> Any:
-    model, data = mlp(), loader()
+    model = mlp()
+    data = loader()
     optimizer = SGD(model.parameters(), 0.5)
     run = prepare(model, optimizer)
     run.state.history = []
@@ -176,7 +182,8 @@ def clipping_and_metrics(prepare: Any) -> Any:
 
 @pattern
 def accumulation_over_steps(prepare: Any) -> Any:
-    model, data = mlp(), loader()
+    model = mlp()
+    data = loader()
     optimizer = SGD(model.parameters(), 0.5)
     run = prepare(model, optimizer)
     for _ in run.epochs(2):
@@ -191,9 +198,12 @@ def accumulation_over_steps(prepare: Any) -> Any:
 
 @pattern
 def overflow_in_one_microbatch(prepare: Any) -> Any:
-    model, x, y = mlp(), torch.randn(48, 6), torch.randint(4, (48,))
+    model = mlp()
+    x = torch.randn(48, 6)
+    y = torch.randint(4, (48,))
     factors = torch.ones(48).index_fill(0, torch.tensor([13, 31]), 1e37)
-    optimizer, scaler = SGD(model.parameters(), 0.1), torch.amp.GradScaler("cpu", growth_interval=2)
+    optimizer = SGD(model.parameters(), 0.1)
+    scaler = torch.amp.GradScaler("cpu", growth_interval=2)
     run = prepare(model, optimizer, scaler, scales := [])
     for batch in run.steps(DataLoader(TensorDataset(x, y, factors), 8)):
         optimizer.zero_grad()
@@ -211,7 +221,8 @@ def overflow_in_one_microbatch(prepare: Any) -> Any:
 
 @pattern
 def a_script_skips_its_own_nan(prepare: Any) -> Any:
-    (model, optimizer), x = scalar(), torch.ones(32).index_fill(0, torch.tensor(9), torch.nan)
+    model, optimizer = scalar()
+    x = torch.ones(32).index_fill(0, torch.tensor(9), torch.nan)
     run = prepare(model, optimizer)
     for batch in run.steps(DataLoader(x, 8)):
         optimizer.zero_grad()
@@ -252,9 +263,11 @@ def sparse_gradients(prepare: Any) -> Any:
 
 @pattern
 def moving_averages(prepare: Any) -> Any:
-    model, data = mlp(), loader()
+    model = mlp()
+    data = loader()
     average = swa_utils.AveragedModel(model, multi_avg_fn=swa_utils.get_ema_multi_avg_fn(0.7))
-    teacher, optimizer = copy.deepcopy(model).requires_grad_(False), SGD(model.parameters(), 0.5)
+    teacher = copy.deepcopy(model).requires_grad_(False)
+    optimizer = SGD(model.parameters(), 0.5)
     run = prepare(model, optimizer, average, teacher)
     for _ in run.epochs(2):
         for batch in run.steps(data):
@@ -270,7 +283,8 @@ def moving_averages(prepare: Any) -> Any:
 
 @pattern
 def average_created_in_the_loop(prepare: Any) -> Any:
-    (model, optimizer), average = scalar(), {}
+    model, optimizer = scalar()
+    average = {}
     run = prepare(model, optimizer, average)
     for batch in run.steps(DataLoader(torch.ones(96), 8)):
         optimizer.zero_grad()
@@ -301,7 +315,8 @@ def late_clamp(prepare: Any) -> Any:
 @pattern
 def running_statistics(prepare: Any) -> Any:
     """One layer is called twice, one has no momentum, one is frozen, and one counts no batches."""
-    twice, frozen = nn.BatchNorm1d(2, momentum=0.3), nn.BatchNorm1d(2).eval()
+    twice = nn.BatchNorm1d(2, momentum=0.3)
+    frozen = nn.BatchNorm1d(2).eval()
     model = nn.Sequential(
         *(twice, nn.Tanh(), twice, nn.Tanh(), nn.BatchNorm1d(2, momentum=None), frozen),
         *(
@@ -372,7 +387,8 @@ def checkpointed_segments_share_a_layer(prepare: Any) -> Any:
 
 @pattern
 def several_losses_and_a_gradient_penalty(prepare: Any) -> Any:
-    model, data = mlp(), loader()
+    model = mlp()
+    data = loader()
     optimizer = SGD(model.parameters(), 0.1)
     run = prepare(model, optimizer, losses := [])
     for _ in run.epochs(2):
@@ -469,7 +485,8 @@ def accuracy_beside_class_weights(prepare: Any) -> Any:
 
 @pattern
 def truncated_backpropagation_through_time(prepare: Any) -> Any:
-    model, series = nn.GRU(1, 3), torch.randn(21, 9, 1)
+    model = nn.GRU(1, 3)
+    series = torch.randn(21, 9, 1)
     optimizer = SGD(model.parameters(), 0.5)
     run = prepare(model, optimizer)
     run.state.hidden = torch.zeros(1, 9, 3)
@@ -489,7 +506,8 @@ def truncated_backpropagation_through_time(prepare: Any) -> Any:
 
 @pattern
 def declared_sum(prepare: Any) -> Any:
-    model, data = mlp(), loader()
+    model = mlp()
+    data = loader()
     optimizer = SGD(model.parameters(), 0.01)
     run = prepare(model, optimizer, losses := [])
     for batch in run.steps(data):
@@ -506,7 +524,8 @@ def declared_sum(prepare: Any) -> Any:
 
 @pattern
 def two_phases(prepare: Any) -> Any:
-    model, data = mlp(), loader()
+    model = mlp()
+    data = loader()
     for part, rate in ((model[2], 0.1), (model, 0.01)):
         model.requires_grad_(False)
         part.requires_grad_(True)
@@ -517,7 +536,8 @@ def two_phases(prepare: Any) -> Any:
 
 @pattern
 def endless_data_with_a_break_and_a_further_loop(prepare: Any) -> Any:
-    model, data = mlp(), loader()
+    model = mlp()
+    data = loader()
     optimizer = SGD(model.parameters(), 0.1, momentum=0.9)
     run = prepare(model, optimizer)
     for batch in run.steps(chain.from_iterable(repeat(data))):
@@ -532,7 +552,8 @@ def endless_data_with_a_break_and_a_further_loop(prepare: Any) -> Any:
 
 @pattern
 def gradual_unfreezing(prepare: Any) -> Any:
-    model, data = mlp(), loader()
+    model = mlp()
+    data = loader()
     model[0].requires_grad_(False)
     optimizer = SGD(model[2].parameters(), 0.1, momentum=0.9)
     run = prepare(model, optimizer)
@@ -561,8 +582,12 @@ def own_counter_with_a_threshold(prepare: Any) -> Any:
 
 @pattern
 def attributes_and_functions_that_an_early_epoch_changes(prepare: Any) -> Any:
-    model, data, options = mlp(), loader(), SimpleNamespace(loss=classify)
-    optimizer, model.mask, model.task = SGD(model.parameters(), 0.1), None, "warm-up"
+    model = mlp()
+    data = loader()
+    options = SimpleNamespace(loss=classify)
+    optimizer = SGD(model.parameters(), 0.1)
+    model.mask = None
+    model.task = "warm-up"
     run = prepare(model, optimizer, options)
     for epoch in run.epochs(3):
         for batch in run.steps(data):
@@ -573,21 +598,29 @@ def attributes_and_functions_that_an_early_epoch_changes(prepare: Any) -> Any:
             if model.mask is not None:
                 model[0].weight.data *= model.mask
         if epoch == 0:
-            model.mask, model.task, options.loss = model[0].weight > 0, "pruned", squared
+            model.mask = model[0].weight > 0
+            model.task = "pruned"
+            options.loss = squared
     return model.state_dict()
 
 
 @pattern
 def an_epochs_opening_depends_on_the_earlier_ones(prepare: Any) -> Any:
     class Schedule:
-        rate, factor, calls = 0.1, 1.0, 0
+        rate = 0.1
+        factor = 1.0
+        calls = 0
 
         def next_rate(self) -> float:
             self.calls += 1
             return self.rate / self.calls
 
-    model, (x, y), schedule = mlp(), loader().dataset.tensors, Schedule()
-    optimizer, rng, order = SGD(model.parameters()), random.Random(0), list(range(41))
+    model = mlp()
+    x, y = loader().dataset.tensors
+    schedule = Schedule()
+    optimizer = SGD(model.parameters())
+    rng = random.Random(0)
+    order = list(range(41))
     run = prepare(model, optimizer, rng, order, schedule)
     for _ in run.epochs(4):
         rng.shuffle(order)
@@ -613,7 +646,8 @@ def best_weights_after_the_loop(prepare: Any) -> Any:
     model = nn.ParameterDict({"w": torch.zeros(())})
     optimizer = SGD(model.parameters(), 0.02)
     run = prepare(model, optimizer)
-    run.state.best, run.state.losses = None, []
+    run.state.best = None
+    run.state.losses = []
     for _ in run.epochs(20):
         for batch in run.steps(DataLoader(torch.full((32,), 5.0), 8)):
             optimizer.zero_grad()
@@ -696,7 +730,8 @@ class Stages(Dataset):
 
 @pattern
 def dataset_changes_per_epoch(prepare: Any) -> Any:
-    model, data = nn.Linear(1, 1, bias=False), DataLoader(Stages(), 8, num_workers=1)
+    model = nn.Linear(1, 1, bias=False)
+    data = DataLoader(Stages(), 8, num_workers=1)
     optimizer = SGD(model.parameters(), 0.45)
     run = prepare(model, optimizer)
     for epoch in run.epochs(4):
@@ -713,7 +748,8 @@ def dataset_changes_per_epoch(prepare: Any) -> Any:
 @pattern
 def persistent_validation_loader(prepare: Any) -> Any:
     """Such a loader draws a seed only in the first pass that a worker makes."""
-    model, data = mlp(), loader()
+    model = mlp()
+    data = loader()
     held_out = loader(shuffle=False, num_workers=1, persistent_workers=True)
     optimizer = SGD(model.parameters(), 0.1)
     run = prepare(model, optimizer, scores := [])
@@ -768,13 +804,15 @@ def iterable_dataset(prepare: Any) -> Any:
 @pattern
 def resampling(prepare: Any, *, noisy: bool = False) -> Any:
     """Take 50 steps. Epochs draw their data, and the last one ends with a ``break`` on the loss."""
-    model, (x, y) = mlp(), models.labeled(6, examples=400).dataset.tensors
+    model = mlp()
+    x, y = models.labeled(6, examples=400).dataset.tensors
     if noisy:
         model.insert(1, nn.Sequential(nn.BatchNorm1d(9), nn.Dropout(0.2)))
     optimizer = torch.optim.AdamW(model.parameters(), 0.02)
     scheduler = lr_scheduler.CosineAnnealingLR(optimizer, 60)
     run = prepare(model, optimizer, scheduler, losses := [])
-    run.state.strength, run.state.seen = 1.0, 0
+    run.state.strength = 1.0
+    run.state.seen = 0
     for epoch in run.epochs(5):
         rows = torch.randperm(400)[:320]
         run.state.strength *= 0.9
@@ -805,7 +843,9 @@ def resampling(prepare: Any, *, noisy: bool = False) -> Any:
 
 def unseeded_split(prepare: Any) -> Any:
     """The labels are noise, so only training on the held-out rows could change their weights."""
-    x, y, order = torch.eye(80), torch.randint(2, (80, 1)).float(), random.sample(range(80), 80)
+    x = torch.eye(80)
+    y = torch.randint(2, (80, 1)).float()
+    order = random.sample(range(80), 80)
     rows = Subset(TensorDataset(x, y), order[:64])
     data = DataLoader(rows, 32, True, num_workers=1, worker_init_fn=random.seed)
     model = nn.Linear(80, 1, bias=False)
@@ -819,7 +859,8 @@ def unseeded_constant(prepare: Any) -> Any:
     def loss(model: Any, x: torch.Tensor) -> torch.Tensor:
         return mse_loss(model(x @ model.projection), x.sum(1, keepdim=True))
 
-    model, x = nn.Linear(8, 1), torch.randn(256, 8, generator=torch.Generator().manual_seed(0))
+    model = nn.Linear(8, 1)
+    x = torch.randn(256, 8, generator=torch.Generator().manual_seed(0))
     model.register_buffer("projection", torch.linalg.qr(torch.randn(8, 8)).Q, persistent=False)
     train(prepare, model, DataLoader(x, 32, shuffle=True), loss=loss)
     assert loss(model, x) < 0.01
@@ -833,7 +874,8 @@ def labels_from_a_set(prepare: Any) -> Any:
     def collate(batch: Any) -> Any:
         return torch.stack([x for x, _ in batch]), torch.tensor([number[name] for _, name in batch])
 
-    model, (x, y) = nn.Linear(12, 12), collate(rows)
+    model = nn.Linear(12, 12)
+    x, y = collate(rows)
     train(prepare, model, DataLoader(rows, 40, shuffle=True, collate_fn=collate), rate=3.0)
     assert torch.equal(model(x).argmax(1), y)
     return y
@@ -868,7 +910,8 @@ def compiled(prepare: Any) -> Any:
 
 def faulty_hardware(prepare: Any) -> Any:
     """From step 2 on, the first worker to get there computes NaN, if the script is on a cluster."""
-    model, faulty = mlp(), Path("faulty")
+    model = mlp()
+    faulty = Path("faulty")
     optimizer = SGD(model.parameters(), 0.1)
     run = prepare(model, optimizer)
 

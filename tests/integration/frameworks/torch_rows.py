@@ -32,7 +32,9 @@ class Clicks(nn.Module):
 
     def __init__(self, create: Callable[..., nn.Module], ids: torch.Tensor) -> None:
         super().__init__()
-        self.head, self.ids, padding = nn.Linear(9, 4), ids, int(ids[0])
+        self.head = nn.Linear(9, 4)
+        self.ids = ids
+        padding = int(ids[0])
         self.pair = create("Embedding", 4, padding_idx=padding)
         self.bags = nn.ModuleDict(
             {
@@ -42,7 +44,8 @@ class Clicks(nn.Module):
         )
 
     def forward(self, words: torch.Tensor) -> torch.Tensor:
-        ids, kept = self.ids[words], words % 3 > 0
+        ids = self.ids[words]
+        kept = words % 3 > 0
         offsets = nn.functional.pad(kept.sum(1).cumsum(0), (1, 0))
         pair = (1 + self.pair(ids[:, 0])) * self.pair(ids[:, 1:3]).sum(1)
         bags = self.bags["sum"](ids[kept], offsets, words[kept].cos()), self.bags["mean"](ids)
@@ -70,7 +73,8 @@ def bounded() -> Clicks:
 def train(before_step: Callable[[Any], None] = lambda run: None) -> tuple[Clicks, list[float]]:
     """Train for 30 steps, with a checkpoint after 20. Return the model and its validation losses."""
     torch.manual_seed(0)
-    loader, model = words(), bounded()
+    loader = words()
+    model = bounded()
     optimizer = torch.optim.Adam(model.parameters(), 0.01)
     run = paramserver.torch.prepare(model, optimizer, microbatches=4)
     run.state.losses = []

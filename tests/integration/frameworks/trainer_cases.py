@@ -179,7 +179,8 @@ def own_mean_over_tokens(directory: Path) -> Any:
 @case
 def loss_function_with_weights(directory: Path) -> Any:
     def loss(output: Any, labels: Any, **_: Any) -> Any:
-        logits, labels = output.logits[:, :-1].transpose(1, 2), labels[:, 1:]
+        logits = output.logits[:, :-1].transpose(1, 2)
+        labels = labels[:, 1:]
         weights = labels.clamp(min=0) ** 2
         return (cross_entropy(logits, labels, reduction="none") * weights).sum() / weights.sum()
 

@@ -40,10 +40,10 @@ from nodes.builtin.inference.trained import TrainedModel
 from nodes.errors import DataError, ModelError
 from paramserver.config.launch import LaunchConfig
 from paramserver.errors import ConfigurationError, NotReady, UserError
-from paramserver.peer.launch.bootstrap import BootstrapInfo
-from paramserver.peer.launch.launcher import LaunchJob, PeerCommand, PeerStatus
-from paramserver.peer.launch.logs import peer_error
-from paramserver.peer.launch.managers.spark import SparkLauncher
+from paramserver.launch.bootstrap import BootstrapInfo
+from paramserver.launch.launcher import LaunchJob, PeerCommand, PeerStatus
+from paramserver.launch.logs import peer_error
+from paramserver.launch.managers.spark import SparkLauncher
 from paramserver.spark import SparkClassifier, SparkModel, SparkRegressor
 from tests.harness.managers.contract import START_TIMEOUT
 from tests.harness.managers.sandbox import wait_for
@@ -304,7 +304,8 @@ def test_executors_map_the_rows_of_a_sparse_model(
     layers = paramserver.Sequential(paramserver.Layer("factorization_machine"))
     directory = tmp_path / "run"
     paramserver.train(data=table, model=layers, epochs=3, device="numpy", output=directory)
-    expected, model = paramserver.load(directory).predict(table)[:, 1], SparkModel(directory)
+    expected = paramserver.load(directory).predict(table)[:, 1]
+    model = SparkModel(directory)
     shutil.rmtree(directory)
     model.save(str(tmp_path / "saved"))
     monkeypatch.setattr(TrainedModel, "__getstate__", lambda _: pytest.fail("rows were pickled"))
@@ -347,7 +348,8 @@ def test_a_million_rows(spark: Any, tmp_path: Path) -> None:
             processes = [psutil.Process(), *psutil.Process().children(recursive=True)]
             return sum(sum(process.cpu_times()[:4]) for process in processes)
 
-        wall, used = time.monotonic(), cpu()
+        wall = time.monotonic()
+        used = cpu()
         result = action()
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10
         print(

@@ -328,7 +328,9 @@ def test_chart_options_are_accepted(manager: Kubernetes) -> None:
 def s3(manager: Kubernetes, tmp_path: Path) -> dict[str, str]:
     """Start MinIO where pods reach it, with ``s3://data/pumps.csv``; return the clients' variables."""
     (tmp_path / "objects/data").mkdir(parents=True)
-    user, password, address = "tester", secrets.token_hex(16), f"{GATEWAY}:9000"
+    user = "tester"
+    password = secrets.token_hex(16)
+    address = f"{GATEWAY}:9000"
     server = {"MINIO_ROOT_USER": user, "MINIO_ROOT_PASSWORD": password, "HOME": str(tmp_path)}
     command = [find_minio(), "server", tmp_path / "objects", "--address", address]
     log = tmp_path / "minio.log"

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from paramserver import __version__
-from paramserver.peer.launch.managers.ray.placement import largest_cluster
+from paramserver.launch.managers.ray.placement import largest_cluster
 from tests.harness.gate import Gate
 from tests.harness.managers.contract import (
     CLEANUP_TIMEOUT,
@@ -328,7 +328,8 @@ def test_a_pytorch_script_that_the_nodes_cannot_read_trains_and_survives_a_kill(
     torch = pytest.importorskip("torch")
     gate = Gate(tmp_path / "gate", 6)
     # Only the driver's mount namespace has the project in its working directory.
-    project, mount = tmp_path / "project", tmp_path / "mount"
+    project = tmp_path / "project"
+    mount = tmp_path / "mount"
     project.mkdir()
     mount.mkdir()
     enter = f'mount --bind {project} {mount} && cd {mount} && exec "$@"'

@@ -127,7 +127,8 @@ def test_jobs_get_their_settings_and_different_nodes_and_drain_on_scancel(
 
 
 def test_requeued_job_resumes_with_the_same_command_line(slurm: Slurm, tmp_path: Path) -> None:
-    hold, log = Hold(tmp_path, gradients=100), tmp_path / "log"
+    hold = Hold(tmp_path, gradients=100)
+    log = tmp_path / "log"
     env = [f"{name}={value}" for name, value in (SLOW_WORKERS | hold.env).items()]
     words = ["env", *env, sys.executable, "-m", "paramserver", "train", *CSV, *COMMON, "--peers=1"]
     script = f"exec {shlex.join([*words, '--output=out', '--resume=auto'])}"

@@ -72,7 +72,8 @@ def test_in_a_session(manager: Spark, tmp_path: Path, cases: str) -> None:
 
 @pytest.mark.long
 def test_ctrl_c_under_spark_submit_saves_the_run(manager: Spark, tmp_path: Path) -> None:
-    script, log = tmp_path / "job.py", tmp_path / "job.log"
+    script = tmp_path / "job.py"
+    log = tmp_path / "job.log"
     script.write_text(
         "import paramserver\n"
         "paramserver.train('digits', on='spark', epochs=100000, device='numpy', output='out')\n"

@@ -182,7 +182,8 @@ async def test_a_reader_changes_nothing(rig: Rig) -> None:
 
 
 async def test_runs_and_the_fields_of_peers_are_for_administrators(rig: Rig) -> None:
-    pull, checkpoint = rig.aimed_at("asp", Pull), rig.aimed_at("asp", CheckpointTable)
+    pull = rig.aimed_at("asp", Pull)
+    checkpoint = rig.aimed_at("asp", CheckpointTable)
     for message in (
         replace(pull, worker="worker-1", shadows=(0,)),
         replace(pull, uncommitted=True),
@@ -203,17 +204,16 @@ async def test_runs_and_the_fields_of_peers_are_for_administrators(rig: Rig) -> 
 
 
 async def test_the_name_of_a_peer_grants_nothing(rig: Rig) -> None:
-    credential, claimed = (
-        new_credential("writer", [SECRET], "local"),
-        Identity("local", *rig.host.me),
-    )
+    credential = new_credential("writer", [SECRET], "local")
+    claimed = Identity("local", *rig.host.me)
     async with connected(rig.shard.address, identity=claimed, secret=credential) as channel:
         with pytest.raises(PermissionDenied):
             await channel.request(rig.aimed_at("asp", DropTable), timeout=SECONDS)
 
 
 async def test_a_readers_holds_give_way_to_a_writer(rig: Rig) -> None:
-    table, hold = await rig.writer.open_table("bsp"), rig.aimed_at("bsp", HoldStep)
+    table = await rig.writer.open_table("bsp")
+    hold = rig.aimed_at("bsp", HoldStep)
     for step in range(MAX_HELD_STEPS):
         await rig.send(rig.reader, replace(hold, step=step, reader=f"r{step}", seconds=3600.0))
         await table.push_microbatch(ONE, step=step, microbatch=0)

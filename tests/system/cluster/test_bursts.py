@@ -40,7 +40,8 @@ RECIPES: dict[str, dict[str, Any]] = {
 @pytest.fixture
 def bursts(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Record the number of steps in each burst."""
-    lengths, commit = list[int](), StepTransaction.commit
+    lengths = list[int]()
+    commit = StepTransaction.commit
 
     def counted(transaction: StepTransaction) -> bool:
         lengths.append(transaction.step - transaction._first)
@@ -76,12 +77,14 @@ async def test_run_ends_at_the_step_that_is_not_finite(
         gradient = compute.gradient
 
         def spoiled(*arguments: Any) -> StepResult:
-            result, (out, info) = gradient(*arguments), arguments[-2:]
+            result = gradient(*arguments)
+            out, info = arguments[-2:]
             if info.step == 13:
                 out[3] = value
             return StepResult(result.examples, result.sums)
 
-        compute.gradient, compute.checks_finite = spoiled, False
+        compute.gradient = spoiled
+        compute.checks_finite = False
         return compute
 
     recipe = recipe_of(train__optimizer="adam", train__microbatches=2)

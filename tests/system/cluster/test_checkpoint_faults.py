@@ -74,7 +74,8 @@ async def test_damage_to_the_last_checkpoint_is_reported_and_spares_the_model(
 async def test_checkpoint_of_the_same_step_is_repeated_only_for_a_new_setting(
     tmp_path: Path,
 ) -> None:
-    folders, progress = [], TableRun.progress
+    folders = []
+    progress = TableRun.progress
 
     def with_rate(run: TableRun, now: float) -> dict[str, Any]:
         return progress(run, now) | {"learning_rate": 0.5}

@@ -103,7 +103,8 @@ async def test_runs_share_the_workers_and_a_diverging_one_changes_no_other(tmp_p
 
 
 async def test_queue_is_visible_and_commands_select_a_run(tmp_path: Path) -> None:
-    runs, said = Runs(tmp_path), list[str]()
+    runs = Runs(tmp_path)
+    said = list[str]()
     recipe = recipe_of(train__epochs=4, train__microbatches=2)
     wrap = dict.fromkeys(("peer-0", "peer-1"), runs.hold)
     async with (
@@ -142,7 +143,8 @@ async def test_run_waits_for_memory_and_for_a_worker_of_another_run(tmp_path: Pa
     recipe = recipe_of(train__epochs=8, train__microbatches=2)
     wrap = {"worker-1": runs.hold}
     async with cluster(shards=1, workers=1, timeout=30.0, wrap=wrap) as running:
-        host, members = running.host, running.peers[0].coordinator.members
+        host = running.host
+        members = running.peers[0].coordinator.members
         table = plan_of(recipe).spec(workers=1, min_workers=1, min_shards=1).table
         size = table_bytes(table, 1) + checkpoint_bytes(table)
         assert members.own_info is not None
@@ -252,7 +254,8 @@ async def test_two_hundred_runs_leave_nothing_behind(
             # Python sometimes reallocates its table of interned strings, which takes 15 MB once all
             # tests are imported. That would look like growth unless the old table is traced too.
             await asyncio.to_thread(lambda: all(sys.intern(f"#{n}") for n in range(1 << 20)))
-            before, after = await footprint(range(120, 140)), await footprint(range(140, 200))
+            before = await footprint(range(120, 140))
+            after = await footprint(range(140, 200))
         finally:
             tracemalloc.stop()
     assert after["memory"] - before["memory"] <= 60 * 4000, "at most 4 kB for each of 60 runs"

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 import paramserver
+from nodes.builtin.api.in_process import _Runner
+from nodes.builtin.api.library import TrainResult
 from nodes.builtin.data import load_dataset
-from nodes.builtin.driver.in_process import _Runner
-from nodes.builtin.driver.library import TrainResult
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.config import Recipe
 from paramserver.checkpoint import OptimizerState, load_latest
@@ -52,7 +52,8 @@ def linear(batch_size: int = 200, epochs: int = 1, **layer: Any) -> dict[str, An
 
 @pytest.mark.parametrize("optimizer", ["adagrad", "adam", "ftrl"])
 def test_three_runs_equal_one_of_as_many_steps(tmp_path: Path, optimizer: str) -> None:
-    data, layer = visitors(tmp_path, 0), {"optimizer": {"name": optimizer}, "admit_after": 3}
+    data = visitors(tmp_path, 0)
+    layer = {"optimizer": {"name": optimizer}, "admit_after": 3}
     whole = train(data, "whole", **linear(epochs=6, **layer)).model
     train(data, "a", **linear(epochs=2, **layer))  # leaves only admission counts
     train(data, "b", "a", **linear(epochs=2, **layer), train__row_slices=3)
@@ -66,7 +67,8 @@ def test_three_runs_equal_one_of_as_many_steps(tmp_path: Path, optimizer: str) -
 
 
 def test_rows_age_across_runs(tmp_path: Path) -> None:
-    counts, keys = [], linear(epochs=2, expire_after=3)
+    counts = []
+    keys = linear(epochs=2, expire_after=3)
     for day in range(4):
         result = train(visitors(tmp_path, day), f"v{day}", f"v{day - 1}" if day else None, **keys)
         counts.append(len(result.model.rows["linear"]))
@@ -74,7 +76,8 @@ def test_rows_age_across_runs(tmp_path: Path) -> None:
 
 
 def test_the_state_survives_a_file_and_a_resume(tmp_path: Path) -> None:
-    data, keys = visitors(tmp_path, 0), linear(epochs=2, expire_after=9)
+    data = visitors(tmp_path, 0)
+    keys = linear(epochs=2, expire_after=9)
     train(data, "a", **keys)
     settings = train(data, "b", "a", **keys).settings
     checkpoint = load_latest(tmp_path / "b")
@@ -120,10 +123,12 @@ def test_a_run_says_which_state_it_cannot_keep(
 
 def test_daily_training_improves_the_model(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
-    keenness, appeal = rng.normal(size=1500), rng.normal(0, 0.7, 100)
+    keenness = rng.normal(size=1500)
+    appeal = rng.normal(0, 0.7, 100)
 
     def clicks(name: str, rows: int) -> Path:
-        users, ads = rng.integers(1500, size=rows), rng.integers(100, size=rows)
+        users = rng.integers(1500, size=rows)
+        ads = rng.integers(100, size=rows)
         clicked = keenness[users] + appeal[ads] > rng.logistic(size=rows)
         return write(tmp_path / name, users, ads, clicked)
 

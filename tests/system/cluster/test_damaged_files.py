@@ -94,7 +94,8 @@ async def check_run(
 
     The shards read the slices themselves if the run's directory ``run`` lies in their ``storage``.
     """
-    location, outputs = parse_location(run), (scratch / str(number) for number in range(1000))
+    location = parse_location(run)
+    outputs = (scratch / str(number) for number in range(1000))
     async with row_cluster(1, 1, storage=storage) as cluster:
 
         async def train(epochs: int, log: RunLog | None, *, resume: bool) -> str:
@@ -109,7 +110,8 @@ async def check_run(
             await until(lambda: not cluster.host.view.map.runs)
             return sha256(output / MODEL_FILE)
 
-        expected, log = await train(3, None, resume=False), open_log(location)
+        expected = await train(3, None, resume=False)
+        log = open_log(location)
         for epochs in (1, 2):
             await train(epochs, RunLog(log), resume=epochs > 1)
         newest, _ = listing = log.listing().checkpoints
@@ -124,7 +126,8 @@ async def check_run(
                 assert f"step {STEPS_PER_EPOCH}, which repeats {STEPS_PER_EPOCH}" in caplog.text
             elif str(newest) in key and key.endswith(BEST_FILE):
                 assert key in caplog.text
-            restored, kept = str(listing[is_needed]), read_all(log.directory)
+            restored = str(listing[is_needed])
+            kept = read_all(log.directory)
             assert all(kept.get(one) == intact[one] for one in intact if restored in one), key
 
 

@@ -47,7 +47,8 @@ def remote(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rng: np.random.Gener
     monkeypatch.setattr(writer, "BLOCK_BYTES", BLOCK_BYTES)
     monkeypatch.setattr("nodes.builtin.data.blocks.store.MAX_OPEN_BLOCKS", 8)
     monkeypatch.setenv("PARAMSERVER_CACHE_DIR", str(tmp_path / "driver"))
-    x, source = rng.normal(size=(60_000, 4)).astype(np.float32), tmp_path / "rows.npz"
+    x = rng.normal(size=(60_000, 4)).astype(np.float32)
+    source = tmp_path / "rows.npz"
     np.savez(source, x=x, y=x[:, 0] > 0)
     recipe = recipe_of(
         data={"path": str(source)},
@@ -58,7 +59,8 @@ def remote(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rng: np.random.Gener
     remote = Remote(plan_of(recipe), train_reference(recipe, 1, "numpy"), tmp_path / "run")
     source.unlink()
     monkeypatch.setenv("PARAMSERVER_CACHE_DIR", str(tmp_path / "worker"))
-    fetch, gradient = BlobClient.fetch, ModelCompute.gradient
+    fetch = BlobClient.fetch
+    gradient = ModelCompute.gradient
 
     def logged_fetch(client: BlobClient, digest: str) -> bytearray:
         remote.log.append(digest)

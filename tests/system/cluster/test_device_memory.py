@@ -32,7 +32,9 @@ class Workers:
     def __init__(
         self, monkeypatch: pytest.MonkeyPatch, output: Path, shortcuts: Counter[str]
     ) -> None:
-        self._monkeypatch, self._output, self._shortcuts = monkeypatch, output, shortcuts
+        self._monkeypatch = monkeypatch
+        self._output = output
+        self._shortcuts = shortcuts
         self.moved = Counter[str]()
 
     @property
@@ -44,7 +46,8 @@ class Workers:
         self, task: RecipeTask, device: str, *, in_place: bool, peers: int = 1, vectors: int = 99
     ) -> bytes:
         """Return the model file. The peers are on separate hosts, with free memory for ``vectors``."""
-        patch, size = self._monkeypatch.setattr, task.model.size
+        patch = self._monkeypatch.setattr
+        size = task.model.size
 
         def count(engine: Engine, name: str) -> None:
             copy = getattr(engine, name)
@@ -65,7 +68,8 @@ class Workers:
 
         patch(backend, "open_engine", open_posing)
         self.moved.clear()
-        plan, together = task.plan(new_run_name("test")), StartTogether(peers)
+        plan = task.plan(new_run_name("test"))
+        together = StartTogether(peers)
         spec = plan.spec(workers=peers, min_workers=peers, min_shards=peers)
         wrap: Any = {f"peer-{index}": together.wrap for index in range(peers)}
         async with cluster(both=peers, hosts=peers, timeout=30.0, wrap=wrap) as running:

@@ -21,7 +21,9 @@ DELAY = 0.2
 
 async def test_doctor_finds_a_healthy_cluster_healthy_and_a_wrong_secret_wrong() -> None:
     async with cluster(shards=2) as running:
-        config, address, lines = running.host.config.cluster, running.host.address, list[str]()
+        config = running.host.config.cluster
+        address = running.host.address
+        lines = list[str]()
         assert await check_cluster(config, address, SECRET, lines.append) == 0, lines
         rows = [line.split() for line in lines if line.startswith("  shard-")]
         assert rows == [[peer.me.name, peer.address, "ok", "ok"] for peer in running.peers]

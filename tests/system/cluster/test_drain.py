@@ -66,7 +66,9 @@ async def test_drain_does_not_wait_for_an_unreachable_coordinator(
 async def test_last_shard_waits_for_the_final_checkpoint_without_a_coordinator(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    saving, may_save, steps = asyncio.Event(), asyncio.Event(), asyncio.Event()
+    saving = asyncio.Event()
+    may_save = asyncio.Event()
+    steps = asyncio.Event()
     save_final = TableSaver.save_final
 
     async def delayed_save(self: TableSaver, *how: Any) -> None:
@@ -101,7 +103,8 @@ async def test_slices_are_handed_off_despite_a_brief_coordinator_outage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with training(tmp_path, both=3, replicas=2) as (running, task):
-        view, clock = running.host.view, asyncio.get_running_loop().time
+        view = running.host.view
+        clock = asyncio.get_running_loop().time
         leaving = next(one for one in running.peers if is_scheduler(one))
         back = clock() + 1.5
         state = Coordinator.state.fget
@@ -135,7 +138,8 @@ async def test_draining_a_replicated_peer_does_not_stop_the_run(
 
 async def test_queued_run_is_not_placed_on_a_draining_peer(tmp_path: Path) -> None:
     async with training(tmp_path, both=1) as (running, task):
-        view, records = running.host.view, running.host.coordinator.records
+        view = running.host.view
+        records = running.host.coordinator.records
         plan = plan_of(recipe_of())
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
         spec = spec.model_copy(update={"driver": tuple(running.host.me)})

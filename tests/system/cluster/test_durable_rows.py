@@ -53,7 +53,8 @@ async def create(client: Client, name: str, **settings: Any) -> SparseTableClien
 async def push(table: SparseTableClient, first: int, stop: int, *, steps: bool = False) -> None:
     for number in range(first, stop):
         rng = np.random.default_rng(number)
-        ids, gradients = rng.choice(IDS, 200), rng.normal(size=(200, 3))
+        ids = rng.choice(IDS, 200)
+        gradients = rng.normal(size=(200, 3))
         if steps:
             await table.push_microbatch(ids, gradients, step=number, microbatch=0)
         else:
@@ -88,7 +89,8 @@ async def test_a_sparse_table_continues_exactly_on_another_number_of_shards(
 
 
 async def test_a_checkpoint_during_pushes_has_whole_pushes(tmp_path: Path) -> None:
-    pushes, ones = 0, np.ones((len(IDS), 1))
+    pushes = 0
+    ones = np.ones((len(IDS), 1))
 
     async def keep_pushing() -> None:
         nonlocal pushes

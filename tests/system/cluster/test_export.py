@@ -99,7 +99,8 @@ def test_run_without_a_model_is_evaluated_after_the_suggested_export(tmp_path: P
 
 
 def test_solver_exports_its_best_point_instead_of_a_trial_point() -> None:
-    table, best = aligned(1), aligned(1)
+    table = aligned(1)
+    best = aligned(1)
 
     def exported(values: dict[str, Any] | None, *names: str) -> object:
         state = SolverState(values, dict.fromkeys(names, best), 0, SolverOutcome())

@@ -24,7 +24,8 @@ from tests.harness.faults.proxy import Proxy
 from tests.harness.wire import in_virtual_time
 
 SECRET = b"a secret of 32 bytes for the tests"
-OWN, ADVERTISED = "127.0.0.2", "127.0.0.3"
+OWN = "127.0.0.2"
+ADVERTISED = "127.0.0.3"
 SESSION = 30.0
 
 

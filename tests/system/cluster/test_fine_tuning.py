@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import paramserver
-from nodes.builtin.driver.in_process import _Runner
+from nodes.builtin.api.in_process import _Runner
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.errors import ModelError
@@ -66,8 +66,10 @@ def pumps(rng: np.random.Generator, task: str, sites: str, words: str, classes: 
     site = rng.choice([3 * c for c in sites if c.islower()], rows)
     note = [" ".join(rng.choice([3 * c for c in words if c.islower()], 6)) for _ in range(rows)]
     for row, letter in enumerate(filter(str.isupper, sites + words)):
-        site[row], note[row] = 3 * letter.lower(), f"{note[row]} {3 * letter.lower()}"
-    heat, load = rng.normal(20, 5, rows).round(2), rng.exponential(50, rows).round(2)
+        site[row] = 3 * letter.lower()
+        note[row] = f"{note[row]} {3 * letter.lower()}"
+    heat = rng.normal(20, 5, rows).round(2)
+    load = rng.exponential(50, rows).round(2)
     labels = {
         "y": (heat / 5 + rng.normal(size=rows)).round(2),
         "z": (load + 100).round(2),
@@ -126,7 +128,8 @@ def test_a_learning_rate_of_zero_leaves_the_old_predictions(
         return
     tuned = train(new, base, **frozen(base))
     assert tuned.class_names[: len(base.class_names)] == base.class_names
-    before, after = base.predict(old), tuned.predict(old)
+    before = base.predict(old)
+    after = tuned.predict(old)
     if base.class_names:
         assert (after[:, 3:] < 1e-4).all()
         after = after[:, :3]
@@ -152,10 +155,12 @@ def test_rents_of_one_town_keep_the_labels_scale(tmp_path: Path, rng: np.random.
 
 
 def test_ratings_of_a_few_items_leave_the_others(tmp_path: Path, rng: np.random.Generator) -> None:
-    taste, quality = rng.normal(0, 0.3, 30), np.linspace(4.5, 1.5, 30)
+    taste = rng.normal(0, 0.3, 30)
+    quality = np.linspace(4.5, 1.5, 30)
 
     def ratings(name: str, rows: int, items: range) -> Path:
-        user, item = rng.integers(30, size=rows), rng.choice(items, rows)
+        user = rng.integers(30, size=rows)
+        item = rng.choice(items, rows)
         rating = (taste[user] + quality[item] + rng.normal(0, 0.2, rows)).round(2)
         return write(tmp_path / name, {"user_id": user, "item_id": item, "rating": rating})
 
@@ -223,7 +228,8 @@ def test_new_factors_start_without_effect_and_are_learned(
     tmp_path: Path, rng: np.random.Generator, own_layers: bool
 ) -> None:
     def ratings(name: str, users: int, items: int) -> Path:
-        user, item = users + rng.integers(10, size=600), items + rng.integers(10, size=600)
+        user = users + rng.integers(10, size=600)
+        item = items + rng.integers(10, size=600)
         rating = 1.5 * (-1.0) ** (user + item)  # only the factors can explain it
         return write(tmp_path / name, {"user_id": user, "item_id": item, "rating": rating})
 

@@ -20,7 +20,8 @@ from tests.harness.wire import SECONDS, echo, serving
 
 async def test_worker_behind_a_tunnel_trains_and_is_no_neighbor(tmp_path: Path) -> None:
     async with cluster(shards=2) as running:
-        config, join = behind_tunnel(running.host.config), running.host.address
+        config = behind_tunnel(running.host.config)
+        join = running.host.address
         with pytest.raises(ConfigurationError, match="cannot be a shard"):
             Peer(config, new_identity("far"), SECRET, shard=True, join=join)
         worker = Peer(config, new_identity("far"), SECRET, role=worker_role(), join=join)
@@ -37,8 +38,10 @@ async def test_worker_behind_a_tunnel_trains_and_is_no_neighbor(tmp_path: Path) 
 async def test_gateway_is_no_proxy_to_other_services() -> None:
     stranger = Identity("local", "stranger", 1)
     async with cluster(shards=1) as running, serving(echo, identity=stranger) as service:
-        routes, (shard,) = Routes(SECRET, running.host.address), running.peers
-        seen, own = running.host.coordinator.members, shard.coordinator.members
+        routes = Routes(SECRET, running.host.address)
+        (shard,) = running.peers
+        seen = running.host.coordinator.members
+        own = shard.coordinator.members
         await until(lambda: shard.me.name in seen.current)
         (await routes.connect(shard.address, SECONDS)).close()
         with pytest.raises(OSError, match="gateway"):

@@ -14,7 +14,8 @@ from paramserver.peer.peer import Peer
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.faults.proxy import Proxy
 
-OWN, ADVERTISED = "127.0.0.2", "127.0.0.3"
+OWN = "127.0.0.2"
+ADVERTISED = "127.0.0.3"
 TIMEOUT = 4.0
 
 

@@ -21,7 +21,7 @@ from paramserver.base.arrays import Floats
 from paramserver.client.steps import StepPush
 from paramserver.shard.dense.sums import Staging
 from paramserver.shard.handlers import steps as step_handlers
-from paramserver.shard.replication.replay import Replay
+from paramserver.shard.replication.replay import UpdateReplay
 from paramserver.shard.replication.replicator import Replicator
 from paramserver.training.result import Result
 from paramserver.training.task import MicrobatchInfo, StepResult
@@ -31,7 +31,8 @@ from tests.harness.cluster import Cluster, cluster, plan_of, recipe_of, train_re
 from tests.harness.computes import StartTogether
 from tests.system.cluster.test_replicated_rounds import counted
 
-MICROBATCHES, STEPS = 7, 12
+MICROBATCHES = 7
+STEPS = 12
 DENSE = {"units": 48, "activation": "relu"}
 PLAIN = [DENSE, DENSE, {}]
 NORMALIZED = [{"units": 48}, {"type": "batch_norm", "activation": "relu"}, DENSE, {}]
@@ -130,8 +131,11 @@ async def test_weights_are_bit_identical_on_any_number_of_hosts(
 async def test_worker_stages_nothing_before_its_host_has_replicated_the_previous_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    acknowledged, lags = dict[tuple[str, int], int](), list[int]()
-    staged, stage, deliver = threading.Event(), WorkerTable.stage, Replicator._deliver
+    acknowledged = dict[tuple[str, int], int]()
+    lags = list[int]()
+    staged = threading.Event()
+    stage = WorkerTable.stage
+    deliver = Replicator._deliver
 
     async def delivering(replicator: Replicator, table: Any, stream: Any, batches: Any) -> bool:
         if is_acknowledged := await deliver(replicator, table, stream, batches):
@@ -176,7 +180,9 @@ async def test_compressed_pushes_are_handed_to_the_backup(
 async def test_shard_that_dies_with_staged_sums_changes_no_bit(
     hosts: int, tmp_path: Path, used: Counter[str]
 ) -> None:
-    recipe, stopped, holding = recipe_with(NORMALIZED), threading.Event(), threading.Event()
+    recipe = recipe_with(NORMALIZED)
+    stopped = threading.Event()
+    holding = threading.Event()
 
     def hold(_: str, compute: Any, out: Floats, info: MicrobatchInfo) -> Any:
         result = compute()
@@ -199,7 +205,10 @@ async def test_shard_that_dies_with_staged_sums_changes_no_bit(
 async def test_staged_slices_of_a_poisoned_gradient_change_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    recipe, poison, arrived, put = recipe_with(PLAIN), 1e6, threading.Event(), Staging.put
+    recipe = recipe_with(PLAIN)
+    poison = 1e6
+    arrived = threading.Event()
+    put = Staging.put
     culprit: dict[str, str] = {}
 
     def watching(staging: Staging, *arguments: Any) -> bool:
@@ -213,9 +222,11 @@ async def test_staged_slices_of_a_poisoned_gradient_change_nothing(
         if info.step < 3 or not is_last(info) or culprit.setdefault("name", name) != name:
             return compute()
         transfers: Any = info.transfers
-        ready, transfers.gradient_ready = transfers.gradient_ready, lambda *_: None
+        ready = transfers.gradient_ready
+        transfers.gradient_ready = lambda *_: None
         result = compute()
-        out[0], out[1:] = np.nan, poison
+        out[0] = np.nan
+        out[1:] = poison
         ready(1, len(out))
         assert arrived.wait(60)
         return StepResult(result.examples, result.sums, False)
@@ -230,7 +241,8 @@ async def test_staged_slices_of_a_poisoned_gradient_change_nothing(
 async def test_shard_checks_a_gradient_again_only_if_it_was_copied(
     hosts: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    recipe, checked = recipe_with(PLAIN), Mock(wraps=step_handlers.euclidean_norm)
+    recipe = recipe_with(PLAIN)
+    checked = Mock(wraps=step_handlers.euclidean_norm)
     monkeypatch.setattr(step_handlers, "euclidean_norm", checked)
     async with training(recipe, tmp_path, both=hosts, hosts=hosts) as (_, task):
         assert await weights_of(task) == train_reference(recipe, MICROBATCHES).tobytes()
@@ -240,16 +252,18 @@ async def test_shard_checks_a_gradient_again_only_if_it_was_copied(
 async def test_mismatch_falls_back_to_the_full_state_and_shows_in_health(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    recipe, seen, run = recipe_with(PLAIN), threading.Event(), Replay.run
+    recipe = recipe_with(PLAIN)
+    seen = threading.Event()
+    run = UpdateReplay.run
 
-    def miscomputing(replay: Replay, *runners: Any) -> bool:
+    def miscomputing(replay: UpdateReplay, *runners: Any) -> bool:
         return run(replace(replay, old=[2 * array for array in replay.old]), *runners)
 
     def hold(_: str, compute: Any, out: Floats, info: MicrobatchInfo) -> Any:
         assert info.step < 4 or seen.wait(60)
         return compute()
 
-    monkeypatch.setattr(Replay, "run", miscomputing)
+    monkeypatch.setattr(UpdateReplay, "run", miscomputing)
     async with training(recipe, tmp_path, hold, both=2, hosts=2) as (running, task):
 
         def problems() -> list[Any]:

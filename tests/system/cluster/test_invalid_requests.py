@@ -151,7 +151,8 @@ async def test_failed_update_quarantines_only_its_table(
         return real(runner, updates)
 
     monkeypatch.setattr(OptimizerRunner, "apply", apply)
-    bad, good = await rig.table("bad", Optimizer(name="adagrad")), await rig.table("good")
+    bad = await rig.table("bad", Optimizer(name="adagrad"))
+    good = await rig.table("good")
     for _ in range(2):
         with pytest.raises(Quarantined, match="'bad' .* injected fault"):
             await bad.push(ONE)
@@ -236,7 +237,8 @@ async def test_push_is_retried_after_transient_shard_oom(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     table = await rig.table(optimizer=Optimizer(name="momentum", learning_rate=1.0))
-    real, left = memory.aligned, [3]
+    real = memory.aligned
+    left = [3]
 
     def allocate(count: int) -> Floats:
         if left[0]:
@@ -248,7 +250,8 @@ async def test_push_is_retried_after_transient_shard_oom(
     result = await table.push(ONE)
     assert (left, result.duplicate, result.slices) == ([0], False, len(rig.slices()))
     assert (await table.pull() == -1).all()
-    left[0], rig.client._timeout = -1, 0.3
+    left[0] = -1
+    rig.client._timeout = 0.3
     with pytest.raises(OutOfMemory, match="cannot allocate"):
         await rig.client.create_table("more", ONE, min_slice_bytes=MIN_SLICE_BYTES)
 
@@ -276,7 +279,8 @@ async def test_expired_dedup_record_rejects_a_retry_but_not_a_new_push(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dedup, "MAX_WORKERS", 4)
-    slow, idle = await rig.table(), await rig.client.open_table("t")
+    slow = await rig.table()
+    idle = await rig.client.open_table("t")
     await slow.push(ONE)
     await rig.send(rig.push(), ONE)
     for _ in range(5):
@@ -297,7 +301,8 @@ async def test_push_is_not_retried_after_its_dedup_record_expired(
     monkeypatch.setattr(dedup, "MAX_WORKERS", 1)
     table = await rig.table()
     await table.push(ONE)
-    pool, lost = table.router.pool, []
+    pool = table.router.pool
+    lost = []
     real = pool.request
 
     async def request(address: str, message: Any, *body: Any, **how: Any) -> Any:
@@ -326,7 +331,8 @@ async def test_new_client_retries_its_first_push_after_other_records_expired(
     table = await rig.table()
     for _ in range(5):
         await (await rig.client.open_table("t")).push(ONE)
-    pool, numbers = table.router.pool, itertools.count()
+    pool = table.router.pool
+    numbers = itertools.count()
     real = pool.request
 
     async def request(address: str, message: Any, *body: Any, **how: Any) -> Any:
@@ -346,7 +352,8 @@ async def test_invalid_staging_ends_only_its_request(rig: Rig) -> None:
     table = await rig.client.create_table(
         "t", 0 * ONE, optimizer=PLAIN, microbatches=1, min_slice_bytes=MIN_SLICE_BYTES
     )
-    (first, *_), part = rig.slices(), ONE[: table.router.entry.spec.bounds[1]]
+    first, *_ = rig.slices()
+    part = ONE[: table.router.entry.spec.bounds[1]]
     stage = StageSums("t", "w", 5, 0, 0, 1)
     push: Any = PushSums("t", "w", 5, 0, 1, [(0, 1, 1, None, [])], [first], 0.0, staged=1)
     assert not (await rig.send(replace(stage, table="other"), part)).stored

@@ -304,7 +304,8 @@ async def test_timed_out_create_keeps_a_table_that_another_client_shares(
     shard: str, monkeypatch: pytest.MonkeyPatch, uploaded: bool
 ) -> None:
     """The creator times out after its weights have arrived, or before."""
-    created, opened = asyncio.Event(), asyncio.Event()
+    created = asyncio.Event()
+    opened = asyncio.Event()
     initialize = TableClient.initialize
 
     async def time_out(table: TableClient, *arguments: Any, **options: Any) -> int:

@@ -26,7 +26,8 @@ class Weighted(Wrapped):
         super().__init__(inner, lambda: None, lambda: None)
 
     def gradient(self, weights: Floats | None, *args: Any) -> StepResult:
-        result, start = super().gradient(weights, *args), args[1]
+        result = super().gradient(weights, *args)
+        start = args[1]
         return replace(result, weight=result.examples * (1.1 + start % 7))
 
 

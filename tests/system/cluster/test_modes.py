@@ -42,7 +42,8 @@ async def test_single_worker_delta_mode_matches_local_training(
     compute = ModelCompute(
         engine, plan.task.model, plan.task.dataset, seed=1, max_batch=16, local=local
     )
-    alone, out = compute.initial_weights(1), np.empty(plan.task.model.size, np.float32)
+    alone = compute.initial_weights(1)
+    out = np.empty(plan.task.model.size, np.float32)
     for update in range(46):
         epoch, step = divmod(update, 23)
         stops = range(step * 64, min(step * 64 + 64, 1438), 16)
@@ -90,7 +91,8 @@ async def test_operators_learning_rate_acts_like_the_recipes(
         run.set_learning_rate(0.03, now)
         start(run, now)
 
-    expected, start = await weights("recipe", learning_rate=0.03), TableRun.start_training
+    expected = await weights("recipe", learning_rate=0.03)
+    start = TableRun.start_training
     monkeypatch.setattr(TableRun, "start_training", start_at_another_rate)
     assert await weights("operator", learning_rate=[[0, 0.1], [2, 0.2]], warmup=3) == expected
 
@@ -112,7 +114,8 @@ async def test_diverged_local_training_is_reported(tmp_path: Path) -> None:
 async def test_iterative_reduce_averages_ten_local_models(tmp_path: Path) -> None:
     # 100 examples, 10 for each of 10 workers; their results are averaged and broadcast.
     rng = np.random.default_rng(1)
-    x, y = rng.standard_normal((100, 3)).astype(np.float32), rng.standard_normal(100)
+    x = rng.standard_normal((100, 3)).astype(np.float32)
+    y = rng.standard_normal(100)
     np.savez(tmp_path / "data.npz", x=x, y=y.astype(np.float32))
     recipe = recipe_of(
         mode="iterative_reduce",

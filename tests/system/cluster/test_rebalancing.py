@@ -38,7 +38,8 @@ def operator(running: Cluster) -> contextlib.AbstractAsyncContextManager[Operato
 
 @contextlib.asynccontextmanager
 async def late_shard(running: Cluster) -> AsyncIterator[Peer]:
-    device, host = partial(open_optimizer_device, "numpy"), running.host
+    device = partial(open_optimizer_device, "numpy")
+    host = running.host
     me = new_identity("late")
     peer = Peer(
         host.config, me, SECRET, shard=True, join=host.address, open_optimizer_device=device
@@ -51,7 +52,9 @@ async def late_shard(running: Cluster) -> AsyncIterator[Peer]:
 async def test_bsp_is_bit_identical_after_a_join_and_a_drain(tmp_path: Path, replicas: int) -> None:
     layers = [{"units": 80, "activation": "relu"}, {"units": 10}]
     recipe = recipe_of(train__epochs=100_000, train__microbatches=2, model__layers=layers)
-    plan, drivers, states = plan_of(recipe), list[Driver](), list[dict[str, Any]]()
+    plan = plan_of(recipe)
+    drivers = list[Driver]()
+    states = list[dict[str, Any]]()
     spec = plan.spec(workers=2, min_workers=2, min_shards=2)
     async with cluster(both=2, replicas=replicas) as running, operator(running) as client:
         view = running.host.view

@@ -70,7 +70,8 @@ async def test_worker_with_rejected_pushes_joins_the_next_run(
 ) -> None:
     plan = plan_of(recipe_of(consistency="asp", train__epochs=1_000_000))
     spec = plan.spec(workers=1, min_workers=1, min_shards=2)
-    released, blocked = threading.Event(), threading.Event()
+    released = threading.Event()
+    blocked = threading.Event()
     released.set()
 
     def before() -> None:
@@ -80,7 +81,8 @@ async def test_worker_with_rejected_pushes_joins_the_next_run(
 
     slow = {"worker-2": lambda inner: Wrapped(inner, before, lambda: None)}
     async with cluster(shards=2, workers=1, wrap=slow) as running:
-        coordinator, view = running.host.coordinator, running.host.view
+        coordinator = running.host.coordinator
+        view = running.host.view
         await put_config(coordinator.records, plan.run, spec.model_dump(mode="json"))
         scheduler = running.peers[0].runs
         await until(lambda: (scheduler.document() or {}).get("steps", 0) > 0)
@@ -123,7 +125,8 @@ async def test_request_handler_error_ends_the_run_but_not_the_worker(
     plan = plan_of(recipe_of(consistency="asp", train__epochs=1_000_000))
     spec = plan.spec(workers=1, min_workers=1, min_shards=1)
     async with cluster(shards=1, workers=1) as running:
-        records, shard = running.host.coordinator.records, running.peers[0]
+        records = running.host.coordinator.records
+        shard = running.peers[0]
         await put_config(records, plan.run, spec.model_dump(mode="json"))
         await until(lambda: (shard.runs.document() or {}).get("steps", 0) > 0)
         serving = shard.requests.handlers[message_type]

@@ -15,14 +15,16 @@ from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
 from paramserver.config.spec.table import Compression, Optimizer, TableSpec
 from paramserver.peer.peer import Peer
-from paramserver.shard.compression.slices import Encoded, SliceCodec
+from paramserver.shard.compression.slices import EncodedGradient, SliceCodec
 from paramserver.shard.messages import RoundRules
-from paramserver.shard.replication.replay import Replay
+from paramserver.shard.replication.replay import UpdateReplay
 from paramserver.training.worker.table import WorkerTable
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.cluster import SECRET, cluster, until
 
-SIZE, STATE, REPLICAS = 300_000, 100, 3
+SIZE = 300_000
+STATE = 100
+REPLICAS = 3
 NESTEROV = Optimizer(name="nesterov", learning_rate=0.7, momentum=0.9)
 
 
@@ -36,7 +38,8 @@ async def test_chain_of_three_gets_the_pushes_and_survives_two_failovers(
     compression: Compression | None, rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     spec = TableSpec(size=SIZE, state=STATE, optimizer=NESTEROV, compression=compression)
-    weights, velocity = np.zeros(SIZE), np.zeros(SIZE - STATE)
+    weights = np.zeros(SIZE)
+    velocity = np.zeros(SIZE - STATE)
     async with (
         cluster(replicas=REPLICAS, timeout=30.0) as running,
         open_client(
@@ -65,11 +68,13 @@ async def test_chain_of_three_gets_the_pushes_and_survives_two_failovers(
 
         async def merge() -> int:
             """Apply a round of two pushes, also to the reference; return the bytes replicated."""
-            before, pushes, mean = counted(shards, "sent_bytes"), [], np.zeros(SIZE)
+            before = counted(shards, "sent_bytes")
+            pushes = []
+            mean = np.zeros(SIZE)
             for table, examples in zip(tables, (3, 1), strict=True):
                 await table.pull()
                 values = sent = table.encode(rng.standard_normal(SIZE, np.float32))
-                if isinstance(sent, Encoded):
+                if isinstance(sent, EncodedGradient):
                     every = range(spec.slices)
                     values = SliceCodec(spec).decode(every, np.frombuffer(sent.of(every), np.uint8))
                 mean += np.asarray(values) * examples / 4
@@ -81,15 +86,18 @@ async def test_chain_of_three_gets_the_pushes_and_survives_two_failovers(
             weights[-STATE:] = mean[-STATE:]
             return counted(shards, "sent_bytes") - before
 
-        links, full = REPLICAS - 1, 2 * 4 * SIZE
+        links = REPLICAS - 1
+        full = 2 * 4 * SIZE
         update = 2 * sum(SliceCodec(spec).sizes) if compression else 4 * SIZE
         assert [await merge(), await merge()] == [links * update] * 2
         assert counted(shards, "replayed_updates") == 2 * links * spec.slices
         assert counted(shards, "mismatched_updates") == 0
 
         with monkeypatch.context() as patch:
-            run = Replay.run
-            patch.setattr(Replay, "run", lambda own, *on: run(replace(own, old=own.old[::-1]), *on))
+            run = UpdateReplay.run
+            patch.setattr(
+                UpdateReplay, "run", lambda own, *on: run(replace(own, old=own.old[::-1]), *on)
+            )
             assert await merge() == update + links * full
         assert counted(shards, "mismatched_updates") == spec.slices
         assert await merge() == links * update

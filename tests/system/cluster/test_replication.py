@@ -27,7 +27,8 @@ from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, 
 
 PLAIN = Optimizer(name="momentum", momentum=0.0, learning_rate=1.0)
 SIZE = 50_000
-SHARDS, PUSHES = 3, 40
+SHARDS = 3
+PUSHES = 40
 
 
 async def start_shard(running: Cluster, name: str) -> AsyncExitStack:
@@ -200,7 +201,8 @@ async def test_run_continues_if_the_scheduler_cannot_reach_a_backup_or_joining_r
     tmp_path: Path,
 ) -> None:
     async with training(tmp_path) as (running, wait_for_progress):
-        view, peers = running.host.view, {peer.me: peer for peer in running.peers}
+        view = running.host.view
+        peers = {peer.me: peer for peer in running.peers}
         scheduler, backup = (peers[one.id] for one in view.map.chains[0].members)
         (joining,) = (
             one for one in running.peers if "shard" in one.roles and one not in (scheduler, backup)

@@ -10,7 +10,7 @@ import pytest
 
 from nodes.builtin.driver.resume import recipe_of as resumed_recipe
 from nodes.builtin.driver.session import TrainingSession
-from nodes.run.session import record_outcome
+from nodes.run.driver.session import record_outcome
 from paramserver.base.wording import redirect_echo
 from paramserver.checkpoint.runs.saved import load_latest
 from paramserver.errors import NotReady
@@ -40,14 +40,16 @@ async def resume(directory: Path, address: str, *sets: str) -> Result:
 
 
 async def test_resume_reports_missing_peers_and_leaves_the_run_unchanged(tmp_path: Path) -> None:
-    directory, secret = tmp_path / "my runs", tmp_path / "secret"
+    directory = tmp_path / "my runs"
+    secret = tmp_path / "secret"
     secret.write_bytes(SECRET)
     secret.chmod(0o600)
     directory.mkdir()
     await train(recipe_of(data__validation=0.2), directory, both=1)
     (directory / "result.json").write_text('{"status": "done"}')
     (directory / "best.safetensors").write_bytes(b"of a later epoch than the checkpoint")
-    before, said = content(directory), list[str]()
+    before = content(directory)
+    said = list[str]()
     sets = [f"cluster.secret_file={secret}", "train.epochs=3"]
     async with cluster(workers=1) as running:
         address = running.host.address

@@ -27,12 +27,14 @@ async def test_doctor_names_each_process_that_has_not_finished_a_phase(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("paramserver.config.keyring.RELOAD_INTERVAL", 0.01)
-    config, device = PeerConfig(), partial(open_optimizer_device, "numpy")
+    config = PeerConfig()
+    device = partial(open_optimizer_device, "numpy")
     files = {name: tmp_path / name for name in ("a", "b", "client")}
     async with contextlib.AsyncExitStack() as stack:
         address = None
         for name in "ab":
-            keyring, me = new_keyring(files[name], [OLD]), new_identity(name)
+            keyring = new_keyring(files[name], [OLD])
+            me = new_identity(name)
             peer = Peer(config, me, keyring, shard=True, join=address, open_optimizer_device=device)
             await stack.enter_async_context(peer.running())
             address = address or peer.address

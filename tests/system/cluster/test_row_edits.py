@@ -59,7 +59,8 @@ async def test_the_last_duplicate_counts_and_bad_input_changes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(parquet, "BATCH_BYTES", 36)
-    file, good = tmp_path / "t", [[1.0], [2.0], [3.0], [4.0]]
+    file = tmp_path / "t"
+    good = [[1.0], [2.0], [3.0], [4.0]]
     pq.write_table(pa.table({"user": [1, 2, 1, 2], "v": good, "w": [[9.0]] * 3 + [None]}), file)
     async with connected(shards=1) as (_, client):
         table = await client.create_sparse_table("t", dim=1, slices=2, optimizer="ftrl")

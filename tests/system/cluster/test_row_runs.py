@@ -68,7 +68,8 @@ def hashes(result: Result) -> list[str]:
     assert result.status == "done", result.error
     assert result.model_file is not None
     assert result.checkpoint is not None
-    checkpoint, hashers = load_latest(Path(result.checkpoint)), defaultdict(hashlib.sha256)
+    checkpoint = load_latest(Path(result.checkpoint))
+    hashers = defaultdict(hashlib.sha256)
     for index, stored in enumerate(checkpoint.manifest.slices):
         for number, file in enumerate(stored.files):
             for name, array in files.decode(
@@ -94,7 +95,8 @@ def resuming(checkpoint: Path, task: RowTask | None = None) -> Plan[Task]:
 def test_the_best_model_has_the_rows_that_were_validated(undisturbed: Result) -> None:
     assert undisturbed.model_file is not None
     best = Path(undisturbed.model_file).with_name(BEST_FILE)
-    tables, bias = MappedRows.open(TensorFile(best)), load_file(best)["dense"][0] / 8
+    tables = MappedRows.open(TensorFile(best))
+    bias = load_file(best)["dense"][0] / 8
     loss = sum(
         np.square(tables[name].lookup(ids) + bias - (1 + ids % 3)[:, np.newaxis]).sum()
         for name, ids in ids_at("validation", 0, 0, BATCH).items()
@@ -114,7 +116,8 @@ def test_a_model_has_the_rows_that_were_admitted_and_have_not_expired(undisturbe
         for item in set(ids["items.id"].tolist()):
             sightings[item] = sightings.get(item, 0) + 1
             if item in written or sightings[item] == 2:
-                written[item], sightings[item] = step, 0
+                written[item] = step
+                sightings[item] = 0
     items = [item for item, at in written.items() if STEPS - 1 - at < 6]
     assert undisturbed.model_file is not None
     tables = MappedRows.open(TensorFile(Path(undisturbed.model_file)))
@@ -127,7 +130,8 @@ async def test_ids_are_read_once_and_during_the_previous_push(
     undisturbed: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[tuple[int, int]] = []
-    row_ids, push_sums = row_runs._Compute.row_ids, WorkerTable.push_sums
+    row_ids = row_runs._Compute.row_ids
+    push_sums = WorkerTable.push_sums
 
     def recording(compute: Any, split: str, epoch: int, start: int, *others: Any) -> Any:
         if split == "train" and not others[-1].discarded:
@@ -203,7 +207,8 @@ async def test_a_checkpoint_taken_while_training_resumes_on_other_shards(
 async def test_the_final_rows_are_read_again_if_a_shard_fails(
     undisturbed: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write, stopped = files.FolderFiles.write, []
+    write = files.FolderFiles.write
+    stopped = []
     async with row_cluster(2, 1, replicas=2) as cluster:
 
         async def fail_midway(folder: Any, index: int, number: int, pieces: Any) -> None:
@@ -226,7 +231,8 @@ async def test_a_run_restarts_from_its_rows_when_slices_are_lost(
 ) -> None:
     async with row_cluster(1, 1) as cluster:
         await cluster.train(RowTask(epochs=1).plan(), tmp_path)
-    reached, lost = threading.Event(), threading.Event()
+    reached = threading.Event()
+    lost = threading.Event()
 
     def on_step(step: int) -> None:
         if step == 15:
@@ -250,7 +256,8 @@ async def test_a_run_restarts_from_its_rows_when_slices_are_lost(
 async def test_shards_with_storage_checkpoint_and_restore_a_runs_rows(
     undisturbed: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    holds, output = {3: threading.Event(), STEPS - 1: threading.Event()}, tmp_path / "storage/run"
+    holds = {3: threading.Event(), STEPS - 1: threading.Event()}
+    output = tmp_path / "storage/run"
     monkeypatch.delattr(RelayedFiles, "read")
 
     def on_step(step: int) -> None:
@@ -280,7 +287,8 @@ async def test_a_run_falls_back_from_a_damaged_slice(
     undisturbed: Result, tmp_path: Path, caplog: pytest.LogCaptureFixture, in_storage: bool
 ) -> None:
     """Shards that have loaded the intact slices of the damaged checkpoint must not keep them."""
-    output, settings = tmp_path / "run", {"storage": str(tmp_path)} if in_storage else {}
+    output = tmp_path / "run"
+    settings = {"storage": str(tmp_path)} if in_storage else {}
     async with row_cluster(2, 1, **settings) as cluster:
         await cluster.train(RowTask(epochs=1).plan(), output)
         await cluster.train(resuming(output, RowTask(epochs=2)), output)
@@ -350,7 +358,8 @@ async def test_a_full_shard_stops_the_run_with_a_checkpoint(
 async def test_a_warm_start_has_the_rows_of_its_model(
     tmp_path: Path, rng: np.random.Generator
 ) -> None:
-    ids, source = np.arange(10**6, 10**6 + 500), tmp_path / "source.safetensors"
+    ids = np.arange(10**6, 10**6 + 500)
+    source = tmp_path / "source.safetensors"
     values = rng.normal(size=(500, 3)).astype(np.float32)
     write_safetensors(source, {}, {})
     add_rows(source, dict.fromkeys(("users", "wide", "other"), coalesce(ids, values)))

@@ -23,7 +23,8 @@ async def test_driver_status_page_follows_the_run(tmp_path: Path) -> None:
     plan = plan_of(recipe_of(train__epochs=2, data__validation=0.1))
     spec = plan.spec(workers=2, min_workers=2, min_shards=1)
     page = RunPage(Result(run=plan.run, recipe="test"))
-    start, stream = StartTogether(2), EventStream(page)
+    start = StartTogether(2)
+    stream = EventStream(page)
 
     def on_progress(state: Any) -> None:
         stream(state)

@@ -55,7 +55,9 @@ async def test_minibatches_train_the_same_model_as_arrays(common: dict[str, Any]
 
 
 async def test_blocked_callback_does_not_hold_up_the_run(common: dict[str, Any]) -> None:
-    events, log, ended = list[Any](), Path("run/events.jsonl"), threading.Event()
+    events = list[Any]()
+    log = Path("run/events.jsonl")
+    ended = threading.Event()
 
     def callback(event: Any) -> None:
         assert ended.wait(100)
@@ -102,7 +104,8 @@ async def test_callback_stops_the_run_and_keeps_its_model(how: str, common: dict
 async def test_configuration_is_retrieved_from_zookeeper(
     zookeeper: str, common: dict[str, Any]
 ) -> None:
-    address, found = f"{zookeeper}/runner", list[Any]()
+    address = f"{zookeeper}/runner"
+    found = list[Any]()
 
     def callback(event: Any) -> bool:
         if not found:

@@ -152,7 +152,8 @@ async def test_orphaned_run_is_withdrawn_after_recovery_timeout() -> None:
 
 
 async def test_worker_survives_withdrawal_of_the_run_it_is_preparing(tmp_path: Path) -> None:
-    preparing, withdrawn = threading.Event(), threading.Event()
+    preparing = threading.Event()
+    withdrawn = threading.Event()
 
     def wait(compute: Compute) -> Compute:
         preparing.set()

@@ -30,9 +30,12 @@ async def test_weights_equal_repeated_rows_in_full_batches(
     }
     keys["model.layers"] = [{"units": 4, "activation": "tanh"}, {}]
     if kind == "classification":
-        y, keys["data.task"], keys["train.class_weights"] = 1 * (y > 6), kind, "balanced"
+        y = 1 * (y > 6)
+        keys["data.task"] = kind
+        keys["train.class_weights"] = "balanced"
     elif kind == "multilabel":
-        y, keys["data.task"] = 1 * np.stack([y > 5, b > 0], 1), kind
+        y = 1 * np.stack([y > 5, b > 0], 1)
+        keys["data.task"] = kind
     elif kind == "sparse":
         layer = {"type": "sparse_linear", "optimizer": {"name": "sgd", "learning_rate": 0.2}}
         keys |= {"data.sparse": True, "model.layers": [layer]}

@@ -62,7 +62,8 @@ async def test_kernels_run_off_the_event_loop_and_change_no_result(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     recipe = recipe_of(train__compression="int4", train__microbatches=1)
-    launch, used = HostOperations.__call__, set()
+    launch = HostOperations.__call__
+    used = set()
 
     def spy(self: HostOperations, operation: Any, *arguments: Any, **options: Any) -> None:
         if arguments[2][0] <= 1024:  # not the self-test
@@ -92,7 +93,8 @@ async def test_round_at_rate_one_averages_by_examples_and_closes_at_its_quorum()
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=30.0
         ) as client,
     ):
-        start, average = np.full(4096, 8, np.float32), Optimizer(learning_rate=1.0)
+        start = np.full(4096, 8, np.float32)
+        average = Optimizer(learning_rate=1.0)
         first = await client.create_table("t", start, optimizer=average, min_slice_bytes=4096)
         second = await client.open_table("t")
 
@@ -134,7 +136,8 @@ async def test_compressed_sums_may_not_expand_without_a_bound() -> None:
         ask = partial(running.host.pool.request, shard.address, timeout=30.0)
         await ask(CreateTable("t", spec.model_dump(mode="json")))
         await until(lambda: "t" in shard.store.tables)
-        entry, count = shard.view.map.tables["t"], 20_000
+        entry = shard.view.map.tables["t"]
+        count = 20_000
         subtrees = [Subtree(at, at + 1, 1) for at in range(count)]
         slices = [SliceRef(0, entry.chain_versions[0])]
         push = PushSums("t", "w", 1, 0, count, subtrees, slices, 0.0, encoded=True)
@@ -152,7 +155,8 @@ async def test_diloco_matches_a_numpy_reference(tmp_path: Path) -> None:
     task = plan_of(recipe).task
     compute = ModelCompute(open_engine("numpy"), task.model, task.dataset, seed=1, max_batch=16)
     shared = compute.initial_weights(1).astype(float)
-    local, out = shared.copy(), np.empty(len(shared), np.float32)
+    local = shared.copy()
+    out = np.empty(len(shared), np.float32)
     first, second, velocity = np.zeros((3, len(shared)))
     fragments = slice(0, 1024), slice(1024, None)
     for step in range(1, 91):
@@ -199,7 +203,9 @@ async def test_diloco_goes_on_without_a_worker_that_hangs(tmp_path: Path) -> Non
         model={"layers": [{"units": 16}, {"type": "batch_norm"}, {"units": 10}]},
         cluster={"timeout": 2.0},
     )
-    together, released, calls = StartTogether(3), threading.Event(), iter(range(10**6))
+    together = StartTogether(3)
+    released = threading.Event()
+    calls = iter(range(10**6))
 
     def hang() -> None:
         assert next(calls) < 2 or released.wait(60)

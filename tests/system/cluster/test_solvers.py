@@ -276,7 +276,8 @@ async def test_run_that_ended_during_a_pass_resumes_from_its_best_weights(
 async def test_run_ending_before_initialization_reports_the_reason(
     tmp_path: Path, ending: str
 ) -> None:
-    started, may_finish = threading.Event(), threading.Event()
+    started = threading.Event()
+    may_finish = threading.Event()
 
     class Slow:
         """Delays weight initialization, and optionally fails it."""

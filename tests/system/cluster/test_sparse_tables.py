@@ -76,7 +76,8 @@ async def test_pull_and_push_any_ids(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_push_follows_ids_that_were_changed_in_place_after_their_pull() -> None:
     async with connected(shards=1, replicas=1) as (_, client):
         table = await client.create_sparse_table("t", dim=1, **SUMS)
-        ids, gradients = np.arange(50), -np.arange(50.0)[:, np.newaxis]
+        ids = np.arange(50)
+        gradients = -np.arange(50.0)[:, np.newaxis]
         await table.pull(ids)
         await table.push(ids, gradients)
         ids += 50
@@ -128,10 +129,13 @@ async def test_a_large_update_leaves_the_event_loop_free_to_answer_probes(
     microbatches: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Count the rows that the primary and the backup add, merge or look up in each turn of the loop."""
-    chunk, ids, loop = 100, np.arange(5000), asyncio.get_running_loop()
+    chunk = 100
+    ids = np.arange(5000)
+    loop = asyncio.get_running_loop()
     monkeypatch.setattr(partition, "MAX_TURN_BYTES", chunk * RowStore(1).row_bytes)
     monkeypatch.setattr(replication_rows, "MAX_INLINE_BYTES", 20_000)
-    turns, thread = list[int](), threading.current_thread()
+    turns = list[int]()
+    thread = threading.current_thread()
 
     def count(owner: object, name: str, rows: Callable[..., int]) -> None:
         function = getattr(owner, name)
@@ -172,10 +176,12 @@ async def test_full_shard_refuses_new_rows_and_serves_the_rest() -> None:
     async with connected(shards=2) as (running, client):
         table = await client.create_sparse_table("t", dim=1, **SUMS)
         steps = await client.create_sparse_table("s", dim=1, microbatches=1, **SUMS)
-        ids, ones = np.arange(200), -np.ones((200, 1))
+        ids = np.arange(200)
+        ones = -np.ones((200, 1))
         await table.push(ids[:100], ones[:100])
         memory = running.peers[0].store.memory
-        limit, memory.limit = memory.limit, memory.used
+        limit = memory.limit
+        memory.limit = memory.used
         with pytest.raises(ShardFull, match=r"shard-0 has no room.*cluster.shard_memory") as full:
             await table.push(ids, ones)
         refused = full.value.detail["ids"]
@@ -217,7 +223,8 @@ async def test_sums_are_exact_while_all_shards_are_replaced(
     monkeypatch.setattr(replication_rows, "MAX_INLINE_BYTES", 2000)
     monkeypatch.setattr(scan, "CHUNK_BYTES", 1000)
     monkeypatch.setattr(client_rows, "MAX_REQUEST_BYTES", 2000)
-    sightings, step = np.zeros(3000), 0
+    sightings = np.zeros(3000)
+    step = 0
     async with connected(replicas=2) as (running, client):
         shards = [await start_shard(running, f"shard-{at}") for at in range(3)]
         table = await client.create_sparse_table(
@@ -257,7 +264,9 @@ async def test_a_replica_is_not_placed_on_a_shard_without_room(
     if in_pieces:
         monkeypatch.setattr(replication_rows, "MAX_INLINE_BYTES", 2000)
         monkeypatch.setattr(scan, "CHUNK_BYTES", 1000)
-    refusals, room, add = [], [], ReplicatedTable._add
+    refusals = []
+    room = []
+    add = ReplicatedTable._add
 
     def observed(table: ReplicatedTable, *arguments: Any) -> None:
         try:

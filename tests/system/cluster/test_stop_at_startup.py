@@ -61,7 +61,8 @@ def stop_before_first_directive(
 async def test_steps_before_the_first_directive_are_saved(
     misdirected: int, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    control, replies = SchedulerService._control, [Response(Ack())] * misdirected
+    control = SchedulerService._control
+    replies = [Response(Ack())] * misdirected
 
     def reply_as_earlier_attempt(service: SchedulerService, request: Request[Any]) -> HandlerResult:
         if isinstance(request.message, StopRun) and replies:

@@ -85,7 +85,8 @@ async def test_run_ends_after_losing_a_shard_and_the_coordinator(
             )
         )
         await steps.wait()
-        host, shards = running.host, running.peers[:2]
+        host = running.host
+        shards = running.peers[:2]
         dead = next(one for one in shards if not one.runs.is_primary(spec.name))
         await asyncio.gather(host._listener.close(0.1), dead._listener.close(0.1))
         if stopped:

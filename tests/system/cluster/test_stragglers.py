@@ -62,7 +62,8 @@ async def test_work_is_reassigned_from_a_worker_cut_off_from_a_shard(
         shard = running.peers[1].address
         proxy = ReplyDroppingProxy(shard)
         proxies.append(proxy)
-        detour, connect = await proxy.start(), network.connect
+        detour = await proxy.start()
+        connect = network.connect
 
         async def dial(address: str, identity: Any, *rest: Any, **more: Any) -> Any:
             cut_off = (identity.name, address) == ("worker-3", shard)

@@ -27,7 +27,8 @@ async def test_early_stopping(tmp_path: Path, consistency: str) -> None:
     assert (result.status, result.error) == ("done", None)
     assert "early stopping: validation accuracy has not improved" in str(result.stopped_because)
     assert result.validation is not None
-    best, last = result.validation["best"], result.validation["last"]
+    best = result.validation["best"]
+    last = result.validation["last"]
     assert last["epoch"] == result.epochs == best["epoch"] + 2 < 200
     assert last["metrics"]["accuracy"] <= best["metrics"]["accuracy"]
     assert result.examples == result.epochs * 1151  # full epochs of 80 % of 1438

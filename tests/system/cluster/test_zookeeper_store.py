@@ -71,7 +71,8 @@ def auth_file(tmp_path: Path) -> Path:
 @pytest.fixture
 def self_signed_certificate(tmp_path: Path) -> tuple[Path, Path]:
     """A self-signed certificate for 127.0.0.1, and its key."""
-    certificate, key = tmp_path / "certificate", tmp_path / "key"
+    certificate = tmp_path / "certificate"
+    key = tmp_path / "key"
     command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2"]
     command += ["-subj", "/CN=localhost", "-addext", "subjectAltName=IP:127.0.0.1"]
     command += ["-keyout", str(key), "-out", str(certificate)]

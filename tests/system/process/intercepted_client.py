@@ -24,7 +24,8 @@ from tests.harness.faults.interceptor import ATTACKS, Interceptor
 from tests.harness.machines import FAR_ADDRESS, NEAR_ADDRESS
 from tests.harness.wire import SECRET, frame, raw_client
 
-PORT, STATUS_PORT = 7000, 8080
+PORT = 7000
+STATUS_PORT = 8080
 SHARD = f"{FAR_ADDRESS}:{PORT}"
 SIZE = 50_000
 SGD = Optimizer(name="sgd", learning_rate=((0, 1.0),))
@@ -33,7 +34,8 @@ SGD = Optimizer(name="sgd", learning_rate=((0, 1.0),))
 async def attack(valid: dict[str, Any], invalid: list[dict[str, Any]]) -> None:
     """Check that no attack changes a table whose every push subtracts one."""
     proxy = Interceptor(SHARD, PORT, host=NEAR_ADDRESS)
-    address, ones = await proxy.start(), np.ones(SIZE, np.float32)
+    address = await proxy.start()
+    ones = np.ones(SIZE, np.float32)
     async with paramserver.connect(address, timeout=30, **valid) as client:
         table = await client.create_table("private-name", ones * 1000, optimizer=SGD)
         for pushes, name in enumerate(ATTACKS, 1):
@@ -67,11 +69,13 @@ async def attack(valid: dict[str, Any], invalid: list[dict[str, Any]]) -> None:
 async def stall(valid: dict[str, Any], pid: int) -> None:
     """Check that unread replies of 512 MB cost the shard a fraction of that."""
     proxy = Interceptor(SHARD, PORT, host=NEAR_ADDRESS)
-    shard, weights = psutil.Process(pid), np.ones(2_000_000, np.float32)
+    shard = psutil.Process(pid)
+    weights = np.ones(2_000_000, np.float32)
     async with paramserver.connect(await proxy.start(), timeout=60, **valid) as client:
         table = await client.create_table("large", weights, optimizer=SGD)
         await table.pull()
-        before, proxy.stalls = shard.memory_info().rss, True
+        before = shard.memory_info().rss
+        proxy.stalls = True
         pulls = [asyncio.create_task(table.pull()) for _ in range(64)]
         await proxy.stalled.wait()
         for _ in range(20):  # round trips, during which the shard would encrypt the replies

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from nodes.run.resume import latest
+from nodes.run.driver.resume import latest
 from paramserver.errors import BadCheckpoint
 from tests.harness.command import error_line, run_in_process
 from tests.harness.numpy_scripts.runs import assert_trained, copy_script, events, passed, start
@@ -71,7 +71,8 @@ def refusal(home: Path, *arguments: str) -> str:
 
 
 def test_the_same_command_ends_as_an_undisturbed_run(tmp_path: Path) -> None:
-    job, hold = (*DIGITS, *AUTO), Hold(tmp_path, gradients=60)
+    job = (*DIGITS, *AUTO)
+    hold = Hold(tmp_path, gradients=60)
     for number in (signal.SIGKILL, signal.SIGTERM):  # the first leaves no checkpoint
         with Running("paramserver", *job, cwd=tmp_path, **THROTTLED_ENV, **hold.env) as running:
             running.wait_until(lambda: "  step " in running.stderr)
@@ -120,7 +121,8 @@ def test_a_run_that_stopped_early_is_finished_and_other_data_is_refused(tmp_path
 
 
 def test_the_same_command_resumes_a_script(tmp_path: Path) -> None:
-    home, job = copy_script(tmp_path), ("--peers=1", *AUTO, "code/fit.py", "--epochs=40")
+    home = copy_script(tmp_path)
+    job = ("--peers=1", *AUTO, "code/fit.py", "--epochs=40")
     (home / "slow").touch()
     with start(home, *job) as running:
         running.wait_until(lambda: bool(events(home, "epoch")))

@@ -24,7 +24,8 @@ class Site:
     """Starts the peers of a cluster whose coordinator has a fixed address."""
 
     def __init__(self, directory: Path, stack: ExitStack, *settings: str) -> None:
-        self._directory, self._stack = directory, stack
+        self._directory = directory
+        self._stack = stack
         self._options = [f"--set={setting}" for setting in ("device.select=numpy", *settings)]
         self.address, self.shard_address = (f"127.0.0.1:{port}" for port in free_ports(2))
 
@@ -48,7 +49,8 @@ def stop(running: Running, number: signal.Signals) -> None:
 def test_shard_that_returns_late_keeps_its_table_beside_a_new_one(tmp_path: Path) -> None:
     with ExitStack() as stack:
         site = Site(tmp_path, stack, "cluster.recovery_timeout=3")
-        first, shard = site.coordinator("--roles", "none"), site.shard()
+        first = site.coordinator("--roles", "none")
+        shard = site.shard()
         with paramserver.connect_sync(site.address, timeout=60) as client:
             client.create_table("old", ONES)
         cluster_id = status(first, "/status")[1]["cluster_id"]
@@ -65,14 +67,16 @@ def test_shard_that_returns_late_keeps_its_table_beside_a_new_one(tmp_path: Path
 
 
 def test_secret_that_is_replaced_peer_by_peer_loses_no_push(tmp_path: Path) -> None:
-    old, new = tmp_path / "old", tmp_path / "new"
+    old = tmp_path / "old"
+    new = tmp_path / "new"
     for path, content in ((old, "5a" * 32), (new, "7b" * 32)):
         path.write_text(content)
         path.chmod(0o600)
     init_storage(tmp_path / "storage")
     with ExitStack() as stack:
         site = Site(tmp_path, stack, "cluster.storage=storage", "cluster.restore_delay=0")
-        first, shard = site.coordinator(f"--secret-file={old}"), site.shard(f"--secret-file={old}")
+        first = site.coordinator(f"--secret-file={old}")
+        shard = site.shard(f"--secret-file={old}")
         with paramserver.connect_sync(site.shard_address, secret_file=old, timeout=60) as client:
             sgd = paramserver.Optimizer(learning_rate=1.0)
             table = client.create_table("t", 0 * ONES, optimizer=sgd)

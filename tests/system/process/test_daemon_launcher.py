@@ -13,13 +13,20 @@ import pytest
 
 from paramserver.base import cancel_and_wait
 from paramserver.config import ClusterConfig, LaunchConfig
+from paramserver.daemon import launcher
+from paramserver.daemon.messages import DriverEndpoint
+from paramserver.daemon.peer_messages import SyncPeers
+from paramserver.daemon.peers import run_peers
 from paramserver.errors import NotReady
-from paramserver.peer import BootstrapInfo, HostPlan, LaunchJob, Packages, PeerCommand, SurveyedHost
-from paramserver.peer.daemon import launcher
-from paramserver.peer.daemon.messages import DriverEndpoint
-from paramserver.peer.daemon.peer_messages import SyncPeers
-from paramserver.peer.daemon.peers import run_peers
-from paramserver.peer.launch import supervisor
+from paramserver.launch import (
+    BootstrapInfo,
+    HostPlan,
+    LaunchJob,
+    Packages,
+    PeerCommand,
+    SurveyedHost,
+    supervisor,
+)
 from paramserver.rpc import Request, Response
 from tests.harness.cluster import until
 from tests.harness.wire import ME, SECRET, serving

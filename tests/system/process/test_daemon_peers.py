@@ -9,11 +9,11 @@ import pytest
 
 from nodes.builtin.driver.session import TrainingSession
 from paramserver.base import cancel_and_wait
+from paramserver.daemon import launcher
+from paramserver.daemon.messages import DriverEndpoint
+from paramserver.daemon.peers import run_peers
+from paramserver.launch import LOOPBACK, SurveyedHost
 from paramserver.monitor import ProgressDisplay
-from paramserver.peer import LOOPBACK, SurveyedHost
-from paramserver.peer.daemon import launcher
-from paramserver.peer.daemon.messages import DriverEndpoint
-from paramserver.peer.daemon.peers import run_peers
 from paramserver.training import Event, Result
 from tests.harness.cluster import recipe_of, until
 from tests.harness.process import THROTTLED_ENV

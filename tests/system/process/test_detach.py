@@ -58,7 +58,9 @@ class Standing:
     def __init__(
         self, directory: Path, address: str, started: dict[str, Running], storage: str
     ) -> None:
-        self.directory, self.address, self.peers = directory, address, started
+        self.directory = directory
+        self.address = address
+        self.peers = started
         self.worker = started["worker-1"]
         opened = open_storage(ClusterConfig(storage=storage))
         assert opened is not None
@@ -130,7 +132,8 @@ def test_a_detached_run_survives_its_submitter_and_the_peer_that_drives_it(
         attached = cluster.command(
             "colleague", "runs", "attach", name, "--json", "--output", "model"
         )
-        result, last = json.loads(attached.stdout), cluster.state(name)
+        result = json.loads(attached.stdout)
+        last = cluster.state(name)
         assert (result["status"], result["epochs"]) == ("done", 12)
         assert result["history"]["epoch"][-1] == 12
         assert last.tenure > first.tenure
@@ -151,7 +154,8 @@ def test_a_detached_run_survives_its_submitter_and_the_peer_that_drives_it(
 def test_other_shards_load_a_run_after_the_whole_cluster_was_killed(
     tmp_path: Path, zookeeper: str, detached: bool
 ) -> None:
-    hold, adam = Hold(tmp_path, gradients=30), "--set=train.optimizer=adam"
+    hold = Hold(tmp_path, gradients=30)
+    adam = "--set=train.optimizer=adam"
     mine = tmp_path / "storage/mine"
     with standing(tmp_path, zookeeper, hold, shards=2) as cluster:
         # The new driver must not wait for shard-1, which never returns.
@@ -279,7 +283,8 @@ def test_a_frozen_driver_is_replaced_and_a_stopped_run_resumes(
 def test_a_bad_submission_ends_its_run_and_reads_no_file(tmp_path: Path, zookeeper: str) -> None:
     os.mkfifo(trap := tmp_path / "secret.csv")  # whoever opens it hangs
     recipe = load_recipe("digits", flags={"train.epochs": 1}).config
-    dataset, honest = load_dataset(recipe.data), recipe.dump()
+    dataset = load_dataset(recipe.data)
+    honest = recipe.dump()
     files: dict[str, Callable[[], bytes]] = {
         FINGERPRINT_INPUT: dataset.fingerprint().encode,
         MANIFEST_INPUT: dataset.manifest.to_bytes,
@@ -402,7 +407,8 @@ def test_another_machine_downloads_the_model_of_a_run_that_failed_over(tmp_path:
     for folder in (inside := tmp_path / "near", outside := tmp_path / "far"):
         folder.mkdir()
     create_secret_file(secret := tmp_path / "secret")
-    hold, (port,) = Hold(inside, gradients=30), free_ports(1)
+    hold = Hold(inside, gradients=30)
+    (port,) = free_ports(1)
     server = ZooKeeperServer(inside / "zk", port, tick=TICK, more=["clientPortAddress=0.0.0.0"])
     where = (f"--zookeeper={NEAR_ADDRESS}:{port}", f"--secret-file={secret}", *SHORT_TIMEOUTS)
     env = {**NUMPY, **SLOW_WORKERS, **hold.env, "TMPDIR": str(inside)}

@@ -9,9 +9,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from nodes.builtin.api.in_process import train_in_process
 from nodes.builtin.data.readers.in_memory import InMemoryData
 from nodes.builtin.driver import session
-from nodes.builtin.driver.in_process import train_in_process
 from nodes.builtin.worker import trial
 from paramserver.base import Floats
 from paramserver.errors import NotReady

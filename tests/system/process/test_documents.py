@@ -62,7 +62,8 @@ def code_blocks(document: str, language: str) -> list[str]:
 
 def start_python(python: str, code: str, cwd: Path) -> subprocess.Popen[str]:
     """Run ``code`` in a new interpreter, capturing its stdout."""
-    command, env = [python, "-c", code], environment(**activated(python))
+    command = [python, "-c", code]
+    env = environment(**activated(python))
     return subprocess.Popen(command, cwd=cwd, env=env, stdout=subprocess.PIPE, text=True)
 
 
@@ -224,7 +225,8 @@ def test_live_model_tutorial(tmp_path: Path, python: str) -> None:
     def check_answer(url: str, example: str) -> None:
         """Wait until the service has the version of a `curl` example, and compare their answers."""
         command, output = example.splitlines()
-        row, expected = shlex.split(command)[3].encode(), json.loads(output)
+        row = shlex.split(command)[3].encode()
+        expected = json.loads(output)
 
         def ask() -> Any:
             try:

@@ -105,7 +105,8 @@ async def test_restart_after_sigkill_has_the_acknowledged_checkpoint_or_a_later_
                 assert least <= count <= most
                 if filler is not None:  # only now: the restore must work on the full disk
                     filler.unlink()
-                load, filler = Load(table, count), None
+                load = Load(table, count)
+                filler = None
                 await load.push()
                 assert await count_pushes(table) == count + 1
                 await load.checkpoint()
@@ -123,14 +124,16 @@ async def test_restart_after_sigkill_has_the_acknowledged_checkpoint_or_a_later_
                 cluster.stop(signal.SIGKILL)
                 assert not any(task.done() for task in tasks)
                 await cancel(*tasks)
-                least, most = load.saved, load.sent
+                least = load.saved
+                most = load.sent
                 if filler is not None:
                     fill(disk)
 
 
 async def test_a_missing_mount_neither_hides_a_table_nor_loses_a_checkpoint(tmp_path: Path) -> None:
     """A symbolic link stands in for the mount."""
-    storage, bare = str(tmp_path / "mount/storage"), tmp_path / "bare"
+    storage = str(tmp_path / "mount/storage")
+    bare = tmp_path / "bare"
 
     def mount(name: str) -> None:
         (tmp_path / name).mkdir(exist_ok=True)

@@ -62,7 +62,8 @@ def test_man_in_the_middle_learns_and_changes_nothing(kind: str, tmp_path: Path)
 @pytest.mark.long
 def test_commands_train_across_machines_with_certificates(tmp_path: Path) -> None:
     (hidden := tmp_path / "hidden").mkdir()
-    site, address = Authority(tmp_path), f"{NEAR_ADDRESS}:{PORT}"
+    site = Authority(tmp_path)
+    address = f"{NEAR_ADDRESS}:{PORT}"
     env = {f"PARAMSERVER_CLUSTER__TLS__{key.upper()}": str(path) for key, path in site.issue("a")}
     env |= {"PARAMSERVER_DEVICE__SELECT": "numpy", "HOME": str(tmp_path)}
     with two_machines(hidden) as (near, far), ExitStack() as stack:

@@ -18,7 +18,8 @@ from tests.harness.process import Running, environment
 
 pytestmark = pytest.mark.timeout(600)
 
-JOIN, HIDDEN = f"{NEAR_ADDRESS}:7000", f"{FAR_ADDRESS}:7001"
+JOIN = f"{NEAR_ADDRESS}:7000"
+HIDDEN = f"{FAR_ADDRESS}:7001"
 CAUSE = f"table t: only 1 of 2 replicas, because open cannot reach walled at {HIDDEN}"
 FIREWALL = """
 table inet wall {

@@ -6,8 +6,11 @@ import json
 import re
 import shutil
 from pathlib import Path
+from typing import Any
 
+import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from tests.harness.command import error_line, run_in_process
 from tests.harness.follow_files import OPTIONS, clicks, deliver, newest, stop_at
@@ -23,7 +26,8 @@ def follow(directory: Path, output: str, *options: str) -> Running:
 
 
 def test_a_restart_and_an_undo_give_the_model_of_the_good_files(tmp_path: Path) -> None:
-    events, run = tmp_path / "events", tmp_path / "clicks"
+    events = tmp_path / "events"
+    run = tmp_path / "clicks"
     events.mkdir()
     with follow(tmp_path, "clicks") as command:
         command.wait_until(lambda: "waiting for the first" in command.stderr)
@@ -56,6 +60,30 @@ def test_a_restart_and_an_undo_give_the_model_of_the_good_files(tmp_path: Path) 
     assert clean.read_bytes() == (run / clean.name).read_bytes()
 
 
+def test_a_held_file_leaves_no_trace_until_it_is_accepted(tmp_path: Path) -> None:
+    events = tmp_path / "events"
+    run = tmp_path / "clicks"
+
+    def runs(*words: str) -> Any:
+        return json.loads(
+            run_in_process("paramserver", "runs", *words, "--json", cwd=tmp_path).stdout
+        )
+
+    for day in (*range(6), 7):
+        deliver(events, f"{day}.csv", clicks(day, 300))
+    deliver(events, "6.csv", clicks(6, 300).replace(b",1\n", b",0\n"))
+    with follow(tmp_path, "clicks") as command:
+        command.wait_until(lambda: newest(run).file == "7.csv")
+        (held,) = runs("review", "clicks")["files"]
+        assert (held["file"], held["state"], newest(run).number) == ("6.csv", "held", 7)
+        runs("review", "clicks", "--accept", "events")
+        command.wait_until(lambda: newest(run).file == "6.csv")
+        runs("export", "clicks", "--output", "before.safetensors")
+        runs("rollback", "clicks", "--to", "6")  # this time, 6.csv is not scored before 7.csv
+        model = tmp_path / stop_at(command, run, 11)["model_file"]
+    np.testing.assert_equal(load_file(model), load_file(tmp_path / "before.safetensors"))
+
+
 def test_a_dense_warm_start_on_a_standing_cluster(tmp_path: Path) -> None:
     def day(number: int) -> bytes:
         return clicks(number).replace(b"user_id", b"age")
@@ -65,7 +93,8 @@ def test_a_dense_warm_start_on_a_standing_cluster(tmp_path: Path) -> None:
     assert run_process("paramserver", "train", *history, cwd=tmp_path).returncode == 0
     for number in range(1, 6):
         deliver(tmp_path / "events", f"day={number}/part-0.csv", day(number))
-    cache, run = tmp_path / "worker-cache", tmp_path / "clicks"
+    cache = tmp_path / "worker-cache"
+    run = tmp_path / "clicks"
     env = {"PARAMSERVER_CACHE_DIR": str(cache), "PARAMSERVER_DEVICE__SELECT": "numpy"}
     with Running("paramserver", "start", "--embedded", cwd=tmp_path, **env) as host:
         host.wait_until(lambda: "others join" in host.stderr)

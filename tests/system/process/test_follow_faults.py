@@ -18,6 +18,7 @@ from tests.harness.follow_files import OPTIONS, deliver
 from tests.harness.process import Running, run, wait_for_exit
 
 TRAIN = ("train", "events", *OPTIONS, "--resume", "auto", "--batch-size", "32")
+WARN = "--set=follow.guard=warn"  # so that the poisoned file is learned
 FILES_PER_KILL = 3
 
 
@@ -86,13 +87,15 @@ def kill_peer(trainer: Running, name: str) -> None:
 def test_kills_and_an_undone_file_do_not_change_the_model(
     tmp_path: Path, peers: Sequence[str], victims: Sequence[str]
 ) -> None:
-    events, output, calm = tmp_path / "events", tmp_path / "disturbed", tmp_path / "calm"
+    events = tmp_path / "events"
+    output = tmp_path / "disturbed"
+    calm = tmp_path / "calm"
     day = 1
     publish(events, range(day + 1))
     with contextlib.ExitStack() as stack:
 
         def start(output: Path, *peers: str) -> Running:
-            command = *TRAIN, *peers, "--output", output.name
+            command = *TRAIN, WARN, *peers, "--output", output.name
             return stack.enter_context(Running("paramserver", *command, cwd=tmp_path))
 
         trainer = start(output, *peers)
@@ -108,7 +111,9 @@ def test_kills_and_an_undone_file_do_not_change_the_model(
             else:
                 kill_peer(trainer, victim)
 
-        good, poison, last = wait_for_day(trainer, output, day), day + 1, day + 3
+        good = wait_for_day(trainer, output, day)
+        poison = day + 1
+        last = day + 3
         publish(events, [poison], poisoned=True)
         publish(events, range(poison + 1, last + 1))
         harmed = wait_for_day(trainer, output, last)

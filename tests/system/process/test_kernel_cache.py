@@ -21,7 +21,9 @@ exec {ld} "$@"
 @pytest.mark.long
 def test_each_kernel_is_built_once_per_host(tmp_path: Path) -> None:
     # PoCL calls the linker once for each kernel that it compiles.
-    bin_, linked, cache = tmp_path / "bin", tmp_path / "linked", tmp_path / "pocl"
+    bin_ = tmp_path / "bin"
+    linked = tmp_path / "linked"
+    cache = tmp_path / "pocl"
     for directory in (bin_, cache):
         directory.mkdir()
     (bin_ / "ld").write_text(LD.format(ld=shutil.which("ld")))

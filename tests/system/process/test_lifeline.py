@@ -10,7 +10,7 @@ from tests.harness.process import ROOT, WITHOUT_LINUX, Running, environment, wai
 
 CHILD = """
 import os, sys, time
-from paramserver.peer.launch.lifeline import die_with_launcher
+from paramserver.launch.lifeline import die_with_launcher
 die_with_launcher(int(sys.argv[1]))
 print(os.getpid(), flush=True)
 time.sleep(60)

@@ -77,13 +77,16 @@ class Screen:
         lines = [list(chain(*self.rows[a:b])) for a, b in pairwise(starts)]
         last = len(self.rows) - 1
         assert self.row == last, "the cursor is at the end"
-        self.columns, self.rows, self.wrapped = columns, [], set()
+        self.columns = columns
+        self.rows = []
+        self.wrapped = set()
         for line in lines:
             for start in range(0, max(len(line), 1), columns):
                 self.rows.append(line[start : start + columns])
                 if start + columns < len(line):
                     self.wrapped.add(len(self.rows) - 1)
-        self.row, self.column = len(self.rows) - 1, len(self.rows[-1])
+        self.row = len(self.rows) - 1
+        self.column = len(self.rows[-1])
 
     def lines(self) -> list[str]:
         """Return the rows as text."""

@@ -60,7 +60,9 @@ def home(tmp_path: Path) -> Path:
     return home
 
 
-def test_a_successor_has_the_snapshot_and_all_files_come_home(home: Path, tmp_path: Path) -> None:
+def test_a_new_main_worker_has_the_snapshot_and_all_files_come_home(
+    home: Path, tmp_path: Path
+) -> None:
     (tmp_path / "hold").touch()
     script = ("-m", "train", str(home / "rows.csv"), str(tmp_path))
     with start(home, *OPTIONS, "--workers=1", "--include=rows.csv", *script) as running:
@@ -73,7 +75,9 @@ def test_a_successor_has_the_snapshot_and_all_files_come_home(home: Path, tmp_pa
         (tmp_path / "hold").unlink()
         code, result = running.finish()
     assert (code, result["replaced_peers"]) == (0, 1), running.stderr
-    assert log.read_text().startswith("0\n1\n0\n"), "the successor appends to the returned file"
+    assert log.read_text().startswith("0\n1\n0\n"), (
+        "the new main worker appends to the returned file"
+    )
     assert log.read_text().endswith("2\n3\n")
     assert (home / "unclosed.txt").read_text() == "original rows"
     assert (home / "child.txt").read_text() == "late\n"

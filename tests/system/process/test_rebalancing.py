@@ -21,7 +21,8 @@ from tests.harness.process import Running, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
-SLICES, SIZE = 12, 12 * 1024
+SLICES = 12
+SIZE = 12 * 1024
 
 
 def test_late_shards_get_their_share_and_drain_gives_it_back(tmp_path: Path) -> None:
@@ -75,7 +76,8 @@ def test_late_shards_get_their_share_and_drain_gives_it_back(tmp_path: Path) -> 
 
         pushing = stack.enter_context(ThreadPoolExecutor(1)).submit(push)
         stack.callback(stop.set)
-        second, third = serve("b", *join), serve("c", *join)
+        second = serve("b", *join)
+        third = serve("c", *join)
         first.wait_until(lambda: shares() == dict.fromkeys("abc", (4, 4)))
         (killed,) = (peer for peer in holders() if peer.name == "c")
         third.signal(signal.SIGKILL)

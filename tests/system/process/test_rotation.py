@@ -38,7 +38,8 @@ async def rotate(path: Path, address: str, peers: int) -> None:
 def test_detached_run_keeps_its_driver(tmp_path: Path) -> None:
     write_secrets(path := tmp_path / "secret", [OLD])
     init_storage(storage := str(tmp_path / "storage"))
-    hold, secret = Hold(tmp_path, gradients=3), ("--secret-file", "secret")
+    hold = Hold(tmp_path, gradients=3)
+    secret = ("--secret-file", "secret")
     env = {**NUMPY, **SLOW_WORKERS, **hold.env, "TMPDIR": str(tmp_path)}
     with ExitStack() as stack:
 

@@ -68,7 +68,8 @@ def test_the_result_is_that_of_one_process_whatever_is_killed(home: Path) -> Non
                 os.kill(pid, signal.SIGKILL)
 
         advance(running, home, 3)
-        children, main = running.children(), main_worker(home)
+        children = running.children()
+        main = main_worker(home)
         kill(next(name for name in ("worker-1", "worker-2") if children[name] != main))
         advance(running, home, 4)
         kill("shard-0")
@@ -112,7 +113,7 @@ def test_saves_skipped_without_a_main(home: Path, in_place: str) -> None:
     assert result["interrupted_files"] == ([] if in_place == "true" else ["log"])
 
 
-def test_the_run_stops_with_a_checkpoint_if_no_successor_is_admitted(home: Path) -> None:
+def test_the_run_stops_with_a_checkpoint_if_no_new_main_worker_is_admitted(home: Path) -> None:
     done = complete(home, "--json", "--workers=2", "--output=out", saving.__file__, "unregistered")
     result = json.loads(done.stdout)
     assert (done.returncode, result["status"]) == (75, "stopped"), done.stderr
@@ -246,12 +247,12 @@ def test_a_worker_that_was_added_by_hand_fails_if_its_driver_is_killed(home: Pat
     with start(home, *SMALL, "code/fit.py") as running:
         running.wait_until(lambda: bool(events(home, "epoch")))
         (command,) = re.findall(r"on this machine with: (.*)", running.stderr)
-        with Running(*shlex.split(command), cwd=home) as joiner:
+        with Running(*shlex.split(command), cwd=home) as newcomer:
             advance(running, home, 2)
             children = list(running.children().values())
             running.signal(signal.SIGKILL)
-            joiner.wait_until(lambda: "paramserver: " in joiner.stderr)
-            assert joiner.process.wait(60) == 75
+            newcomer.wait_until(lambda: "paramserver: " in newcomer.stderr)
+            assert newcomer.process.wait(60) == 75
         assert not wait_for_exit(children, 60)
 
 
@@ -270,7 +271,7 @@ def test_workers_join_by_hand_drain_and_stop_with_the_run(home: Path) -> None:
         assert refused.returncode == 2, refused.stderr
         running.wait_until(lambda: running.stderr.count("was turned away") == 2)
         joins = len(events(home, "joined") + events(home, "recovered"))
-        with Running(*shlex.split(command), cwd=home) as joiner:
+        with Running(*shlex.split(command), cwd=home) as newcomer:
             advance(running, home, joins + 1)
             os.kill(running.children()["worker-0"], signal.SIGTERM)
             running.wait_until(lambda: "worker-0" not in running.children())
@@ -278,7 +279,7 @@ def test_workers_join_by_hand_drain_and_stop_with_the_run(home: Path) -> None:
             running.wait_until(lambda: len(events(home, "epoch")) > epochs)
             running.signal(signal.SIGINT)
             code, result = running.finish()
-            assert joiner.process.wait(60) == 75
+            assert newcomer.process.wait(60) == 75
     assert (code, result["status"]) == (-signal.SIGINT, "stopped")
     assert [event["worker"] for event in events(home, "left")] == ["worker-0"]
     assert len({event["worker"] for event in events(home, "rejected")}) == 1  # with other data
@@ -350,10 +351,10 @@ def test_a_worker_with_the_secret_joins_by_address(home: Path) -> None:
         (address,) = re.findall(r"--join (127\.0\.0\.2:\d+)", running.stderr)
         join = ("paramserver", "worker", "--join", address)
         assert run(*join, "code/fit.py", cwd=home).returncode == 3
-        with Running(*join, "--secret-file", "secret", "code/fit.py", cwd=home) as joiner:
+        with Running(*join, "--secret-file", "secret", "code/fit.py", cwd=home) as newcomer:
             running.wait_until(lambda: len(events(home, "joined")) == 2)
             (home / "slow").unlink()
             assert running.finish()[0] == 0, running.stderr
-            assert joiner.process.wait(60) == 0
+            assert newcomer.process.wait(60) == 0
     assert len(passed(home)) == 1
     assert_trained(home)

@@ -47,13 +47,15 @@ def test_a_run_that_fills_its_shard_resumes_with_more_memory(tmp_path: Path) -> 
 def test_a_detached_warm_start_begins_with_the_submitters_rows(
     tmp_path: Path, zookeeper: str
 ) -> None:
-    home, hold = tmp_path / "user", Hold(tmp_path, gradients=0)
+    home = tmp_path / "user"
+    hold = Hold(tmp_path, gradients=0)
     home.mkdir()
     write_clicks(home / "clicks.csv")
     hold.release()
     with standing(tmp_path, zookeeper, hold, shards=1) as cluster:
         cluster.command("user", *TRAIN, "--output", "cold")
-        ids, cold = np.arange(5), home / "cold" / MODEL_FILE
+        ids = np.arange(5)
+        cold = home / "cold" / MODEL_FILE
         values = np.ones((5, MappedRows.open(TensorFile(cold))["fields"].dim), np.float32)
         add_rows(cold, {"fields": coalesce(ids, values)})
         warm = (*TRAIN, f"--set=model.weights=cold/{MODEL_FILE}")

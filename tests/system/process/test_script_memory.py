@@ -60,7 +60,7 @@ def test_sole_worker_repeats_its_steps_only_for_the_first_halving(tmp_path: Path
     assert "memory" in str(result["not_bit_identical"])
 
 
-def test_survivor_takes_over_a_long_microbatch_without_failing(tmp_path: Path) -> None:
+def test_remaining_member_takes_over_a_long_microbatch_without_failing(tmp_path: Path) -> None:
     code, result, output = train(tmp_path, "--workers 2 fit.py --fits 2 --rows 8")
     assert (code, result["restarts"]) == (0, 0)
     assert np.load(tmp_path / "weights.npy") == EXPECTED

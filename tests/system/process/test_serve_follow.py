@@ -104,7 +104,8 @@ def test_each_answer_equals_predict_with_the_version_that_it_names(
             return bool({*checkpoints.iterdir()} - before)
 
         service = start("serve live --follow --listen 0")
-        trainer, checkpoints = start(TRAIN), tmp_path / "live/checkpoints"
+        trainer = start(TRAIN)
+        checkpoints = tmp_path / "live/checkpoints"
         service.wait_until(lambda: "/predict" in service.stderr)
         service.wait_until(lambda: "live: waiting for a version" in service.stderr)
         add_file(tmp_path, 1, rng)

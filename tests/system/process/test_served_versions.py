@@ -138,8 +138,10 @@ async def test_a_service_leaves_an_undone_version_even_if_the_rollback_is_damage
 async def test_a_version_that_is_ready_in_mid_request_waits_for_its_end(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    is_computing, is_ready = threading.Event(), threading.Event()
-    lookup, between_batches = LiveRows.lookup, Batcher.between_batches
+    is_computing = threading.Event()
+    is_ready = threading.Event()
+    lookup = LiveRows.lookup
+    between_batches = Batcher.between_batches
 
     def slow_lookup(*arguments: Any) -> Any:
         is_computing.set()

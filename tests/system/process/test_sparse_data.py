@@ -35,7 +35,8 @@ def train(directory: Path, *arguments: str) -> tuple[dict[str, Any], str]:
 
 def test_a_table_of_ids_trains_without_a_recipe(tmp_path: Path) -> None:
     rng = np.random.default_rng(1)
-    users, shops = rng.integers(0, 2000, 12_000), rng.integers(0, 4, 12_000)
+    users = rng.integers(0, 2000, 12_000)
+    shops = rng.integers(0, 4, 12_000)
     table = {
         "id": np.arange(len(users)),
         "user": users + 2**62,  # as floats, a thousand of them would be equal

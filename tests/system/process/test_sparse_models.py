@@ -18,7 +18,8 @@ from tests.harness.sparse_models import planted_interactions
 
 pytestmark = [pytest.mark.usefixtures("no_orphans"), pytest.mark.long]
 
-ROWS, EPOCHS = 20_000, 4
+ROWS = 20_000
+EPOCHS = 4
 TRAIN = (
     *("train", "deepfm", "--data", "clicks.csv", "--json", "--epochs", str(EPOCHS)),
     *("--set", "train.microbatches=4", "--set", "train.row_slices=6"),
@@ -30,7 +31,8 @@ def write_clicks(path: Path) -> None:
     """Write three columns of frequent ids, one of rare ids, and a number."""
     ids, targets = planted_interactions(ROWS)
     rng = np.random.default_rng(0)
-    rare, price = rng.integers(1 << 40, size=ROWS // 8).repeat(8), rng.random(ROWS).round(3)
+    rare = rng.integers(1 << 40, size=ROWS // 8).repeat(8)
+    price = rng.random(ROWS).round(3)
     lines = (
         f"{a},{b},{c},{d},{number},{int(target > 0)}\n"
         for (a, b, c), d, number, target in zip(ids, rare, price, targets, strict=True)
@@ -48,7 +50,8 @@ def test_deepfm_is_bit_identical_under_kills_and_a_joining_shard(tmp_path: Path)
 
     (tmp_path / "secret").write_text("a secret of the test of sparse models")
     (tmp_path / "secret").chmod(0o600)
-    hold, common = Hold(tmp_path, gradients=100), ("--secret-file", "secret")
+    hold = Hold(tmp_path, gradients=100)
+    common = ("--secret-file", "secret")
     with contextlib.ExitStack() as stack:
 
         def start(*arguments: str) -> Running:

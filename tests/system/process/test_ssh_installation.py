@@ -11,9 +11,9 @@ import pytest
 
 from paramserver.config import SshConfig
 from paramserver.errors import NotReady
-from paramserver.peer import Packages, find_packages
-from paramserver.peer.launch.managers.ssh.connection import log_in
-from paramserver.peer.launch.managers.ssh.wheel import pack
+from paramserver.launch import Packages, find_packages
+from paramserver.launch.managers.ssh.connection import log_in
+from paramserver.launch.managers.ssh.wheel import pack
 
 REPORT = """
 import os

@@ -133,7 +133,8 @@ def test_a_stopped_run_resumes_to_the_model_of_an_undisturbed_one(
 ) -> None:
     write_inputs(tmp_path, "dense")
     train = ("paramserver", "train", "recipe.toml", "--epochs=100", "--peers=2", "--json")
-    hold, events = Hold(tmp_path, gradients=20), tmp_path / "out/events.jsonl"
+    hold = Hold(tmp_path, gradients=20)
+    events = tmp_path / "out/events.jsonl"
     with start(old, tmp_path, *train, "--output=out", **hold.env) as running:
         running.wait_until(lambda: events.exists() and '"kind":"validation"' in events.read_text())
         running.signal(signal.SIGTERM)

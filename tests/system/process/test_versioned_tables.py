@@ -29,7 +29,8 @@ VICTIMS = ("shard", "writer", "reader", "shard", "writer")
 async def test_versions_survive_kills(
     tmp_path: Path, seed: int, readers: int, kills: int, in_process: int
 ) -> None:
-    random, journal = Random(seed), Journal(tmp_path / "journal")
+    random = Random(seed)
+    journal = Journal(tmp_path / "journal")
     names = [f"reader-{index}" for index in range(readers)]
     clients: dict[str, Running] = {}
 

@@ -37,7 +37,8 @@ def test_the_features_are_hidden(env: dict[str, str], hidden: int) -> None:
 def test_digits_survive_a_kill(tmp_path: Path) -> None:
     alone = run("paramserver", *TRAIN, "--peers=1", "--output=alone", cwd=tmp_path)
     assert alone.returncode == 0, alone.stderr
-    hold, options = Hold(tmp_path, gradients=100), ("--peers=2", "--output=out")
+    hold = Hold(tmp_path, gradients=100)
+    options = ("--peers=2", "--output=out")
     with Running(
         "paramserver", *TRAIN, *options, cwd=tmp_path, **WITHOUT_LINUX, **hold.env
     ) as running:

@@ -67,7 +67,8 @@ def test_run_with_lost_slices_restarts_with_the_peers_that_are_left(
 ) -> None:
     address = f"{patient_zookeeper}/{tmp_path.name}"
     length = ("--epochs", "8", "--set", "train.microbatches=2")
-    folder, often = tmp_path / "run", ("--set", "checkpoint.every=0.1")
+    folder = tmp_path / "run"
+    often = ("--set", "checkpoint.every=0.1")
     names = ("shard-1", "shard-2", "worker-1", "worker-2")
     hold = Hold(tmp_path, gradients=50)
     one_copy = {**DEVICE, **SLOW_WORKERS, **hold.env, "PARAMSERVER_CLUSTER__REPLICAS": "1"}
@@ -116,7 +117,8 @@ def test_restarted_peer_replaces_its_dead_incarnation_immediately(
 ) -> None:
     address = f"{patient_zookeeper}/{tmp_path.name}"
     with peers(tmp_path, address, "shard", "worker-1", options=LONG_SESSIONS) as started:
-        shard, worker = started["shard"], started["worker-1"]
+        shard = started["shard"]
+        worker = started["worker-1"]
         shard.wait_until(lambda: "monitoring worker-1" in shard.stderr)
 
         def incarnation() -> int | None:

@@ -134,7 +134,8 @@ class FaultInjector:
             way.refuses = way.frozen = False
         for candidate in self._candidates.values():
             candidate.send_signal(signal.SIGCONT)
-        unwell, self._unwell = self._unwell, None
+        unwell = self._unwell
+        self._unwell = None
         if unwell is not None:
             unwell.thaw()
             unwell.start()
@@ -143,7 +144,8 @@ class FaultInjector:
 
 async def play(folder: Path, ensemble: LocalEnsemble, seconds: float, seed: int) -> Counter[str]:
     """Run four candidates under random faults; each logs to ``folder``/name.jsonl."""
-    chance, servers = random.Random(seed), ensemble.servers
+    chance = random.Random(seed)
+    servers = ensemble.servers
     between: dict[tuple[int, int], list[Proxy]] = {}
     ways: dict[str, list[FaultProxy]] = {}
     candidates: dict[str, subprocess.Popen[bytes]] = {}
@@ -156,7 +158,8 @@ async def play(folder: Path, ensemble: LocalEnsemble, seconds: float, seed: int)
         for name in NAMES:
             ways[name] = [FaultProxy(server.address) for server in servers]
             address = ",".join([await way.start() for way in ways[name]])
-            log, errors = folder / f"{name}.jsonl", folder / f"{name}.txt"
+            log = folder / f"{name}.jsonl"
+            errors = folder / f"{name}.txt"
             command = [sys.executable, "-m", "tests.harness.candidate", address, name, str(log)]
             with errors.open("wb") as stderr:
                 candidates[name] = subprocess.Popen(  # noqa: ASYNC220

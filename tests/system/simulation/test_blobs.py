@@ -14,7 +14,7 @@ from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import BlobUnavailable, TryAgain
 from paramserver.training.blobs.client import BlobClient
-from paramserver.training.blobs.messages import CHUNK_SIZE, Chunk, FetchChunk, UploadChunk
+from paramserver.training.blobs.messages import CHUNK_SIZE, BlobRange, FetchChunk, UploadChunk
 from paramserver.training.blobs.server import BlobServer
 from tests.harness.simulation.blobs import SimulatedData
 from tests.harness.simulation.cluster import Cluster
@@ -162,12 +162,10 @@ def test_worker_waits_while_the_driver_rebuilds_a_blob(tmp_path: Path, relayed: 
 
     async def fetch(cluster: Cluster, run: SimulatedRun, _: object) -> None:
         client = await client_of(cluster, run, None if relayed else cluster.address)
-        read, rebuilt = (
-            BlobServer._read_file,
-            asyncio.create_task(asyncio.sleep(1.5 * RECOVERY_TIMEOUT)),
-        )
+        read = BlobServer._read_file
+        rebuilt = asyncio.create_task(asyncio.sleep(1.5 * RECOVERY_TIMEOUT))
 
-        def slow_read(server: BlobServer, chunk: Chunk) -> object:
+        def slow_read(server: BlobServer, chunk: BlobRange) -> object:
             if not rebuilt.done():
                 raise WouldBlock(rebuilt)
             return read(server, chunk)

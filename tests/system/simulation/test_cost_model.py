@@ -32,9 +32,11 @@ def test_traffic_matches_the_cost_model(setup: Setup) -> None:
     assert result.measured.keys() <= result.predicted.keys()
     assert result.error <= TOLERANCE, f"\n{result}"
     for component in ("Gradients and weights", "Slice replication"):
-        (frames, size), model = result.measured.get(component, (0, 0)), result.predicted[component]
+        frames, size = result.measured.get(component, (0, 0))
+        model = result.predicted[component]
         assert size == pytest.approx(model.bytes, rel=TOLERANCE), f"\n{result}"
-        fewest, most = (1 - TOLERANCE) * model.frames, (1 + TOLERANCE) * model.frames
+        fewest = (1 - TOLERANCE) * model.frames
+        most = (1 + TOLERANCE) * model.frames
         if component == "Slice replication":
             fewest = 2 * setup.exchange.links  # slices that close together share a message
             # With many workers, they close so far apart that each lane may send a second message.
@@ -54,7 +56,9 @@ def test_replicas_add_nothing_to_the_traffic_of_ring_all_reduce(peers: int, repl
     "setup", [setup for setup in (*SMALL_SETUPS, *LARGE_SETUPS) if not setup.codec], ids=str
 )
 def test_documented_formulas_are_those_of_the_model(setup: Setup) -> None:
-    seconds, workers, slices = 0.25, setup.workers, setup.table.slices
+    seconds = 0.25
+    workers = setup.workers
+    slices = setup.table.slices
     chains = [chain for _, chain in place(slices, ["host"] * setup.shards, setup.replicas)]
     reports = min(5 * workers, 250)
     symbols = {

@@ -10,9 +10,9 @@ import pytest
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import ParamserverError
-from paramserver.scheduler.machine.run import Run
-from paramserver.training.replica.replica import ScriptReplica
-from paramserver.training.replica.session import Session
+from paramserver.scheduler.machine.run import BaseRun
+from paramserver.training.member.member import ScriptMember
+from paramserver.training.member.session import SchedulerSession
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.scripts.run import ScriptRun
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
@@ -25,14 +25,14 @@ from tests.system.simulation.test_slow_runs import SHARD, TIMEOUT, WORKER, simul
 def evictions(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     """The first reason for which each worker was evicted from an unfinished run, by its name."""
     reasons: dict[str, str] = {}
-    evict = Run.evict
+    evict = BaseRun.evict
 
-    def record(run: Run, peer: PeerId, reason: str, now: float, **options: Any) -> None:
+    def record(run: BaseRun, peer: PeerId, reason: str, now: float, **options: Any) -> None:
         if not run.finished:
             reasons.setdefault(peer.name, reason)
         evict(run, peer, reason, now, **options)
 
-    monkeypatch.setattr(Run, "evict", record)
+    monkeypatch.setattr(BaseRun, "evict", record)
     return reasons
 
 
@@ -82,22 +82,22 @@ def test_script_keeps_its_workers_until_the_leader_gives_up_a_lost_slice(
     evictions: dict[str, str], monkeypatch: pytest.MonkeyPatch, keeps_session: bool
 ) -> None:
     gave_up: list[str] = []
-    end = Session.end
+    end = SchedulerSession.end
 
-    async def lose_rows(run: ScriptRun, replica: ScriptReplica) -> None:
+    async def lose_rows(run: ScriptRun, replica: ScriptMember) -> None:
         if replica.is_main or run.faults:
             return
         await asyncio.sleep(0.5)  # the other worker has its rows by then, and waits for this one
         run.peers[1].is_lost = True
         run.disturb(lose(run.cluster, "peer-1", keeps_session=keeps_session))
 
-    def record_end(session: Session, error: ParamserverError) -> None:
+    def record_end(session: SchedulerSession, error: ParamserverError) -> None:
         if session.spec.attempt == 1 and session.peer.view.map.has_run(session.spec.name, 1):
             gave_up.append(str(error))
         end(session, error)
 
     monkeypatch.setattr(ScriptRun, "before_closing", lose_rows)
-    monkeypatch.setattr(Session, "end", record_end)
+    monkeypatch.setattr(SchedulerSession, "end", record_end)
     members = (SHARD, SHARD, WORKER, WORKER)
     run = train(
         undisturbed,
@@ -115,7 +115,7 @@ def test_script_keeps_its_workers_until_the_leader_gives_up_a_lost_slice(
 
 
 def test_script_evicts_a_worker_that_cannot_reach_a_live_reducer(evictions: dict[str, str]) -> None:
-    async def break_link(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+    async def break_link(run: ScriptRun, replica: ScriptMember, step: int) -> None:
         if step == 2 and not replica.is_main and not run.expelled:
             name = run.loop.running().name
             run.expelled.add(name)

@@ -39,7 +39,8 @@ def test_a_run_goes_on_soon_after_all_peers_restart_under_new_names(
 ) -> None:
     """Peers without ``--name`` get new names, so nothing proves that the old replicas are gone."""
     limits = {"timeout": timeout, "recovery_timeout": 300.0, "epochs": 100}
-    spec, loop = DetachedScenario.generate(0).spec.model_copy(update=limits), SimulatedLoop(0)
+    spec = DetachedScenario.generate(0).spec.model_copy(update=limits)
+    loop = SimulatedLoop(0)
 
     async def scenario() -> None:
         world = DetachedCluster(spec, loop, Trace(), tmp_path)
@@ -77,7 +78,8 @@ def test_a_run_goes_on_soon_after_all_peers_restart_under_new_names(
 
 
 def test_a_run_that_crashes_every_driver_fails(tmp_path: Path) -> None:
-    spec, loop = DetachedScenario.generate(0).spec, SimulatedLoop(0)
+    spec = DetachedScenario.generate(0).spec
+    loop = SimulatedLoop(0)
     tenures = []
 
     class Crashing(DetachedCluster):
@@ -106,7 +108,8 @@ def test_a_run_that_crashes_every_driver_fails(tmp_path: Path) -> None:
 
 
 def test_no_shard_takes_over_a_run_that_is_being_deleted(tmp_path: Path) -> None:
-    spec, loop = DetachedScenario.generate(0).spec, SimulatedLoop(0)
+    spec = DetachedScenario.generate(0).spec
+    loop = SimulatedLoop(0)
 
     async def scenario() -> None:
         world = DetachedCluster(spec, loop, Trace(), tmp_path)
@@ -132,7 +135,8 @@ def test_no_shard_takes_over_a_run_that_is_being_deleted(tmp_path: Path) -> None
 def test_a_client_says_once_that_it_waits_for_the_storage(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    spec, loop = DetachedScenario.generate(0).spec, SimulatedLoop(0)
+    spec = DetachedScenario.generate(0).spec
+    loop = SimulatedLoop(0)
 
     async def scenario() -> None:
         world = DetachedCluster(spec, loop, Trace(), tmp_path)

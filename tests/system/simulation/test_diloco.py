@@ -133,7 +133,8 @@ def test_frozen_worker_costs_the_others_one_grace_period(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frozen: str, overlap: bool
 ) -> None:
     """A worker whose compute hangs still sends heartbeats, so no timeout evicts it."""
-    grace, pause = 1.0, 0.7 * TIMEOUT
+    grace = 1.0
+    pause = 0.7 * TIMEOUT
     closed: list[tuple[float, int]] = []  # the time and the pushes of each round
 
     def observed(round_: Round, rules: RoundRules, now: float) -> float:
@@ -143,7 +144,8 @@ def test_frozen_worker_costs_the_others_one_grace_period(
 
     async def freeze(cluster: Cluster, driver: SimulatedRun, _: Training) -> RunDocument:
         await after_a_round(driver)
-        loop, process = cluster.fabric.loop, cluster.members[-1].process
+        loop = cluster.fabric.loop
+        process = cluster.members[-1].process
         closed.clear()
         if frozen == "process":
             loop.freeze(process)

@@ -302,7 +302,8 @@ async def check_shutdown(
 
 def withhold_maps(monkeypatch: pytest.MonkeyPatch, late: Sequence[Member], leaving: Member) -> None:
     """Keep the coordinator from telling the ``late`` peers that ``leaving`` has handed off."""
-    views, read = [member.peer.view for member in late if member.peer], StoredMap.read_if_newer
+    views = [member.peer.view for member in late if member.peer]
+    read = StoredMap.read_if_newer
 
     def read_late(stored: StoredMap, document: Document | None) -> ClusterMap | None:
         new = read(stored, document)
@@ -381,7 +382,8 @@ def test_shutdown_loses_nothing_if_a_host_without_slices_exits_during_a_handoff(
 def test_last_checkpoint_follows_a_map_that_only_another_shard_got(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    exchange, calls = MapExchange.exchange, itertools.count()
+    exchange = MapExchange.exchange
+    calls = itertools.count()
 
     async def miss_first(maps: MapExchange) -> None:
         """Act as if the other shard got its map just after the first exchange."""
@@ -470,7 +472,8 @@ def test_periodic_checkpoint_does_not_stand_in_for_a_failed_last_one() -> None:
         world.storage.full = True
         ticket = await request(None)
         await asyncio.sleep(0.5)
-        files, world.storage.full = set(world.storage.files), False
+        files = set(world.storage.files)
+        world.storage.full = False
         await asyncio.sleep(5)
         assert set(world.storage.files) - files, "the retry, which pauses nothing, has succeeded"
         with pytest.raises(NotReady, match="was not paused"):
@@ -494,7 +497,8 @@ def test_checkpoints_do_not_wait_for_the_pushes_that_a_full_shard_has_refused(
     async def script(world: DurableCluster) -> None:
         await asyncio.sleep(1)
         table = await world.client.create_sparse_table("t", dim=1, slices=4)
-        ids, ones = np.arange(32), np.ones((32, 1))
+        ids = np.arange(32)
+        ones = np.ones((32, 1))
         await table.push(ids, ones)
         (await world.up[0].running()).store.memory.limit = 0
         for _ in range(refusals):
@@ -506,7 +510,8 @@ def test_checkpoints_do_not_wait_for_the_pushes_that_a_full_shard_has_refused(
                 await asyncio.sleep(0.7)
                 await table.push(ids, 0 * ones)
 
-        pushing, started = asyncio.create_task(push_slowly()), world.loop.time()
+        pushing = asyncio.create_task(push_slowly())
+        started = world.loop.time()
         await table.checkpoint()
         assert world.loop.time() - started < 0.7
         await table.push(ids, ones)
@@ -525,7 +530,8 @@ def test_a_step_that_a_full_shard_has_refused_is_left_out_of_the_checkpoint() ->
         await asyncio.sleep(1)
         settings = {"optimizer": SparseOptimizer(name="adagrad"), "slices": 4, "microbatches": 1}
         table, twin = [await world.client.create_sparse_table(n, dim=1, **settings) for n in "tu"]
-        ids, ones = np.arange(64), np.ones((64, 1))
+        ids = np.arange(64)
+        ones = np.ones((64, 1))
         for one in (table, twin):
             await one.push_microbatch(ids[:32], ones[:32], step=0, microbatch=0)
         await twin.push_microbatch(ids, ones, step=1, microbatch=0)

@@ -13,7 +13,7 @@ import pytest
 from paramserver.checkpoint import Checkpoint, RunLog, VersionReader, open_log
 from paramserver.errors import BlobUnavailable, StorageFailed, TryAgain, UserError
 from paramserver.monitor.events.progress import format_activity
-from paramserver.scheduler.messages import DataFile, LearnFile
+from paramserver.scheduler.messages import DataFile, StartFilePass
 from paramserver.training import NewFile, RunDirectory, roll_back
 from paramserver.training.driver.rollback import apply_rollback, read_answer, request_rollback
 from tests.harness.simulation.cluster import Cluster
@@ -42,6 +42,7 @@ def test_the_model_is_that_of_one_pass_over_the_good_files(seeds: range) -> None
         if result.failure is not None
     )
     assert any(result.events.get("rollbacks") for result in results)
+    assert any(result.events.get("held files") for result in results)
     assert any(result.events.get("quarantined files") for result in results)
 
 
@@ -56,8 +57,10 @@ def follow(
     then: Callable[[FollowedRun, Cluster], Awaitable[None]] | None = None,
 ) -> FollowedRun:
     """Learn some files on two peers, await ``then``, and stop the run after its last file."""
-    loop, spec = SimulatedLoop(0), FollowScenario.generate(0).spec
-    fabric, peers = Fabric(loop, Trace()), [(True, True)] * 2
+    loop = SimulatedLoop(0)
+    spec = FollowScenario.generate(0).spec
+    fabric = Fabric(loop, Trace())
+    peers = [(True, True)] * 2
     cluster = Cluster(fabric, peers, timeout=2.0, recovery_timeout=10.0, work=0.01, replicas=2)
     run = FollowedRun(
         spec.model_copy(update={"recovery_timeout": 10.0}), cluster, output, Counter()
@@ -86,7 +89,7 @@ def test_waiting_is_healthy_but_bad_files_and_outages_are_not(tmp_path: Path) ->
     async def check(run: FollowedRun, cluster: Cluster) -> None:
         host = await cluster.host.running()
         await asyncio.sleep(5)
-        repeated = LearnFile("run", 1, 0, DataFile("1", "1", 16))
+        repeated = StartFilePass("run", 1, 0, DataFile("1", "1", 16), trains=True)
         await host.pool.request(host.runs.address("run"), repeated, timeout=2.0)
         await asyncio.sleep(15)
         assert (state := run.state) is not None
@@ -110,7 +113,8 @@ def test_waiting_is_healthy_but_bad_files_and_outages_are_not(tmp_path: Path) ->
 def test_a_worker_survives_a_file_that_is_no_longer_offered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    use_data, asked = FileArithmetic.use_data, set[object]()
+    use_data = FileArithmetic.use_data
+    asked = set[object]()
 
     def fail_once(compute: FileArithmetic, fingerprint: str) -> None:
         if (compute, fingerprint) not in asked:
@@ -124,8 +128,10 @@ def test_a_worker_survives_a_file_that_is_no_longer_offered(
 
 
 def test_a_rollback_keeps_the_settings_of_a_later_resume(tmp_path: Path) -> None:
-    feed, reader = follow(tmp_path, 1, 2).feed, VersionReader(tmp_path)
-    log, last = RunLog(open_log(tmp_path)), reader.open(3)
+    feed = follow(tmp_path, 1, 2).feed
+    reader = VersionReader(tmp_path)
+    log = RunLog(open_log(tmp_path))
+    last = reader.open(3)
     settings = {"recipe": {"data": {"path": "moved"}}, "batch_size": 2 * last.spec.batch_size}
     resumed = log.recommit(replace(last, spec=last.spec.model_copy(update=settings)))
     request_rollback(log.checkpoints.directory, 2, [])
@@ -137,7 +143,8 @@ def test_a_rollback_keeps_the_settings_of_a_later_resume(tmp_path: Path) -> None
 
 
 def test_an_interrupted_rollback_stays_pending_until_it_is_finished(tmp_path: Path) -> None:
-    feed, directory = follow(tmp_path, 1, 2, 3).feed, open_log(tmp_path).directory
+    feed = follow(tmp_path, 1, 2, 3).feed
+    directory = open_log(tmp_path).directory
 
     def export(version: Checkpoint, path: Path) -> None:
         raise StorageFailed("the disk is full")

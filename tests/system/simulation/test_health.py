@@ -32,7 +32,9 @@ from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
 
-BOTH, SHARD, WORKER = (True, True), (True, False), (False, True)
+BOTH = (True, True)
+SHARD = (True, False)
+WORKER = (False, True)
 REPORTED_WITHIN = 15.0
 TABLE = TableSpec(size=64 * 128, min_slice_bytes=MIN_SLICE_BYTES)
 
@@ -86,7 +88,8 @@ class Lab:
                 link.sever()
 
         def undo() -> None:
-            listener.dead, self.fabric.listeners[address] = False, listener
+            listener.dead = False
+            self.fabric.listeners[address] = listener
 
         return undo
 
@@ -274,11 +277,13 @@ def test_every_peer_knows_the_age_and_the_failure_of_checkpoints(
 
 def test_every_peer_knows_the_rows_and_a_shard_that_fills_up() -> None:
     async def scenario(lab: Lab) -> None:
-        name, me = lab.cluster.config.cluster.name, PeerId("client", 1)
+        name = lab.cluster.config.cluster.name
+        me = PeerId("client", 1)
         network = SimulatedNetwork(
             lab.fabric, Process("client"), Identity(name, *me, "client"), 60.0
         )
-        pool, host = ConnectionPool(network), await lab.cluster.host.running()
+        pool = ConnectionPool(network)
+        host = await lab.cluster.host.running()
         client = Client(name, pool, RemoteMap(pool, [host.address]), me, 30.0)
         table = await client.create_sparse_table("t", dim=19, optimizer="sgd", slices=4)
 

@@ -31,7 +31,9 @@ from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
 
-SLICES, SLICE_BYTES, TIMEOUT = 12, 1 << 16, 30.0
+SLICES = 12
+SLICE_BYTES = 1 << 16
+TIMEOUT = 30.0
 TABLE_BYTES = SLICES * SLICE_BYTES
 ADAM = Optimizer(name="adam", learning_rate=0.1)
 CLIPPED = Optimizer(name="adam", learning_rate=0.1, weight_decay=0.01, clip_norm=0.5)
@@ -66,7 +68,9 @@ def train(
 
     ``on_request`` is called in the process that receives a request, with the number of steps begun.
     """
-    count, loop, trained = len(hosts), SimulatedLoop(0), Trained()
+    count = len(hosts)
+    loop = SimulatedLoop(0)
+    trained = Trained()
     table = TableSpec(
         size=TABLE_BYTES // 4,
         consistency="bsp",
@@ -146,7 +150,10 @@ def test_steady_steps_reuse_their_arrays_and_copy_no_optimizer_state(
     hosts: str, compression: Compression | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Reference counting alone must return the arrays to their pools in time."""
-    begun, allocated, copied, writable_state = [0], list[int](), list[int](), Slice.writable_state
+    begun = [0]
+    allocated = list[int]()
+    copied = list[int]()
+    writable_state = Slice.writable_state
 
     def allocate(size: int) -> Floats:
         allocated.append(begun[-1])

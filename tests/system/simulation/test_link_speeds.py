@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from tests.harness.simulation.lab import BOTH, MBIT, WORKER, Lab, endless, simulate
 from tests.harness.simulation.network import Uplink
 
@@ -32,7 +32,7 @@ async def start(lab: Lab, mbit: list[int], directory: Path) -> list[Uplink]:
     return links
 
 
-def assert_rates(run: Run, mbit: list[int]) -> None:
+def assert_rates(run: BaseRun, mbit: list[int]) -> None:
     measured = [1 / link.byte / MBIT for _, link in sorted(run.workers.links.items())]
     for found, real in zip(measured, mbit, strict=True):
         assert real / 1.5 < found < real * 1.5, measured

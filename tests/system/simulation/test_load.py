@@ -158,7 +158,8 @@ def test_all_waiting_pushes_fail_within_one_timeout(monkeypatch: pytest.MonkeyPa
 def test_a_pull_asks_only_the_owners(microbatches: int | None) -> None:
     async def test(cluster: Cluster, client: Client) -> None:
         table = await client.create_sparse_table("t", dim=1, microbatches=microbatches, **SUMS)
-        ids, training = np.arange(200), microbatches is None
+        ids = np.arange(200)
+        training = microbatches is None
         if microbatches is None:
             await table.push(ids, -ids[:, None])
         else:
@@ -198,17 +199,22 @@ def test_a_replica_that_joins_a_busy_slice_does_not_block_its_pushes(
     monkeypatch.setattr(limit, value)
     monkeypatch.setattr("paramserver.shard.replication.rows.MAX_INLINE_BYTES", 50_000)
     monkeypatch.setattr("paramserver.shard.rows.scan.CHUNK_BYTES", 50_000)
-    rng, expected = np.random.default_rng(0), np.ones(20_000)
+    rng = np.random.default_rng(0)
+    expected = np.ones(20_000)
 
     async def test(cluster: Cluster, client: Client) -> None:
-        loop, (primary, joiner) = cluster.fabric.loop, cluster.members
+        loop = cluster.fabric.loop
+        primary, joining = cluster.members
         table = await client.create_sparse_table("t", dim=8, slices=1, **SUMS)
         await table.push(np.arange(len(expected)), -np.ones((len(expected), 8)))
-        cluster.fabric.uplinks.append(Uplink({joiner.name}, 0.0, 100_000))
-        joiner.start()
-        view, longest, deadline = (await primary.running()).view, 0.0, loop.time() + 60
+        cluster.fabric.uplinks.append(Uplink({joining.name}, 0.0, 100_000))
+        joining.start()
+        view = (await primary.running()).view
+        longest = 0.0
+        deadline = loop.time() + 60
         while len(view.map.tables["t"].chains[0]) < 2:
-            ids, started = rng.choice(len(expected), 20, replace=False), loop.time()
+            ids = rng.choice(len(expected), 20, replace=False)
+            started = loop.time()
             await table.push(ids, -np.ones((20, 8)))
             expected[ids] += 1
             longest = max(longest, loop.time() - started)

@@ -30,7 +30,9 @@ class Experiment:
     """A run whose workers' speeds can be changed, and whose throughput can be measured."""
 
     def __init__(self, cluster: Cluster, driver: SimulatedRun, seconds: dict[str, float]) -> None:
-        self.cluster, self.driver, self.seconds = cluster, driver, seconds
+        self.cluster = cluster
+        self.driver = driver
+        self.seconds = seconds
 
     @property
     def state(self) -> RunDocument:
@@ -49,7 +51,8 @@ class Experiment:
 
     async def speedup(self) -> float:
         """Return the steady throughput, in multiples of one fast worker's."""
-        started, first = await self.after_steps(6), self.state["steps"]
+        started = await self.after_steps(6)
+        first = self.state["steps"]
         seconds = await self.after_steps(20) - started
         return (self.state["steps"] - first) * BATCH_SIZE * FAST / seconds
 
@@ -81,7 +84,8 @@ def train(
         async def take_time(_: object, function: Callable[..., Any], *args: Any) -> Any:
             while True:
                 try:
-                    result, loop = function(*args), asyncio.get_running_loop()
+                    result = function(*args)
+                    loop = asyncio.get_running_loop()
                     break
                 except WouldBlock as blocked:
                     await asyncio.wait([blocked.future])
@@ -155,7 +159,8 @@ def test_device_that_hangs_while_releasing_buffers_is_taken_over(
     train: Train, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def observe(run: Experiment) -> None:
-        take_time, hung = ComputeThread.run, []
+        take_time = ComputeThread.run
+        hung = []
 
         async def hang(thread: ComputeThread, function: Callable[..., Any], *args: Any) -> Any:
             name = asyncio.get_running_loop().running().name

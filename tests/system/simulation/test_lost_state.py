@@ -125,7 +125,8 @@ async def restart_all(world: World, *, silently: bool = False) -> None:
 @pytest.mark.parametrize("durable", [True, False])
 def test_late_shards_keep_their_table(durable: bool, disk: bool) -> None:
     async def script(world: World, table: TableClient) -> None:
-        cluster_id, cuts = world.map.cluster_id, await restart_alone(world)
+        cluster_id = world.map.cluster_id
+        cuts = await restart_alone(world)
         await asyncio.sleep(LATE)
         await push(table)
         if durable:
@@ -219,7 +220,8 @@ def test_both_histories_keep_their_version_of_a_table(disk: bool, reason: str) -
 @pytest.mark.parametrize("durable", [True, False])
 def test_refused_shards_return_once_the_other_version_is_dropped(durable: bool) -> None:
     async def script(world: World, table: TableClient) -> None:
-        client, old = world.connect("new client"), [*world.shards]
+        client = world.connect("new client")
+        old = [*world.shards]
         if durable:
             await table.checkpoint()
         await push(table)
@@ -298,7 +300,8 @@ def test_stale_replica_is_not_served_although_the_current_one_is_dead(durable: b
 
 def test_stale_replica_does_not_hide_the_next_table_of_its_name() -> None:
     async def script(world: World, table: TableClient) -> None:
-        cut, client = await leave_behind(world, table), world.connect("operator")
+        cut = await leave_behind(world, table)
+        client = world.connect("operator")
         await client.drop_table("t")
         await (await world.create(client, "t", 50.0)).checkpoint()
         await reboot_with_second_shard(world, cut)
@@ -309,7 +312,8 @@ def test_stale_replica_does_not_hide_the_next_table_of_its_name() -> None:
 
 def test_current_replica_is_awaited_beyond_the_recovery_timeout() -> None:
     async def script(world: World, table: TableClient) -> None:
-        cut, (stale, current) = await leave_behind(world, table), world.shards
+        cut = await leave_behind(world, table)
+        stale, current = world.shards
         cuts = await restart_alone(world)
         world.heal(pair for pair in (*cut, *cuts[stale]) if current.name not in pair)
         await asyncio.sleep(LATE)
@@ -335,7 +339,8 @@ def test_idle_peer_from_before_an_earlier_restart_brings_no_table_back() -> None
 
 def test_shard_whose_name_was_taken_keeps_its_table() -> None:
     async def script(world: World, table: TableClient) -> None:
-        (old,), twin = world.shards, world.cluster.members[1]
+        (old,) = world.shards
+        twin = world.cluster.members[1]
         twin.name = old.name
         world.loop.freeze(old.process)
         world.cluster.host.crash(silently=False)
@@ -383,7 +388,8 @@ async def train(world: World, spec: TableRunSpec, directory: Path) -> RunOutcome
 
 def add_worker(world: World) -> Member:
     worker = next(one for one in reversed(world.cluster.members) if not one.starts)
-    worker.shard, worker.worker = False, True
+    worker.shard = False
+    worker.worker = True
     worker.start()
     return worker
 
@@ -404,7 +410,8 @@ def test_new_run_does_not_become_the_old_run_of_its_name(
     disk: bool, new_shard: bool, tmp_path: Path
 ) -> None:
     async def script(world: World, table: TableClient) -> None:
-        worker, long = add_worker(world), RUN.model_copy(update={"epochs": 1000})
+        worker = add_worker(world)
+        long = RUN.model_copy(update={"epochs": 1000})
         old = asyncio.create_task(train(world, long, tmp_path / "old"))
         await asyncio.sleep(1)
         await cancel_and_wait(old)
@@ -495,7 +502,8 @@ def test_client_outlives_an_ordinary_restart_whatever_the_new_revision(
 def test_table_is_restored_on_new_machines_once_the_old_ones_stay_silent() -> None:
     async def script(world: World, table: TableClient) -> None:
         await table.checkpoint()
-        cluster_id, world.cluster.state = world.map.cluster_id, MemoryDirectory()
+        cluster_id = world.map.cluster_id
+        world.cluster.state = MemoryDirectory()
         assert world.cluster.storage is not None
         world.cluster.storage.write("shards/notes.json", b"mine")
         await restart_all(world, silently=True)

@@ -229,7 +229,8 @@ def test_wait_for_a_lost_run_neither_blocks_failover_nor_fails_queued_runs(
     """The record of the withdrawal is lost too, so the leader cannot know that the run is over."""
 
     async def scenario(rollback: Rollback) -> None:
-        view, cluster = rollback.peers["host"].view, rollback.cluster
+        view = rollback.peers["host"].view
+        cluster = rollback.cluster
         await rollback.create("kept", "peer-0")
         first = rollback.train("first", tmp_path, epochs=2)
         await until(lambda: "first" in view.map.runs)
@@ -255,7 +256,8 @@ def test_driver_resubmits_a_run_after_the_map_was_restored(
     simulate: Simulate, tmp_path: Path
 ) -> None:
     async def scenario(rollback: Rollback) -> None:
-        view, cluster = rollback.peers["peer-0"].view, rollback.cluster
+        view = rollback.peers["peer-0"].view
+        cluster = rollback.cluster
         run = rollback.train("run", tmp_path, epochs=30)
         await until(lambda: "run" in view.map.runs)
         await asyncio.sleep(0.5)
@@ -278,10 +280,12 @@ def test_configuration_from_a_backup_does_not_replace_the_current_one(
     simulate: Simulate, tmp_path: Path, older: dict[str, int]
 ) -> None:
     async def scenario(rollback: Rollback) -> None:
-        view, cluster = rollback.peers["peer-0"].view, rollback.cluster
+        view = rollback.peers["peer-0"].view
+        cluster = rollback.cluster
         records = rollback.peers["host"].coordinator.records
         with pytest.MonkeyPatch.context() as patch:
-            spec, current = Plan.spec, {"attempt": 2, "tenure": 2}
+            spec = Plan.spec
+            current = {"attempt": 2, "tenure": 2}
             patch.setattr(Plan, "spec", lambda *a, **k: spec(*a, **k).model_copy(update=current))
             run = rollback.train("run", tmp_path, epochs=30)
             await until(lambda: "run" in view.map.runs)
@@ -310,7 +314,8 @@ def test_run_that_is_discarded_while_the_map_is_lost_ends_at_once(
     simulate: Simulate, tmp_path: Path
 ) -> None:
     async def scenario(rollback: Rollback) -> None:
-        view, records = rollback.peers["peer-0"].view, rollback.peers["host"].coordinator.records
+        view = rollback.peers["peer-0"].view
+        records = rollback.peers["host"].coordinator.records
         run = rollback.train("run", tmp_path, epochs=30)
         await until(lambda: "run" in view.map.runs)
         with pytest.MonkeyPatch.context() as patch:  # the driver vanishes

@@ -1,4 +1,4 @@
-"""The members of a script's run train on while a newcomer gets ready, but wait for a successor."""
+"""The members train on while a newcomer gets ready, but wait for a new main worker."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.training.replica.replica import ScriptReplica
+from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.scripts.run import ScriptRun
 from tests.system.simulation.test_scripts import attempts_of, kinds, lose_main, messages, train
 
@@ -22,9 +22,9 @@ class Steps:
     times: dict[int, float] = field(default_factory=dict)
     members: dict[int, int] = field(default_factory=dict)
 
-    async def __call__(self, run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+    async def __call__(self, run: ScriptRun, member: ScriptMember, step: int) -> None:
         self.times.setdefault(step, run.loop.time())
-        self.members[step] = len(replica.members)
+        self.members[step] = len(member.members)
 
     @property
     def longest(self) -> float:
@@ -62,7 +62,7 @@ def test_newcomer_that_falls_behind_says_so_and_joins_at_the_start_of_an_epoch()
     assert kinds(run, "deferred", "rejected") == ["deferred"]
 
 
-def test_run_waits_for_a_successor_whose_seek_outlasts_every_timeout() -> None:
+def test_run_waits_for_a_new_main_worker_whose_seek_outlasts_every_timeout() -> None:
     steps = Steps()
     run = lose_main(steps, kills_main_in=5, seek=10.0)
     assert steps.longest > 50

@@ -10,7 +10,7 @@ import pytest
 
 from paramserver.config.spec.table import Consistency
 from paramserver.errors import TryAgain
-from paramserver.training.replica.replica import ScriptReplica
+from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.arithmetic import ArithmeticBackend
 from tests.harness.simulation.lab import BOTH, RUN, TABLE, Lab, simulate
 from tests.harness.simulation.overload import starve
@@ -94,7 +94,7 @@ def test_workers_of_a_script_return(
 ) -> None:
     sizes = []
 
-    async def before_collective(run: ScriptRun, replica: ScriptReplica, state: State) -> str:
+    async def before_collective(run: ScriptRun, replica: ScriptMember, state: State) -> str:
         if state.step == 2 and not run.faults:
             run.disturb(starve(run.loop, [run.cluster.host, *run.peers][unaffected:], pause, 70.0))
         sizes.append(len(replica.members))

@@ -24,7 +24,9 @@ from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
 
-BOTH, SHARD, WORKER = (True, True), (True, False), (False, True)
+BOTH = (True, True)
+SHARD = (True, False)
+WORKER = (False, True)
 RECOVERY_TIMEOUT = 10.0
 
 
@@ -120,7 +122,8 @@ def test_run_survives_if_only_the_leader_cannot_reach_the_shard(tmp_path: Path) 
 
 
 def test_leader_retries_stepping_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    step_down, failed = Election.step_down, list[str]()
+    step_down = Election.step_down
+    failed = list[str]()
 
     async def fail_once(election: Election) -> bool:
         if not failed:

@@ -15,7 +15,7 @@ import pytest
 from nodes.frameworks.messages import RegisterState
 from nodes.frameworks.project import sharing
 from nodes.frameworks.project.messages import ReturnFiles
-from paramserver.training.replica.replica import ScriptReplica
+from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.runner import simulate_scenario
 from tests.harness.simulation.scripts.run import ScriptRun
 from tests.harness.simulation.scripts.scenario import SHARD, WORKER, HostLoss, ScriptScenario
@@ -51,13 +51,13 @@ def test_end_of_a_script_without_is_main_is_repeated_only_to_return_its_files(
 ) -> None:
     attempts = set()
 
-    async def close(run: ScriptRun, replica: ScriptReplica) -> None:
-        attempts.add(replica.spec.attempt)
+    async def close(run: ScriptRun, member: ScriptMember) -> None:
+        attempts.add(member.spec.attempt)
         if writes_file:
             current_worker.get().locate("model.pt").touch()
-        if replica.is_main and not run.faults:
-            run.crash(replica.me.name, at=0.1)
-            await replica.ended()
+        if member.is_main and not run.faults:
+            run.crash(member.me.name, at=0.1)
+            await member.ended()
 
     monkeypatch.setattr(ScriptRun, "before_closing", close)
     events_of("ab", steps=4, uses_main=False)
@@ -68,19 +68,19 @@ def test_script_without_files_is_done_although_its_main_worker_never_exits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     runs = []
-    end = ScriptReplica.end
+    end = ScriptMember.end
 
-    async def remember(run: ScriptRun, replica: ScriptReplica) -> None:
+    async def remember(run: ScriptRun, member: ScriptMember) -> None:
         runs.append(run)
 
-    async def die_or_end(replica: ScriptReplica, *, needs_main: bool) -> None:
-        if replica.is_main and not runs[0].faults:
-            runs[0].crash(replica.me.name, at=0.1)
-            await replica.ended()
-        await end(replica, needs_main=needs_main)
+    async def die_or_end(member: ScriptMember, *, needs_main: bool) -> None:
+        if member.is_main and not runs[0].faults:
+            runs[0].crash(member.me.name, at=0.1)
+            await member.ended()
+        await end(member, needs_main=needs_main)
 
     monkeypatch.setattr(ScriptRun, "before_closing", remember)
-    monkeypatch.setattr(ScriptReplica, "end", die_or_end)
+    monkeypatch.setattr(ScriptMember, "end", die_or_end)
     events_of("ab", steps=4, uses_main=False)
     assert runs[0].faults
     assert [(one.status, one.restarts) for one in runs[0].results] == [("done", 0)]
@@ -106,7 +106,7 @@ def test_deposed_main_worker_is_fenced(request_: type, at_end: bool) -> None:
     assert events["fenced requests"]
 
 
-def test_survivors_and_joiners_have_the_files_of_each_barrier() -> None:
+def test_remaining_members_and_newcomers_have_the_files_of_each_barrier() -> None:
     events = events_of("abc", has_barriers=True, kills_main_in=2, replaced_after=0.1, steps=12)
     assert events["barriers"] > 12
     assert events["joins"]
@@ -117,8 +117,8 @@ def test_a_long_transfer_at_a_barrier_evicts_nobody(monkeypatch: pytest.MonkeyPa
     delays = [60.0]  # a worker that hangs is evicted after ten times the recovery timeout
 
     async def fetch_slowly(copy: Any, client: Any, at_barrier: bool) -> None:
-        replica = current_worker.get().replica
-        if delays and at_barrier and replica is not None and not replica.is_main:
+        member = current_worker.get().member
+        if delays and at_barrier and member is not None and not member.is_main:
             await asyncio.sleep(delays.pop())
         await fetch(copy, client, at_barrier)
 

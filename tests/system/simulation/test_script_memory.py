@@ -11,7 +11,7 @@ import pytest
 
 from nodes.frameworks.memory import Shortage
 from nodes.frameworks.messages import SizeLimit
-from paramserver.training.replica.replica import ScriptReplica
+from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.scripts import scenario
 from tests.harness.simulation.scripts.run import ScriptRun
 from tests.harness.simulation.scripts.worker import current_worker
@@ -31,12 +31,12 @@ class SmallDevices:
         self.failures = Counter[str]()
         self.announced = set[int | None]()
 
-    async def __call__(self, run: ScriptRun, replica: ScriptReplica, step: int) -> None:
-        name = replica.me.name
+    async def __call__(self, run: ScriptRun, member: ScriptMember, step: int) -> None:
+        name = member.me.name
         memory = current_worker.get().peer.memory
         size = memory.max_examples(name, "", step) or 1 << HALVINGS
-        self.announced.add(replica.out_of_memory_at)
-        is_small = name in self.failures or (replica.is_main and len(self.failures) < self._count)
+        self.announced.add(member.out_of_memory_at)
+        is_small = name in self.failures or (member.is_main and len(self.failures) < self._count)
         if is_small and step >= self._since and size > 1:
             self.failures[name] += 1
             limit = SizeLimit(name, "", size // 2, step) if self._may_shrink else None

@@ -17,7 +17,7 @@ from nodes.frameworks.messages import ScriptEnd
 from paramserver.errors import NotReady
 from paramserver.rpc import ConnectionPool
 from paramserver.scheduler.messages import PlanState, Speed
-from paramserver.training.replica.replica import ScriptReplica
+from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.runner import simulate_scenario
 from tests.harness.simulation.scripts.launcher import LaunchedWorker
 from tests.harness.simulation.scripts.run import ScriptRun
@@ -62,12 +62,12 @@ def train(on_step: Callable[[ScriptRun, int], None] = lambda *_: None, **changes
     history = History()
     scenario = ScriptScenario((SHARD, WORKER, WORKER), LAST + 1, 0.1, min_workers=2, limits=())
 
-    async def before_collective(run: ScriptRun, replica: ScriptReplica, state: State) -> str:
+    async def before_collective(run: ScriptRun, member: ScriptMember, state: State) -> str:
         scheduler = run.scheduler_state
-        if replica.is_main and scheduler is not None:
+        if member.is_main and scheduler is not None:
             history.run = run
-            history.main[state.step] = replica.me.name
-            history.members[state.step] = len(replica.members)
+            history.main[state.step] = member.me.name
+            history.members[state.step] = len(member.members)
             history.times[state.step] = run.loop.time()
             history.is_switching[state.step] = scheduler.is_switching
             history.required = scheduler.required_workers
@@ -113,7 +113,7 @@ def test_main_role_moves_before_its_worker_leaves(script: dict[str, Any]) -> Non
     assert history.run.events["set-ups"] == (2 if script else 0)
 
 
-def test_role_returns_if_the_successor_is_not_admitted() -> None:
+def test_role_returns_if_the_new_main_worker_is_not_admitted() -> None:
     history = train(spares=((0, (MAIN,)),), in_place=False, main_setup=True, spoiled=MID_EPOCH)
     assert history.run.events["rejected newcomers"] == 1
     assert history.required == {history.main[0]} == {history.main[LAST]}
@@ -123,8 +123,8 @@ def test_role_returns_if_the_successor_is_not_admitted() -> None:
 @pytest.mark.parametrize("spare", [MAIN, OTHERS])
 def test_worker_with_edited_code_does_not_restart(spare: str) -> None:
     def describe_edit(_: object) -> str | None:
-        replica = current_worker.get().replica
-        return None if replica is None or replica.is_main else "train.py has changed"
+        member = current_worker.get().member
+        return None if member is None or member.is_main else "train.py has changed"
 
     code = "tests.harness.simulation.scripts.worker._UneditedCode"
     with mock.patch(f"{code}.describe_edit", describe_edit):
@@ -138,7 +138,7 @@ def test_role_does_not_move_to_a_worker_whose_files_would_be_stranded() -> None:
     def start_by_hand(run: ScriptRun, _: int) -> None:
         for peer in run.peers:
             if isinstance(peer, LaunchedWorker) and peer.current is not None:
-                peer.current.peer.standing.delivers_files = False
+                peer.current.peer.join_status.delivers_files = False
 
     history = train(start_by_hand, spares=((4, (MAIN,)),))
     assert history.required == {history.main[0]} == {history.main[LAST]}
@@ -155,8 +155,8 @@ def test_spare_soon_continues_from_the_checkpoint(claims_main: bool) -> None:
 
 
 def test_worker_without_a_share_reports_its_own_time() -> None:
-    async def validate(_: ScriptRun, replica: ScriptReplica) -> None:
-        await asyncio.sleep(0 if replica.is_main else 1)
+    async def validate(_: ScriptRun, member: ScriptMember) -> None:
+        await asyncio.sleep(0 if member.is_main else 1)
 
     with mock.patch.object(ScriptRun, "before_closing", validate):
         speeds = train(microbatches=1).speeds

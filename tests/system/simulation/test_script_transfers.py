@@ -10,8 +10,8 @@ import pytest
 
 from nodes.frameworks.state_files import StateFile
 from nodes.frameworks.worker.states import WorkerStore
-from paramserver.scheduler.dispatch.replicas import PATIENCE
-from paramserver.training import SavedState, ScriptReplica
+from paramserver.scheduler.dispatch.worker_group import PATIENCE
+from paramserver.training import SavedState, ScriptMember
 from tests.harness.simulation.runner import simulate_scenario
 from tests.harness.simulation.scripts.run import ScriptRun
 from tests.harness.simulation.scripts.scenario import SHARD, WORKER, ScriptScenario
@@ -41,9 +41,9 @@ class Observer:
         self.step = 0
 
     def train(self, in_last_step: Callable[[], None] = lambda: None) -> None:
-        async def before_collective(run: ScriptRun, replica: ScriptReplica, state: State) -> str:
+        async def before_collective(run: ScriptRun, member: ScriptMember, state: State) -> str:
             self.run = run
-            self.members = len(replica.members)
+            self.members = len(member.members)
             self.step = state.step
             if state.step == STEPS - 1:
                 in_last_step()
@@ -80,7 +80,7 @@ def test_a_join_does_not_wait_for_a_checkpoint(monkeypatch: pytest.MonkeyPatch) 
     assert steps[0] == STEPS - 1, "the run has trained on during the first upload"
 
 
-def test_a_slow_joiner_stays_and_all_copies_are_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_newcomer_stays_and_all_copies_are_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
     observer = Observer()
     write = StateFile.write
     respond = StateFile.respond

@@ -1,4 +1,4 @@
-"""The replicas of a script agree on every total, and the scheduler evicts only those in the way."""
+"""The members of a script agree on every total, and the scheduler evicts only those in the way."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from paramserver.errors import RunEnded
 from paramserver.rpc import Response
 from paramserver.scheduler.messages import Directive, SetWorkerEnabled
 from paramserver.scheduler.serving.service import SchedulerService
-from paramserver.training.replica.replica import ScriptReplica
+from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.faults import TERMINATE, Fault, inject
 from tests.harness.simulation.runner import simulate, simulate_scenario
 from tests.harness.simulation.scripts.run import ScriptRun
@@ -28,7 +28,7 @@ from tests.harness.simulation.scripts.scenario import (
 )
 from tests.harness.simulation.scripts.script import State
 
-Disturbance = Callable[[ScriptRun, ScriptReplica, int], Awaitable[str | None]]
+Disturbance = Callable[[ScriptRun, ScriptMember, int], Awaitable[str | None]]
 
 
 @pytest.mark.parametrize(
@@ -58,9 +58,9 @@ def train(disturb: Disturbance, workers: int = 2, steps: int = 4, **changes: Any
         members, steps, 0.01, min_workers=workers, recovery_timeout=3.0, limits=()
     )
 
-    async def before_collective(run: ScriptRun, replica: ScriptReplica, state: State) -> str:
+    async def before_collective(run: ScriptRun, member: ScriptMember, state: State) -> str:
         runs.append(run)
-        return await disturb(run, replica, state.step) or f"step {state.step}"
+        return await disturb(run, member, state.step) or f"step {state.step}"
 
     with mock.patch.object(ScriptRun, "before_collective", before_collective):
         assert simulate_scenario(replace(scenario, **changes), 0).failure is None
@@ -77,15 +77,15 @@ def messages(run: ScriptRun) -> str:
 
 
 ONLY_LARGE = (
-    ("paramserver.training.replica.layout.CHUNK_OVERHEAD", 1),
-    ("paramserver.training.replica.totals.WINDOW_SIZE", 15),
+    ("paramserver.training.member.layout.CHUNK_OVERHEAD", 1),
+    ("paramserver.training.member.totals.WINDOW_SIZE", 15),
 )
 
 
 @pytest.mark.parametrize("limits", [(), ONLY_LARGE], ids=["small", "large"])
 def test_worker_that_takes_another_path_is_told_both_places(limits: object) -> None:
-    async def diverge(run: ScriptRun, replica: ScriptReplica, step: int) -> str | None:
-        if step != 2 or replica.is_main or run.expelled:
+    async def diverge(run: ScriptRun, member: ScriptMember, step: int) -> str | None:
+        if step != 2 or member.is_main or run.expelled:
             return None
         run.expelled.add(run.loop.running().name)
         return "a detour"
@@ -101,8 +101,8 @@ def test_worker_that_takes_another_path_is_told_both_places(limits: object) -> N
 def test_worker_that_keeps_others_waiting_is_named_and_only_later_evicted(
     seconds: float, is_evicted: bool
 ) -> None:
-    async def sleep(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
-        if step == 2 and not replica.is_main and not run.expelled:
+    async def sleep(run: ScriptRun, member: ScriptMember, step: int) -> None:
+        if step == 2 and not member.is_main and not run.expelled:
             run.expelled.add(run.loop.running().name)
             await asyncio.sleep(seconds)
 
@@ -113,9 +113,10 @@ def test_worker_that_keeps_others_waiting_is_named_and_only_later_evicted(
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_silent_worker_is_evicted_only_if_another_waits(workers: int) -> None:
-    async def hold_the_gil(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+    async def hold_the_gil(run: ScriptRun, member: ScriptMember, step: int) -> None:
         if step == 2 and not run.expelled:
-            loop, process = run.loop, run.loop.running()
+            loop = run.loop
+            process = run.loop.running()
             run.expelled.add(process.name)
             loop.call_later(6.0, loop.thaw, process, context=loop.default_process.context.copy())
             loop.freeze(process)
@@ -138,32 +139,32 @@ def test_shares_follow_lasting_differences_of_speed(
 ) -> None:
     last: dict[str, int] = {}
 
-    async def watch(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
-        own = last[run.loop.running().name] = len(replica.share(replica.microbatches))
-        if replica.merged:  # a worker then sends one sum
-            assert [replica.merged[i] for i in replica.share(len(replica.merged))] in ([own], [])
+    async def watch(run: ScriptRun, member: ScriptMember, step: int) -> None:
+        own = last[run.loop.running().name] = len(member.share(member.microbatches))
+        if member.merged:  # a worker then sends one sum
+            assert [member.merged[i] for i in member.share(len(member.merged))] in ([own], [])
 
     train(watch, steps=12, work=1.0, speeds=speeds, hosts=tuple(hosts), microbatches=None)
     assert [last["peer-2"], last["peer-1"]] == shares
 
 
-def test_survivors_of_a_loss_compute_one_part_each() -> None:
+def test_remaining_members_of_a_loss_compute_one_part_each() -> None:
     parts: dict[int, list[int]] = {}
 
-    async def crash(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
-        parts[len(replica.members)] = [*replica.merged]
-        if step == 2 and replica.is_main and not run.faults:
-            run.crash(replica.members[-1].name)
+    async def crash(run: ScriptRun, member: ScriptMember, step: int) -> None:
+        parts[len(member.members)] = [*member.merged]
+        if step == 2 and member.is_main and not run.faults:
+            run.crash(member.members[-1].name)
 
     train(crash, workers=4, steps=8, hosts=tuple("abcde"), microbatches=None)
     assert parts[3] == [1, 1, 1]
 
 
-def test_disabled_worker_stays_a_replica_without_microbatches() -> None:
+def test_disabled_worker_stays_a_member_without_microbatches() -> None:
     last: dict[str, int] = {}
 
-    async def disable(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
-        last[name := run.loop.running().name] = len(replica.share(2))
+    async def disable(run: ScriptRun, member: ScriptMember, step: int) -> None:
+        last[name := run.loop.running().name] = len(member.share(2))
         peer = run.cluster.member(name).peer
         if step == 0 and peer is not None:
             request = SetWorkerEnabled("run", "peer-1", False)
@@ -178,14 +179,14 @@ def test_run_ends_although_its_shard_is_lost_as_the_workers_exit(status: str) ->
     respond = SchedulerService._once_committed
     attempts = []
 
-    async def kill_shard_on_exit(run: ScriptRun, replica: ScriptReplica) -> None:
-        end = await replica.ended()
+    async def kill_shard_on_exit(run: ScriptRun, member: ScriptMember) -> None:
+        end = await member.ended()
         if isinstance(end, RunEnded) and end.detail["status"] == status and not run.faults:
             attempts.append(run.state and run.state["status"])
             run.crash("peer-0")
 
-    async def watch(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
-        run.loop.create_task(kill_shard_on_exit(run, replica))  # its process's exit cancels it
+    async def watch(run: ScriptRun, member: ScriptMember, step: int) -> None:
+        run.loop.create_task(kill_shard_on_exit(run, member))  # its process's exit cancels it
 
     async def tell_driver_last(service: SchedulerService, message: object) -> Response:
         if isinstance(message, Directive) and message.finished:
@@ -204,10 +205,11 @@ def test_worker_that_dies_together_with_the_leader_is_evicted_soon(
 ) -> None:
     times: list[float] = []
 
-    async def kill(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
-        loop, peer = run.loop, run.cluster.host.peer
+    async def kill(run: ScriptRun, member: ScriptMember, step: int) -> None:
+        loop = run.loop
+        peer = run.cluster.host.peer
         times.append(loop.time())
-        if step == 3 and not replica.is_main and not run.faults and peer is not None:
+        if step == 3 and not member.is_main and not run.faults and peer is not None:
             leader = peer.coordinator.leader()
             assert leader is not None
             run.crash(leader.name, seconds=60.0)
@@ -235,8 +237,8 @@ def lose_main(disturb: Disturbance = undisturbed, workers: int = 2, **changes: A
 
 
 def test_long_validation_in_main_is_reported_but_not_cut_short() -> None:
-    async def validate(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
-        if step == 2 and replica.is_main and not run.events["validations"]:
+    async def validate(run: ScriptRun, member: ScriptMember, step: int) -> None:
+        if step == 2 and member.is_main and not run.events["validations"]:
             run.events["validations"] += 1
             await asyncio.sleep(35)
 
@@ -246,10 +248,10 @@ def test_long_validation_in_main_is_reported_but_not_cut_short() -> None:
 def test_code_that_was_slow_in_one_worker_may_be_as_slow_in_another() -> None:
     slept = set()
 
-    async def sleep(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
-        if step == (1 if replica.is_main else 2) and step not in slept:
+    async def sleep(run: ScriptRun, member: ScriptMember, step: int) -> None:
+        if step == (1 if member.is_main else 2) and step not in slept:
             slept.add(step)
-            await asyncio.sleep(15 if replica.is_main else 35)
+            await asyncio.sleep(15 if member.is_main else 35)
 
     assert not kinds(train(sleep), "evicted")
 
@@ -269,12 +271,12 @@ def test_newcomer_that_fails_gets_one_more_try_at_an_epochs_start(
     [(2, 1.5, 1), (3, 100.0, 1), (2, 100.0, 2)],
     ids=["the replacement", "a survivor", "the sole survivor"],
 )
-def test_successor_has_the_set_up_and_closes_the_epoch(
+def test_new_main_worker_has_the_set_up_and_closes_the_epoch(
     workers: int, replaced_after: float, attempts: int
 ) -> None:
     steps = []
 
-    async def watch(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+    async def watch(run: ScriptRun, member: ScriptMember, step: int) -> None:
         steps.append(step)
 
     run = lose_main(watch, workers, work=0.05, replaced_after=replaced_after)
@@ -284,15 +286,17 @@ def test_successor_has_the_set_up_and_closes_the_epoch(
 
 
 @pytest.mark.parametrize("obstacle", [None, "train.py has changed"])
-def test_run_stops_with_a_checkpoint_if_no_successor_can_be_admitted(obstacle: str | None) -> None:
-    async def obstruct(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
-        replica._session.standing.find_restart_obstacle = lambda: obstacle
+def test_run_stops_with_a_checkpoint_if_no_new_main_worker_can_be_admitted(
+    obstacle: str | None,
+) -> None:
+    async def obstruct(run: ScriptRun, member: ScriptMember, step: int) -> None:
+        member._session.join_status.find_restart_obstacle = lambda: obstacle
 
     run = lose_main(obstruct, spoiled=MID_EPOCH, replaced_after=10.0 if obstacle else 0.1)
     stopped, resumed = run.results
     assert (obstacle or "only at the start of an epoch") in str(stopped.stopped_because)
     assert obstacle or "may lack the same state" in str(stopped.stopped_because)
-    steps = 2 if obstacle else 3  # the successor fails within a step
+    steps = 2 if obstacle else 3  # the new main worker fails within a step
     assert f"-step{steps}-" in str(stopped.checkpoint)
     assert stopped.main_gaps == resumed.main_gaps == [(1, steps - 1)]
 
@@ -303,18 +307,20 @@ def test_run_that_prefers_speed_names_the_steps_without_a_main_worker(
 ) -> None:
     run = lose_main(waits_for_main=False, spoiled=spoiled, work=0.05, replaced_after=1.0)
     (result,) = run.results
-    assert result.main_gaps[0][0] == 0  # no meeting has shown that step to be complete
+    assert result.main_gaps[0][0] == 0  # no barrier has shown that step to be complete
     assert result.main_gaps[-1][1] == last
 
 
 @pytest.mark.parametrize("workers", [3, 4])
-def test_survivor_soon_replaces_a_main_worker_that_is_lost_with_another_host(workers: int) -> None:
+def test_remaining_member_soon_replaces_a_main_worker_that_is_lost_with_another_host(
+    workers: int,
+) -> None:
     times: list[float] = []
 
-    async def kill(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+    async def kill(run: ScriptRun, member: ScriptMember, step: int) -> None:
         times.append(run.loop.time())
         if step == 2 and not run.faults:
-            for peer in replica.members[:2]:
+            for peer in member.members[:2]:
                 run.crash(peer.name, seconds=1000.0)
 
     run = train(kill, workers, main_setup=True, in_place=False, recovery_timeout=60.0)
@@ -324,9 +330,9 @@ def test_survivor_soon_replaces_a_main_worker_that_is_lost_with_another_host(wor
 
 @pytest.mark.parametrize("main_setup", [True, False])
 def test_main_worker_that_leaves_gracefully_leaves_no_gap(main_setup: bool) -> None:
-    async def terminate(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
-        if step == 1 and replica.is_main and not run.faults:
-            name = replica.me.name
+    async def terminate(run: ScriptRun, member: ScriptMember, step: int) -> None:
+        if step == 1 and member.is_main and not run.faults:
+            name = member.me.name
             run.disturb(inject(run.cluster, Fault(TERMINATE, 0.0, 100.0, name, name)))
 
     run = train(terminate, 3, 8, work=0.1, main_setup=main_setup, in_place=False)
@@ -336,21 +342,21 @@ def test_main_worker_that_leaves_gracefully_leaves_no_gap(main_setup: bool) -> N
 
 @pytest.mark.parametrize("foresees_end", [True, False])
 def test_last_epoch_is_closed_again_if_the_main_worker_is_lost(foresees_end: bool) -> None:
-    original = ScriptReplica.boundary
+    original = ScriptMember.boundary
 
-    async def boundary(replica: ScriptReplica, *, checkpoint: bool, place: Any) -> bool:
+    async def boundary(member: ScriptMember, *, checkpoint: bool, place: Any) -> bool:
         """A loop that ends with ``break``, or with its stream, asks for no checkpoint."""
-        return await original(replica, checkpoint=checkpoint and foresees_end, place=place)
+        return await original(member, checkpoint=checkpoint and foresees_end, place=place)
 
-    async def die(run: ScriptRun, replica: ScriptReplica) -> None:
-        if replica.is_main and not run.faults:
-            await replica.finish_upload()
+    async def die(run: ScriptRun, member: ScriptMember) -> None:
+        if member.is_main and not run.faults:
+            await member.finish_upload()
             run.crash(run.loop.running().name)
             await asyncio.sleep(1.0)
 
     with (
         mock.patch.object(ScriptRun, "before_closing", die),
-        mock.patch.object(ScriptReplica, "boundary", boundary),
+        mock.patch.object(ScriptMember, "boundary", boundary),
     ):
         assert train(undisturbed).closed == {4}
 
@@ -360,9 +366,9 @@ def test_rollback_starts_another_attempt() -> None:
 
 
 def test_a_resumed_run_still_names_lost_workers_and_why_it_is_inexact() -> None:
-    async def disturb(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+    async def disturb(run: ScriptRun, member: ScriptMember, step: int) -> None:
         if step == 2:
-            replica.report_inexact("it has drifted")
+            member.report_inexact("it has drifted")
         if step == 14:  # the resumed run turns nobody away itself
             run.scenario = replace(run.scenario, spoiled=())
 

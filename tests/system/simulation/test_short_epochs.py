@@ -37,7 +37,9 @@ def test_driver_receives_the_end_of_every_epoch(tmp_path: Path) -> None:
 def test_checkpoints_have_their_best_model_while_every_epoch_improves(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    losses, save, saved = iter(range(1000, 0, -1)), Checkpointer.save, list[tuple[object, object]]()
+    losses = iter(range(1000, 0, -1))
+    save = Checkpointer.save
+    saved = list[tuple[object, object]]()
 
     async def observed(*arguments: Any, **options: Any) -> Checkpoint:
         checkpoint = await save(*arguments, **options)
@@ -100,7 +102,9 @@ def test_lone_worker_validates_in_one_task_with_the_metrics_of_several_workers(
 ) -> None:
     # In order and in float64, only the first of these is lost to rounding.
     losses = np.array([1, 2**60, -(2**60), 2**24, 1, 2], np.float32)
-    check, evaluate, tasks = Arithmetic.evaluate, ComputeThread._evaluate, list[int]()
+    check = Arithmetic.evaluate
+    evaluate = ComputeThread._evaluate
+    tasks = list[int]()
 
     def of_range(task: Arithmetic, weights: Any, start: int, stop: int, split: Any) -> StepResult:
         check(task, weights, start, stop, split)

@@ -93,7 +93,8 @@ def test_last_worker_stays_until_its_early_reply_is_committed(tmp_path: Path) ->
 def test_last_replica_stops_the_run_although_its_scheduler_is_moving(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    dispatch, rejections = RequestRouter.dispatch, [NotReady("the scheduler is starting")] * 2
+    dispatch = RequestRouter.dispatch
+    rejections = [NotReady("the scheduler is starting")] * 2
 
     def reject_at_first(requests: RequestRouter, request: Request[object]) -> HandlerResult:
         if isinstance(request.message, StopRun) and rejections:

@@ -32,7 +32,8 @@ from tests.harness.simulation.training import RunOutcome, SimulatedRun
 T = TypeVar("T")
 
 SIZE = 64 * 128
-TIMEOUT, RECOVERY_TIMEOUT = 10.0, 60.0
+TIMEOUT = 10.0
+RECOVERY_TIMEOUT = 60.0
 CHECKPOINT_INTERVAL = 5.0
 """Seconds between two checkpoints."""
 
@@ -160,7 +161,8 @@ def test_worker_drains_in_time_despite_an_unreachable_shard(tmp_path: Path) -> N
         cluster.fabric.silent |= {(shard.name, worker.name), (worker.name, shard.name)}
         await asyncio.sleep(0.1 * TIMEOUT)  # by then a push is in flight
         assert worker.peer is not None
-        loop, context = asyncio.get_running_loop(), worker.process.context.copy()
+        loop = asyncio.get_running_loop()
+        context = worker.process.context.copy()
         started = loop.time()
         await loop.create_task(worker.peer.drain(), context=context)
         return loop.time() - started
@@ -188,7 +190,8 @@ def test_workers_recover_promptly_after_all_peers_were_frozen(
 
         while not all(examples()):
             await asyncio.sleep(0.1)
-        loop, members = cluster.fabric.loop, (cluster.host, *cluster.members)
+        loop = cluster.fabric.loop
+        members = (cluster.host, *cluster.members)
         for member in members:
             loop.freeze(member.process)
         await asyncio.sleep(seconds)
@@ -239,7 +242,8 @@ def test_run_waits_for_a_worker_that_prepares_longer_than_recovery_timeout(tmp_p
 
 SLOW = SIZE * 4 / (2 * TIMEOUT)
 """Bytes per second at which the weights take two timeouts, and Adam's full state six."""
-SHARD, WORKER = (True, False), (False, True)
+SHARD = (True, False)
+WORKER = (False, True)
 
 
 @pytest.mark.parametrize(

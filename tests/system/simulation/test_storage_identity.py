@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from paramserver.checkpoint.storage.directory import MARKER, View, marker
+from paramserver.checkpoint.storage.directory import MARKER, Subdirectory, marker
 from paramserver.errors import NotReady, StorageFailed
 from tests.harness.simulation.durability import DurableCluster, MemoryDirectory
 from tests.system.simulation.test_durability import create, play, problems, restart, save_pushes
@@ -15,7 +15,7 @@ from tests.system.simulation.test_durability import create, play, problems, rest
 def mount(world: DurableCluster, disk: MemoryDirectory, identity: str) -> None:
     """Make ``disk`` the storage of the shards that start from now on."""
     disk.files[MARKER] = marker(identity)
-    world.cluster.storage = View(disk, "", identity)
+    world.cluster.storage = Subdirectory(disk, "", identity)
 
 
 async def replace_shards(world: DurableCluster) -> None:
@@ -35,7 +35,8 @@ def test_a_dropped_mount_is_reported_while_idle_and_recovers() -> None:
         await restart(world)
         table = await create(world)
         await save_pushes(table, 1)
-        files, disk.files = disk.files, {}
+        files = disk.files
+        disk.files = {}
         await asyncio.sleep(15)
         assert f"shard {world.up[0].name} cannot use" in problems(world)["storage_unavailable"]
         with pytest.raises(StorageFailed, match="not mounted"):

@@ -29,14 +29,16 @@ from tests.harness.simulation.scenario import generate_scenario
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import ArithmeticTask, RunOutcome, SimulatedRun
 
-INTERVAL, KEPT = 0.2, 2
+INTERVAL = 0.2
+KEPT = 2
 
 
 class World:
     """Up to three shards with one replica per slice, two workers, and a run in their storage."""
 
     def __init__(self, loop: SimulatedLoop, consistency: str, output: Path) -> None:
-        self.loop, self.output = loop, output
+        self.loop = loop
+        self.output = output
         specs = (generate_scenario(seed).spec for seed in range(1000))
         specs = (one for one in specs if not one.table.rows)
         spec = next(
@@ -61,7 +63,8 @@ class World:
 
     async def start(self, shards: int) -> asyncio.Task[RunOutcome]:
         """Start a cluster, and a driver that resumes from the directory."""
-        host, members = self.cluster.host, self.cluster.members
+        host = self.cluster.host
+        members = self.cluster.members
         host.start()
         await asyncio.sleep(1)
         for member in (*members[:shards], *members[3:]):
@@ -212,7 +215,9 @@ def test_the_fallback_model_has_the_weights_that_were_checked(
     async def script(world: World) -> None:
         await world.start(2)
         await world.wait_for_checkpoints(2)
-        expected, driver, host = checked[-1], world.run._driver, world.cluster.host
+        expected = checked[-1]
+        driver = world.run._driver
+        host = world.cluster.host
         assert driver is not None
         saver = TableSaver(driver.plan, world.run.spec, await host.running(), tmp_path, None)
         saving = saver.save_fallback(Result("run", "simulation"))

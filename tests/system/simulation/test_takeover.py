@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.peer.daemon import service
+from paramserver.daemon import service
 from paramserver.training import StoredRun
 from paramserver.training.detached.host import MAX_FAILURES
 from tests.harness.simulation.daemons.scenario import Story, TakeoverScenario

@@ -36,7 +36,8 @@ async def test_page_follows_the_run_and_lingers(
         match = re.search(r"status page: (http://\S+)", running.stderr)
         assert match is not None
         await page.goto(match[1])
-        phase, rows = page.locator("#run-phase"), page.locator("#workers tbody tr")
+        phase = page.locator("#run-phase")
+        rows = page.locator("#workers tbody tr")
         await expect(phase).to_have_text(re.compile("training|validating"))
         await expect(rows).to_have_count(2)
         curves = page.locator("#chart-loss polyline")

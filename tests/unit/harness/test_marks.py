@@ -11,7 +11,9 @@ from tests.harness.faults.exactly_once.marks import PARTS, Marks
 @pytest.mark.parametrize("pushes", [4, 13, 20_000])
 def test_marks_tell_lost_pushes_from_those_that_counted_twice(pushes: int) -> None:
     marks = Marks(pushes)
-    once, twice, torn = 0, pushes // 2, pushes - 1
+    once = 0
+    twice = pushes // 2
+    torn = pushes - 1
     weights = np.zeros(marks.size, np.float32)
     for push in (once, twice, twice):
         weights -= marks.gradient(push)
@@ -19,5 +21,7 @@ def test_marks_tell_lost_pushes_from_those_that_counted_twice(pushes: int) -> No
     weights[:half] -= marks.gradient(torn)[:half]
 
     wanted = np.zeros((PARTS, pushes), int)
-    wanted[:, once], wanted[:, twice], wanted[: PARTS // 2, torn] = 1, 2, 1
+    wanted[:, once] = 1
+    wanted[:, twice] = 2
+    wanted[: PARTS // 2, torn] = 1
     assert (marks.counts(weights) == wanted).all()

@@ -16,7 +16,8 @@ def test_hypothesis_draws_the_same_examples_every_time() -> None:
     def draw(drawn: list[int], number: int) -> None:
         drawn.append(number)
 
-    first, second = list[int](), list[int]()
+    first = list[int]()
+    second = list[int]()
     draw(first)
     draw(second)
     assert first == second

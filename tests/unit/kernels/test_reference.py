@@ -39,8 +39,11 @@ def test_network_gradients_match_finite_differences(activation: str, loss_name: 
     random = np.random.default_rng(3)
     x, first, bias = (random.standard_normal(shape) for shape in ((7, 5), (5, 6), (6,)))
     second = random.standard_normal((6, 4))
-    labels, target = random.integers(0, 4, 7), random.standard_normal((7, 4))
-    hidden, output, grad_output = np.empty((7, 6)), np.empty((7, 4)), np.empty((7, 4))
+    labels = random.integers(0, 4, 7)
+    target = random.standard_normal((7, 4))
+    hidden = np.empty((7, 6))
+    output = np.empty((7, 4))
+    grad_output = np.empty((7, 4))
     rows = np.empty((2, 7))
 
     def loss(_: np.ndarray) -> float:
@@ -54,8 +57,11 @@ def test_network_gradients_match_finite_differences(activation: str, loss_name: 
 
     differences = [numeric(loss, parameter) for parameter in (x, first, bias, second)]
     loss(x)
-    grad_hidden, grad_x = np.empty((7, 6)), np.empty((7, 5))
-    grad_first, grad_bias, grad_second = np.empty((5, 6)), np.empty(6), np.empty((6, 4))
+    grad_hidden = np.empty((7, 6))
+    grad_x = np.empty((7, 5))
+    grad_first = np.empty((5, 6))
+    grad_bias = np.empty(6)
+    grad_second = np.empty((6, 4))
     reference.matmul(hidden, grad_output, grad_second, layout="tn")
     reference.matmul(
         grad_output, second, grad_hidden, Epilogue(derivative=(activation, hidden)), layout="nt"
@@ -70,7 +76,8 @@ def test_network_gradients_match_finite_differences(activation: str, loss_name: 
 
 def test_softmax_is_stable() -> None:
     logits = np.array([[1e4, 0.0], [-1e4, 0.0]], np.float32)
-    grad_output, rows = np.empty((2, 2), np.float32), np.empty((2, 2), np.float32)
+    grad_output = np.empty((2, 2), np.float32)
+    rows = np.empty((2, 2), np.float32)
     losses.softmax_cross_entropy_reference(logits, np.array([0, 1]), grad_output, rows, 2)
     assert grad_output.tolist() == [[0, 0], [0, 0]]
     assert rows.tolist() == [[0, 0], [1, 1]]

@@ -18,11 +18,9 @@ def info(
     return DeviceInfo(index, name, platform, kind, 4, 8 << 30, driver)
 
 
-CPU, GPU, OTHER = (
-    info(0, "Some CPU", "cpu"),
-    info(1, "Big GPU", "gpu"),
-    info(2, "Card", "accelerator"),
-)
+CPU = info(0, "Some CPU", "cpu")
+GPU = info(1, "Big GPU", "gpu")
+OTHER = info(2, "Card", "accelerator")
 GOOD = ProbeResult(True, width=8)
 BAD = ProbeResult(False, "error: unknown target CPU 'generic'")
 
@@ -94,7 +92,8 @@ def test_a_mac_with_a_broken_gpu_uses_numpy_unless_the_gpu_is_named(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(selection, "pocl_wheel_unavailable", lambda: True)
-    machine.devices, machine.probes[GPU] = [GPU], BAD
+    machine.devices = [GPU]
+    machine.probes[GPU] = BAD
     assert machine.select_device("auto").type == "numpy"
     (line,) = machine.messages
     assert BAD.reason in line
@@ -166,7 +165,8 @@ def test_cpu_devices_are_ranked_by_simd_width_then_version(machine: Machine) -> 
 
 def test_discrete_gpu_is_preferred_to_integrated(machine: Machine) -> None:
     integrated = replace(info(0, "UHD Graphics", "gpu"), dedicated_memory=False)
-    card, second = info(1, "GeForce", "gpu"), info(2, "GeForce", "gpu")
+    card = info(1, "GeForce", "gpu")
+    second = info(2, "GeForce", "gpu")
     machine.devices = [integrated, card, second]
     assert machine.select_device("auto") == machine.select_device("gpu") == card
     assert machine.select_device("uhd") == integrated
@@ -181,7 +181,8 @@ def test_select_gpus_returns_working_gpus_of_one_kind(
     first, other, second, broken = (
         info(index, name, "gpu") for index, name in enumerate(["A", "B", "A", "A"])
     )
-    machine.devices, machine.probes = [first, other, second, broken, CPU], {broken: BAD}
+    machine.devices = [first, other, second, broken, CPU]
+    machine.probes = {broken: BAD}
     assert selection.select_gpus("auto") == selection.select_gpus("a") == [first, second]
     assert selection.select_gpus("b") == [other]
     assert selection.select_gpus("2") == [second]
@@ -223,7 +224,8 @@ def test_auto_falls_back_to_numpy_only_without_pocl_wheel(
     assert machine.select_device("auto").type == "numpy"
     with pytest.raises(DeviceError):
         machine.select_device("cpu")
-    machine.devices, machine.probes = [CPU], {CPU: BAD}
+    machine.devices = [CPU]
+    machine.probes = {CPU: BAD}
     with pytest.raises(DeviceError, match="no OpenCL device works"):
         machine.select_device("auto")
 

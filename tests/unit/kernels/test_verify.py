@@ -29,7 +29,8 @@ def test_every_operation_has_a_check() -> None:
 
 
 def test_nan_is_an_error_unless_the_reference_has_it() -> None:
-    numbers, with_nan = np.array([1.0, 2.0]), np.array([1.0, np.nan])
+    numbers = np.array([1.0, 2.0])
+    with_nan = np.array([1.0, np.nan])
     assert verify.relative_error(with_nan, numbers) == math.inf
     assert verify.relative_error(with_nan, with_nan) == 0
     assert verify.relative_error(with_nan[1:], with_nan[1:], order=math.inf) == 0

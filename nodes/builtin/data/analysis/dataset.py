@@ -38,9 +38,11 @@ def analyze_dataset(dataset: Dataset) -> Analysis:
             dict(zip(dataset.schema.labels, np.ravel(counts).tolist(), strict=True))
         )
     else:
-        scale, target = dataset.schema.target, ColumnSummary("target", "number", "label")
+        scale = dataset.schema.target
+        target = ColumnSummary("target", "number", "label")
         target.describe_numbers(np.ravel(y if scale is None else scale.inverse(y)).astype(float))
         analysis.columns.append(target)
-    if (duplicates := size - len({row.tobytes() for row in x})) > MAX_DUPLICATES * size:
+    duplicates = size - len({row.tobytes() for row in x})
+    if duplicates > MAX_DUPLICATES * size:
         analysis.warnings.append(f"{duplicates:,} of {size:,} training rows repeat another's input")
     return analysis

@@ -14,7 +14,7 @@ from paramserver.base import Doubles
 
 MIN_ROWS = 30
 MIN_DEPENDENCE = 0.98
-"""The share of the label's variation that a single column must explain."""
+"""The share of the label's variation that a single column must explain to count as a leak."""
 MIN_FORMULA_R2 = 0.9999
 """The R² from which a formula counts as a leak.
 
@@ -91,11 +91,14 @@ def _dependence(values: Doubles, label: Doubles, *, ordered: bool, classes: bool
     """
     values = np.nan_to_num(values, nan=np.inf)
     order = np.argsort(values, kind="stable")
-    values, label = values[order], label[order]
-    pairs, boundaries = values[1:] == values[:-1], 0
+    values = values[order]
+    label = label[order]
+    pairs = values[1:] == values[:-1]
+    boundaries = 0
     counts = np.unique(label, return_counts=True)[1]
     if pairs.mean() < 0.9 and ordered:
-        pairs[:], boundaries = True, len(counts) - 1
+        pairs[:] = True
+        boundaries = len(counts) - 1
     elif pairs.mean() < 0.5:
         return 0.0
     steps = np.diff(label)[pairs]
@@ -120,7 +123,8 @@ def _find_formula(numbers: Mapping[str, Doubles], label: Doubles, *, product: bo
     columns = {name: v for name, v in columns.items() if len(np.unique(v[~np.isnan(v)])) > 1}
     if not columns:
         return None
-    names, x = list(columns), np.stack(list(columns.values()), axis=1)
+    names = list(columns)
+    x = np.stack(list(columns.values()), axis=1)
     x = x - np.nanmean(x, axis=0)
     scale = np.nanstd(x, axis=0)
     x /= scale
@@ -145,7 +149,8 @@ def _log(values: Doubles) -> Doubles:
 
 def _fit(x: Doubles, y: Doubles) -> tuple[Doubles, float]:
     """Return the least-squares weights [columns] of a fit with an intercept, and its R²."""
-    x, y = x - x.mean(axis=0), y - y.mean()
+    x = x - x.mean(axis=0)
+    y = y - y.mean()
     weights = np.linalg.lstsq(x, y, rcond=None)[0].astype(np.float64)
     total = float(y @ y)
     return weights, 1 - float(np.square(y - x @ weights).sum()) / total if total else 0.0

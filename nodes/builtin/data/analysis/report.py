@@ -65,7 +65,8 @@ class ColumnSummary:
         self.mean = float(values.mean())
         points = np.quantile(values, list(QUANTILES.values()), method="nearest")
         self.quantiles = dict(zip(QUANTILES, points.tolist(), strict=True))
-        offsets, span = values - values.min(), float(np.ptp(values))
+        offsets = values - values.min()
+        span = float(np.ptp(values))
         if span >= BINS or (offsets != np.floor(offsets)).any():  # else a bar for each integer
             offsets = np.minimum(offsets / span * BINS, BINS - 1)
         self.histogram = np.bincount(offsets.astype(np.int64)).tolist()

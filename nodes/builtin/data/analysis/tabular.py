@@ -28,7 +28,7 @@ from nodes.builtin.data.tabular.selection import choose_features, find_labels
 from nodes.builtin.data.tabular.split_leaks import find_split_leak
 from nodes.builtin.data.tabular.training import verbatim_columns
 from nodes.errors import DataError
-from nodes.run import Cache, Progress
+from nodes.run import Cache, ProgressMeter
 from paramserver.base import Doubles, pluralize
 
 SAMPLE_ROWS = 50_000
@@ -49,7 +49,10 @@ def analyze_tabular(config: DataConfig, *, choose_sparse: bool = False) -> Analy
         NotReady: The disk is full.
     """
     assert config.path is not None
-    with Cache.default().scratch() as scratch, Progress(f"reading {config.path}") as progress:
+    with (
+        Cache.default().scratch() as scratch,
+        ProgressMeter(f"reading {config.path}") as progress,
+    ):
         options = ReadOptions(config, scratch=scratch, progress=progress.update)
         source = open_split(config, config.path, options)
         label, *others = labels = find_labels(source, config.label)
@@ -99,7 +102,8 @@ def _describe_training(
     """
     pipeline: FittedPipeline | None = None
     try:
-        selected, paths = sample.select(features), ImagePaths(config.path)
+        selected = sample.select(features)
+        paths = ImagePaths(config.path)
         selected = paths.resolve(selected, paths.find_columns(selected, config.pipeline))
         pipeline = fit_pipeline(
             config.pipeline,
@@ -109,19 +113,22 @@ def _describe_training(
             formats=formats,
             sparse=sparse,
         )
-        analysis.shape, analysis.sparse = (pipeline.width,), pipeline.sparse
+        analysis.shape = (pipeline.width,)
+        analysis.sparse = pipeline.sparse
         analysis.warnings += pipeline.notes
     except DataError as error:
         analysis.warnings.append(f"training would fail: {error}")
     used = {source.name: source for source in pipeline.inputs} if pipeline else {}
-    inputs, columns = {}, {}
+    inputs = {}
+    columns = {}
     for name in sample.column_names:
         use = "feature"
         if name in used:
             is_id = used[name].kind == "id"  # summarized by its values, not by their hashes
             inputs[name] = used[name].model_copy(update={"kind": "category"} if is_id else {})
         elif name == analysis.label and config.task == "classification":
-            inputs[name], use = Input(name=name, kind="category"), "label"
+            inputs[name] = Input(name=name, kind="category")
+            use = "label"
         else:
             inferred = infer_column(name, sample[name], formats.get(name))
             use = (inferred.unusable if name in features else None) or "dropped"
@@ -208,7 +215,8 @@ def _set_classes(analysis: Analysis, counts: Counter[str]) -> None:
 
 
 def _column_warnings(column: ColumnSummary, rows: int) -> list[str]:
-    lines, name = [], f"column {column.name!r}"
+    lines = []
+    name = f"column {column.name!r}"
     if column.use in ("feature", "label") and column.invalid:
         lines.append(f"{name} is not a {column.type} in {pluralize(column.invalid, 'row')}")
     if column.use == "label" and column.missing:
@@ -220,7 +228,8 @@ def _column_warnings(column: ColumnSummary, rows: int) -> list[str]:
 
 def _find_leaks(analysis: Analysis, values: Mapping[str, Value], label: str) -> list[Leak]:
     """Return the feature columns from which the label can be computed directly (label leakage)."""
-    target, classes = _as_numbers(values.get(label)), analysis.task == "classification"
+    target = _as_numbers(values.get(label))
+    classes = analysis.task == "classification"
     if target is None:
         return []
     labeled = ~np.isnan(target)

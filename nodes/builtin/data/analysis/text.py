@@ -11,7 +11,8 @@ from rich.cells import cell_len, set_cell_size
 from nodes.builtin.data.analysis.report import Analysis, ColumnSummary
 from paramserver.base import escape_controls, join_first, pluralize
 
-BLOCKS, ASCII_BLOCKS = " ▁▂▃▄▅▆▇█", " .:-=+*%#"
+BLOCKS = " ▁▂▃▄▅▆▇█"
+ASCII_BLOCKS = " .:-=+*%#"
 WIDE = 110
 """The terminal width from which there is room for distinct counts and quartiles."""
 MAX_COLUMNS = 200
@@ -94,7 +95,8 @@ def _histogram(counts: Sequence[int], blocks: str) -> str:
 
 
 def _classes(classes: Mapping[str, int], width: int, blocks: str) -> list[str]:
-    total, largest = sum(classes.values()), max(classes.values())
+    total = sum(classes.values())
+    largest = max(classes.values())
     rows = [
         [
             _clip(name, width // 2 - 5),

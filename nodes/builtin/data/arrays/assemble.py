@@ -19,7 +19,7 @@ from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
-from nodes.run import Progress
+from nodes.run import ProgressMeter
 from paramserver.base import Floats
 
 
@@ -152,7 +152,9 @@ def assemble(
     raw = transform.mean is None and all(rows.x.dtype == np.uint8 for rows in given.values())
     schema = Schema(config.task, shape, outputs, class_names, transform, **details)
     with BlockWriter(name, config, schema) as writer:
-        with Progress(f"preparing {name}", sum(len(rows.y) for rows in given.values())) as progress:
+        with ProgressMeter(
+            f"preparing {name}", sum(len(rows.y) for rows in given.values())
+        ) as progress:
             for split, rows in given.items():
                 for start, x in chunks(rows.x):
                     span = slice(start, start + len(x))

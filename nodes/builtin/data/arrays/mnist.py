@@ -51,7 +51,8 @@ def load_mnist(config: DataConfig, base: Pretrained | None = None) -> Dataset:
     splits: list[Examples] = []
     shape: tuple[int, ...] = ()
     for images, labels in zip(files[::2], files[1::2], strict=True):
-        x, y = read_idx(images, 3), NamedArray(str(labels), read_idx(labels, 1))
+        x = read_idx(images, 3)
+        y = NamedArray(str(labels), read_idx(labels, 1))
         if not shape:
             shape = x.shape[1:]
         elif x.shape[1:] != shape:

@@ -22,8 +22,12 @@ from nodes.builtin.data.readers.numpy_files import array_names, array_shape, rea
 from nodes.errors import DataError
 from paramserver.base import Floats, echo, join_first
 
-TRAIN, TEST, VALIDATION = "", "_test", "_validation"
-"""The split ids: the suffixes of the canonical array names x, x_test and x_validation."""
+TRAIN = ""
+"""The id of the training split. A split's id is the suffix of its arrays' names, here x and y."""
+TEST = "_test"
+"""The id of the test split, whose arrays are x_test and y_test."""
+VALIDATION = "_validation"
+"""The id of the validation split, whose arrays are x_validation and y_validation."""
 
 SPLIT_NAMES = {"train": TRAIN, "test": TEST}
 """The split id for each name used in array and directory names."""
@@ -96,7 +100,8 @@ def load_npz(config: DataConfig, base: Pretrained | None = None) -> Dataset:
         rows[subset] = attach_weights(rows[subset], read_weights(path, splits))
     train = rows[TRAIN]
     for subset, other in rows.items():
-        location, (_, *shape) = arrays[subset][0].location, arrays[subset][0].values.shape
+        location = arrays[subset][0].location
+        _, *shape = arrays[subset][0].values.shape
         reshaped = len(shape) == x.values.ndim - 1 and tuple(shape) != x.values.shape[1:]
         resized = other.x.shape[1] != train.x.shape[1] or other.y.shape[1:] != train.y.shape[1:]
         if reshaped or resized:
@@ -131,7 +136,11 @@ def load_npz(config: DataConfig, base: Pretrained | None = None) -> Dataset:
 
 
 def _output_names(config: DataConfig, base: Pretrained | None) -> tuple[str, ...]:
-    """Return the names of the label columns: those of ``base`` if it has as many, or the file's."""
+    """Return the names of the label columns.
+
+    They come from the pretrained model ``base`` if it has the same task and as many named outputs.
+    Otherwise they come from the data file.
+    """
     assert config.path is not None
     shape = array_shape(config.path, _array_names(config.path, [TRAIN], "xy")[1])
     if base and (base.schema.task, (len(base.schema.output_names),)) == (config.task, shape[1:]):
@@ -225,12 +234,14 @@ def check_weights(location: str, values: npt.NDArray[Any], rows: int) -> Floats:
     """Return an array of sample weights as float32 [rows], or raise `DataError` if it is invalid."""
     if values.shape != (rows,) or values.dtype.kind not in "buif":
         raise DataError(f"{location} is {values.dtype} {list(values.shape)}, not {rows:,} numbers")
-    if (bad := invalid_weights(values.astype(np.float64))).any():
+    bad = invalid_weights(values.astype(np.float64))
+    if bad.any():
         raise DataError(
             f"{location}, row {bad.argmax()}: has {values[bad][0]!s}, but a sample weight is a finite "
             "number of at least 0"
         )
-    if not (weights := values.astype(np.float32)).any():
+    weights = values.astype(np.float32)
+    if not weights.any():
         raise DataError(f"{location}: all sample weights are zero")
     return weights
 
@@ -239,7 +250,8 @@ def attach_weights(rows: Examples, given: NamedArray | None) -> Examples:
     """Return the examples with the sample weights ``given``, but without those whose weight is 0."""
     if given is None:
         return rows
-    kept = np.flatnonzero(weights := check_weights(*given, len(rows.y)))
+    weights = check_weights(*given, len(rows.y))
+    kept = np.flatnonzero(weights)
     return Examples(RowView(rows.x, kept), rows.y[kept], weights[kept])
 
 
@@ -327,7 +339,8 @@ def attach_labels(
         )
     if task == "multilabel":
         matrix = flatten_rows(*y)
-        if (bad := (matrix != 0) & (matrix != 1)).any():
+        bad = (matrix != 0) & (matrix != 1)
+        if bad.any():
             raise DataError(
                 f"{y.location}, row {bad.any(axis=1).argmax()}: has {matrix[bad][0]!s}, but a "
                 "multi-label classification needs 0 or 1"
@@ -374,7 +387,8 @@ def _check_rows(location: str, array: npt.NDArray[Any]) -> None:
     if array.dtype.kind != "f":
         return
     for start, part in chunks(array):
-        if not (fits := fits_float32(part)).all():
+        fits = fits_float32(part)
+        if not fits.all():
             row, *column = np.argwhere(~fits)[0].tolist()
             in_column = ""
             if column:

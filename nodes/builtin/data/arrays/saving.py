@@ -57,7 +57,8 @@ def write_arrays(
         if data.schema.positions > 1:
             raise DataError("data: a text Dataset cannot be passed in memory: set data.path")
         arrays = _dataset_arrays(data)
-        keys["data.task"], keys["data.standardize"] = data.task, False
+        keys["data.task"] = data.task
+        keys["data.standardize"] = False
         keys["data.rescale_pixels"] = arrays["x"].dtype == np.uint8
         keys["data.standardize_target"] = False
         if data.task == "classification":
@@ -190,7 +191,8 @@ class _Spool:
     """Collects the parts of an array in a temporary file, until its length and dtype are known."""
 
     def __init__(self, name: str, file: IO[bytes]) -> None:
-        self._name, self._file = name, file
+        self._name = name
+        self._file = file
         self._shape: tuple[int, ...] = ()
         self._dtype: np.dtype[Any] = np.dtype(bool)
         self._parts = 0
@@ -198,7 +200,8 @@ class _Spool:
 
     def append(self, part: npt.NDArray[Any], where: str) -> None:
         if not self._parts:
-            self._shape, self._dtype = part.shape[1:], part.dtype
+            self._shape = part.shape[1:]
+            self._dtype = part.dtype
         if part.shape[1:] != self._shape:
             raise DataError(
                 f"data: {where}: a row of {self._name} has shape {list(part.shape[1:])}, but "
@@ -208,7 +211,8 @@ class _Spool:
             raise DataError(f"data: {where}: {self._name} mixes strings and numbers")
         self._dtype = np.promote_types(self._dtype, part.dtype)
         npy.write_array(self._file, part, allow_pickle=False)
-        self._parts, self.rows = self._parts + 1, self.rows + len(part)
+        self._parts = self._parts + 1
+        self.rows = self.rows + len(part)
 
     def copy_to(self, archive: zipfile.ZipFile) -> None:
         header = {

@@ -159,7 +159,8 @@ def _to_array(x: Any, schema: Schema) -> RawFeatures:
         raise DataError(f"cannot convert the features to an array: {error}") from None
     if raw.dtype.kind not in "buif":
         raise DataError(f"the features have dtype {raw.dtype}, expected numbers")
-    features, shape = schema.features, schema.shape
+    features = schema.features
+    shape = schema.shape
     raw = raw[:, None] if raw.ndim == features == 1 else match_channel_order(raw, shape)
     if raw.ndim > 1 and raw.shape[1:] in ((features,), shape):
         return raw.reshape(len(raw), features)

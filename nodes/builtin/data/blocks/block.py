@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from nodes.builtin.data.blocks.manifest import Manifest
+from nodes.builtin.data.blocks.manifest import DatasetManifest
 from nodes.builtin.data.encoded import Encoded, IdBatch, Rows, Sparse, take
 from nodes.builtin.data.pipeline.scaling import Transform
 from paramserver.base import Floats
@@ -86,7 +86,8 @@ class Block:
         tensors = {"dense": self.x.dense, "labels": self.y}
         if self.x.weights is not None:
             tensors["weights"] = self.x.weights
-        if (sparse := self.x.sparse) is not None:
+        sparse = self.x.sparse
+        if sparse is not None:
             tensors["indptr"] = sparse.indptr.astype(np.int64, copy=False)
             if sparse.width is None:
                 tensors["ids"], tensors["indices"] = _dictionary_encode(sparse.indices)
@@ -97,15 +98,18 @@ class Block:
         return tensors
 
     @staticmethod
-    def from_tensors(tensors: Tensors, manifest: Manifest) -> Block:
+    def from_tensors(tensors: Tensors, manifest: DatasetManifest) -> Block:
         """Return the examples in a block's file, without copying them."""
         if "text" in tensors:  # one window, and the characters that follow, for every offset
-            views, context = np.lib.stride_tricks.sliding_window_view, manifest.data_schema.features
+            views = np.lib.stride_tricks.sliding_window_view
+            context = manifest.data_schema.features
             text = tensors["text"]
             return Block(Encoded(views(text[:-1], context)), views(text[1:], context))
-        sparse, ids = None, tensors.get("ids")
+        sparse = None
+        ids = tensors.get("ids")
         if "indptr" in tensors:
-            indices, width = tensors["indices"], manifest.sparse_width if ids is None else len(ids)
+            indices = tensors["indices"]
+            width = manifest.sparse_width if ids is None else len(ids)
             values = tensors.get("values", np.broadcast_to(np.float32(1), indices.shape))
             sparse = Sparse(tensors["indptr"], indices, values, width)
         return Block(

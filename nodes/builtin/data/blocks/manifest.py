@@ -71,7 +71,7 @@ class TargetSummary(_Record):
     variance: tuple[float, ...] = ()
 
 
-class Manifest(_Record):
+class DatasetManifest(_Record):
     """Everything that a worker needs to train on a dataset, except for the blocks themselves.
 
     It has no names of files, so it does not depend on where the data came from.
@@ -114,14 +114,14 @@ class Manifest(_Record):
         return self.model_dump_json().encode()
 
     @staticmethod
-    def from_bytes(content: bytes) -> Manifest:
+    def from_bytes(content: bytes) -> DatasetManifest:
         """Parse the result of `to_bytes`.
 
         Raises:
             DataError: It is not a manifest of this version.
         """
         try:
-            return Manifest.model_validate_json(content)
+            return DatasetManifest.model_validate_json(content)
         except ValidationError as error:
             first = error.errors(include_url=False)[0]
             raise DataError(

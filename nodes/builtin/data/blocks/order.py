@@ -61,7 +61,9 @@ class EpochOrder:
     def __init__(
         self, seed: int, epoch: int, sizes: Sequence[int], samples: int | None = None
     ) -> None:
-        self._seed, self._epoch, self._samples = seed, epoch, samples
+        self._seed = seed
+        self._epoch = epoch
+        self._samples = samples
         self._first_rows = offsets(np.array(sizes))
         self._blocks = np.zeros(1, np.int64)
         if len(sizes) > 1:
@@ -107,13 +109,15 @@ class EpochOrder:
             window = bisect.bisect_right(self._starts, start) - 1
             if window != self._current[0]:
                 self._current = window, self._window_rows(window)
-            first, end = self._starts[window], min(stop, self._starts[window + 1])
+            first = self._starts[window]
+            end = min(stop, self._starts[window + 1])
             yield self._current[1][start - first : end - first]
             start = end
 
     def _window_rows(self, window: int) -> Indices:
         count = self._starts[window + 1] - self._starts[window]
-        index, first_rows = self._epoch + (window << 32), self._first_rows
+        index = self._epoch + (window << 32)
+        first_rows = self._first_rows
         if self._samples is not None:
             return sample_with_replacement(self._seed, index, count, int(first_rows[-1]))
         blocks = self._blocks[window * self._width : (window + 1) * self._width]

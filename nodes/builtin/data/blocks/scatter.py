@@ -20,7 +20,7 @@ from nodes.builtin.data.encoded import Encoded, Sparse, offsets
 from nodes.run import SCATTER_STREAM, shuffle
 
 PIECE_BYTES = 2 << 20
-"""The size of the pieces in which a run is written.
+"""The size of the pieces in which a shuffled chunk of rows (a `_Run`) is written.
 
 Allocating memory for a shuffled copy of the whole run would cost more than the copying itself.
 """
@@ -35,7 +35,7 @@ class RowBuffer:
         self._bytes = 0
 
     def add(self, rows: Block) -> Iterator[Block]:
-        """Add rows, and yield the parts that they complete."""
+        """Add rows to the buffer, and yield a block each time that the buffer is full."""
         while self._bytes + rows.nbytes >= self._size:
             count = _rows_to_reach(rows, self._size - self._bytes)
             self._parts.append(rows[:count])
@@ -51,7 +51,9 @@ class RowBuffer:
             yield self._take_all()
 
     def _take_all(self) -> Block:
-        parts, self._parts, self._bytes = self._parts, [], 0
+        parts = self._parts
+        self._parts = []
+        self._bytes = 0
         return Block.concatenate(parts)
 
 
@@ -123,7 +125,8 @@ class _Run:
         weights = rows.x.weights
         self._weights = [] if weights is None else [_Stack(path.with_suffix(".weights"), weights)]
         self._sparse: list[_Stack] = []
-        if (sparse := rows.x.sparse) is not None:
+        sparse = rows.x.sparse
+        if sparse is not None:
             self._width = sparse.width
             arrays = sparse.indptr, sparse.indices, sparse.values
             self._sparse = [_Stack(path.with_suffix(f".{n}"), a) for n, a in enumerate(arrays)]
@@ -133,7 +136,8 @@ class _Run:
             self._labels.push(piece.y)
             if piece.x.weights is not None:
                 self._weights[0].push(piece.x.weights)
-            if (sparse := piece.x.sparse) is not None:
+            sparse = piece.x.sparse
+            if sparse is not None:
                 arrays = np.diff(sparse.indptr), sparse.indices, sparse.values
                 for stack, array in zip(self._sparse, arrays, strict=True):
                     stack.push(array)
@@ -164,7 +168,9 @@ class _Stack:
     """An array in a file that shrinks as its last rows are taken."""
 
     def __init__(self, path: Path, like: npt.NDArray[Any]) -> None:
-        self._path, self._dtype, self._shape = path, like.dtype, like.shape[1:]
+        self._path = path
+        self._dtype = like.dtype
+        self._shape = like.shape[1:]
         self._size = 0
 
     def push(self, rows: npt.NDArray[Any]) -> None:

@@ -38,14 +38,16 @@ class Split:
     """
 
     def __init__(self, store: BlockStore, name: SplitName) -> None:
-        self._store, self._manifest = store, store.manifest
+        self._store = store
+        self._manifest = store.manifest
         self._schema = store.manifest.data_schema
         self._info = store.manifest.splits[name]
         self.blocks = self._info.blocks
         self.scale = 1.0 if self._manifest.dtype == "float32" else self._schema.transform.scale
         self._starts = [0, *itertools.accumulate(block.rows for block in self.blocks)]
         self._recent: tuple[int, Block | None] = 0, None
-        self.weighted, self._writes_weights = bool(self._info.weights), self._manifest.weighted
+        self.weighted = bool(self._info.weights)
+        self._writes_weights = self._manifest.weighted
         self._mean_weight = np.float64(sum(self._info.weights) / max(len(self), 1))
 
     def __len__(self) -> int:
@@ -103,12 +105,15 @@ class Split:
             unsigned = local.view(np.uint64)  # negative indices become huge
             if unsigned[unsigned.argmax()] < len(block):
                 return self._decode(block[local], x, y, w)
-        low, high = int(indices.min()), int(indices.max())
+        low = int(indices.min())
+        high = int(indices.max())
         if low < 0 or high >= len(self):
             raise IndexError(f"row {low if low < 0 else high} is not in a split of {len(self)}")
         number = bisect.bisect_right(self._starts, low) - 1
         if high < self._starts[number + 1]:
-            first, block = self._recent = self._starts[number], self._block(number)
+            first = self._starts[number]
+            block = self._block(number)
+            self._recent = (first, block)
             return self._decode(block[indices - first], x, y, w)
         numbers = np.searchsorted(self._starts, indices, side="right") - 1
         cuts = np.flatnonzero(np.diff(numbers)) + 1
@@ -125,7 +130,8 @@ class Split:
         ids = self._decode_all(parts, x, y, w) if self._schema.ids else None
         if ids is None:
             return self._decode(Block.concatenate(parts)[inverse], x, y, w)
-        x[...], y[...] = x[inverse], y[inverse]
+        x[...] = x[inverse]
+        y[...] = y[inverse]
         if w is not None:
             w[...] = w[inverse]
         return ids[inverse]
@@ -146,7 +152,8 @@ class Split:
 
     def labels(self) -> Labels:
         """Read all labels, or all targets as the model sees them, into memory."""
-        y, done = self._label_buffer(len(self)), 0
+        y = self._label_buffer(len(self))
+        done = 0
         for rows in self._range(0, len(self)):
             x = rows.features(self._schema.transform) if self._manifest.reconstruct else None
             self._decode_labels(rows, x, y[done : done + len(rows)])
@@ -166,7 +173,8 @@ class Split:
         """Yield the stored rows ``[start, stop)``, block by block."""
         while start < stop:
             number = bisect.bisect_right(self._starts, start) - 1
-            first, end = self._starts[number], min(stop, self._starts[number + 1])
+            first = self._starts[number]
+            end = min(stop, self._starts[number + 1])
             if start == first and (ahead := self.blocks[number + 1 : number + 1 + READ_AHEAD]):
                 self._store.prefetch(ahead)
             yield self._block(number)[start - first : end - first]
@@ -183,7 +191,8 @@ class Split:
     def _decode_all(
         self, parts: Iterable[Block], x: Floats, y: npt.NDArray[Any], w: Floats | None
     ) -> IdBatch | None:
-        done, batches = 0, []
+        done = 0
+        batches = []
         for rows in parts:
             span = slice(done, done + len(rows))
             done = span.stop

@@ -30,15 +30,18 @@ class Moments:
         mean = np.average(wide, 0, weights)
         variance = np.average(np.square(wide - mean), 0, weights)
         count = len(values) if weights is None else float(weights.sum(dtype=np.float64))
-        low, high = values.min(axis=0), values.max(axis=0)
+        low = values.min(axis=0)
+        high = values.max(axis=0)
         return Moments(count, mean, variance, low.astype(np.float64), high.astype(np.float64))
 
     def merge(self, other: Moments) -> Moments:
         """Return the moments of both sets of rows (Chan, Golub and LeVeque 1979)."""
         count = self.count + other.count
-        share, delta = other.count / count, other.mean - self.mean
+        share = other.count / count
+        delta = other.mean - self.mean
         variance = (1 - share) * (self.variance + share * delta**2) + share * other.variance
-        low, high = np.minimum(self.low, other.low), np.maximum(self.high, other.high)
+        low = np.minimum(self.low, other.low)
+        high = np.maximum(self.high, other.high)
         return Moments(count, self.mean + share * delta, variance, low, high)
 
     def scale(self) -> TargetScale:
@@ -53,8 +56,11 @@ class Moments:
 
     def summary(self, scale: TargetScale | None) -> TargetSummary:
         """Return each column's minimum, maximum and variance after standardizing it with ``scale``."""
-        low, high, variance = self.low.tolist(), self.high.tolist(), self.variance
+        low = self.low.tolist()
+        high = self.high.tolist()
+        variance = self.variance
         if scale is not None:
-            low, high = scale.apply(self.low).tolist(), scale.apply(self.high).tolist()
+            low = scale.apply(self.low).tolist()
+            high = scale.apply(self.high).tolist()
             variance = variance / np.square(scale.std)
         return TargetSummary(minimum=low, maximum=high, variance=variance.tolist())

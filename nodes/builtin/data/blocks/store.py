@@ -14,20 +14,20 @@ from pathlib import Path
 import xxhash
 
 from nodes.builtin.data.blocks.block import Block
-from nodes.builtin.data.blocks.manifest import HASH_PATTERN, BlockInfo, Manifest
+from nodes.builtin.data.blocks.manifest import HASH_PATTERN, BlockInfo, DatasetManifest
 from nodes.errors import DataError
 from nodes.run import Cache, Reservation
 from paramserver.base import content_hash
 from paramserver.checkpoint import view_tensors
+from paramserver.operating_system import read_ahead
 from paramserver_kernels.device.cache import write_atomic
-from paramserver_kernels.operating_system import read_ahead
 
 MANIFEST_FILE = "manifest.json"
 BLOCK_SUFFIX = ".safetensors"
 MAX_OPEN_BLOCKS = 64
 """The number of blocks that stay mapped. Each takes a file descriptor."""
 MIN_MAPPED_BYTES = 1 << 20
-"""Smaller blocks are read into memory."""
+"""The size of the smallest block that is memory-mapped. Smaller blocks are read into memory."""
 
 Fetch = Callable[[str], bytes]
 """Returns the block or manifest with a given content hash, or raises an error.
@@ -64,10 +64,12 @@ class BlockStore:
     def __init__(self, cache: Cache, digest: str, fetch: Fetch | None = None) -> None:
         if not re.fullmatch(HASH_PATTERN, digest):
             raise DataError(f"{digest!r:.80} is not the hash of a dataset's manifest")
-        self.digest, self.fetch = digest, fetch
-        self._cache, self._room = cache, Reservation(cache)
+        self.digest = digest
+        self.fetch = fetch
+        self._cache = cache
+        self._room = Reservation(cache)
         self._entry = cache.hold(digest)
-        self.manifest = Manifest.from_bytes(self._read_manifest())
+        self.manifest = DatasetManifest.from_bytes(self._read_manifest())
         self._infos = {info.hash: info for info in self.manifest.blocks}
         self._loading = {name: threading.Lock() for name in self._infos}
         self._verified: dict[str, tuple[int, int]] = {}

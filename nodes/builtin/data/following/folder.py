@@ -18,13 +18,17 @@ from blake3 import blake3
 
 from nodes.builtin.data.following.config import FollowConfig
 from nodes.builtin.data.paths import is_hidden, natural_order
-from paramserver.base import open_file
+from nodes.builtin.data.remote.mirror import find_remote_tables
+from paramserver.base import LOG_FOLDERS, find_tables, open_file
 from paramserver.checkpoint import STREAM_BYTES, Bucket, ObjectUrl
 from paramserver.errors import StorageFailed
-from paramserver_kernels.operating_system import files_being_written
+from paramserver.operating_system import files_being_written
 
-MAX_LISTING_SHARE, MAX_LISTING_PAUSE = 0.2, 60.0
-"""Listing a large folder takes at most this share of the time, unless it must pause more seconds."""
+MAX_LISTING_SHARE = 0.2
+"""The largest share of the time to spend on listing a folder. Slow listings are made less often."""
+MAX_LISTING_PAUSE = 60.0
+"""The longest interval between two listings, in seconds, that `MAX_LISTING_SHARE` may cause."""
+_LOG_NAMES = frozenset(LOG_FOLDERS.values())
 _UNFINISHED = re.compile(
     r"^\.|^\+tmp$|\.(tmp|temp|part|partial|filepart|crdownload|inprogress|_COPYING_)$|_\$folder\$$"
 )
@@ -59,23 +63,37 @@ class Folder:
 
     def __init__(self, location: Path) -> None:
         self.location = location
-        self._bucket, self._prefix = None, ""
+        self._seen: set[str] = set()  # the paths or keys of the last listing that may show a table
+        self._bucket = None
+        self._prefix = ""
         if isinstance(location, ObjectUrl):
-            self._bucket, self._prefix = Bucket(location.bucket), f"{location.key}/".lstrip("/")
+            self._bucket = Bucket(location.bucket)
+            self._prefix = f"{location.key}/".lstrip("/")
 
     def list(self) -> dict[str, FileStamp]:
         """Return the files at any depth, except those whose names mark them as hidden or unfinished."""
+        self._seen = set()
         if self._bucket is None:
             with _reading(self.location):
-                return dict(_walk(str(self.location), ""))
-        files, folders = {}, {""}
+                return dict(_walk(str(self.location), "", self._seen))
+        files = {}
+        folders = {""}
         for item in self._bucket.list(self._prefix):
+            self._seen.add(item.key)
             name = item.key[len(self._prefix) :]
             folders.update(map(str, PurePosixPath(name).parents))
             if not any(map(_is_ignored, name.split("/"))):
                 files[name] = FileStamp(item.size, item.etag or item.modified)
         # Some tools create an empty object for each folder.
         return {name: stamp for name, stamp in files.items() if stamp.size or name not in folders}
+
+    def find_table(self) -> tuple[Path, str] | None:
+        """Return the root and the kind of a table around this folder, or else in its last listing."""
+        if self._bucket is not None:
+            tables = find_remote_tables(self._bucket, ObjectUrl(self.location), self._seen)
+        else:
+            tables = find_tables(path.resolve() for path in (self.location, *map(Path, self._seen)))
+        return next(tables, None)
 
     def stamp(self, name: str) -> FileStamp | None:
         """Return a file's current stamp, or None if there is no such file."""
@@ -117,15 +135,20 @@ def _stamp(status: os.stat_result) -> FileStamp:
     return FileStamp(status.st_size, str(status.st_mtime_ns))
 
 
-def _walk(directory: str, prefix: str) -> Iterator[tuple[str, FileStamp]]:
-    """Yield the files below a directory. A link to a folder, such as "latest", would repeat files."""
+def _walk(directory: str, prefix: str, logs: set[str]) -> Iterator[tuple[str, FileStamp]]:
+    """Yield the files below a directory, and add the paths that may be a table's log to ``logs``.
+
+    A link to a folder, such as "latest", is left out, because it would repeat files.
+    """
     with os.scandir(directory) as entries:
         for entry in entries:
+            if entry.name in _LOG_NAMES:
+                logs.add(entry.path)
             if _is_ignored(entry.name) or entry.name == "lost+found":
                 continue
             with contextlib.suppress(FileNotFoundError):  # it was deleted during the listing
                 if entry.is_dir(follow_symlinks=False):
-                    yield from _walk(entry.path, f"{prefix}{entry.name}/")
+                    yield from _walk(entry.path, f"{prefix}{entry.name}/", logs)
                 elif entry.is_file():
                     yield prefix + entry.name, _stamp(entry.stat())
 
@@ -149,7 +172,9 @@ class Watcher:
     def __init__(
         self, folder: Folder, config: FollowConfig, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self.folder, self.config, self._clock = folder, config, clock
+        self.folder = folder
+        self.config = config
+        self._clock = clock
         self.files: dict[str, FileStamp] = {}
         self._unsettled: dict[str, float] = {}  # since when each file has had its stamp
         self._queue: dict[str, FileStamp] = {}
@@ -180,12 +205,14 @@ class Watcher:
         if new := files.keys() - self.files.keys():
             # A listing is not atomic: it may find day-2 and miss day-1, which was added just before. A
             # second listing has all files that were added before those of the first.
-            last, files = max(map(natural_order, new)), self.folder.list()
+            last = max(map(natural_order, new))
+            files = self.folder.list()
             for name in files.keys() - self.files.keys() - new:
                 if natural_order(name) > last:
                     del files[name]
         changed = {name for name, _ in files.items() ^ self.files.items()}
-        now, self.files = self._clock(), files
+        now = self._clock()
+        self.files = files
         for name in sorted(changed, key=natural_order):
             self._queue.pop(name, None)
             self._unsettled.pop(name, None)
@@ -193,7 +220,8 @@ class Watcher:
                 self._unsettled[name] = now
 
     def _settle(self) -> None:
-        names, root = list(self._unsettled), self.folder.location
+        names = list(self._unsettled)
+        root = self.folder.location
         if not isinstance(root, ObjectUrl):  # an object appears only when it is complete
             latest = self._clock() - self.config.settle
             names = [name for name in names if self._unsettled[name] <= latest]

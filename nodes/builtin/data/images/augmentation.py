@@ -23,7 +23,8 @@ def with_augmentation(dataset: Dataset, config: AugmentConfig) -> Dataset:
     """
     if config == AugmentConfig():
         return dataset
-    schema, spans = dataset.schema, dataset.schema.image_spans
+    schema = dataset.schema
+    spans = dataset.schema.image_spans
     if not spans:
         raise DataError(
             f"{dataset.name}: data.augment requires images, but examples have shape "
@@ -79,7 +80,8 @@ def _resample(images: Floats, axis: int, centers: Doubles, *, interpolate: bool)
     A matrix product would be faster, but its rounding depends on the machine.
     """
     lines = np.moveaxis(images, axis, 1)
-    rows, before = np.arange(len(images))[:, None], centers.astype(np.intp)
+    rows = np.arange(len(images))[:, None]
+    before = centers.astype(np.intp)
     values = lines[rows, before]
     if interpolate:
         after = lines[rows, np.minimum(before + 1, centers.shape[1] - 1)]

@@ -138,7 +138,8 @@ def flatten_alpha(pixels: Pixels, background: int) -> Pixels:
     """Composite an image onto a gray level; an image without alpha is returned as it is."""
     if pixels.shape[2] in (1, 3):
         return pixels
-    colors, alpha = pixels[:, :, :-1], pixels[:, :, -1:]
+    colors = pixels[:, :, :-1]
+    alpha = pixels[:, :, -1:]
     if pixels.dtype != np.uint8:
         return np.asarray(background + (colors - background) * (alpha / 255))
     wide = alpha.astype(np.uint16)
@@ -162,5 +163,6 @@ def resize(pixels: Pixels, height: int, width: int) -> Pixels:
     library = pillow()
     is_rgb = pixels.dtype == np.uint8 and pixels.shape[2] == 3
     planes = [pixels] if is_rgb else np.moveaxis(pixels, 2, 0)
-    size, method = (width, height), library.Resampling.BILINEAR
+    size = (width, height)
+    method = library.Resampling.BILINEAR
     return np.dstack([np.asarray(library.fromarray(p).resize(size, method)) for p in planes])

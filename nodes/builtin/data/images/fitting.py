@@ -140,7 +140,9 @@ def fit_normalization(
                 "set channels = 3 in a decode_image step"
             )
         return image.model_copy(update={"mean": step.mean, "std": step.std})
-    sample, means, variances = _sample(sources, image.frames), [], []
+    sample = _sample(sources, image.frames)
+    means = []
+    variances = []
     for start in range(0, len(sample), image.batch_rows):
         x, problems = image.read(sample[start : start + image.batch_rows])
         for row in (row for index, row in enumerate(x) if index not in problems):
@@ -149,8 +151,10 @@ def fit_normalization(
             variances.append(planes.var(axis=(0, 2)))
     if not means:
         raise _unreadable(sample, problems)
-    mean, std = np.mean(means, 0), np.sqrt(np.mean(variances, 0) + np.var(means, 0))
-    if (constant := std <= 1e-6 * np.abs(mean)).all():
+    mean = np.mean(means, 0)
+    std = np.sqrt(np.mean(variances, 0) + np.var(means, 0))
+    constant = std <= 1e-6 * np.abs(mean)
+    if constant.all():
         raise DataError("all images are blank and alike, so nothing can be learned from them")
     # A nearly constant channel must not be amplified into noise.
     std = np.maximum(std, 0.1 * std[~constant].max())
@@ -174,7 +178,8 @@ def _survey(sources: Sequence[MediaFile], frames: int | None) -> list[_Traits]:
 
 
 def _traits(pixels: Pixels) -> _Traits:
-    size, contrast = pixels.shape[:2], None
+    size = pixels.shape[:2]
+    contrast = None
     pixels = pixels[:: -(-size[0] // THUMBNAIL_SIDE), :: -(-size[1] // THUMBNAIL_SIDE)]
     if pixels.shape[2] in (2, 4) and (alpha := pixels[:, :, -1] / 255).any() and alpha.min() < 1:
         colors = pixels[:, :, :-1].astype(np.float64)

@@ -134,7 +134,8 @@ def _skip_wrappers(names: Sequence[str], depth: int) -> int:
     while len(groups := _group(names, level)) == 1:
         if _split_of(*groups):
             return level
-        names, level = next(iter(groups.values())), level + 1
+        names = next(iter(groups.values()))
+        level = level + 1
     is_wrapped = len(groups) > 1 and 2 * sum(map(len, groups.values())) > len(names)
     return level if is_wrapped else depth
 
@@ -176,13 +177,15 @@ def _walk(directory: Path) -> tuple[list[str], list[str]]:
     """
     files: list[str] = []
     skipped: list[str] = []
-    pending, current = deque([""]), directory
+    pending = deque([""])
+    current = directory
     try:
         top = directory.resolve()
         seen = {_inode(path.stat()) for path in (top, *top.parents)}
         while pending:
             prefix = pending.popleft()
-            with os.scandir(current := directory / prefix) as entries:
+            current = directory / prefix
+            with os.scandir(current) as entries:
                 visible = [e for e in entries if not e.name.startswith((".", "__MACOSX"))]
             for entry in sorted(visible, key=lambda entry: (entry.is_symlink(), entry.name)):
                 name = prefix + entry.name

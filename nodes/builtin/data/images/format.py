@@ -30,7 +30,7 @@ from nodes.builtin.data.pipeline.config import (
 )
 from nodes.builtin.data.pipeline.scaling import Transform
 from paramserver.config import Section
-from paramserver_kernels.operating_system import allowed_cores
+from paramserver.operating_system import allowed_cores
 
 MAX_THREADS = 8
 """The most threads that decode files. Each thread holds one decoded image at its full size."""
@@ -52,7 +52,8 @@ class ResizeImage(Section):
         """Return the resized image."""
         if self.mode == "stretch":
             return decoding.resize(pixels, *self.size)
-        own, size = np.array(pixels.shape[:2]), np.array(self.size)
+        own = np.array(pixels.shape[:2])
+        size = np.array(self.size)
         if self.mode == "crop":
             window = np.maximum(np.rint(size * (own / size).min()), 1).astype(int)
             return decoding.resize(_cut(pixels, (own - window) // 2, window), *self.size)
@@ -149,7 +150,8 @@ class ImageFormat(Section):
         """The `Transform` that normalizes the raw pixel values that `read` returns."""
         if (self.mean, self.std) == ((0.0,), (1.0,)):
             return Transform(scale=1 / 255)
-        planes, area = (self.frames or 1) * self.channels, math.prod(self.shape[-2:])
+        planes = (self.frames or 1) * self.channels
+        area = math.prod(self.shape[-2:])
         mean, std = (np.resize(v, planes).repeat(area) * 255.0 for v in (self.mean, self.std))
         return Transform(mean=mean, factor=1 / std)
 

@@ -27,7 +27,7 @@ from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.pretrained import SCALING_KEYS, Pretrained
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
-from nodes.run import Progress
+from nodes.run import ProgressMeter
 from paramserver.base import echo, pluralize
 
 Batch = tuple[npt.NDArray[np.intp], npt.NDArray[Any]]
@@ -48,15 +48,20 @@ class ImageSource(Source):
         An evaluation reads the directory's test split, or the nearest substitute. A prediction reads
         all files.
         """
-        path, image = self.data, model_format(self.data, schema)
-        video, y, skip = image.frames is not None, None, None
+        path = self.data
+        image = model_format(self.data, schema)
+        video = image.frames is not None
+        y = None
+        skip = None
         if not options.labeled:
             files = _list_inputs(path, video=video)
         elif schema.label_encoder is None or not path.is_dir():
             raise DataError(f"{path}: has no labels: pass a directory of images by class")
         else:
-            split, skip = find_split(path, "test", video=video), options.config.on_error == "skip"
-            files, y = split.files, encode_labels(split, schema.label_encoder)
+            split = find_split(path, "test", video=video)
+            skip = options.config.on_error == "skip"
+            files = split.files
+            y = encode_labels(split, schema.label_encoder)
         scale = schema.transform.scale  # arrays of pixels can have a maximum other than 255
         factor = 1 if scale in (1, PIXEL_SCALE) else PIXEL_SCALE / scale
         chunks = (
@@ -79,7 +84,8 @@ def load_images(config: DataConfig, base: Pretrained | None = None) -> Dataset:
     assert config.path is not None
     splits = _find_splits(config)
     train = splits["train"]
-    classes, location = set(map(label_key, train.labels)), str(config.path)
+    classes = set(map(label_key, train.labels))
+    location = str(config.path)
     encoder = base.classes(config, classes, location) if base else None
     if encoder is None and len(classes) < 2:
         raise DataError(
@@ -88,7 +94,8 @@ def load_images(config: DataConfig, base: Pretrained | None = None) -> Dataset:
         )
     encoder = encoder or fit_label_encoder(classes, location, config.classes)
     labels = [encode_labels(split, encoder) for split in splits.values()]
-    name, counts = config.path.name, np.bincount(labels[0])
+    name = config.path.name
+    counts = np.bincount(labels[0])
     splitter = Splitter(
         name, config, counts, test="test" not in splits, validation="validation" not in splits
     )
@@ -96,7 +103,8 @@ def load_images(config: DataConfig, base: Pretrained | None = None) -> Dataset:
     codes[0] = splitter.assign(labels[0])
     image = _inherited_format(config, base) if base else None
     image = image or _fit(config, [train.files[row] for row in np.flatnonzero(codes[0] == TRAIN)])
-    transform, outputs = image.transform, len(encoder.names)
+    transform = image.transform
+    outputs = len(encoder.names)
     schema = Schema(
         "classification",
         image.shape,
@@ -107,7 +115,8 @@ def load_images(config: DataConfig, base: Pretrained | None = None) -> Dataset:
         inherited=base is not None,
     )
     files = [file for split in splits.values() for file in split.files]
-    y, split_of = np.concatenate(labels), np.concatenate(codes)
+    y = np.concatenate(labels)
+    split_of = np.concatenate(codes)
     with BlockWriter(name, config, schema) as writer:
         for rows, x in _read(config.path, files, image, skip=config.on_error == "skip"):
             stored = transform.apply(x) if image.deep or config.reconstruct else x
@@ -147,7 +156,10 @@ def find_split(directory: Path, split: SplitName, *, video: bool) -> LabeledFile
 
 
 def _inherited_format(config: DataConfig, base: Pretrained) -> ImageFormat | None:
-    """Return the format of the model to fine-tune, unless it has none or the user has changed it."""
+    """Return the image format of the pretrained model ``base``, for use with the new data.
+
+    The result is None if the model has no image format, or if the user has changed its settings.
+    """
     assert config.path is not None
     schema = base.schema
     if base.changed(config, "pipeline", "image_size", *SCALING_KEYS):
@@ -212,8 +224,10 @@ def model_format(path: Path, schema: Schema) -> ImageFormat:
 
 def _list_inputs(path: Path, *, video: bool) -> list[str]:
     """Return the images or the videos under ``path``; raise `DataError` if there are none."""
-    media, noun = list_media(path), "videos" if video else "images"
-    if not (files := [file for file in media if is_video(file) == video]):
+    media = list_media(path)
+    noun = "videos" if video else "images"
+    files = [file for file in media if is_video(file) == video]
+    if not files:
         raise DataError(f"{path}: the model was trained on {noun}, but there are none")
     if len(files) < len(media):
         echo(f"{path}: skipped {pluralize(len(media) - len(files), 'file')} other than {noun}")
@@ -229,7 +243,7 @@ def _read(
     decoded, so that one error can list all bad files.
     """
     problems: dict[str, str] = {}
-    with Progress(f"decoding {path.name}", len(files), "files") as progress:
+    with ProgressMeter(f"decoding {path.name}", len(files), "files") as progress:
         for start in range(0, len(files), image.batch_rows):
             x, failed = image.read(files[start : start + image.batch_rows])
             problems |= {files[start + index]: problem for index, problem in failed.items()}

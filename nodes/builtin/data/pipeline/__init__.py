@@ -9,5 +9,5 @@ single vector column, which needs only `scaling`. That module and `config` do no
 needs a sparse model. `operations` implements the steps, `values` has the forms that columns take
 between them, and `hashing` computes ids. Splitting and labels are handled in `tabular`.
 
-A new step needs its keys in `config`, and an `Operation` in the union of `fitted`.
+A new step needs its keys in `config`, and an `ColumnOperation` in the union of `fitted`.
 """

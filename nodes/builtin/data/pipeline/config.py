@@ -51,7 +51,7 @@ ALLOWED_KEYS: dict[StepType, set[str]] = {
     "tokenize": {"unit", "ngrams", "lowercase", "separator"},
     "tfidf": _VOCABULARY,
     "sparse": _VOCABULARY,
-    "ids": {"scale"},
+    "ids": {"scale", "digits"},
     "decode_image": {"path", "channels", "background"},
     "decode_video": {"path", "channels", "frames"},
     "resize": {"size", "mode"},
@@ -100,6 +100,7 @@ Width = Annotated[int, Field(gt=0, le=MAX_FEATURES)]
 NgramLength = Annotated[int, Field(gt=0, le=MAX_NGRAM)]
 NgramLengths = Annotated[tuple[NgramLength, ...], BeforeValidator(_sequence), Field(min_length=1)]
 DatePartList = Annotated[tuple[DatePart, ...], BeforeValidator(_sequence), Field(min_length=1)]
+Digits = Annotated[int, Field(gt=0, le=6)]
 Level = Annotated[float, Field(ge=0, le=1)]
 
 
@@ -141,6 +142,8 @@ class StepConfig(Section):
         features: For `hash`, the number of features.
         scale: For `ids`, `"l2"` scales the values of each row to unit Euclidean length, and `"log"`
             replaces each by `sign(x) ln(1 + |x|)`.
+        digits: For `ids` of a category or a number, round numbers to this many significant digits, so
+            that similar amounts share an id.
         parts: For `date_parts`, the numbers to extract, each as the column `COLUMN:PART`.
         unit: For `tokenize`, whether n-grams consist of `"word"`s, or of `"char"`acters within words.
         ngrams: For `tokenize`, the n-gram lengths, such as `[1, 2]`.
@@ -197,6 +200,7 @@ class StepConfig(Section):
     max_features: Width = 1 << 16
     features: Width = 1024
     scale: IdScale = "none"
+    digits: Digits | None = None
     parts: DatePartList = ("elapsed", "month", "weekday", "hour")
     unit: Literal["word", "char"] = "word"
     ngrams: NgramLengths = (1,)
@@ -245,7 +249,8 @@ class StepConfig(Section):
             if any(left >= right for left, right in pairwise(getattr(self, key) or ())):
                 raise field_error(key, "must be increasing")
         for key in ("categories", "parts"):
-            if len(set(items := getattr(self, key) or ())) < len(items):
+            items = getattr(self, key) or ()
+            if len(set(items)) < len(items):
                 raise field_error(key, "must not repeat a value")
         if self.type == "piecewise_linear" and len(self.boundaries or ()) == 1:
             raise field_error("boundaries", "must have at least 2 values")

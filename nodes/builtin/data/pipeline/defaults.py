@@ -29,7 +29,8 @@ ROWS_PER_LEVEL = 30
 """The mean number of training rows per distinct value that an integer column needs to be one-hot."""
 ROWS_PER_BIN = 250
 """The training rows per interval of a piecewise linear encoding. More intervals would overfit."""
-MIN_BINS, MAX_BINS = 4, 48
+MIN_BINS = 4
+MAX_BINS = 48
 MAX_EXTRA_FEATURES = 512
 MAX_EXTRA_CELLS = 1 << 26
 """The limit on the number of piecewise linear features times the number of training rows."""
@@ -44,7 +45,8 @@ MAX_CATEGORIES = 1000
 MAX_CATEGORY_FEATURES = 8192
 """The limit on the one-hot features of all categorical columns together."""
 MAX_TOKENS = 4096
-WORD_NGRAMS, CHAR_NGRAM = (1, 2), 4
+WORD_NGRAMS = (1, 2)
+CHAR_NGRAM = 4
 MAX_SHORT_TEXT = 300
 """The mean size in bytes up to which a sparse model also reads a text's character n-grams.
 
@@ -52,8 +54,10 @@ It always reads the words and the pairs of words.
 """
 
 # Validating a step costs as much as fitting it to a short column, so all numbers share these.
-_IMPUTE, _CLIP = Step("impute"), Step("clip", min=0.0, max=1.0)
-_MIN_MAX, _STANDARDIZE = Step("min_max"), Step("standardize")
+_IMPUTE = Step("impute")
+_CLIP = Step("clip", min=0.0, max=1.0)
+_MIN_MAX = Step("min_max")
+_STANDARDIZE = Step("standardize")
 
 
 @dataclass(frozen=True)
@@ -142,7 +146,8 @@ class Defaults:
         if constant:  # only its presence says something
             return [_IMPUTE, Step("drop", name)]
         distinct = known[np.append(True, known[1:] != known[:-1])]
-        low, high = float(distinct[0]), float(distinct[-1])
+        low = float(distinct[0])
+        high = float(distinct[-1])
         if len(distinct) == 2:  # standardizing would blow up a rare flag
             return [_IMPUTE, _clip(low, high), _MIN_MAX]
         steps = []
@@ -152,8 +157,10 @@ class Defaults:
         elif (bins := self._bins) >= MIN_BINS:
             steps.append(Step("piecewise_linear", name, output="{}:bins", bins=bins))
         steps.append(_IMPUTE)
-        mean, std = float(known.mean()), float(known.std())
-        first, third = known[len(known) // 4], known[-1 - len(known) // 4]
+        mean = float(known.mean())
+        std = float(known.std())
+        first = known[len(known) // 4]
+        third = known[-1 - len(known) // 4]
         if std > LONG_TAIL * (third - first) / 1.349 and not levels:
             if self.numbers > MANY_NUMBERS:
                 return [*steps, Step("quantile", name)]

@@ -20,7 +20,7 @@ from nodes.builtin.data.pipeline.operations.categories import Hash, OneHot
 from nodes.builtin.data.pipeline.operations.dates import DateParts
 from nodes.builtin.data.pipeline.operations.ids import MakeIds
 from nodes.builtin.data.pipeline.operations.images import EditImages, Normalize
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.operations.lists import SelectSparse, Summarize, Vector
 from nodes.builtin.data.pipeline.operations.numbers import (
     Bucketize,
@@ -52,7 +52,7 @@ ID_KINDS: tuple[Kind, ...] = ("ids", "sparse features")
 """The columns that a sparse model reads as ids."""
 
 
-class Drop(Operation):
+class Drop(ColumnOperation):
     """An operation that removes a column, so that the column does not become a feature."""
 
     accepts = get_args(Kind)
@@ -87,7 +87,7 @@ class Column:
 
     kind: Kind
     source: str
-    steps: tuple[Operation, ...] = ()
+    steps: tuple[ColumnOperation, ...] = ()
 
     @property
     def width(self) -> int:
@@ -97,7 +97,7 @@ class Column:
         return int(self.kind == "feature")
 
 
-def advance(schema: dict[str, Column], operation: Operation) -> list[str]:
+def advance(schema: dict[str, Column], operation: ColumnOperation) -> list[str]:
     """Update the columns in ``schema`` as ``operation`` changes them, and return the new names.
 
     Raises:
@@ -257,7 +257,8 @@ class FittedPipeline(Section):
     @property
     def image_spans(self) -> tuple[tuple[int, tuple[int, ...]], ...]:
         """The index of each image column's first feature, paired with the image's shape."""
-        spans, start = [], 0
+        spans = []
+        start = 0
         for name, width in self._dense.items():
             steps = self.schemas[-1][name].steps
             if steps and isinstance(steps[-1], Normalize):
@@ -360,7 +361,8 @@ class FittedPipeline(Section):
         for name in self.id_columns or self._sparse:
             part = values[name]
             assert isinstance(part, Ragged)
-            if not (finite := np.abs(part.values) <= FLOAT32_MAX).all():
+            finite = np.abs(part.values) <= FLOAT32_MAX
+            if not finite.all():
                 raise _not_finite(name, np.unique(part.rows[~finite]))
             if name in self.feature_ids:
                 part = _to_ids(part, self.feature_ids[name], field=name in self.fields)
@@ -371,7 +373,9 @@ class FittedPipeline(Section):
         return _concatenate(parts, first or None) if first or self.sparse else None
 
 
-def apply_operation(operation: Operation, values: dict[str, Value], report: ValueCounts) -> None:
+def apply_operation(
+    operation: ColumnOperation, values: dict[str, Value], report: ValueCounts
+) -> None:
     """Apply an operation to the columns ``values`` in place."""
     value = values[operation.column]
     if operation.output == operation.column:
@@ -397,11 +401,12 @@ def _to_ids(features: Ragged, ids: Ints, *, field: bool) -> Ragged:
 
 
 def _count_unknown(cells: Ragged, known_ids: KnownIds) -> int:
-    """Count the rows that have ids, none of which the model knows.
+    """Count the non-empty rows in which every id is unknown to the model.
 
     Rows with only some unknown ids are not counted, because most texts have a new word or pair.
     """
-    ids, lengths = cells.indices.astype(np.int64, copy=False), np.diff(cells.indptr)
+    ids = cells.indices.astype(np.int64, copy=False)
+    lengths = np.diff(cells.indptr)
     unknown = lengths > 0
     unknown[unknown] = ~known_ids(ids[cells.indptr[:-1][unknown]])  # the first id settles most rows
     rows = np.repeat(np.flatnonzero(unknown), lengths[unknown])
@@ -416,9 +421,11 @@ def _concatenate(parts: Sequence[tuple[Ragged, int]], width: int | None) -> Spar
     """
     indptr = reduce(np.add, (part.indptr for part, _ in parts))
     indices = np.empty(indptr[-1], "i4" if width else "i8")
-    values, cursor = np.empty(indptr[-1], np.float32), indptr[:-1].copy()
+    values = np.empty(indptr[-1], np.float32)
+    cursor = indptr[:-1].copy()
     for part, first in parts:
-        length, targets = np.diff(part.indptr), cursor
+        length = np.diff(part.indptr)
+        targets = cursor
         if not (length == 1).all():
             targets = np.repeat(cursor - part.indptr[:-1], length) + np.arange(len(part.indices))
         indices[targets] = part.indices + first

@@ -38,7 +38,7 @@ from nodes.builtin.data.pipeline.operations import (
     numbers,
     text,
 )
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.values import (
     FEATURE_KINDS,
     Ints,
@@ -54,9 +54,9 @@ from paramserver.base import Floats, did_you_mean, join_first
 ID_SAMPLE_ROWS = 1000
 """The number of rows from which a sparse model's default steps for a column of strings are chosen."""
 MAX_REPEATED_ROWS = 200_000
-"""The largest sum of whole sample weights up to which `_count_repeats` takes them as they are."""
+"""The largest sum of integer sample weights that `_count_repeats` uses as exact repeat counts."""
 
-FITTERS: dict[StepType, type[Operation]] = {
+FITTERS: dict[StepType, type[ColumnOperation]] = {
     step: operation
     for operation in get_args(get_args(AnyOperation)[0])
     for step in get_args(operation.model_fields["type"].annotation)
@@ -77,6 +77,15 @@ def text_columns(steps: Sequence[StepConfig], names: Sequence[str]) -> list[str]
         for pattern in step.columns or ()
     ]
     return [name for name in names if any(name == p or fnmatchcase(name, p) for p in patterns)]
+
+
+def id_columns(steps: Sequence[StepConfig], names: Sequence[str]) -> set[str]:
+    """Return the columns among ``names`` whose first step makes ids, so that any cell is valid."""
+    first_steps: dict[str, StepType] = {}
+    for step in reversed(steps):
+        for pattern in step.columns or ():
+            first_steps |= {n: step.type for n in names if n == pattern or fnmatchcase(n, pattern)}
+    return {name for name, kind in first_steps.items() if kind == "ids"}
 
 
 def fit_pipeline(
@@ -170,7 +179,8 @@ class _Fitter:
     def __init__(
         self, sample: pa.Table, formats: Mapping[str, inference.InferredType], repeats: Ints | None
     ) -> None:
-        self._rows, self._repeats = len(sample), repeats
+        self._rows = len(sample)
+        self._repeats = repeats
         self._sample = {
             name: inference.with_numbers(sample[name], formats.get(name))
             for name in sample.column_names
@@ -180,15 +190,16 @@ class _Fitter:
             for name, array in self._sample.items()
         }
         self._values: dict[str, Value] = {}
-        self._operations: list[Operation] = []
+        self._operations: list[ColumnOperation] = []
         self.notes: list[str] = []
         self.inputs: dict[str, Input] = {}
         self.schema: dict[str, Column] = {}
         self.left_out: list[str] = []
 
-    def take_operations(self) -> tuple[Operation, ...]:
+    def take_operations(self) -> tuple[ColumnOperation, ...]:
         """Return the operations added since the last call."""
-        operations, self._operations = self._operations, []
+        operations = self._operations
+        self._operations = []
         return tuple(operations)
 
     def select(self, step: StepConfig) -> list[str]:
@@ -223,11 +234,13 @@ class _Fitter:
                 del self._unread[name]
                 return
             self._read_for(name, step)
-        kind, source = self.schema[name].kind, self.schema[name].source
+        kind = self.schema[name].kind
+        source = self.schema[name].source
         output = (step.output or "{}").replace("{}", name)
         if (step.type, kind) in (("tfidf", "text"), ("tfidf", "category"), ("ids", "text")):
             self.add(Step("tokenize", name, output=output), name)
-            name, kind = output, "tokens"
+            name = output
+            kind = "tokens"
         while kind == "image" and (needed := images.prerequisite(step, self._values[name])):
             self.add(needed.model_copy(update={"output": output}), name)
             name = output
@@ -369,6 +382,8 @@ class _Fitter:
         kind = self._unread[name].input.kind
         if kind == "list" and "tokens" in fitter.accepts:  # the numbers are codes
             self._read(Input(name=name, kind="tokens"))
+        elif step.digits is not None:
+            self._read_inferred(name)
         elif step.type == "ids" and kind in ("number", "category", "date") and step.output is None:
             self._read(Input(name=name, kind="id"))  # which keeps all 64 bits, and is faster
         elif step.type == "ids" and kind == "text":

@@ -212,7 +212,8 @@ def with_numbers(array: pa.Array | pa.ChunkedArray, spelling: InferredType | Non
     array = inputs.plain_array(array)
     if spelling is None or not spelling.input.is_plain_number or not inputs.is_string(array.type):
         return array
-    return array if (numbers := cells.exact_numbers(array)) is None else numbers
+    numbers = cells.exact_numbers(array)
+    return array if numbers is None else numbers
 
 
 def media_files(strings: pa.Array | pa.ChunkedArray) -> list[str]:
@@ -238,7 +239,8 @@ def _infer_numbers(source: Input, array: pa.Array) -> InferredType:
     present = values[~np.isnan(values)]
     if not len(present):
         return InferredType(source, "empty", "has no finite number")
-    low, high = present.min(), present.max()
+    low = present.min()
+    high = present.max()
     if low == high and len(present) == len(values):
         return InferredType(source, "constant", f"is {low:g} in every row")
     if len(present) > FEW_VALUES and (present == np.floor(present)).all():

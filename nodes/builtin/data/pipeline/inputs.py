@@ -158,19 +158,29 @@ class Input(Section):
         """
         if pa.types.is_floating(ids.type):
             values = cells.to_doubles(ids)
-            if (rounded := np.abs(values) >= cells.MAX_EXACT_INTEGER).any():
+            rounded = np.abs(values) >= cells.MAX_EXACT_INTEGER
+            if rounded.any():
                 problem = _lost_digits(values[rounded.argmax()])
                 report.reject(self.name, np.unique(rows[rounded]), problem)
 
     def _read_codes(self, strings: pa.Array, report: ValueCounts) -> pa.Array:
         """Parse strings that are numeric category codes, such as product numbers, without rounding.
 
-        If any code has too many digits to be parsed exactly, all codes are returned as strings.
+        If any code has too many digits to be parsed exactly, all codes are returned as strings. Ids
+        have no vocabulary, so a word among them is one more id. It does not change the ids of the other
+        rows: "007" beside "u3" is still 7.
         """
-        if (numbers := cells.exact_numbers(strings)) is not None:
+        numbers = cells.exact_numbers(strings)
+        if numbers is not None:
             return numbers
-        self._read_numbers(strings, report)  # this rejects words
-        return cells.without_missing(strings)
+        codes = cells.without_missing(strings)
+        if self.kind != "id":
+            self._read_numbers(strings, report)  # this rejects words
+            return codes
+        codes = codes.cast(pa.string())
+        parsed = cells.parse_numbers(codes)
+        is_exact = np.abs(parsed) < cells.MAX_EXACT_INTEGER
+        return pc.if_else(is_exact, cells.to_text(pa.array(parsed)), codes)
 
     def _read_numbers(self, array: pa.Array, report: ValueCounts) -> Doubles:
         if is_string(array.type) and self.is_plain_number:
@@ -186,7 +196,8 @@ class Input(Section):
             values = cells.to_seconds(array)
         else:
             values = cells.to_doubles(array)
-        if np.count_nonzero(huge := np.abs(values) > FLOAT32_MAX):
+        huge = np.abs(values) > FLOAT32_MAX
+        if np.count_nonzero(huge):
             self._reject(huge, f"{values[huge.argmax()]}", "a finite float32", report)
             values = np.where(huge, np.nan, values)
         return values
@@ -218,7 +229,8 @@ class Input(Section):
             else cells.to_doubles(numbers)
         )
         seconds = np.floor(ticks / cells.TICKS[self.time_unit])
-        if (far := np.abs(seconds) >= MAX_UNIX_SECONDS).any():
+        far = np.abs(seconds) >= MAX_UNIX_SECONDS
+        if far.any():
             self._reject(far, f"{ticks[far.argmax()]:.0f}", expected, report)
             seconds[far] = np.nan
         if numbers is None:
@@ -227,7 +239,7 @@ class Input(Section):
         return seconds
 
     def _check_zones(self, dates: pa.Array, seconds: Doubles, report: ValueCounts) -> Doubles:
-        """Count the ``dates`` in a time zone that training did not have, and return ``seconds``.
+        """Count in ``report`` the dates whose time zone is new, and return ``seconds`` unchanged.
 
         Their hour and weekday in UTC may stand for another local time than they did in training.
         """
@@ -239,7 +251,8 @@ class Input(Section):
             known = pc.is_in(zones, pa.array(accepted))
             if cells.ANY_ZONE in self.zones:
                 known = pc.or_(known, pc.not_equal(zones, ""))
-            if (other := ~cells.to_mask(known) & ~np.isnan(seconds)).any():
+            other = ~cells.to_mask(known) & ~np.isnan(seconds)
+            if other.any():
                 example = quote(dates.slice(other.argmax(), 1).cast(pa.string())[0].as_py())
                 report.count("time zone", self.name, int(other.sum()), example)
         return seconds
@@ -280,7 +293,8 @@ class Input(Section):
                 indices.cast(pa.int64(), safe=False).to_numpy(),
                 cells.to_doubles(values),
             )
-        if (huge := np.abs(entries.values) > FLOAT32_MAX).any():
+        huge = np.abs(entries.values) > FLOAT32_MAX
+        if huge.any():
             problem = f"contains {entries.values[huge.argmax()]}, not a finite float32"
             report.reject(self.name, np.unique(entries.rows[huge]), problem)
             return Ragged(entries.indptr, entries.indices, np.where(huge, np.nan, entries.values))

@@ -96,8 +96,11 @@ class Transform:
             low = np.fmin(low, np.fmin.reduce(block, axis=0))
             high = np.fmax(high, np.fmax.reduce(block, axis=0))
             count += len(block) - np.isnan(block).sum(axis=0)
-        low, high, count = np.nan_to_num(low), np.nan_to_num(high), np.maximum(count, 1.0)
-        center, spread = low, high - low
+        low = np.nan_to_num(low)
+        high = np.nan_to_num(high)
+        count = np.maximum(count, 1.0)
+        center = low
+        spread = high - low
         if standardize != "min_max":
             total = count if weights is None else weights.sum(dtype=np.float64)
             center = _sum_rows(x, 0.0, 1, weights) / total

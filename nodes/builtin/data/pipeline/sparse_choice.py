@@ -47,7 +47,8 @@ def with_ids(inferred: InferredType, array: pa.Array | pa.ChunkedArray, rows: in
         array: The column's values in the sampled rows.
         rows: The number of training rows.
     """
-    name, array = inferred.input.name, inputs.plain_array(array)
+    name = inferred.input.name
+    array = inputs.plain_array(array)
     if inferred.unusable == "identifier" and _repeats(inputs.read_strings(array), rows):
         return InferredType(Input(name=name, kind="category"))
     is_code = not inferred.unusable and pa.types.is_integer(array.type) and ID_NAME.search(name)
@@ -69,7 +70,8 @@ def _repeats(sample: Strings, rows: int) -> bool:
     sample of the same size. Here n₁ and n₂ are the numbers of values that occur once and twice.
     """
     counts = _counts(sample)
-    once, twice = np.count_nonzero(counts == 1), np.count_nonzero(counts == 2)
+    once = np.count_nonzero(counts == 1)
+    twice = np.count_nonzero(counts == 2)
     unseen = rows / len(sample.codes) - 1
     return bool(twice >= MIN_PAIRS and 2 * twice * unseen >= MIN_REPEATS * once)
 

@@ -24,7 +24,7 @@ TIME_NAME = re.compile(
     r"|(^|[\W_])(ts|dt|utc|when)([\W_]|$)|[\W_](at|on)([\W_][mun]?s)?$)|[a-z](At|On|Ts)$"
 )
 _COMPACT_DATE = re.compile(r"(19|20)\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])(\d\d)+")
-"""Matches times such as 2024013112, which are as large as Unix times."""
+"""Matches dates without separators, such as 2024013112, which could be mistaken for Unix times."""
 
 
 def read_as_unix_time(name: str, array: pa.Array) -> Input:
@@ -58,12 +58,14 @@ def with_unix_times(inferred: InferredType, array: pa.Array) -> InferredType:
     name = inferred.input.name
     if inferred.unusable or not inferred.input.is_plain_number:
         return inferred
-    if (source := infer_unix_time(name, array)) is None:
+    source = infer_unix_time(name, array)
+    if source is None:
         return inferred
     sizes = _magnitudes(name, array)
     if np.ptp(sizes) < DAY * TICKS[source.time_unit]:  # a date would lose the fractions of seconds
         return inferred
-    recent, meaning = _are_recent(sizes, source), f"Unix times in {source.time_unit}"
+    recent = _are_recent(sizes, source)
+    meaning = f"Unix times in {source.time_unit}"
     if recent.all() and TIME_NAME.search(name):
         return InferredType(source, remark=f"is read as {meaning}: a cast step can change that")
     if recent.all() or TIME_NAME.search(name):

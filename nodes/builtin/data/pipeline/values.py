@@ -231,11 +231,13 @@ class ValueCounts:
         counts: The number of affected rows, for each column and each kind of event, such as an imputed
             value.
         examples: The first affected value, with the same keys as ``counts``.
+        quiet: The reader of the rows does not print the `lines`, because its caller reports them.
     """
 
     strict: bool = True
     counts: dict[Event, dict[str, int]] = field(default_factory=dict)
     examples: dict[tuple[Event, str], str] = field(default_factory=dict)
+    quiet: bool = False
 
     def count(self, event: Event, column: str, rows: int, example: str | None = None) -> None:
         """Record that ``event`` happened in ``rows`` rows of a column."""
@@ -268,7 +270,8 @@ class ValueCounts:
         """Return one line for each kind of event that occurred, most affected columns first."""
         lines = []
         for event in self.counts:
-            counts, parts = self.by_column(event), []
+            counts = self.by_column(event)
+            parts = []
             for column in sorted(counts, key=lambda name: -counts[name])[:MAX_LISTED_COLUMNS]:
                 example = self.examples.get((event, column))
                 such_as = f", such as {example}" if example is not None else ""

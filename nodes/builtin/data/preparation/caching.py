@@ -58,7 +58,8 @@ def load_prepared(
         DataError: The source is invalid, or changed while it was read.
         NotReady: The disk is full, or the cache is not writable.
     """
-    cache, identity = Cache.default(), identify()
+    cache = Cache.default()
+    identity = identify()
     settings = config.model_dump(mode="json", exclude={"augment"})
 
     def key(sparse: bool | None) -> str:
@@ -107,7 +108,10 @@ def identify_files(paths: Iterable[Path]) -> str | None:
 
 
 def _identify_entries(directory: str) -> str | None:
-    """Return a hash that changes with any file directly in a directory; None if it is unreadable."""
+    """Return a hash that changes whenever a file in a directory does, ignoring subdirectories.
+
+    The result is None if the directory cannot be read.
+    """
     digest = xxhash.xxh3_128()
     try:
         for path in sorted(entry.path for entry in os.scandir(directory) if not entry.is_dir()):
@@ -150,10 +154,12 @@ def _find(cache: Cache, key: str) -> Dataset | None:
     if found is None:
         return None
     with contextlib.suppress(DataError, ValueError, LookupError, TypeError):
-        record, store = json.loads(found[1]), BlockStore(cache, found[0])
+        record = json.loads(found[1])
+        store = BlockStore(cache, found[0])
         if any(_identify_entries(path) != old for path, old in dict(record["directories"]).items()):
             return None
-        name, notes = str(record["name"]), [str(note) for note in record["notes"]]
+        name = str(record["name"])
+        notes = [str(note) for note in record["notes"]]
         size = sum(block.size for block in store.manifest.blocks)
         if store.is_complete(verify=size <= MAX_VERIFIED_BYTES):
             for note in notes:
@@ -170,7 +176,9 @@ class _Rebuild:
     """
 
     def __init__(self, name: str, directory: Path, prepare: Callable[[], Dataset]) -> None:
-        self._name, self._directory, self._prepare = name, directory, prepare
+        self._name = name
+        self._directory = directory
+        self._prepare = prepare
         self._lock = threading.Lock()
         self._store: BlockStore | None = None
         self._failure: DataError | None = None

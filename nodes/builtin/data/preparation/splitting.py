@@ -12,7 +12,9 @@ from nodes.builtin.data.config import DataConfig
 from nodes.errors import EmptySplit
 from nodes.run import TEST_SPLIT_STREAM, VALIDATION_SPLIT_STREAM, shuffle
 
-TRAIN, VALIDATION, TEST = 0, 1, 2
+TRAIN = 0
+VALIDATION = 1
+TEST = 2
 SPLIT_CODES: dict[SplitName, int] = {"train": TRAIN, "validation": VALIDATION, "test": TEST}
 STRATUM_ROWS = 1 << 16
 """The number of consecutive rows of a class that form a stratum.
@@ -54,7 +56,8 @@ class Splitter:
         test: bool = True,
         validation: bool = True,
     ) -> None:
-        seed, fraction = config.split_seed, config.validation if validation else 0.0
+        seed = config.split_seed
+        fraction = config.validation if validation else 0.0
         self._test = _HoldOut(counts, config.test if test else 0.0, TEST_SPLIT_STREAM, seed)
         self._validation = _HoldOut(self._test.kept, fraction, VALIDATION_SPLIT_STREAM, seed)
         self.sizes: dict[SplitName, int] = {
@@ -82,7 +85,8 @@ class Splitter:
         splits = np.empty(len(labels), np.uint8)
         # NumPy sorts 16-bit integers in linear time.
         narrow = labels.astype(np.uint16) if len(self._test.kept) <= 1 << 16 else labels
-        order, start = np.argsort(narrow, kind="stable"), 0
+        order = np.argsort(narrow, kind="stable")
+        start = 0
         counts = np.bincount(labels)
         for label in np.flatnonzero(counts).tolist():
             count = int(counts[label])
@@ -104,14 +108,16 @@ class _HoldOut:
         self._counts = [int(count) for count in counts]
         self.held = [min(round(count * fraction), max(count - 1, 0)) for count in self._counts]
         self.kept = [count - held for count, held in zip(self._counts, self.held, strict=True)]
-        self._stream, self._seed = stream, seed
+        self._stream = stream
+        self._seed = seed
         self._ranks = np.cumsum(np.array(self._counts) > 0) - 1  # absent classes change nothing
         self._strata = [0] * len(self._counts)
         self._ahead = [np.zeros(0, bool)] * len(self._counts)
 
     def take(self, label: int, count: int) -> npt.NDArray[np.bool_]:
         """Return whether each of the next ``count`` rows of a class is held out."""
-        parts, available = [self._ahead[label]], len(self._ahead[label])
+        parts = [self._ahead[label]]
+        available = len(self._ahead[label])
         while available < count:
             parts.append(self._next_stratum(label))
             available += len(parts[-1])
@@ -120,9 +126,12 @@ class _HoldOut:
         return mask[:count]
 
     def _next_stratum(self, label: int) -> npt.NDArray[np.bool_]:
-        stratum, total, held = self._strata[label], self._counts[label], self.held[label]
+        stratum = self._strata[label]
+        total = self._counts[label]
+        held = self.held[label]
         self._strata[label] += 1
-        start, stop = stratum * STRATUM_ROWS, min((stratum + 1) * STRATUM_ROWS, total)
+        start = stratum * STRATUM_ROWS
+        stop = min((stratum + 1) * STRATUM_ROWS, total)
         if start >= stop:
             raise ValueError(f"class {label} has more than the {total:,} rows that were counted")
         mask = np.zeros(stop - start, bool)

@@ -18,7 +18,7 @@ from nodes.builtin.data.blocks.block import Block
 from nodes.builtin.data.blocks.manifest import (
     SPLITS,
     BlockInfo,
-    Manifest,
+    DatasetManifest,
     SplitInfo,
     SplitName,
     TargetSummary,
@@ -33,11 +33,11 @@ from nodes.builtin.data.preparation.shifts import OFFSETS, with_shifts
 from nodes.builtin.data.preparation.splitting import SPLIT_CODES
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
-from nodes.run import Cache, Progress, Reservation
+from nodes.run import Cache, ProgressMeter, Reservation
 from paramserver.base import Doubles, content_hash
 from paramserver.checkpoint import Tensors, encode_tensors
+from paramserver.operating_system import allowed_cores
 from paramserver_kernels.device.cache import write_atomic
-from paramserver_kernels.operating_system import allowed_cores
 
 BLOCK_BYTES = 4 << 20
 """The size of a block, unless a single row is larger."""
@@ -99,7 +99,9 @@ class BlockWriter:
         if config.reconstruct and (config.kind == "text" or schema.ids is not None):
             kind = "text" if schema.ids is None else "sparse features"
             raise DataError(f"{name}: data.reconstruct is not supported for {kind}")
-        self._name, self._config, self._schema = name, config, schema
+        self._name = name
+        self._config = config
+        self._schema = schema
         self._cache = Cache.default()
         self._classes = schema.outputs if schema.task == "classification" else 0
         self._counts = {split: np.zeros(self._classes, np.int64) for split in SPLITS}
@@ -153,8 +155,10 @@ class BlockWriter:
             windows: The number of examples to sample per epoch.
         """
         self._wait()
-        context, step = self._schema.features, BLOCK_BYTES // text.itemsize
-        self._windows, self._layout = windows, (text.dtype.name, 0)
+        context = self._schema.features
+        step = BLOCK_BYTES // text.itemsize
+        self._windows = windows
+        self._layout = (text.dtype.name, 0)
         self._room.add(text.nbytes)
         with self._cache.writing():
             for start in range(0, len(text) - context, step):
@@ -224,7 +228,8 @@ class BlockWriter:
         if not len(rows):
             return
         if self._config.shift_augmentation in ("all", split):
-            copies, given = 1 + len(OFFSETS), rows.x.weights
+            copies = 1 + len(OFFSETS)
+            given = rows.x.weights
             weights = None if given is None else np.tile(given, copies)
             shifted = Encoded(with_shifts(rows.x.dense, self._schema.shape), None, weights)
             rows = Block(shifted, np.concatenate([rows.y] * copies))
@@ -250,7 +255,10 @@ class BlockWriter:
             self._weights[split] += self._sum_weights(block)
 
     def _sum_weights(self, block: Block) -> list[Doubles]:
-        """Return a list with the block's part of `SplitInfo.weights`, or an empty list."""
+        """Sum a block's sample weights by class, or in total if the data has no classes.
+
+        The result is a list of one array, or an empty list if the block has no sample weights.
+        """
         if block.x.weights is None:
             return []
         classes = block.y if self._classes else np.zeros(len(block), np.intp)
@@ -264,12 +272,15 @@ class BlockWriter:
         """
         if self._windows is not None:
             return (0.0, self._classes - 1.0), None
-        low, high, moments = math.inf, -math.inf, None
-        with Progress(f"shuffling {self._name}", self._scatter.rows) as progress:
+        low = math.inf
+        high = -math.inf
+        moments = None
+        with ProgressMeter(f"shuffling {self._name}", self._scatter.rows) as progress:
             for block in self._training_blocks():
                 self._blocks["train"].append(block.info)
                 self._weights["train"] += block.weights
-                low, high = min(low, block.low), max(high, block.high)
+                low = min(low, block.low)
+                high = max(high, block.high)
                 if block.moments is not None:
                     moments = moments.merge(block.moments) if moments else block.moments
                 progress.advance(block.info.rows)
@@ -284,12 +295,14 @@ class BlockWriter:
             if count == 1 and len(rows) == self._scatter.rows:
                 yield write(slice(None))
                 return
-            previous, pending = pending, self._threads.map(write, np.array_split(order, count))
+            previous = pending
+            pending = self._threads.map(write, np.array_split(order, count))
             yield from previous
         yield from pending
 
     def _write_training_block(self, group: Block, rows: Rows) -> _Written:
-        block, moments = group[rows], None
+        block = group[rows]
+        moments = None
         low, high = self._feature_range(block)
         if self._config.reconstruct:
             moments = Moments.of(block.features(self._schema.transform), block.x.weights)
@@ -300,7 +313,8 @@ class BlockWriter:
 
     def _feature_range(self, block: Block) -> tuple[float, float]:
         """Return the range of a block's features; raise DataError if any value is not finite."""
-        dense, sparse = block.x.dense, block.x.sparse
+        dense = block.x.dense
+        sparse = block.x.sparse
         if dense.dtype != np.float32:
             extremes = np.stack([dense.min(axis=0), dense.max(axis=0)])
             dense = self._schema.transform.apply(extremes)
@@ -314,16 +328,19 @@ class BlockWriter:
             )
         return min(ends), max(ends)
 
-    def _manifest(self, feature_range: tuple[float, float], moments: Moments | None) -> Manifest:
+    def _manifest(
+        self, feature_range: tuple[float, float], moments: Moments | None
+    ) -> DatasetManifest:
         assert self._layout is not None
-        schema, reconstruct = self._schema, self._config.reconstruct
+        schema = self._schema
+        reconstruct = self._config.reconstruct
         if reconstruct:
             schema = replace(
                 schema, task="regression", outputs=schema.features, class_names=(), array_targets=()
             )
         elif moments and schema.task == "regression" and self._config.standardize_target:
             schema = replace(schema, target=schema.target or moments.scale())
-        return Manifest(
+        return DatasetManifest(
             data_schema=schema,
             splits={
                 split: SplitInfo(

@@ -11,7 +11,7 @@ MAX_COMPRESSION_RATIO = 100
 MIN_SIZE_LIMIT = 64 << 20
 """Bytes allowed at any compression ratio, because sorted labels compress extremely well."""
 MAX_READ_BYTES = 64 << 20
-"""Larger arrays are mapped from a file, instead of being read into memory."""
+"""The size of the largest array that is read into memory. Larger ones are mapped from a file."""
 CHUNK_BYTES = 1 << 20
 
 

@@ -124,7 +124,8 @@ def _chunks(path: Path, file: TextIOWrapper, max_size: int, *, whole_lines: bool
 
 def _encoding_error(path: Path, encoding: str) -> DataError:
     """Return the error for a file that is not in ``encoding``, naming the first undecodable line."""
-    location, advice = "", '"cp1252" for a file from Excel on Windows'
+    location = ""
+    advice = '"cp1252" for a file from Excel on Windows'
     with (
         contextlib.suppress(OSError, EOFError, zlib.error, lzma.LZMAError),
         open_file(path) as raw,

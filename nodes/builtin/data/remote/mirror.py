@@ -11,20 +11,22 @@ import json
 import re
 import secrets
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
 
 from nodes.builtin.data.config import SOURCE_KEYS, DataConfig
 from nodes.errors import DataError, InvalidRow
-from nodes.run import NESTED_SIZE_FILE, REDRAW_INTERVAL, Cache, Progress
-from paramserver.base import content_hash, replace_in_echo
+from nodes.run import NESTED_SIZE_FILE, REDRAW_INTERVAL, Cache, ProgressMeter
+from paramserver.base import LOG_FOLDERS, content_hash, find_tables, replace_in_echo, table_refusal
 from paramserver.checkpoint import Bucket, ObjectInfo, ObjectUrl, parse_location
-from paramserver_kernels.operating_system import sync_to_disk
+from paramserver.errors import UserError
+from paramserver.operating_system import sync_to_disk
 
 MAX_DOWNLOADS = 8
 _WILDCARD = re.compile(r"[*?\[]")
+_LOG_FOLDER = re.compile(rf"(.*?/)??({'|'.join(map(re.escape, LOG_FOLDERS.values()))})(?=/)")
 
 
 class Mirror:
@@ -41,7 +43,8 @@ class Mirror:
     """
 
     def __init__(self, url: ObjectUrl) -> None:
-        self._url, self._bucket = url, Bucket(url.bucket)
+        self._url = url
+        self._bucket = Bucket(url.bucket)
         self._objects = self._find()
         if not self._objects:
             raise DataError(f"{url}: no such object, and none under or matching it")
@@ -87,17 +90,35 @@ class Mirror:
             return [exact]
         parts = self._url.parts[2:]
         fixed = next((i for i, part in enumerate(parts) if _WILDCARD.search(part)), len(parts))
-        listed = self._bucket.list("/".join(parts[:fixed]))
+        listed = list(self._bucket.list("/".join(parts[:fixed])))
         found = [item for item in listed if _matches(parts, item.key.split("/"))]
         folders = {str(parent) for item in found for parent in PurePosixPath(item.key).parents}
         files = [item for item in found if item.key not in folders]
+        if len(files) > 1 or fixed == len(parts):
+            prefix = ObjectUrl(*self._url.parts[: 2 + fixed])
+            files = list({*files, *self._spark_logs(prefix, listed, folders)})
         for item in files:
             if {"", ".", ".."} & {*item.key.split("/")}:
                 raise DataError(f"{self._url}: the key {item.key!r} is not a valid file name")
         return sorted(files) or ([exact] if exact is not None else [])
 
+    def _spark_logs(
+        self, prefix: ObjectUrl, listed: Sequence[ObjectInfo], folders: set[str]
+    ) -> Iterator[ObjectInfo]:
+        """Yield the files of the Spark logs that list the committed data files of ``folders``.
+
+        A folder in any other table format raises `DataError`.
+        """
+        for root, kind in find_remote_tables(self._bucket, prefix, (item.key for item in listed)):
+            if (ObjectUrl(root).key or ".") in folders:
+                if kind != "Spark":
+                    raise DataError(f"{self._url}: {table_refusal(root, kind)}")
+                log = ObjectUrl(root, LOG_FOLDERS[kind])
+                yield from (item for item in self._bucket.list(log.key) if item.size)
+
     def _download(self, objects: Sequence[ObjectInfo], root: Path, scratch: Path) -> None:
-        stopped, lock = threading.Event(), threading.Lock()
+        stopped = threading.Event()
+        lock = threading.Lock()
         received = 0
 
         def download(item: ObjectInfo) -> None:
@@ -121,10 +142,11 @@ class Mirror:
             (root / item.key).parent.mkdir(parents=True, exist_ok=True)
             partial.replace(root / item.key)
 
-        pool, shown = ThreadPoolExecutor(MAX_DOWNLOADS, "download"), 0
+        pool = ThreadPoolExecutor(MAX_DOWNLOADS, "download")
+        shown = 0
         megabytes = sum(item.size for item in objects) // 10**6
         try:
-            with Progress(f"downloading {self._url}", megabytes, "MB") as progress:
+            with ProgressMeter(f"downloading {self._url}", megabytes, "MB") as progress:
                 for future in [pool.submit(download, item) for item in objects]:
                     while True:
                         done = wait((future,), REDRAW_INTERVAL).done
@@ -137,6 +159,25 @@ class Mirror:
         finally:
             stopped.set()
             pool.shutdown(cancel_futures=True)
+
+
+def find_remote_tables(
+    bucket: Bucket, prefix: ObjectUrl, keys: Iterable[str]
+) -> Iterator[tuple[Path, str]]:
+    """Yield the root and the format of each table, such as a Delta table, that overlaps ``prefix``.
+
+    Such a table contains ``prefix``, or has its log among the objects ``keys``; see `find_tables`.
+    """
+
+    def has_files(folder: Path, pattern: str) -> bool:
+        key = ObjectUrl(folder).key
+        with contextlib.suppress(UserError):  # a user may have access only below the prefix
+            listed = bucket.list(key) if key else ()
+            return any(fnmatchcase(item.key[len(key) + 1 :], pattern) for item in listed)
+        return False
+
+    logs = {match[0] for match in map(_LOG_FOLDER.match, keys) if match}
+    return find_tables([prefix, *(ObjectUrl(prefix.bucket, log) for log in logs)], has_files)
 
 
 @contextlib.contextmanager

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from nodes.builtin.data.blocks.store import BlockStore
 from nodes.errors import DataError
-from nodes.run import Progress
+from nodes.run import ProgressMeter
 from paramserver.base import content_hash, write_atomic
 from paramserver.checkpoint import STREAM_BYTES, Bucket, ObjectUrl, parse_location
 from paramserver.errors import NotReady, ParamserverError
@@ -60,7 +60,9 @@ class SharedCache:
             missing = [name for name, size in sizes.items() if present.get(name) != size]
             pool = ThreadPoolExecutor(MAX_UPLOADS, "upload")
             try:
-                with Progress(f"copying to {self._location}", len(missing), "blocks") as progress:
+                with ProgressMeter(
+                    f"copying to {self._location}", len(missing), "blocks"
+                ) as progress:
                     for _ in pool.map(lambda name: self._write(name, store.read(name)), missing):
                         progress.advance(1)
             finally:

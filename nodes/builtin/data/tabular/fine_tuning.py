@@ -18,7 +18,7 @@ from nodes.builtin.data.pipeline.defaults import MAX_CATEGORIES, MAX_TOKENS
 from nodes.builtin.data.pipeline.fitted import FittedPipeline, FittedStep, advance, apply_operation
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.operations.categories import OneHot
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.operations.lists import SelectSparse
 from nodes.builtin.data.pipeline.operations.numbers import Impute, Scale
 from nodes.builtin.data.pipeline.operations.text import TfIdf
@@ -38,7 +38,7 @@ from nodes.builtin.data.tabular.selection import (
 from nodes.errors import DataError
 from paramserver.base import echo
 
-Chain = tuple[Input, list[Operation]]
+Chain = tuple[Input, list[ColumnOperation]]
 """An input column, and the operations that derive from it."""
 
 
@@ -53,7 +53,8 @@ def inherit_columns(source: TabularData, config: DataConfig, base: Pretrained) -
         DataError: A column that the model reads is absent, and the user has not dropped it. Or a
             query changed a column under its own name, and the new data has no query.
     """
-    if (known := base.schema.tabular) is None:
+    known = base.schema.tabular
+    if known is None:
         if base.inputs and config.columns is None and has_names(source):
             columns = tuple(find_inputs(source.name, source.names, base.inputs))
             return config.model_copy(update={"columns": columns})
@@ -76,7 +77,8 @@ def inherit_columns(source: TabularData, config: DataConfig, base: Pretrained) -
     label = known.labels if reordered and len(known.labels) > 1 else config.label
     weights = config.sample_weight
     if weights is None and known.sample_weight is not None:
-        if (found := match_weights(source, known)) is None:
+        found = match_weights(source, known)
+        if found is None:
             echo(f"warning: {source.name}: has no sample weights, so all rows count equally")
         elif found not in map(str, drop) or not base.changed(config, "drop"):
             weights = found if source.named else int(found)
@@ -120,7 +122,8 @@ def inherit_pipeline(
     if base is None or not (old := _chains(base, config, columns)):
         fresh = fit()
         return fresh, list(fresh.notes)
-    known, sparse = base.schema.tabular, base.schema.ids is not None
+    known = base.schema.tabular
+    sparse = base.schema.ids is not None
     reselected = base.changed(config, "columns", "drop", *SCALING_KEYS)
     seen = {*old, *(known.names if known and not reselected else ())}
     new: dict[str, Chain] = {}
@@ -128,7 +131,8 @@ def inherit_pipeline(
     edited = base.changed(config, "pipeline", *SCALING_KEYS)
     if edited or sparse != config.sparse or not seen.issuperset(columns):
         fresh = fit()
-        new, sparse = _by_column(fresh), fresh.sparse
+        new = _by_column(fresh)
+        sparse = fresh.sparse
         before = base.keys["pipeline"] if base.keys and edited else []
         after = config.model_dump(mode="json")["pipeline"] if edited else []
         rescaled = base.changed(config, *SCALING_KEYS)
@@ -171,10 +175,12 @@ def _chains(base: Pretrained, config: DataConfig, columns: Sequence[str]) -> dic
     transform = base.transform(config, (len(columns),))
     if transform is None or transform == Transform():
         return {}
-    means, factors = transform.mean, transform.factor
+    means = transform.mean
+    factors = transform.factor
     if means is None or factors is None:
         scale = transform.scale / (PIXEL_SCALE if config.rescale_pixels else 1)
-        means, factors = np.zeros(len(columns)), np.full(len(columns), scale)
+        means = np.zeros(len(columns))
+        factors = np.full(len(columns), scale)
     return {
         name: (
             Input(name=name, kind="number"),
@@ -213,7 +219,8 @@ def _extend(chain: Chain, column: pa.ChunkedArray, config: DataConfig, *, sparse
     source, operations = chain
     if not any(isinstance(operation, OneHot | TfIdf | SelectSparse) for operation in operations):
         return chain
-    report, extended = ValueCounts(strict=False), []
+    report = ValueCounts(strict=False)
+    extended = []
     with contextlib.suppress(DataError), np.errstate(all="ignore"):  # encoding reports the error
         values = {source.name: source.read(column, report)}
         for old in operations:
@@ -225,9 +232,14 @@ def _extend(chain: Chain, column: pa.ChunkedArray, config: DataConfig, *, sparse
 
 
 def _additions(
-    old: Operation, value: Any, chain: Sequence[Operation], config: DataConfig, *, sparse: bool
-) -> list[Operation]:
-    """Return the operations that replace ``old``, and that also encode what is new in ``value``."""
+    old: ColumnOperation,
+    value: Any,
+    chain: Sequence[ColumnOperation],
+    config: DataConfig,
+    *,
+    sparse: bool,
+) -> list[ColumnOperation]:
+    """Return the operations that replace ``old``, with the new categories or tokens of ``value``."""
     if not isinstance(old, OneHot | TfIdf | SelectSparse):
         return [old]
     step = first_step(old.column, [one for one in config.pipeline if one.type == old.type])

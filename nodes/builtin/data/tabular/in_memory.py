@@ -22,7 +22,7 @@ from nodes.builtin.data.readers.in_memory import (
     to_array,
     writing,
 )
-from nodes.builtin.data.readers.tabular.frames import Frame
+from nodes.builtin.data.readers.tabular.frames import FrameReader
 from nodes.builtin.data.readers.tabular.ray_data import stream_dataset
 from nodes.builtin.data.readers.tabular.streams import unify_stream
 from nodes.builtin.data.schema import WEIGHTS_COLUMN, TabularSchema
@@ -83,8 +83,8 @@ def dicts_to_columns(rows: Sequence[Any]) -> dict[str, object]:
 
 
 def to_arrow(data: object, name: str = "data") -> pa.Table:
-    """Convert a data frame or a dict of columns to Arrow (see `Frame`), or a SciPy sparse matrix."""
-    return matrix_to_arrow(data) if is_sparse_matrix(data) else Frame(data, name).arrow
+    """Convert a data frame or a dict of columns (see `FrameReader`), or a SciPy matrix, to Arrow."""
+    return matrix_to_arrow(data) if is_sparse_matrix(data) else FrameReader(data, name).arrow
 
 
 def matrix_to_arrow(matrix: Any, column: str = SPARSE_COLUMN) -> pa.Table:
@@ -97,11 +97,13 @@ def matrix_to_arrow(matrix: Any, column: str = SPARSE_COLUMN) -> pa.Table:
         raise DataError(
             f"data: expected a sparse matrix of numbers, not {matrix.dtype} {list(matrix.shape)}"
         )
-    matrix, chunks = matrix.tocsr(), []
+    matrix = matrix.tocsr()
+    chunks = []
     for start in range(0, max(matrix.shape[0], 1), SPARSE_CHUNK_ROWS):
         rows = matrix[start : start + SPARSE_CHUNK_ROWS]  # a copy, so the caller's is not changed
         rows.sum_duplicates()
-        indices, values = rows.indices.astype(np.int64), rows.data.astype(np.float64)
+        indices = rows.indices.astype(np.int64)
+        values = rows.data.astype(np.float64)
         chunks.append(pa.MapArray.from_arrays(pa.array(rows.indptr, pa.int32()), indices, values))
     return pa.table({column: pa.chunked_array(chunks)})
 

@@ -61,7 +61,8 @@ def lists_classes(columns: Iterable[pa.Array]) -> bool:
     instead of being taken for two classes.
     """
     lengths: set[int] = set()
-    binary, repeats = True, False
+    binary = True
+    repeats = False
     for column in columns:
         if not pa.types.is_list(column.type):
             return False
@@ -123,7 +124,8 @@ def _first_row(data: ParsedRows, name: str, text: str) -> int:
     start = 0
     for batch in data.batches():
         column = batch[name]
-        if (row := pc.index(_items(column), text).as_py()) >= 0:
+        row = pc.index(_items(column), text).as_py()
+        if row >= 0:
             return start + int(_item_rows(column)[row])
         start += len(batch)
     raise ValueError(f"{text!r} is not in column {name!r}")
@@ -168,7 +170,8 @@ def class_indices(name: str, column: pa.Array, encoder: LabelEncoder) -> Labels:
     found = [encoder.find(label_key(text)) for text in encoded.dictionary.to_pylist()]
     codes = np.array([-1 if index is None else index for index in found], np.int32)
     labels: npt.NDArray[np.int32] = codes[encoded.indices.to_numpy()]
-    if len(unknown := np.flatnonzero(labels < 0)):
+    unknown = np.flatnonzero(labels < 0)
+    if len(unknown):
         raise CellError(
             name,
             np.unique(_item_rows(column)[unknown]),
@@ -194,7 +197,8 @@ def indicators(name: str, column: pa.Array, encoder: LabelEncoder | None, output
         words = pc.index_in(pc.utf8_lower(column), pa.array(BOOLEANS))
         column = pc.coalesce(words.cast(pa.string()), column)
     values = targets(name, column, outputs)
-    if (bad := (values != 0) & (values != 1)).any():
+    bad = (values != 0) & (values != 1)
+    if bad.any():
         problem = f"has {values[bad][0]:g}, but a multi-label classification needs 0 or 1"
         raise CellError(name, np.flatnonzero(bad.any(axis=1)), problem)
     return values.astype(np.uint8)
@@ -225,11 +229,13 @@ def targets(name: str, column: pa.Array, outputs: int) -> Labels:
         numbers = Input(name=name, kind="number").read(column, ValueCounts())
     else:
         lengths = pc.list_value_length(column).to_numpy()
-        if len(bad := np.flatnonzero(lengths != outputs)):
+        bad = np.flatnonzero(lengths != outputs)
+        if len(bad):
             raise CellError(name, bad, f"has {lengths[bad[0]]} targets, not {outputs}")
         numbers = pc.list_flatten(column).to_numpy(zero_copy_only=False)
     values = np.asarray(numbers, np.float64).reshape(-1, outputs)
-    if len(bad := np.flatnonzero(~fits_float32(values).all(axis=1))):
+    bad = np.flatnonzero(~fits_float32(values).all(axis=1))
+    if len(bad):
         missing = np.isnan(values[bad[0]]).any()
         problem = "a missing target" if missing else "a target that is not a finite float32"
         raise CellError(name, bad, f"has {problem}")

@@ -21,7 +21,7 @@ from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.schema import Schema, TabularSchema
 from nodes.builtin.data.tabular.image_paths import ImagePaths
-from nodes.builtin.data.tabular.rows import Encode, RowReader, Target
+from nodes.builtin.data.tabular.rows import ChunkReader, Encode, Target
 from nodes.builtin.data.tabular.selection import (
     find_inputs,
     has_names,
@@ -70,7 +70,8 @@ def reading_as_trained(known: TabularSchema | None, config: DataConfig) -> ReadO
     decimals = dict.fromkeys(known.point_columns, ".")
     decimals |= {one.name: "," for one in load_pipeline(known).inputs if one.decimal == ","}
     expected = known.columns if known.named else ()
-    days, zones = dict(known.date_formats), dict(known.date_zones)
+    days = dict(known.date_formats)
+    zones = dict(known.date_zones)
     return ReadOptions(config, expected, decimals=decimals, date_formats=days, date_zones=zones)
 
 
@@ -106,24 +107,22 @@ def read_as_trained(
     if labels and known.sample_weight is not None and weights is None:
         echo(f"{source.name}: has no sample weights, so all rows count equally")
     if schema.tabular is None:  # errors then show the names that the data has
-        inputs, trained_names = (
-            [Input(name=n, kind="number") for n in names if n not in widths],
-            names,
-        )
-        width, encode = schema.features, _array_encoder(schema, widths)
+        inputs = [Input(name=n, kind="number") for n in names if n not in widths]
+        trained_names = names
+        width = schema.features
+        encode = _array_encoder(schema, widths)
     else:
-        pipeline, trained_names = load_pipeline(known), list(known.columns)
+        pipeline = load_pipeline(known)
+        trained_names = list(known.columns)
         pairs = zip(pipeline.inputs, names, strict=True)
         inputs = [one.model_copy(update={"name": name}) for one, name in pairs]
-        width, encode = (
-            pipeline.dense_width,
-            pipeline_encoder(pipeline, paths, options.known_ids),
-        )
+        width = pipeline.dense_width
+        encode = pipeline_encoder(pipeline, paths, options.known_ids)
     text = [one.name for one in inputs if one.path != "{}"]
     text += labels if schema.task == "classification" else ()
     exact = [one.name for one in inputs if not one.is_plain_number]
 
-    def chunks(reader: RowReader) -> Iterator[tuple[Encoded, Labels | None]]:
+    def chunks(reader: ChunkReader) -> Iterator[tuple[Encoded, Labels | None]]:
         for complete in reader.chunks(width):
             chunk, y = reader.labels(complete) if labels else (complete, None)
             if len(chunk):
@@ -141,9 +140,10 @@ def read_as_trained(
         if labels:
             target = Target.of(data, labels, schema.task, lambda: schema.label_encoder)
             target = replace(target, weights=weights)
-            if (count := target.outputs) != schema.outputs:
+            count = target.outputs
+            if count != schema.outputs:
                 raise DataError(f"{data.name}: has {count} of the model's {schema.outputs} targets")
-        reader = RowReader(data, names, inputs, target, options.config, counts=options.counts)
+        reader = ChunkReader(data, names, inputs, target, options.config, counts=options.counts)
         yield ModelInputs(data.rows, chunks(reader))
 
 
@@ -166,10 +166,13 @@ def _array_encoder(schema: Schema, widths: Mapping[str, int]) -> Encode:
     transform = schema.transform
 
     def read(name: str, column: pa.Array, report: ValueCounts) -> Doubles:
-        width, lengths = widths.get(name, 1), np.ones(len(column))
+        width = widths.get(name, 1)
+        lengths = np.ones(len(column))
         if name in widths and is_list(column.type):
-            lengths, column = pc.list_value_length(column).fill_null(0).to_numpy(), column.flatten()
-        if len(wrong := np.flatnonzero(lengths != width)):
+            lengths = pc.list_value_length(column).fill_null(0).to_numpy()
+            column = column.flatten()
+        wrong = np.flatnonzero(lengths != width)
+        if len(wrong):
             raise CellError(name, wrong, f"does not have {pluralize(width, 'number')}")
         return np.reshape(Input(name=name, kind="number").read(column, report), (-1, width))  # type: ignore[arg-type]
 

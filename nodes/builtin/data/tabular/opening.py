@@ -8,7 +8,7 @@ from pathlib import Path
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.paths import exists, pattern_root
 from nodes.builtin.data.readers.tabular.files import Files
-from nodes.builtin.data.readers.tabular.frames import Frame
+from nodes.builtin.data.readers.tabular.frames import FrameReader
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.tabular.sql import Query
@@ -46,7 +46,7 @@ def open_frame(
     Raises:
         DataError: ``data`` is not a data frame, or the query is invalid.
     """
-    rows = TabularData(Frame(data, name, flatten=sql is None, options=options), options)
+    rows = TabularData(FrameReader(data, name, flatten=sql is None, options=options), options)
     return rows if sql is None else _query(rows, sql, Path(), options)
 
 

@@ -16,8 +16,9 @@ from nodes.builtin.data.config import DataConfig, Task, drop_columns_option
 from nodes.builtin.data.encoded import Encoded, Labels, Mask, invalid_weights
 from nodes.builtin.data.images.unusable import MAX_LISTED_FILES, report_unusable
 from nodes.builtin.data.label_encoding import LabelEncoder
+from nodes.builtin.data.pipeline.hashing import MISSING_ID
 from nodes.builtin.data.pipeline.inputs import Input
-from nodes.builtin.data.pipeline.values import CellError, UnusableImages, ValueCounts
+from nodes.builtin.data.pipeline.values import CellError, Ragged, UnusableImages, ValueCounts
 from nodes.builtin.data.readers.tabular.database import width_factor
 from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE, ParsedRows
 from nodes.builtin.data.tabular import labels
@@ -68,7 +69,8 @@ class Target:
         Raises:
             DataError: The columns do not suit the task.
         """
-        first, several = names[0], len(names) > 1
+        first = names[0]
+        several = len(names) > 1
         if task == "classification" and several:
             raise DataError(
                 f"{data.name}: a classification has one label column, not {len(names)}: set data.task "
@@ -93,7 +95,8 @@ class Target:
         values = np.asarray(
             Input(name=self.weights, kind="number").read(batch[self.weights], ValueCounts())
         )
-        if len(bad := np.flatnonzero(invalid_weights(values))):
+        bad = np.flatnonzero(invalid_weights(values))
+        if len(bad):
             found = "is missing" if np.isnan(values[bad[0]]) else f"is {values[bad[0]]:g}"
             raise CellError(
                 self.weights, bad, f"{found}, but a sample weight is a finite number of at least 0"
@@ -131,7 +134,7 @@ class Chunk:
         return Chunk(self.batch.filter(~mask), self.positions[~mask]) if mask.any() else self
 
 
-class RowReader:
+class ChunkReader:
     """Reads tabular data once, applying `data.missing` and `data.on_error`.
 
     Args:
@@ -159,10 +162,15 @@ class RowReader:
         *,
         may_drop: bool = False,
     ) -> None:
-        self._split_column, self._may_drop = split_column, may_drop
-        self._data, self._features, self._target = data, features, target
+        self._split_column = split_column
+        self._may_drop = may_drop
+        self._data = data
+        self._features = features
+        self._target = target
         self._parsers = {
-            one.name: Input(name=one.name, kind="number") if one.numeric else one
+            one.name: Input(name=one.name, kind="number")
+            if one.numeric and one.kind != "id"
+            else one
             for one in inputs
             if (one.numeric or one.kind in ("number", "date")) and one.invalid == "error"
         }
@@ -173,6 +181,7 @@ class RowReader:
         self._bad_files: list[tuple[str, str]] = []
         self._bad_count = 0
         self._reasons: Counter[str] = Counter()
+        self._bad_reasons: Counter[str] = Counter()  # those that only `data.on_error` tolerates
         self._examples: dict[str, tuple[int, str]] = {}
 
     @property
@@ -244,18 +253,29 @@ class RowReader:
         ]
         if self.left_out == data.rows:
             raise DataError(f"{'; '.join(lines)}: no row remains")
-        for line in (*lines, *(f"{data.name}: {line}" for line in self.counts.lines())):
+        if data.bad_rows is not None:
+            data.bad_rows.invalid = self._bad_count + self._bad_reasons.total()
+            for reason, _ in self._bad_reasons.most_common(1):
+                row, problem = self._examples[reason]
+                data.bad_rows.example = f"{data.locate(row)}: {problem}"
+        if not self.counts.quiet:
+            lines += [f"{data.name}: {line}" for line in self.counts.lines()]
+        for line in lines:
             echo(line)
 
     def _complete(self, chunk: Chunk) -> Chunk:
-        if (target := self._target) is not None:
+        target = self._target
+        if target is not None:
             chunk, weights = self._valid(chunk, target.read_weights)
             if weights is not None:
-                chunk = self._leave_out(chunk, weights == 0, "without weight", "sample weight 0")
+                chunk = self._leave_out(
+                    chunk, weights == 0, "without weight", "sample weight 0", is_bad=False
+                )
             for name in target.names:
                 mask = labels.missing_labels(chunk.batch[name], target.encoder)
                 chunk = self._require(chunk, mask, "label", name)
-        if (column := self._split_column) is not None:
+        column = self._split_column
+        if column is not None:
             chunk, keys = self._valid(chunk, column.read)
             chunk = self._require(chunk, np.isnan(keys), column.unit, column.input.name)
         # Rows are left out before they are assigned to a split, and before the pipeline is fitted.
@@ -269,7 +289,10 @@ class RowReader:
                 if self._missing == "error" and not self._skip:
                     advice = 'fill it in, or train with data.missing = "impute" or "drop"'
                     raise DataError(f"{self._locate(chunk, mask)}: {problem}: {advice}")
-                chunk = self._leave_out(chunk, mask, "with missing values (data.missing)", problem)
+                reason = "with missing values (data.missing)"
+                chunk = self._leave_out(
+                    chunk, mask, reason, problem, is_bad=self._missing != "drop"
+                )
         return chunk
 
     def _require(self, chunk: Chunk, missing: Mask, what: str, name: str) -> Chunk:
@@ -278,7 +301,9 @@ class RowReader:
         if missing.any() and not (self._skip or self._missing == "drop"):
             error = InvalidRow(f"{self._locate(chunk, missing)}: {problem}: fill it in")
             raise error.with_advice(f", or {SKIP_ADVICE}")
-        return self._leave_out(chunk, missing, f"without a {what}", problem)
+        return self._leave_out(
+            chunk, missing, f"without a {what}", problem, is_bad=self._missing != "drop"
+        )
 
     def _valid(self, chunk: Chunk, read: Callable[[pa.RecordBatch], T]) -> tuple[Chunk, T]:
         while True:
@@ -297,13 +322,19 @@ class RowReader:
                     continue
                 if not self._skip:
                     raise self._cell_error(self._locate(chunk, mask), error) from None
-                chunk = self._leave_out(chunk, mask, "as invalid (data.on_error)", str(error))
+                chunk = self._leave_out(
+                    chunk, mask, "as invalid (data.on_error)", str(error), is_bad=True
+                )
             except DataError as error:
                 raise DataError(f"{self._data.name}: {error}") from None
 
-    def _leave_out(self, chunk: Chunk, mask: npt.NDArray[Any], reason: str, problem: str) -> Chunk:
+    def _leave_out(
+        self, chunk: Chunk, mask: npt.NDArray[Any], reason: str, problem: str, *, is_bad: bool
+    ) -> Chunk:
         if mask.any():
             self._reasons[reason] += int(mask.sum())
+            if is_bad:
+                self._bad_reasons[reason] = self._reasons[reason]
             self._examples.setdefault(reason, (int(chunk.positions[mask.argmax()]), problem))
         return chunk.without(mask)
 
@@ -322,5 +353,8 @@ class RowReader:
 
 
 def _find_missing(source: Input, batch: pa.RecordBatch) -> Mask:
-    """Return a mask of the missing numbers or dates in a column; raise `CellError` for invalid ones."""
-    return np.asarray(np.isnan(np.asarray(source.read(batch[source.name], ValueCounts()))))
+    """Return a mask of a column's missing numbers, dates or ids; raise `CellError` for bad ones."""
+    value = source.read(batch[source.name], ValueCounts())
+    if isinstance(value, Ragged):
+        return np.asarray(value.indices == MISSING_ID)
+    return np.asarray(np.isnan(np.asarray(value)))

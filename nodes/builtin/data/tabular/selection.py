@@ -68,7 +68,8 @@ def _find_columns(data: TabularData, columns: Sequence[str | int], key: str) -> 
 
     The name of a nested object, such as "user", selects all of its fields, such as "user.age".
     """
-    found, present = [], set(data.names)
+    found = []
+    present = set(data.names)
     for column in columns:
         is_object = isinstance(column, str) and column not in present
         fields = [name for name in data.names if name.startswith(f"{column}.")] if is_object else []
@@ -83,8 +84,10 @@ def find_split_column(data: TabularData, labels: Sequence[str], config: DataConf
         DataError: There is no such column, or it is the label.
     """
     for key in ("split_by_time", "split_by_group"):
-        if (column := getattr(config, key)) is not None:
-            if (name := find_column(data, column, f"data.{key}")) in labels:
+        column = getattr(config, key)
+        if column is not None:
+            name = find_column(data, column, f"data.{key}")
+            if name in labels:
                 raise DataError(f"{data.name}: data.{key} is the label column {name!r}")
             return name
     return None
@@ -98,7 +101,8 @@ def find_weights(data: TabularData, labels: Sequence[str], config: DataConfig) -
     """
     if config.sample_weight is None:
         return None
-    if (name := find_column(data, config.sample_weight, "data.sample_weight")) in labels:
+    name = find_column(data, config.sample_weight, "data.sample_weight")
+    if name in labels:
         raise DataError(
             f"{data.name}: data.sample_weight is the label column {name!r}: set --label"
         )
@@ -107,7 +111,8 @@ def find_weights(data: TabularData, labels: Sequence[str], config: DataConfig) -
 
 def match_weights(data: TabularData, known: TabularSchema) -> str | None:
     """Return the column of new data that holds the sample weights, as in training, or None."""
-    if (name := known.sample_weight) is None or (known.named and has_names(data)):
+    name = known.sample_weight
+    if name is None or (known.named and has_names(data)):
         return name if name in data.names else None
     return data.names[known.names.index(name)] if len(data.names) == len(known.names) else None
 
@@ -228,7 +233,8 @@ def find_inputs(
     """
     widths = {}
     for name, shape in inputs.items():
-        size, pattern = math.prod(shape), re.compile(rf"{re.escape(name)}(?:[\W_]?(\d+)]?|[\W_].*)")
+        size = math.prod(shape)
+        pattern = re.compile(rf"{re.escape(name)}(?:[\W_]?(\d+)]?|[\W_].*)")
         parts = {
             n: int(m[1] or 0) for n in names if n not in inputs and (m := pattern.fullmatch(n))
         }
@@ -263,7 +269,8 @@ def _match_positions(
     data: TabularData, known: TabularSchema, label: LabelColumns | None
 ) -> tuple[list[str], tuple[str, ...]]:
     expected = list(known.columns)
-    layout, weights = known.layout, match_weights(data, known)
+    layout = known.layout
+    weights = match_weights(data, known)
     # Unless the user names the label, a further column could be either the label or the weights.
     extra = len(known.labels)
     if weights or (known.sample_weight and label is None):

@@ -65,13 +65,16 @@ class TabularSource(Source):
     @contextlib.contextmanager
     def read(self, schema: Schema, options: InputOptions) -> Iterator[ModelInputs]:
         """Read the data as a trained model's inputs, applying the model's stored preprocessing."""
-        data, known, labeled = self.data, schema.tabular, options.labeled
+        data = self.data
+        known = schema.tabular
+        labeled = options.labeled
         if not labeled:
             config = options.config.model_copy(update={"on_error": "error"})
             options = replace(options, config=config)
         reading = reading_as_trained(known, options.config)
         reading = replace(reading, inference=True, keep_empty_rows=not labeled)
-        path, weights = data if isinstance(data, Path) else None, None
+        path = data if isinstance(data, Path) else None
+        weights = None
         with contextlib.ExitStack() as stack:
             # A program that predicts on frames with further columns need not hear of them in each call.
             with suppress_echo(path is None):
@@ -81,7 +84,8 @@ class TabularSource(Source):
                     if path is not None:
                         x, y = read_arrays(path, schema, labeled=labeled)
                         weights = read_file_weights(path, len(x.values)) if labeled else None
-                        data, path = x.values if y is None else (x.values, y.values), None
+                        data = x.values if y is None else (x.values, y.values)
+                        path = None
                     if known is not None:
                         data, options = _to_frame(data, schema, options)
                     elif options.named_inputs:
@@ -122,7 +126,8 @@ def _to_frame(data: Any, schema: Schema, options: InputOptions) -> tuple[Any, In
         x = rows_to_columns(x, known)
     if isinstance(x, Mapping):
         for column in sparse:
-            if isinstance(rows := x.get(column), list):
+            rows = x.get(column)
+            if isinstance(rows, list):
                 x = {**x, column: sparse_rows(column, rows)}
     if y is None:
         return x, options

@@ -28,7 +28,7 @@ from nodes.errors import DataError, EmptySplit
 from paramserver.base import Doubles, echo, pluralize, suppress_echo
 
 MAX_KEYS = 1 << 20
-"""The number of keys that are held in memory to place the cuts, or to compare two files."""
+"""The most times or group hashes that are kept in memory to split rows or to compare two files."""
 
 
 @dataclass(frozen=True)
@@ -156,11 +156,13 @@ class ColumnSplitter:
         rows: int,
         scan: Callable[[], Iterable[tuple[Ints, Doubles]]],
     ) -> None:
-        self._name, self.column = name, column
+        self._name = name
+        self.column = column
         stride = np.uint64(-(-rows // MAX_KEYS))
         sample = [keys[mix(at.astype(np.uint64)) % stride == 0] for at, keys in scan()]
         keys, counts = np.unique(np.concatenate(sample), return_counts=True)
-        below, end = np.concatenate([[0], np.cumsum(counts)]), len(keys)
+        below = np.concatenate([[0], np.cumsum(counts)])
+        end = len(keys)
         test = config.test if config.test_path is None else 0.0
         held_out = [fraction for fraction in (test, config.validation) if fraction]
         needed = 1 + len(held_out)
@@ -191,7 +193,8 @@ class ColumnSplitter:
 
     def describe(self, features: Sequence[str]) -> str:
         """Return a line that tells the user how the rows were split."""
-        column, name = self.column, self.column.input.name
+        column = self.column
+        name = self.column.input.name
         line = f"{self._name}: split by the {column.unit}s in column {name!r}"
         if column.unit == "group":
             return line + (
@@ -208,7 +211,9 @@ class ColumnSplitter:
         Raises:
             DataError: The file shares a group with another split, or is out of order in time.
         """
-        column, name, own = self.column, self.column.input.name, self._keys[split]
+        column = self.column
+        name = self.column.input.name
+        own = self._keys[split]
         key = f"data.split_by_{column.unit}"
         if name not in source.names:
             echo(f"{source.name}: has no column {name!r}, so it is not checked against {key}")
@@ -229,7 +234,8 @@ class ColumnSplitter:
                     )
                 continue
             first, second = sorted((split, other), key=SPLIT_CODES.__getitem__)
-            end, start = self._keys[first].highest, float(self._keys[second].lowest[0])
+            end = self._keys[first].highest
+            start = float(self._keys[second].lowest[0])
             if start <= end:
                 raise DataError(
                     f"{source.name}: the {second} split starts at {column.format(start)}, but the "

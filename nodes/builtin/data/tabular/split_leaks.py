@@ -1,4 +1,4 @@
-"""Detects that a random split probably leaks, for `paramserver train` and `paramserver analyze`.
+"""Warns if a random split would put related rows, such as those of one user, on both sides.
 
 A random split leaks if a held-out row has training rows of its own group or time, from which its label
 can be looked up. The sign of that is a column whose groups or periods explain much of the label.
@@ -25,9 +25,14 @@ MAX_COLUMNS = 32
 """The most columns that are examined, which bounds the time. Those with telling names come first."""
 PERIODS = 10
 MIN_DRIFT = 0.25
-"""The share of the label's variation that `PERIODS` consecutive periods of time must explain."""
-MIN_ID_SHARE, MIN_OTHER_SHARE = 0.7, 0.98
-"""The share that the groups of a column must explain, if its name is that of an ID, and otherwise."""
+"""The share of the label's variation that time must explain to cause a warning.
+
+For this measurement, the rows are grouped into `PERIODS` consecutive periods.
+"""
+MIN_ID_SHARE = 0.7
+"""The share of the label's variation that a column named like an ID must explain for a warning."""
+MIN_OTHER_SHARE = 0.98
+"""The share of the label's variation that the groups of any other column must explain for a warning."""
 
 _GROUP_NAME = re.compile(r"(?i)patient|subject|participant|person|speaker|device|account|group")
 _TIME_NAME = re.compile(r"(?i)(^|[\W_])(date|time|timestamp|ts|day|week|month|year)$")
@@ -44,7 +49,7 @@ def _names_groups(name: str) -> bool:
 
 
 def splits_at_random(config: DataConfig) -> bool:
-    """Return True if a run's scores come from random rows of `data.path`."""
+    """Return True if the test or validation rows are drawn at random from `data.path`."""
     by_column = config.split_by_time is not None or config.split_by_group is not None
     return not by_column and config.test_path is None and bool(config.test or config.validation)
 
@@ -97,8 +102,12 @@ def _find_dependence(
     *,
     classes: bool,
 ) -> Iterator[tuple[str, float]]:
-    """Yield "time" or "group" with the share that it explains, if the label depends on it strongly."""
-    stored, is_id = sample[name].type, _names_groups(name)
+    """Test whether the label depends strongly on the column ``name``, read as times or as groups.
+
+    Each finding is "time" or "group", with the share of the label's variance that the column explains.
+    """
+    stored = sample[name].type
+    is_id = _names_groups(name)
     is_date = is_moment(stored) or (name in formats and formats[name].input.kind == "date")
     if pa.types.is_time(stored):  # a time of day recurs
         return
@@ -106,7 +115,8 @@ def _find_dependence(
         times = _numbers(sample, name, formats)
         if times is not None and (is_date or _count_time(times[~np.isnan(times)])):
             periods = np.where(np.isnan(times), np.nan, _ranks(times) * PERIODS // len(times))
-            if (share := _explained(periods, label, classes=classes)) >= MIN_DRIFT:
+            share = _explained(periods, label, classes=classes)
+            if share >= MIN_DRIFT:
                 yield "time", share
     if not (is_string(stored) or pa.types.is_integer(stored) or pa.types.is_floating(stored)):
         return
@@ -126,7 +136,10 @@ def _find_dependence(
 
 
 def _count_time(numbers: Doubles) -> bool:
-    """Return True if numbers are sorted, or as large as Unix times. A duration is usually neither."""
+    """Return True if ``numbers`` look like points in time rather than durations.
+
+    They do if they are sorted, or are as large as Unix times.
+    """
     steps = np.diff(numbers)
     return bool((steps >= 0).all() or (steps <= 0).all() or numbers.min() > 1e7)
 
@@ -162,8 +175,10 @@ def _explained(groups: Doubles, label: Doubles, *, classes: bool) -> float:
     rows in which either value is NaN are ignored.
     """
     known = ~np.isnan(groups + label)
-    codes, label = groups[known].astype(np.int64), label[known]
-    sizes, rows = np.bincount(codes), len(label)
+    codes = groups[known].astype(np.int64)
+    label = label[known]
+    sizes = np.bincount(codes)
+    rows = len(label)
     freedom = rows - np.count_nonzero(sizes)
     if freedom < MIN_ROWS // 2 or label.min() == label.max():
         return 0.0

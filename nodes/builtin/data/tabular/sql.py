@@ -75,10 +75,15 @@ class Query:
         options: ReadOptions,
     ) -> None:
         self.name = f"{main.name} (after data.sql)"
-        self._sql, self.main, self._options = sql, main, options
-        self._scratch, self.date_formats = options.scratch, dict(options.date_formats)
-        self.date_zones, self.unusual = dict(options.date_zones), list[str]()
-        self._nodes, self.keeps_rows = _parse(sql), True
+        self._sql = sql
+        self.main = main
+        self._options = options
+        self._scratch = options.scratch
+        self.date_formats = dict(options.date_formats)
+        self.date_zones = dict(options.date_zones)
+        self.unusual = list[str]()
+        self._nodes = _parse(sql)
+        self.keeps_rows = True
         self._sources = {MAIN_TABLE: main} | {n: open_file(n) for n in _find_files(self._nodes)}
         self.files = [files for source in self._sources.values() for files in source.files]
 
@@ -194,7 +199,7 @@ class Query:
         return None
 
     def _repeats(self, connection: duckdb.DuckDBPyConnection) -> bool:
-        """Return True if the result may have fewer distinct rows of ``main`` than rows.
+        """Return True if a row of the input ``main`` may occur more than once in the query's result.
 
         The number of rows does not show that. For example, a join that finds no match for the first of
         three rows and two matches for the last returns the rows 1, 2 and 2.
@@ -202,7 +207,8 @@ class Query:
         unnests = any(node.get("function_name") in ("unnest", "unlist") for node in self._nodes)
         if not unnests and all(node.get("type") != "JOIN" for node in self._nodes):
             return False
-        if (ordered := self._ordered_by_rowid(connection)) is None:
+        ordered = self._ordered_by_rowid(connection)
+        if ordered is None:
             return unnests  # the rows cannot be traced, and such a join already counts as reordered
         tree = _parse(ordered)[0]
         select = tree["statements"][0]["node"]
@@ -214,12 +220,17 @@ class Query:
         return connection.sql(count).fetchall() == [(True,)]
 
     def _check_zones(self, data: ParsedRows) -> None:
-        """Fill in `date_zones` and `unusual`: `hour(time)` hides a change of zone from the pipeline."""
+        """Record the time zones of the query's date columns, and note new zones in `unusual`.
+
+        The pipeline cannot check this later, because an expression such as `hour(time)` drops the
+        zone.
+        """
         named = {name.lower() for node in self._nodes for name in node.get("column_names", ())}
         counts = ValueCounts(strict=False)
         for name, kind in zip(data.schema.names, data.schema.types, strict=True):
             if name.lower() in named and (name in self.date_formats or pa.types.is_timestamp(kind)):
-                known, found = self.date_zones.get(name, ()), set()
+                known = self.date_zones.get(name, ())
+                found = set()
                 day = self.date_formats.get(name, cells.ISO)
                 dates = Input(name=name, kind="date", format=day, zones=known)
                 for batch in data.batches():
@@ -260,7 +271,8 @@ def _load(
     types = {column: pa.null() for column in days if column not in with_commas}
     for batch in data.batches():
         for column in list(types):
-            if (values := cells.to_native(batch[column], days[column])) is None:
+            values = cells.to_native(batch[column], days[column])
+            if values is None:
                 del types[column]
             else:
                 types[column] = common_type(types[column], values.type)
@@ -338,7 +350,7 @@ def _may_reorder(node: dict[str, Any]) -> bool:
 
 
 def _defined_names(nodes: list[dict[str, Any]]) -> set[str]:
-    """Return the lowercase names that a query gives to anything but the raw column of that name.
+    """Return the lowercase names of the columns that a query computes or renames.
 
     The syntax decides, not the values: `1 - flag AS flag` has the same values as the raw column.
     """

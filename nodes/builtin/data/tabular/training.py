@@ -26,9 +26,9 @@ from nodes.builtin.data.interface import InputOptions, Preparation
 from nodes.builtin.data.label_encoding import LabelEncoder, label_key
 from nodes.builtin.data.paths import find_files
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
-from nodes.builtin.data.pipeline.fitting import fit_pipeline, text_columns
+from nodes.builtin.data.pipeline.fitting import fit_pipeline, id_columns, text_columns
 from nodes.builtin.data.pipeline.inference import InferredType, infer_formats
-from nodes.builtin.data.pipeline.inputs import is_string, plain_array
+from nodes.builtin.data.pipeline.inputs import Input, is_string, plain_array
 from nodes.builtin.data.pipeline.values import Ints
 from nodes.builtin.data.preparation.splitting import TRAIN, Splitter
 from nodes.builtin.data.preparation.writer import BlockWriter
@@ -47,7 +47,7 @@ from nodes.builtin.data.tabular.model_inputs import (
     reading_as_trained,
 )
 from nodes.builtin.data.tabular.opening import open_split
-from nodes.builtin.data.tabular.rows import Chunk, RowReader, Target
+from nodes.builtin.data.tabular.rows import Chunk, ChunkReader, Target
 from nodes.builtin.data.tabular.selection import (
     choose_features,
     describe_column,
@@ -62,7 +62,7 @@ from nodes.builtin.data.tabular.split_leaks import (
     splits_at_random,
 )
 from nodes.errors import DataError
-from nodes.run import FIT_SAMPLE_STREAM, Cache, Progress, random_words
+from nodes.run import FIT_SAMPLE_STREAM, Cache, ProgressMeter, random_words
 from paramserver.base import Doubles, Floats, echo, suppress_echo
 
 SAMPLE_ROWS = 200_000
@@ -77,11 +77,12 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
         NotReady: The cache cannot be written.
     """
     assert config.path is not None
-    name, (base, choose_sparse, directories) = dataset_name(config.path), preparation
+    name = dataset_name(config.path)
+    base, choose_sparse, directories = preparation
     _check_held_out_files(config, config.path)
     with contextlib.ExitStack() as stack:
         scratch = stack.enter_context(Cache.default().scratch())
-        with Progress(f"reading {name}") as progress:
+        with ProgressMeter(f"reading {name}") as progress:
             known = base.schema.tabular if base else None
             options = replace(
                 reading_as_trained(known, config), scratch=scratch, progress=progress.update
@@ -229,8 +230,15 @@ class _TrainingRows:
         config: DataConfig,
         base: Pretrained | None,
     ) -> None:
-        self.name, self.data, self.config, self.base = name, data, config, base
+        self.name = name
+        self.data = data
+        self.config = config
+        self.base = base
         self.features = features
+        self._ids = id_columns(config.pipeline, features)
+        if base and base.schema.tabular:
+            inherited = load_pipeline(base.schema.tabular).inputs
+            self._ids.update(one.name for one in inherited if one.kind == "id")
         sample = data.sample(SAMPLE_ROWS)
         self.formats = infer_formats(
             sample,
@@ -279,7 +287,9 @@ class _TrainingRows:
         Only the list of classes and the spelling of numbers and dates are taken from all rows, because
         every row must be readable.
         """
-        config, base, rows = self.config, self.base, self._splitter().sizes["train"]
+        config = self.config
+        base = self.base
+        rows = self._splitter().sizes["train"]
         sample, weights = self._sample(rows)
         sample = paths.resolve(sample, paths.find_columns(sample, config.pipeline))
         # If bad rows may be skipped, a word that the training sample lacks is such a row, and does not
@@ -319,7 +329,8 @@ class _TrainingRows:
         The schema also records the names of the columns that training does not use. They are taken from
         ``source``, which is the input data before any columns were dropped.
         """
-        config, target = self.config, self.target
+        config = self.config
+        target = self.target
         columns = tuple(one.name for one in pipeline.inputs)
         known = self.base.schema.tabular if self.base else None
         changed = {*source.changed, *(known.changed if known else ())}
@@ -362,8 +373,9 @@ class _TrainingRows:
 
     def write(self, writer: BlockWriter, pipeline: FittedPipeline, paths: ImagePaths) -> None:
         """Preprocess every valid row with ``pipeline``, and pass it to ``writer`` with its split."""
-        reader, encode = self._reader(), pipeline_encoder(pipeline, paths)
-        with Progress(f"preparing {self.name}", int(self.counts.sum())) as progress:
+        reader = self._reader()
+        encode = pipeline_encoder(pipeline, paths)
+        with ProgressMeter(f"preparing {self.name}", int(self.counts.sum())) as progress:
             for chunk, y, splits in self._assigned(reader, pipeline.dense_width):
                 valid, x = reader.encode(chunk, encode)
                 writer.add(splits[valid], reader.weigh(x, chunk, valid), y[valid])
@@ -376,7 +388,8 @@ class _TrainingRows:
 
         Predictions then return those labels as strings too.
         """
-        encoder, typed = self.target.encoder, self.config.kind == "parquet" and not self.config.sql
+        encoder = self.target.encoder
+        typed = self.config.kind == "parquet" and not self.config.sql
         if not typed or encoder is None or not labels.only_numbers(encoder.names):
             return False
         stored = source.first_values(self.target.names[0])
@@ -396,20 +409,23 @@ class _TrainingRows:
             bounds = np.arange(size + 1) * rows // size
             words = random_words(self.config.split_seed, FIT_SAMPLE_STREAM, 0, size)
             chosen = bounds[:-1] + words % np.diff(bounds)
-        batches, weights, seen = [], [], 0
+        batches = []
+        weights = []
+        seen = 0
         for chunk, _, splits in self._assigned(self._reader()):
             training = np.flatnonzero(splits == TRAIN)
             start, stop = np.searchsorted(chosen, [seen, seen + len(training)])
             taken = training[chosen[start:stop] - seen]
             batches.append(chunk.batch.select(self.features).take(taken))
-            if (given := self.target.read_weights(chunk.batch)) is not None:
+            given = self.target.read_weights(chunk.batch)
+            if given is not None:
                 weights.append(given[taken])
             seen += len(training)
         sample = pa.Table.from_batches(batches).combine_chunks()
         return sample, np.concatenate(weights) if weights else None
 
     def _assigned(
-        self, reader: RowReader, dense_width: int = 1
+        self, reader: ChunkReader, dense_width: int = 1
     ) -> Iterator[tuple[Chunk, Labels, npt.NDArray[np.uint8]]]:
         """Yield chunks of valid rows, with each row's label and the split that it is assigned to."""
         splitter = self._splitter()
@@ -431,9 +447,12 @@ class _TrainingRows:
             chunk, _ = reader.labels(complete)
             yield chunk.positions, self._split_column.read(chunk.batch)
 
-    def _reader(self) -> RowReader:
-        inputs = (one.input for one in self.formats.values())
-        return RowReader(
+    def _reader(self) -> ChunkReader:
+        inputs = [one.input for one in self.formats.values()]
+        for index, one in enumerate(inputs):
+            if one.is_plain_number and one.name in self._ids:  # a word among them is no bad cell
+                inputs[index] = Input(name=one.name, kind="id", numeric=True)
+        return ChunkReader(
             self.data,
             self.features,
             inputs,
@@ -447,7 +466,8 @@ class _TrainingRows:
         if self.by_column is not None:
             return self.by_column
         config = self.config
-        test, validation = config.test_path is None, config.validation_path is None
+        test = config.test_path is None
+        validation = config.validation_path is None
         return Splitter(self.name, config, self.counts, test=test, validation=validation)
 
 

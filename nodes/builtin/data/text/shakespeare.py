@@ -7,7 +7,8 @@ from pathlib import Path
 from nodes.errors import DataError
 from paramserver_kernels.device.cache import preferred_directory, user_directory
 
-DIRECTORY, FILE = "tinyshakespeare", "input.txt"
+DIRECTORY = "tinyshakespeare"
+FILE = "input.txt"
 URL = f"https://raw.githubusercontent.com/karpathy/char-rnn/master/data/{DIRECTORY}/{FILE}"
 CHECKSUM = "86c4e6aa9db7c042ec79f339dcb96d42b0075e16b8fc2e86bf0ca57e2dc565ed"
 IDLE_TIMEOUT = 8.0

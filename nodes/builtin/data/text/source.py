@@ -24,7 +24,7 @@ from nodes.builtin.data.readers.text_files import open_text
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.text.shakespeare import find_shakespeare
 from nodes.errors import DataError
-from nodes.run import Cache, Progress
+from nodes.run import Cache, ProgressMeter
 
 DEFAULT_CONTEXT_LENGTH = 64
 """The default of `data.context_length`, in characters."""
@@ -83,7 +83,9 @@ def load_text(config: DataConfig, base: Pretrained | None = None) -> Dataset:
         int(len(text) * (1 - config.validation - config.test)),
         int(len(text) * (1 - config.test)),
     )
-    train, validation, test = text[: ends[0]], text[ends[0] : ends[1]], text[ends[1] :]
+    train = text[: ends[0]]
+    validation = text[ends[0] : ends[1]]
+    test = text[ends[1] :]
     if config.validation_path is not None:
         _, validation = read_text(config.validation_path, encoding, vocabulary)
     if config.test_path is not None:
@@ -157,11 +159,13 @@ def read_text(
         )
     index_of = np.full(UNICODE_SIZE, -1, np.int32)
     index_of[[ord(character) for character in vocabulary]] = np.arange(len(vocabulary))
-    cache, dtype = Cache.default(), np.min_scalar_type(len(vocabulary) - 1)
+    cache = Cache.default()
+    dtype = np.min_scalar_type(len(vocabulary) - 1)
     with cache.writing(), cache.scratch() as scratch, (scratch / "text").open("w+b") as spool:
         for file, line, points in _code_points(path, encoding):
             codes = index_of[points]
-            if codes[first := int(codes.argmin())] < 0:
+            first = int(codes.argmin())
+            if codes[first] < 0:
                 line += int(np.count_nonzero(points[:first] == ord("\n")))
                 raise DataError(
                     f"{file}: line {line}: character {chr(points[first])!r} is not in the training "
@@ -176,7 +180,7 @@ def read_text(
 
 def _code_points(path: Path, encoding: str) -> Iterator[tuple[Path, int, npt.NDArray[np.uint32]]]:
     """Yield a text in chunks, each as its file, the number of its first line, and its code points."""
-    with Progress(f"reading {path.name}", unit="characters") as progress:
+    with ProgressMeter(f"reading {path.name}", unit="characters") as progress:
         for file in _files(path):
             line = 1
             with open_text(file, encoding, whole_lines=False) as text:

@@ -9,7 +9,8 @@ from nodes.builtin.driver.detached.successor import RecipeSuccessor
 from nodes.run import Cache, run_driver
 from paramserver.base import echo, new_identity
 from paramserver.checkpoint import open_storage
-from paramserver.peer import BootstrapInfo, DriverJob, Peer
+from paramserver.launch import BootstrapInfo, DriverJob
+from paramserver.peer import Peer
 from paramserver.training import LOG_FILE, RunWriter, StoredRun
 
 

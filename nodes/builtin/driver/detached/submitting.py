@@ -72,7 +72,8 @@ async def submit_to_cluster(
 
 async def _check_replaceable(runs: ClusterRuns, run: str, checkpoint: str) -> None:
     """Raise `UserError` if resuming from ``checkpoint`` would lose what the cluster has trained."""
-    if (state := await runs.state(run)) is None:
+    state = await runs.state(run)
+    if state is None:
         return
     if not state.ended:
         raise already_training(run)

@@ -8,7 +8,7 @@ from functools import partial
 import numpy as np
 
 from nodes.builtin.data import Dataset
-from nodes.builtin.data.blocks.manifest import Manifest
+from nodes.builtin.data.blocks.manifest import DatasetManifest
 from nodes.builtin.driver.detached.submitting import (
     FINGERPRINT_INPUT,
     MANIFEST_INPUT,
@@ -109,7 +109,9 @@ def _open_dataset(inputs: StoredInputs, name: str) -> Dataset:
     fingerprint = inputs.read(FINGERPRINT_INPUT).decode(errors="replace")
     inputs.read(DATA_PREFIX + fingerprint)  # so that it cannot name other data in the cache
     dataset = Dataset.open(fingerprint, lambda digest: inputs.read(DATA_PREFIX + digest), name)
-    return replace(dataset, schema=Manifest.from_bytes(inputs.read(MANIFEST_INPUT)).data_schema)
+    return replace(
+        dataset, schema=DatasetManifest.from_bytes(inputs.read(MANIFEST_INPUT)).data_schema
+    )
 
 
 if __name__ == "__main__":

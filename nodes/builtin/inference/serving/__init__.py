@@ -4,4 +4,5 @@ Start with `service.PredictionService`, which has the endpoints and their limits
 `batching.Batcher`, which groups them, and `predictor.Predictor` computes each group in one forward
 pass. With ``--follow``, `follower.Follower` reads each new version of a run into a `live_model`.
 The status pages of a cluster are served by `paramserver.monitor` instead.
+`costs` estimates the memory of a request beforehand.
 """

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+import itertools
+import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from nodes.builtin.data.pipeline.values import ValueCounts
-from nodes.builtin.inference.serving.predictor import Outcome, Predictor, Rows
+from nodes.builtin.inference.serving.costs import BATCH_COST
+from nodes.builtin.inference.serving.predictor import Outcome, Predictor, RequestPart, Rows
+from nodes.errors import DataError
+from paramserver.errors import UserError
 
 T = TypeVar("T")
 
 ITERATIONS_PER_REQUEST = 3
-"""The number of event loop iterations that a request needs from its socket to `Batcher.submit`."""
+"""The number of event loop iterations that a request needs from its socket to `Batcher.predict`."""
 MAX_COLLECT_ROUNDS = 4
 
 
@@ -22,59 +26,97 @@ class Batcher:
     """Batches prediction requests and computes them on one thread, off the event loop.
 
     No timer delays a batch to wait for more requests. The callers must limit the number of waiting
-    requests.
+    requests. The batches take the oldest and the cheapest requests in turn, so that a small request
+    does not wait behind all large ones, and no large one waits forever.
 
     Args:
         predictor: Computes the batches. The attribute of this name may be replaced at any time, and
             may be None until the first request.
         on_batch: Called after each batch with its number of rows and its unusual values.
+
+    Attributes:
+        busy_since: The event loop time at which the current batch began; None if there is none.
     """
 
     def __init__(
         self, predictor: Predictor | None, on_batch: Callable[[int, ValueCounts], None]
     ) -> None:
-        self.predictor, self._on_batch = predictor, on_batch
+        self.predictor = predictor
+        self._on_batch = on_batch
         self._thread = ThreadPoolExecutor(1, "predict")
-        self._queue: deque[tuple[Rows, asyncio.Future[Outcome]]] = deque()
+        self._queue: dict[asyncio.Future[Outcome], RequestPart] = {}
         self._arrived = asyncio.Event()
+        self._same_version = asyncio.Lock()
+        self.busy_since: float | None = None
 
-    def submit(self, rows: Rows) -> asyncio.Future[Outcome]:
-        """Queue a request. Canceling the future before its batch starts saves the work."""
+    async def predict(self, rows: Rows, emit: Callable[[list[dict[str, Any]]], None]) -> None:
+        """Compute a request with one version of the model, and ``emit`` each part's predictions.
+
+        Other requests are answered between the parts. Canceling the call saves the remaining work.
+
+        Raises:
+            DataError: The request is invalid or too large.
+        """
+        assert self.predictor is not None
+        first = next(self.predictor.split(rows))
+        if len(first.rows) == len(rows):
+            emit(await self._submit(first))
+            return
+        async with self._same_version:
+            for part in self.predictor.split(rows):
+                emit(await self._submit(part))
+
+    async def _submit(self, part: RequestPart) -> list[dict[str, Any]]:
         future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        self._queue.append((rows, future))
+        self._queue[future] = part
         self._arrived.set()
-        return future
+        try:
+            outcome = await future
+        finally:
+            self._queue.pop(future, None)
+        if isinstance(outcome, UserError):  # which counts the rows from the start of the part
+            text = str(outcome).removeprefix("data: ")
+            raise DataError(
+                re.sub(r"(?<=^row )\d+", lambda row: str(part.start + int(row[0])), text)
+            )
+        return outcome
 
     async def between_batches(self, call: Callable[[], T]) -> T:
         """Run ``call`` on the prediction thread between two batches, and return its result.
 
         Use it to change the model without affecting a request that is being computed.
         """
-        return await asyncio.get_running_loop().run_in_executor(self._thread, call)
+        async with self._same_version:
+            return await asyncio.get_running_loop().run_in_executor(self._thread, call)
 
     async def run(self) -> None:
         """Compute batches until canceled. An unexpected error fails only its batch's futures."""
-        loop = asyncio.get_running_loop()
         with self._thread:
-            while True:
+            for cheapest_first in itertools.cycle((False, True)):
                 await self._wait_for_requests()
-                assert self.predictor is not None
-                if not (batch := self._next_batch(self.predictor.batch_rows)):
-                    continue
-                requests, counts = [rows for rows, _ in batch], ValueCounts()
-                try:
-                    outcomes = await loop.run_in_executor(
-                        self._thread, self.predictor.predict, requests, counts
-                    )
-                except Exception as error:
-                    for _, future in batch:
-                        if not future.done():
-                            future.set_exception(error)
-                    continue
-                self._on_batch(sum(map(len, requests)), counts)
-                for (_, future), outcome in zip(batch, outcomes, strict=True):
-                    if not future.done():
-                        future.set_result(outcome)
+                self.busy_since = asyncio.get_running_loop().time()
+                await self._compute_batch(cheapest_first)
+                self.busy_since = None
+
+    async def _compute_batch(self, cheapest_first: bool) -> None:
+        assert self.predictor is not None
+        batch = self._next_batch(self.predictor.batch_rows, cheapest_first)
+        if not batch:
+            return
+        counts = ValueCounts()
+        try:
+            outcomes = await asyncio.get_running_loop().run_in_executor(
+                self._thread, self.predictor.predict, list(batch.values()), counts
+            )
+        except Exception as error:
+            for future in batch:
+                if not future.done():
+                    future.set_exception(error)
+            return
+        self._on_batch(sum(map(len, batch.values())), counts)
+        for future, outcome in zip(batch, outcomes, strict=True):
+            if not future.done():
+                future.set_result(outcome)
 
     async def _wait_for_requests(self) -> None:
         """Wait for a request, and then briefly for others that are arriving, to batch them together."""
@@ -88,11 +130,16 @@ class Batcher:
             if len(self._queue) == count:
                 return
 
-    def _next_batch(self, room: int) -> list[tuple[Rows, asyncio.Future[Outcome]]]:
-        batch: list[tuple[Rows, asyncio.Future[Outcome]]] = []
-        while self._queue and (not batch or len(self._queue[0][0]) <= room):
-            rows, future = self._queue.popleft()
-            if not future.done():
-                batch.append((rows, future))
-                room -= len(rows)
+    def _next_batch(self, room: int, cheapest_first: bool) -> dict[asyncio.Future[Outcome], Rows]:
+        waiting = list(self._queue.items())
+        if cheapest_first:
+            waiting.sort(key=lambda item: item[1].cost)
+        batch: dict[asyncio.Future[Outcome], Rows] = {}
+        cost = 0
+        for future, part in waiting:
+            room -= len(part.rows)
+            cost += part.cost
+            if batch and (room < 0 or cost > BATCH_COST):
+                break
+            batch[future] = self._queue.pop(future).rows
         return batch

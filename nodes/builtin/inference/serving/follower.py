@@ -42,8 +42,10 @@ from paramserver_kernels.engine.interface import Engine
 
 T = TypeVar("T")
 
-FOLDER_POLL_INTERVAL, STORE_POLL_INTERVAL = 0.1, 0.5
-"""Seconds between two listings of the versions. An object store charges for each listing."""
+FOLDER_POLL_INTERVAL = 0.1
+"""Seconds between two listings of the versions in a folder."""
+STORE_POLL_INTERVAL = 0.5
+"""Seconds between two listings of the versions in an object store, which charges for each listing."""
 ERROR_DELAY = 2.0
 """Seconds until the next poll after one that failed."""
 RETRY_DAMAGED = 60.0
@@ -72,7 +74,9 @@ class Follower:
     """
 
     def __init__(self, output: Path, service: PredictionService, engine: Engine | None) -> None:
-        self._output, self._service, self._engine = output, service, engine
+        self._output = output
+        self._service = service
+        self._engine = engine
         self._reader = VersionReader(output)
         # At a lower priority, a busy service would starve the reads of new versions.
         self._calls = StorageCalls(None, STORAGE_TIMEOUT, niceness=0)
@@ -80,7 +84,8 @@ class Follower:
         self._older: list[Version] = []
         self._damaged: list[Version] = []
         self._unreadable: set[str] = set()
-        self._retry_at, self._failure = 0.0, ""
+        self._retry_at = 0.0
+        self._failure = ""
         options: dict[str, Any] = {"namespace": NAMESPACE, "registry": service.registry}
         self._number = Gauge("version", "The version that is served; 0 for none.", **options)
         self._age = Gauge("version_age_seconds", "Time since its commit.", **options)
@@ -144,7 +149,8 @@ class Follower:
             if version == served or version in self._older:
                 break
             if await self._try_version(version, is_newest=index == 0):
-                served, self._older = version, versions[index + 1 :]
+                served = version
+                self._older = versions[index + 1 :]
                 break
         is_newest = bool(listed) and listed[0].version == served
         if is_newest and self._unreadable and self._served is not None:
@@ -191,7 +197,8 @@ class Follower:
         weights = await self._read(new, read_weights, new, size=_own_bytes(new))
         held = self._served
         if held is not None and _model_identity(held.checkpoint) == _model_identity(new):
-            model, predictor = held.model, held.predictor
+            model = held.model
+            predictor = held.predictor
             kind, changes = await self._read_changes(held.checkpoint, new, model.tables)
         else:
             saved = await self._read(new, checkpoint_model, new, weights)
@@ -204,7 +211,8 @@ class Follower:
             predictor = await asyncio.to_thread(Predictor, model, model.forward)
             for store, table in enumerate(tables.values()):
                 await self._scan(new, store, table, table.write)
-            kind, changes = "full", {name: [] for name in tables}
+            kind = "full"
+            changes = {name: [] for name in tables}
         await self._service.batcher.between_batches(
             lambda: model.update(version.number, new.step, weights, changes)
         )

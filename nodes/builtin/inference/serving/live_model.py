@@ -16,8 +16,10 @@ from paramserver.config import Ids, RowBlock, RowsSpec, keys_of
 from paramserver.shard import RowStore, lacks_row
 from paramserver_kernels.engine.interface import Engine
 
-MIN_SWEEP, SWEEP_RATE = 1 << 16, 8
-"""A version examines ``MIN_SWEEP`` slots for expired rows, plus ``SWEEP_RATE`` for each changed row."""
+MIN_SWEEP = 1 << 16
+"""The fewest slots that are examined for expired rows when a version is applied."""
+SWEEP_RATE = 8
+"""The additional slots that are examined for each row that the version changes."""
 
 
 class LiveRows:
@@ -31,7 +33,8 @@ class LiveRows:
     """
 
     def __init__(self, spec: RowsSpec) -> None:
-        self._spec, self._step = spec, 0
+        self._spec = spec
+        self._step = 0
         self._columns = list(range(spec.dim))
         if spec.expire_after is not None:
             self._columns.append(spec.width - 1)
@@ -84,7 +87,8 @@ class RowDiff:
     """
 
     def __init__(self, store: RowStore) -> None:
-        self._store, self._keys = store, store.keys()
+        self._store = store
+        self._keys = store.keys()
         self._is_kept = np.zeros(1 + len(self._keys), np.bool_)  # by slot
         self._changed: list[RowBlock] = []
 
@@ -95,7 +99,8 @@ class RowDiff:
         """
         slots = self._store.find(block.keys)
         self._is_kept[slots] = True
-        old, new = self._store.take(slots).view(np.uint32), block.values.view(np.uint32)
+        old = self._store.take(slots).view(np.uint32)
+        new = block.values.view(np.uint32)
         differs = (old != new).any(axis=1)
         self._changed.append(RowBlock(block.keys[differs], block.values[differs]))
 
@@ -152,7 +157,8 @@ class LiveModel(TrainedModel):
         self.forward.set_weights(weights)
         for name, table in self._tables.items():
             table.update(changes[name], step)
-        self.version, self.weights = version, weights
+        self.version = version
+        self.weights = weights
 
 
 def _count(blocks: Sequence[RowBlock]) -> int:

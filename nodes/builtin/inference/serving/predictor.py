@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
-from typing import Any
+import json
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -12,25 +14,40 @@ import pyarrow as pa
 from nodes.builtin.data.arrays.source import scale_rows
 from nodes.builtin.data.encoded import IdBatch
 from nodes.builtin.data.pipeline.values import ValueCounts
-from nodes.builtin.data.readers.tabular.nested import MAX_JSON_DEPTH
+from nodes.builtin.data.readers.tabular.nested import MAX_FIELDS, MAX_JSON_DEPTH
 from nodes.builtin.data.tabular.model_inputs import load_pipeline, reading_as_trained
 from nodes.builtin.inference.inputs import MAX_BATCH_VALUES
+from nodes.builtin.inference.serving.costs import (
+    BATCH_COST,
+    NUMBER_COST,
+    CellCosts,
+    RequestTooLarge,
+)
 from nodes.builtin.inference.trained import Predictions, TrainedModel
-from nodes.builtin.models.forward import MAX_BATCH_ROWS, Forward
+from nodes.builtin.models.forward import MAX_BATCH_ROWS, EngineForward, ForwardPass
 from nodes.errors import DataError, ModelError
 from paramserver.base import Floats, suppress_echo
 from paramserver.config import is_deeper
 from paramserver.errors import UserError
 
 MAX_ROWS = 10_000
-MAX_RESPONSE_VALUES = 1 << 20
+MAX_RESPONSE_BYTES = 16 << 20
 
 Rows = Sequence[Any]
 Outcome = list[dict[str, Any]] | UserError
 """The prediction for each row of a request, or what is wrong with the request."""
 
-_NUMBERS, _TEXT = (int, float, bool, type(None)), (str, type(None))
+_NUMBERS = (int, float, bool, type(None))
+_TEXT = (str, type(None))
 _INTEGERS = (int, type(None))
+
+
+class RequestPart(NamedTuple):
+    """Consecutive rows of a request that fit one batch, with the first one's index and their cost."""
+
+    start: int
+    rows: Rows
+    cost: int
 
 
 class Predictor:
@@ -50,15 +67,26 @@ class Predictor:
         ModelError: The model cannot be served.
     """
 
-    def __init__(self, trained: TrainedModel, forward: Forward | None = None) -> None:
+    def __init__(self, trained: TrainedModel, forward: ForwardPass | None = None) -> None:
         trained.require_one_prediction_per_row()
         trained.require_raw_columns()
         self._options = trained.input_options()
-        self._trained, self._forward, schema = trained, forward, trained.schema
-        self.max_rows = max(min(MAX_ROWS, MAX_RESPONSE_VALUES // schema.outputs), 1)
+        self._trained = trained
+        self._forward = forward
+        schema = trained.schema
+        # A number has up to 26 characters, and a multi-label answer may name each class twice.
+        names = len(json.dumps(schema.target_names or trained.class_names))
+        answer_bytes = 64 + 26 * schema.outputs + 2 * names
+        self.max_rows = max(min(MAX_ROWS, MAX_RESPONSE_BYTES // answer_bytes), 1)
+        self._row_cost = NUMBER_COST * (schema.features + answer_bytes)
+        if not isinstance(forward, EngineForward):  # which has allocated its activations already
+            activations = sum(math.prod(layer.outputs) for layer in trained.model.layers)
+            self._row_cost += NUMBER_COST * activations
         self.batch_rows = max(min(MAX_BATCH_ROWS, MAX_BATCH_VALUES // max(schema.features, 1)), 1)
-        self._tabular, self._classes = schema.tabular, trained.class_names
+        self._tabular = schema.tabular
+        self._classes = trained.class_names
         self._pipeline = load_pipeline(schema.tabular) if schema.tabular is not None else None
+        self._cell_costs = CellCosts(trained.model, self._pipeline)
         self._plain_types: dict[str, tuple[type, ...]] = {}
         self._has_commas = (
             reading_as_trained(self._tabular, self._options.config).config.decimal == ","
@@ -91,6 +119,44 @@ class Predictor:
         if schema.target_names:
             description["targets"] = schema.target_names
         return description | ({"classes": self._classes} if self._classes else {})
+
+    def split(self, rows: Rows) -> Iterator[RequestPart]:
+        """Yield a request in one or more parts, each of which `predict` computes in bounded memory.
+
+        Raises:
+            RequestTooLarge: The request has too many rows or columns, or a row is too large.
+            DataError: A value has a type that its column cannot have.
+        """
+        if len(rows) > self.max_rows:
+            raise RequestTooLarge(f"{len(rows):,} rows: send at most {self.max_rows:,} per request")
+        if self._options.named_inputs:  # each row gets the keys of all the others
+            keys = {key for row in rows if type(row) is dict for key in row}
+            if len(keys) > self._trained.schema.features + MAX_FIELDS:
+                raise RequestTooLarge(f"{len(keys):,} columns: send only the model's inputs")
+        start = 0
+        total = 0
+        for index, row in enumerate(rows):
+            cost = self._row_cost + self._cell_costs.of_row(index, self._cells(row))
+            if total and (total + cost > BATCH_COST or index - start == self.batch_rows):
+                yield RequestPart(start, rows[start:index], total)
+                start = index
+                total = 0
+            total += cost
+        yield RequestPart(start, rows[start:], total)
+
+    def _cells(self, row: Any) -> Iterable[tuple[str, Any]]:
+        """Return the values of a row that will be read, with the names of their columns."""
+        if self._tabular is None:
+            if type(row) is not dict or not self._options.named_inputs:
+                return [("", row)]
+            inputs = tuple(self._options.named_inputs)
+            return [(key, row[key] if key.startswith(inputs) else None) for key in row]
+        if type(row) is dict:
+            return [(name, row.get(name) or _field(row, name)) for name in self._plain_types]
+        if type(row) is not list:
+            return []
+        names = self._plain_types if len(row) == len(self._plain_types) else self._tabular.layout
+        return zip(names, row, strict=False)  # the reader refuses a wrong length
 
     def predict(self, requests: Sequence[Rows], counts: ValueCounts | None = None) -> list[Outcome]:
         """Return the predictions or the error of each request. This call blocks while it computes.
@@ -152,7 +218,8 @@ class Predictor:
         if is_deeper(rows, MAX_JSON_DEPTH):
             return DataError("a value is nested too deeply")
         try:
-            data, found = self._select_columns(rows), ValueCounts()
+            data = self._select_columns(rows)
+            found = ValueCounts()
             with suppress_echo():
                 outputs = self._trained.compute_outputs(data, self._forward, found)
         except UserError as error:  # a client cannot change the recipe
@@ -167,6 +234,8 @@ class Predictor:
         a missing value.
         """
         tabular = self._tabular
+        if self._options.named_inputs and all(isinstance(row, dict) for row in rows):
+            return [dict(self._cells(row)) for row in rows]
         if tabular is None or not any(isinstance(row, dict) for row in rows):
             return rows
         for index, row in enumerate(rows):
@@ -186,7 +255,8 @@ class Predictor:
         return predictions
 
     def _name_outputs(self, results: Predictions) -> list[dict[str, Any]]:
-        rows, classes = results.tolist(), self._classes
+        rows = results.tolist()
+        classes = self._classes
         if targets := self._trained.schema.target_names:
             return [{"y": dict(zip(targets, row, strict=True))} for row in rows]
         if not classes:

@@ -39,7 +39,7 @@ class Ref(NamedTuple):
     output: int
 
 
-class Call(NamedTuple):
+class LayerCall(NamedTuple):
     """One application of a layer in a Functional model.
 
     Attributes:
@@ -71,7 +71,7 @@ class KerasLayer:
     name: str
     options: dict[str, Any]
     layers: list[KerasLayer] = field(default_factory=list)
-    calls: list[Call] = field(default_factory=list)
+    calls: list[LayerCall] = field(default_factory=list)
     weights: Weights = field(default_factory=list)
 
     def walk(self) -> Iterator[KerasLayer]:
@@ -94,7 +94,8 @@ def major_version(file: KerasFile) -> int:
 
 def parse(entry: Any, version: int) -> KerasLayer:
     """Parse a serialized layer or model, without its weights."""
-    kind, config = str(entry["class_name"]), entry["config"]
+    kind = str(entry["class_name"])
+    config = entry["config"]
     options: dict[str, Any] = {"layers": config} if isinstance(config, list) else dict(config)
     module = str(entry.get("module", "keras") or "__main__")  # a script's or a notebook's is null
     if module.partition(".")[0] not in ("keras", "tf_keras"):  # even if it has a built-in's name
@@ -160,23 +161,27 @@ def references(value: Any) -> list[Ref]:
     return [ref for item in value for ref in references(item)]
 
 
-def _call(node: Any, operations: dict[str, Any]) -> Call:
+def _call(node: Any, operations: dict[str, Any]) -> LayerCall:
     if isinstance(node, dict):  # Keras 3
-        inputs, arguments = node["args"], dict(node.get("kwargs", {}))
+        inputs = node["args"]
+        arguments = dict(node.get("kwargs", {}))
     else:
         inputs = [node] if isinstance(node[0], str) else node
         arguments = {k: v for one in inputs if len(one) > 3 for k, v in (one[3] or {}).items()}
     try:
         refs = references(inputs)
     except ModelError:
-        refs, arguments = [], arguments | {"input": "a constant"}
+        refs = []
+        arguments = arguments | {"input": "a constant"}
     masks = arguments.pop("mask", None)
     if isinstance(masks, list):  # a merge, which also gets its inputs' masks implicitly
         masks = None
     mask = None if masks is None else _mask_source(masks, operations)
     if masks is not None and mask is None:
         arguments["mask"] = "a computed tensor"
-    return Call(refs, {key: value for key, value in arguments.items() if value is not None}, mask)
+    return LayerCall(
+        refs, {key: value for key, value in arguments.items() if value is not None}, mask
+    )
 
 
 def _mask_source(tensor: Any, operations: dict[str, Any]) -> tuple[Ref, float] | None:
@@ -187,7 +192,8 @@ def _mask_source(tensor: Any, operations: dict[str, Any]) -> tuple[Ref, float] |
     """
     for _ in _MASK_OPERATIONS:
         (ref,) = references(tensor)
-        if (operation := operations.get(ref.layer)) is None:
+        operation = operations.get(ref.layer)
+        if operation is None:
             break
         tensor, *others = operation["inbound_nodes"][0]["args"]
         if operation["class_name"] == "NotEqual" and isinstance(others[0], int | float):

@@ -22,16 +22,19 @@ import numpy as np
 
 from nodes.errors import ModelError
 from paramserver.base import Floats, import_optional, regular_file_size
-from paramserver_kernels.operating_system import limit_memory_growth
+from paramserver.operating_system import limit_memory_growth
 
 MAX_BYTES = 8 << 30
-MAX_EXPANSION, SMALL_BYTES = 20, 16 << 20
-"""Contents may be this many times larger than the file, plus a constant. Keras does not compress."""
+MAX_EXPANSION = 20
+"""The factor by which a file's contents may be larger than the file. Keras does not compress."""
+SMALL_BYTES = 16 << 20
+"""The bytes of content that any file may have in addition to what `MAX_EXPANSION` allows."""
 MAX_CONFIG_BYTES = 16 << 20
 MAX_OBJECTS = 100_000
 BUILT_IN_FILTERS = {1, 2, 3}
 """The IDs of the HDF5 filters deflate, shuffle and Fletcher-32. Any other would load a plugin."""
-CPU_SECONDS, BYTES_PER_CPU_SECOND = 10, 10 << 20
+CPU_SECONDS = 10
+BYTES_PER_CPU_SECOND = 10 << 20
 TIMEOUT = 1800.0
 """Seconds to wait for the child. This catches a stalled file system; the CPU limit ends a loop."""
 _CHILD = f"import sys; sys.path[:] = sys.argv[2:]; import {__name__} as m; m.answer(sys.argv[1])"
@@ -171,11 +174,13 @@ def _datasets(h5py: Any, file: Any) -> Iterator[tuple[str, Any]]:
     For security, the function raises ModelError if it finds a link, or a dataset that needs another
     file or an HDF5 plugin.
     """
-    groups, count = [("", file)], 0
+    groups = [("", file)]
+    count = 0
     while groups:
         prefix, group = groups.pop()
         for key in group:
-            name, count = prefix + key, count + 1
+            name = prefix + key
+            count = count + 1
             if count > MAX_OBJECTS or name.count("/") > 64:
                 raise ModelError("has too many HDF5 objects, or groups that contain themselves")
             if not isinstance(group.get(key, getlink=True), h5py.HardLink):

@@ -6,19 +6,19 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from nodes.builtin.interop.keras import layers, recurrent, spatial
-from nodes.builtin.interop.keras.config import MODELS, Call, KerasLayer, Ref, references
-from nodes.builtin.interop.keras.network import UNCERTAIN_MASK, Network, Tensor
+from nodes.builtin.interop.keras.config import MODELS, KerasLayer, LayerCall, Ref, references
+from nodes.builtin.interop.keras.network import UNCERTAIN_MASK, ConvertedNetwork, Tensor
 from nodes.builtin.models.graph import INPUT_NAME, MAX_LAYERS
 from nodes.errors import ModelError
 
 CONVERTERS = layers.CONVERTERS | spatial.CONVERTERS | recurrent.CONVERTERS
 _MASK_DEPENDENT = ("GlobalAveragePooling1D", "Softmax", "Rescaling", "Normalization", "Random")
-"""These layers use a mask, or pass it on only in some versions of Keras."""
+"""Name prefixes of the layers that use a mask, or that pass it on only in some Keras versions."""
 MALFORMED = (LookupError, TypeError, ValueError, AttributeError, ArithmeticError, RecursionError)
 """The exceptions that the converters raise when a configuration has the wrong structure."""
 
 
-def convert(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> list[Tensor]:
+def convert(net: ConvertedNetwork, layer: KerasLayer, inputs: Sequence[Tensor]) -> list[Tensor]:
     """Add a Keras layer or model to `net`, and return its outputs.
 
     Raises:
@@ -27,7 +27,8 @@ def convert(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> list[T
     if len(net.layers) > MAX_LAYERS:
         raise ModelError(f"has more than {MAX_LAYERS:,} layers")
     outer = net.scope, net.frozen
-    net.scope, net.frozen = layer.name, net.frozen or layer.options.get("trainable") is False
+    net.scope = layer.name
+    net.frozen = net.frozen or layer.options.get("trainable") is False
     try:
         outputs = _dispatch(net, layer, inputs)
     except MALFORMED as error:
@@ -38,7 +39,7 @@ def convert(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> list[T
     return outputs
 
 
-def _dispatch(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> list[Tensor]:
+def _dispatch(net: ConvertedNetwork, layer: KerasLayer, inputs: Sequence[Tensor]) -> list[Tensor]:
     if layer.kind == "Sequential":
         for inner in layer.layers:
             inputs = convert(net, inner, inputs)
@@ -58,7 +59,7 @@ def _dispatch(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> list
     return [y]
 
 
-def _functional(net: Network, model: KerasLayer, inputs: Sequence[Tensor]) -> list[Tensor]:
+def _functional(net: ConvertedNetwork, model: KerasLayer, inputs: Sequence[Tensor]) -> list[Tensor]:
     shared = {layer.name for layer in model.layers if len(layer.calls) > 1}
 
     def key(ref: Ref) -> tuple[str, int]:
@@ -68,7 +69,7 @@ def _functional(net: Network, model: KerasLayer, inputs: Sequence[Tensor]) -> li
     def read(ref: Ref) -> Tensor:
         return results[key(ref)][ref.output]
 
-    def needs(call: Call) -> list[Ref]:
+    def needs(call: LayerCall) -> list[Ref]:
         return [*call.inputs, *([call.mask[0]] if call.mask else [])]
 
     refs = references(model.options["input_layers"])
@@ -80,7 +81,8 @@ def _functional(net: Network, model: KerasLayer, inputs: Sequence[Tensor]) -> li
             if any(key(ref) not in results for ref in needs(call)):
                 waiting.append((layer, index, call))
                 continue
-            tensors, inference = [read(ref) for ref in call.inputs], net.inference
+            tensors = [read(ref) for ref in call.inputs]
+            inference = net.inference
             if call.mask:
                 tensors[0] = replace(tensors[0], mask=net.mask(read(call.mask[0]), call.mask[1]))
             # Keras 3 records training=False by default, and overrides it in `fit`.
@@ -93,8 +95,9 @@ def _functional(net: Network, model: KerasLayer, inputs: Sequence[Tensor]) -> li
     return [read(ref) for ref in references(model.options["output_layers"])]
 
 
-def _time_distributed(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    (inner,), (steps, *shape) = layer.layers, x.shape
+def _time_distributed(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
+    (inner,) = layer.layers
+    steps, *shape = x.shape
     # With a fixed batch size, some versions of Keras repeat the last output in masked steps.
     masks = ("Masking", "Embedding")
     if (x.mask and net.fixed_batch) or any(
@@ -106,7 +109,9 @@ def _time_distributed(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     if inner.kind == "Dense":
         inner.name = layer.name
         return convert(net, inner, [x])[0]
-    block = Network(net.version, net.theano, net.notes, frozen=net.frozen, inference=net.inference)
+    block = ConvertedNetwork(
+        net.version, net.theano, net.notes, frozen=net.frozen, inference=net.inference
+    )
     (y,) = convert(block, inner, [Tensor.plain(INPUT_NAME, shape)])
     order = (0, *(axis + 1 for axis in y.order))
     x = net.arrange(x)

@@ -21,7 +21,7 @@ from nodes.builtin.interop.keras.config import (
 )
 from nodes.builtin.interop.keras.container import KerasFile
 from nodes.builtin.interop.keras.graph import MALFORMED, convert
-from nodes.builtin.interop.keras.network import Network, Tensor
+from nodes.builtin.interop.keras.network import ConvertedNetwork, Tensor
 from nodes.builtin.interop.keras.support import check_supported
 from nodes.builtin.interop.keras.training import add_output, keras_loss, train_section
 from nodes.builtin.models.graph import INPUT_NAME
@@ -76,7 +76,7 @@ def _convert(
         raise ModelError(
             f"{keras.kind} is not a Sequential or Functional model, and needs its code"
         )
-    net = Network(version, file.theano, check_supported(keras))
+    net = ConvertedNetwork(version, file.theano, check_supported(keras))
     assign_weights(keras, file)
     inputs = _inputs(net, keras, input_shapes)
     results = convert(net, keras, inputs)
@@ -123,7 +123,7 @@ def _names(tensors: Any) -> list[str]:
     return layers
 
 
-def _inputs(net: Network, keras: KerasLayer, given: Sequence[Shape]) -> list[Tensor]:
+def _inputs(net: ConvertedNetwork, keras: KerasLayer, given: Sequence[Shape]) -> list[Tensor]:
     """Return a Keras model's input tensors, taking any unspecified sizes from `given`."""
     if keras.kind == "Sequential":
         first = [keras]
@@ -143,7 +143,8 @@ def _inputs(net: Network, keras: KerasLayer, given: Sequence[Shape]) -> list[Ten
     for index, (name, full) in enumerate(declared.items()):
         batch, *sizes = full or [None, *[None] * (len(given[index]) if given else 1)]
         net.fixed_batch |= batch is not None
-        shape, text = given[index] if given else sizes, ",".join(str(n or "?") for n in sizes)
+        shape = given[index] if given else sizes
+        text = ",".join(str(n or "?") for n in sizes)
         if None in shape:
             raise ModelError(
                 f"{name} has a size that is not fixed: pass --input-shape {text}, with a number for "
@@ -175,7 +176,7 @@ def _data_section(shape: Shape, classes: int, names: Sequence[str]) -> dict[str,
     return data | {"task": "classification", "classes": classes, "class_names": names or None}
 
 
-def _pack(model: Model, net: Network) -> Floats:
+def _pack(model: Model, net: ConvertedNetwork) -> Floats:
     """Copy the imported weights in `net` into the flat weight vector of `model`, and return it.
 
     The function raises ModelError unless their names and shapes are exactly those that `model` needs.

@@ -11,10 +11,10 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.builtin.interop.keras.config import KerasLayer
-from nodes.builtin.interop.keras.network import Network, Tensor
+from nodes.builtin.interop.keras.network import ConvertedNetwork, Tensor
 from nodes.builtin.interop.keras.support import ACTIVATIONS, TRAINING_ONLY
 
-Converter = Callable[[Network, KerasLayer, Tensor], Tensor]
+Converter = Callable[[ConvertedNetwork, KerasLayer, Tensor], Tensor]
 MERGES = {
     "Add": "add", "Subtract": "add", "Multiply": "multiply", "Average": "average",
     "Maximum": "max", "Concatenate": "concatenate",
@@ -22,7 +22,10 @@ MERGES = {
 OLD_HARD_SIGMOID_SLOPE = 0.2
 """The slope of the hard sigmoid before Keras 3, which changed it to 1/6."""
 _UNFUSED = ("softmax", "sigmoid", "hard_sigmoid", "leaky_relu")
-"""The activations that become separate layers, as they have options or may move into the loss."""
+"""The activations that are imported as separate layers, instead of being fused into a layer.
+
+They either have options, or may later become part of the loss.
+"""
 
 
 def take(layer: KerasLayer, **shapes: Sequence[int] | None) -> dict[str, npt.NDArray[Any]]:
@@ -38,7 +41,8 @@ def take(layer: KerasLayer, **shapes: Sequence[int] | None) -> dict[str, npt.NDA
     found = [list(values.shape) for _, values in layer.weights]
     if found != list(expected.values()):
         raise layer.error(f"has weights of shapes {found}, expected {list(expected.values())}")
-    weights, layer.weights = layer.weights, []
+    weights = layer.weights
+    layer.weights = []
     return {name: values for name, (_, values) in zip(expected, weights, strict=True)}
 
 
@@ -56,7 +60,9 @@ def off(enabled: object) -> bool | None:
     return None if enabled else False
 
 
-def add_activated(net: Network, layer: KerasLayer, kind: str, x: Tensor, **keys: Any) -> Tensor:
+def add_activated(
+    net: ConvertedNetwork, layer: KerasLayer, kind: str, x: Tensor, **keys: Any
+) -> Tensor:
     """Add a dense or convolution layer, with its activation if the layer can fuse it.
 
     The caller must set the result's shape and then call `finish`, which adds any other activation.
@@ -66,13 +72,13 @@ def add_activated(net: Network, layer: KerasLayer, kind: str, x: Tensor, **keys:
     return net.add(kind, x, activation=fused, bias=off(has_bias(layer)), **keys)
 
 
-def finish(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def finish(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     """Add a layer's activation as a separate layer, unless `add_activated` has already fused it."""
     is_fused = ACTIVATIONS[layer.options.get("activation")] not in _UNFUSED
     return x if is_fused else _activation(net, layer, x)
 
 
-def _activation(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _activation(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     name = ACTIVATIONS[layer.options["activation"]]
     if name == "identity":
         return x
@@ -84,11 +90,11 @@ def _activation(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return net.add("activation", x, activation=name, alpha=slopes.get(name))
 
 
-def _softmax(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _softmax(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     return net.add("activation", net.arrange(x), activation="softmax")
 
 
-def _rectifier(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _rectifier(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     name = {"ReLU": "relu", "LeakyReLU": "leaky_relu", "ELU": "elu"}[layer.kind]
     alpha = float(_value(layer.options.get("negative_slope", layer.options.get("alpha", 0))))
     limit = _value(layer.options.get("max_value"))
@@ -101,7 +107,7 @@ def _value(option: Any) -> Any:
     return option.get("config", option)["value"] if isinstance(option, dict) else option
 
 
-def _prelu(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _prelu(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     shared = [axis_of(layer, x, axis) for axis in layer.options.get("shared_axes") or () if axis]
     shape = [1 if axis in shared else size for axis, size in enumerate(x.shape)]
     weights = {"weight": take(layer, alpha=shape)["alpha"].transpose(x.order)}
@@ -111,14 +117,16 @@ def _prelu(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
 
 def axis_of(layer: KerasLayer, x: Tensor, axis: Any) -> int:
     """Convert a Keras axis, which counts the batch axis, to an index of `x.shape`."""
-    axes, rank = axis if isinstance(axis, list) else [axis], len(x.shape)
+    axes = axis if isinstance(axis, list) else [axis]
+    rank = len(x.shape)
     if len(axes) != 1 or not 1 <= abs(axes[0]) <= rank:
         raise layer.error(f"axis={axis} is not supported for an input of shape {list(x.shape)}")
     return int(axes[0] - 1 if axes[0] > 0 else axes[0] + rank)
 
 
-def _dense(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    (*outer, features), units = x.shape, layer.options["units"]
+def _dense(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
+    *outer, features = x.shape
+    units = layer.options["units"]
     weights = take(layer, weight=(features, units), bias=(units,) if has_bias(layer) else None)
     steps = [math.prod(outer)] if outer else []
     rows = net.reshape(net.arrange(x), (*steps, features))
@@ -128,8 +136,9 @@ def _dense(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return finish(net, layer, replace(y, mask=x.mask))
 
 
-def _embedding(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    size, units = layer.options["input_dim"], layer.options["output_dim"]
+def _embedding(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
+    size = layer.options["input_dim"]
+    units = layer.options["output_dim"]
     if layer.options.get("mask_zero") and len(x.shape) > 1:
         raise layer.error("mask_zero is supported only for an input [steps]")
     mask = net.mask(x, 0) if layer.options.get("mask_zero") else None
@@ -138,7 +147,7 @@ def _embedding(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return Tensor.plain(y.name, (*x.shape, units), mask)
 
 
-def _masking(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _masking(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     if len(x.shape) != 2:
         raise layer.error("only an input [steps, features] is supported")
     value = layer.options["mask_value"]
@@ -146,34 +155,36 @@ def _masking(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return net.zero_masked(x) if value else x
 
 
-def _dropout(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    rate, shared = layer.options["rate"], None
+def _dropout(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
+    rate = layer.options["rate"]
+    shared = None
     if layer.kind != "Dropout":
         channels = 0 if layer.options.get("data_format") == "channels_first" else len(x.shape) - 1
         shared = [index for index, axis in enumerate(x.order) if axis != channels]
     return net.add("dropout", x, rate=rate, shared_axes=shared) if rate and not net.inference else x
 
 
-def _flatten(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _flatten(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     if layer.options.get("data_format") == "channels_first":  # Keras moves the channels last
         x = net.arrange(x, (*range(1, len(x.shape)), 0))
         return net.reshape(x, [math.prod(x.shape)])
     return net.flatten(x)
 
 
-def _reshape(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _reshape(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     shape = layer.options["target_shape"]
     rest = math.prod(x.shape) // math.prod(int(size) for size in shape if size != -1)
     return net.reshape(net.arrange(x), [rest if size == -1 else int(size) for size in shape])
 
 
-def _permute(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _permute(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     axes = [axis_of(layer, x, axis) for axis in layer.options["dims"]]
     return Tensor(x.name, tuple(x.shape[a] for a in axes), tuple(map(axes.index, x.order)))
 
 
-def _repeat_vector(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    (features,), count = x.shape, int(layer.options["n"])
+def _repeat_vector(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
+    (features,) = x.shape
+    count = int(layer.options["n"])
     y = net.add("upsample", net.reshape(x, (1, features)), factors=[count, 1])
     return y.resized((count, features))
 
@@ -183,7 +194,7 @@ def _gain_and_bias(layer: KerasLayer, size: int) -> dict[str, tuple[int] | None]
     return {name: (size,) if layer.options.get(key, True) else None for name, key in keys.items()}
 
 
-def _batch_norm(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _batch_norm(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     axis = axis_of(layer, x, layer.options["axis"])
     size = x.shape[axis]
     weights = take(layer, **_gain_and_bias(layer, size), mean=(size,), variance=(size,))
@@ -207,7 +218,7 @@ def _batch_norm(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     )
 
 
-def _layer_norm(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _layer_norm(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     if axis_of(layer, x, layer.options["axis"]) != len(x.shape) - 1:
         raise layer.error("only the last axis is supported")
     weights = take(layer, **_gain_and_bias(layer, x.shape[-1]))
@@ -216,7 +227,7 @@ def _layer_norm(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return net.add("layer_norm", net.arrange(x), weights=weights, epsilon=epsilon, **keys)
 
 
-def _affine(net: Network, x: Tensor, axis: int, mean: Any, gain: Any, bias: Any) -> Tensor:
+def _affine(net: ConvertedNetwork, x: Tensor, axis: int, mean: Any, gain: Any, bias: Any) -> Tensor:
     """Add `(x - mean) * gain + bias`, with constants that are scalars or vary along one axis."""
     constants = [np.asarray(one, np.float64).reshape(-1) for one in (mean, gain, bias)]
     if all(one.size == 1 for one in constants):
@@ -231,15 +242,16 @@ def _affine(net: Network, x: Tensor, axis: int, mean: Any, gain: Any, bias: Any)
     return net.add("batch_norm", x, weights=weights, axis=index, epsilon=0.5, frozen=True)
 
 
-def _rescaling(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _rescaling(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     scale, offset = (np.asarray(_value(layer.options[key]), float) for key in ("scale", "offset"))
     if any(one.ndim and one.size != one.shape[-1] for one in (scale, offset)):
         raise layer.error("scale and offset may vary only along the last axis")
     return _affine(net, x, len(x.shape) - 1, 0, scale, offset)
 
 
-def _normalization(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    options, per_feature = layer.options, layer.options["axis"] not in (None, [])
+def _normalization(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
+    options = layer.options
+    per_feature = layer.options["axis"] not in (None, [])
     axis = axis_of(layer, x, options["axis"]) if per_feature else 0
     if options.get("mean") is None:
         shape = (x.shape[axis],) if per_feature else ()
@@ -250,9 +262,10 @@ def _normalization(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return _affine(net, x, axis, mean, 1 / np.maximum(np.sqrt(variance), 1e-7), 0)
 
 
-def merge(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> Tensor:
+def merge(net: ConvertedNetwork, layer: KerasLayer, inputs: Sequence[Tensor]) -> Tensor:
     """Add a Keras layer that merges several inputs, such as `Add` or `Concatenate`, to `net`."""
-    rank, masks = max(len(x.shape) for x in inputs), {x.mask for x in inputs}
+    rank = max(len(x.shape) for x in inputs)
+    masks = {x.mask for x in inputs}
 
     def with_leading_axes(x: Tensor) -> Tensor:
         if len(x.shape) == rank:

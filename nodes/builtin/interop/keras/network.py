@@ -60,7 +60,7 @@ class Tensor:
 
 
 @dataclass
-class Network:
+class ConvertedNetwork:
     """Collects the converted layers and weights of a Keras model, or of a time-distributed block.
 
     Attributes:
@@ -158,7 +158,8 @@ class Network:
 
         The key `inputs` is left out if a layer reads only the previous layer, which is the default.
         """
-        needed, layers = set(outputs), list[dict[str, Any]]()
+        needed = set(outputs)
+        layers = list[dict[str, Any]]()
         for name, layer in reversed(self.layers.items()):
             if name in needed:
                 needed.update(layer["inputs"])

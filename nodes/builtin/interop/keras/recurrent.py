@@ -16,7 +16,7 @@ from nodes.builtin.interop.keras.layers import (
     off,
     take,
 )
-from nodes.builtin.interop.keras.network import UNCERTAIN_MASK, Network, Tensor
+from nodes.builtin.interop.keras.network import UNCERTAIN_MASK, ConvertedNetwork, Tensor
 from nodes.builtin.interop.keras.support import ACTIVATIONS
 
 _CELLS = {"SimpleRNN": ("rnn", 1), "GRU": ("gru", 3), "LSTM": ("lstm", 4)}
@@ -25,14 +25,16 @@ _MERGE_MODES = {"concat": "concatenate", "sum": "add", "mul": "multiply", "ave":
 
 
 def _weights(layer: KerasLayer, features: int) -> dict[str, npt.NDArray[Any]]:
-    units, gates = layer.options["units"], _CELLS[layer.kind][1]
+    units = layer.options["units"]
+    gates = _CELLS[layer.kind][1]
     if gates > 1 and len(layer.weights) == 3 * gates:  # Keras 1 has W, U and b for each gate
         order = (0, 2, 1, 3) if layer.kind == "LSTM" else (0, 1, 2)  # its LSTM's are i, c, f, o
         layer.weights = [
             (name, np.concatenate([layer.weights[3 * gate + part][1] for gate in order], axis=-1))
             for part, (name, _) in enumerate(layer.weights[:3])
         ]
-    width, two_biases = gates * units, layer.options.get("reset_after")
+    width = gates * units
+    two_biases = layer.options.get("reset_after")
     bias = None
     if has_bias(layer):
         bias = (2, width) if two_biases else (width,)
@@ -45,7 +47,7 @@ def _weights(layer: KerasLayer, features: int) -> dict[str, npt.NDArray[Any]]:
     return weights
 
 
-def _direction(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _direction(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     """Add a recurrent layer, or one direction of a bidirectional layer, to `net`.
 
     The output's time steps are in the same order as the input's, even if the layer runs backward.
@@ -55,7 +57,8 @@ def _direction(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
             "a mask that passes through a recurrent layer or TimeDistributed is not supported: not "
             "every release of Keras 3 applies it"
         )
-    options, (steps, features) = layer.options, x.shape
+    options = layer.options
+    steps, features = x.shape
     is_hard = options.get("recurrent_activation") == "hard_sigmoid"
     y = net.add(
         _CELLS[layer.kind][0],
@@ -76,7 +79,7 @@ def _direction(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return Tensor.plain(y.name, [options["units"]])
 
 
-def _recurrent(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _recurrent(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     y = _direction(net, layer, x)
     if x.mask and layer.options.get("zero_output_for_mask"):
         if not y.mask:
@@ -86,16 +89,19 @@ def _recurrent(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return net.add("flip", y, axis=0) if is_reversed else y  # Keras does not flip the mask
 
 
-def _bidirectional(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _bidirectional(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     directions = [bool(inner.options.get("go_backwards")) for inner in layer.layers]
     if directions != [False, True] or any(inner.kind not in _CELLS for inner in layer.layers):
         raise layer.error("only a forward and a backward SimpleRNN, GRU or LSTM are supported")
-    outputs, scope, frozen = [], net.scope, net.frozen
+    outputs = []
+    scope = net.scope
+    frozen = net.frozen
     for inner, direction in zip(layer.layers, ("forward", "backward"), strict=True):
         net.scope = f"{scope}-{direction}"
         net.frozen = frozen or inner.options.get("trainable") is False
         outputs.append(_direction(net, inner, x))
-    net.scope, (first, second) = scope, outputs
+    net.scope = scope
+    first, second = outputs
     kind = _MERGE_MODES[layer.options["merge_mode"]]
     y = net.add(kind, first, second.name, axis=len(first.shape) - 1 if "concat" in kind else None)
     if kind == "concatenate":

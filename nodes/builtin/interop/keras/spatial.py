@@ -12,7 +12,7 @@ import numpy.typing as npt
 
 from nodes.builtin.interop.keras.config import KerasLayer
 from nodes.builtin.interop.keras.layers import Converter, add_activated, finish, has_bias, take
-from nodes.builtin.interop.keras.network import Network, Tensor
+from nodes.builtin.interop.keras.network import ConvertedNetwork, Tensor
 
 
 def _rank(layer: KerasLayer) -> int:
@@ -38,14 +38,15 @@ def _sizes(layer: KerasLayer, key: str, default: Any = 1) -> list[int]:
 
 
 def _window(
-    net: Network, layer: KerasLayer, x: Tensor, size: list[int], stride: list[int]
+    net: ConvertedNetwork, layer: KerasLayer, x: Tensor, size: list[int], stride: list[int]
 ) -> tuple[Tensor, list[int], dict[str, Any]]:
     """Translate the sliding window of a Keras convolution or pooling layer.
 
     Returns the input with any causal padding added, the spatial size of the output, and the recipe keys
     that describe the window, such as `kernel_size` and `stride`.
     """
-    dilation, padding = _sizes(layer, "dilation_rate"), layer.options["padding"]
+    dilation = _sizes(layer, "dilation_rate")
+    padding = layer.options["padding"]
     spans = [(n - 1) * step + 1 for n, step in zip(size, dilation, strict=True)]
     is_centered = max(stride) == 1 and all(n % 2 for n in size) and "Conv" in layer.kind
     if net.theano and padding == "same" and not is_centered:
@@ -64,7 +65,7 @@ def _window(
     return x, output, keys | {"padding": "same" if padding == "same" else None}
 
 
-def _pad(net: Network, x: Tensor, widths: list[list[int]]) -> Tensor:
+def _pad(net: ConvertedNetwork, x: Tensor, widths: list[list[int]]) -> Tensor:
     y = net.add("pad", x, widths=widths) if any(map(any, widths)) else x
     return y.resized([size + sum(pair) for size, pair in zip(x.stored, widths, strict=True)])
 
@@ -74,9 +75,11 @@ def _filters(kernel: npt.NDArray[Any]) -> npt.NDArray[Any]:
     return (kernel if kernel.ndim == 4 else kernel[None]).transpose(3, 2, 0, 1)
 
 
-def _convolution(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    x, size = net.arrange(x, _axes(layer, x)), _sizes(layer, "kernel_size")
-    channels, filters = x.stored[0], layer.options["filters"]
+def _convolution(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
+    x = net.arrange(x, _axes(layer, x))
+    size = _sizes(layer, "kernel_size")
+    channels = x.stored[0]
+    filters = layer.options["filters"]
     groups = layer.options.get("groups", 1)
     shape = [*size, channels // groups, filters]
     if net.version == 1 and layer.weights:
@@ -93,13 +96,17 @@ def _convolution(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return finish(net, layer, y.resized([filters, *output]))
 
 
-def _depthwise(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _depthwise(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     """Convert a depthwise convolution, or a separable one, which adds a pointwise convolution."""
     if net.theano:
         raise layer.error("is not supported with Theano")
-    x, size = net.arrange(x, _axes(layer, x)), _sizes(layer, "kernel_size")
-    channels, multiplier = x.stored[0], int(layer.options["depth_multiplier"])
-    depth, separable, kind = channels * multiplier, "Separable" in layer.kind, f"conv{len(size)}d"
+    x = net.arrange(x, _axes(layer, x))
+    size = _sizes(layer, "kernel_size")
+    channels = x.stored[0]
+    multiplier = int(layer.options["depth_multiplier"])
+    depth = channels * multiplier
+    separable = "Separable" in layer.kind
+    kind = f"conv{len(size)}d"
     filters = layer.options["filters"] if separable else depth
     weights = take(
         layer,
@@ -119,7 +126,7 @@ def _depthwise(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return finish(net, layer, y.resized([filters, *output]))
 
 
-def _transposed(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _transposed(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     """Convert a transposed convolution to an ordinary convolution.
 
     The ordinary convolution has the flipped kernel, and reads the input with zeros inserted between its
@@ -127,9 +134,12 @@ def _transposed(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     """
     if net.theano:
         raise layer.error("is not supported with Theano")
-    x, size = net.arrange(x, _axes(layer, x)), _sizes(layer, "kernel_size")
-    (channels, *lengths), stride = x.stored, _sizes(layer, "strides")
-    filters, is_same = layer.options["filters"], layer.options["padding"] == "same"
+    x = net.arrange(x, _axes(layer, x))
+    size = _sizes(layer, "kernel_size")
+    channels, *lengths = x.stored
+    stride = _sizes(layer, "strides")
+    filters = layer.options["filters"]
+    is_same = layer.options["padding"] == "same"
     bias = (filters,) if has_bias(layer) else None
     weights = take(layer, weight=(*size, filters, channels), bias=bias)
     weights["weight"] = _filters(np.swapaxes(weights["weight"], -1, -2))[..., ::-1, ::-1]
@@ -152,7 +162,7 @@ def _transposed(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return finish(net, layer, y.resized([filters, *output]))
 
 
-def _pooling(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _pooling(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     kind = f"{'max' if 'Max' in layer.kind else 'avg'}_pool{_rank(layer)}d"
     x = net.arrange(x, _axes(layer, x))
     channels = x.stored[0]
@@ -169,7 +179,8 @@ def _borders(layer: KerasLayer, x: Tensor, key: str) -> list[list[int]]:
 
     The axes are listed in the order in which `x` stores them.
     """
-    value, rank = np.array(layer.options[key], np.int64), _rank(layer)
+    value = np.array(layer.options[key], np.int64)
+    rank = _rank(layer)
     if value.shape == (rank,):
         value = value[:, None]
     pairs = value.reshape(rank, 2) if value.size == 2 * rank else np.broadcast_to(value, (rank, 2))
@@ -177,11 +188,11 @@ def _borders(layer: KerasLayer, x: Tensor, key: str) -> list[list[int]]:
     return [by_axis[axis] for axis in x.order]
 
 
-def _zero_padding(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _zero_padding(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     return _pad(net, x, _borders(layer, x, "padding"))
 
 
-def _cropping(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _cropping(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     sizes = list(x.stored)
     for axis, (before, after) in enumerate(_borders(layer, x, "cropping")):
         if before or after:
@@ -190,7 +201,7 @@ def _cropping(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return x.resized(sizes)
 
 
-def _upsampling(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _upsampling(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     by_axis = dict(zip(_axes(layer, x), [1, *_sizes(layer, "size")], strict=True))
     y = net.add("upsample", x, factors=[by_axis[axis] for axis in x.order])
     return y.resized([x.shape[axis] * by_axis[axis] for axis in x.order])

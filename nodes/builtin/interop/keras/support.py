@@ -139,7 +139,8 @@ def _problems(layer: KerasLayer) -> Iterator[str]:
             value = value["config"]["name"] if isinstance(value, dict) else value
             supported = value in (None, *_DTYPES) or layer.kind == "InputLayer"
         elif key in allowed:
-            supported = (values := allowed[key]) is None or value in values
+            values = allowed[key]
+            supported = values is None or value in values
         else:
             supported = key.endswith(("_initializer", "_regularizer", "_constraint"))
         if not supported:
@@ -153,7 +154,7 @@ def _problems(layer: KerasLayer) -> Iterator[str]:
 
 
 _WEIGHTED = ("use_bias", "output_dim", "center", "shared_axes", "variance")
-"""Every layer with weights has one of these options."""
+"""The options by which a Keras layer with weights is recognized: each has at least one of them."""
 
 
 def _brief(value: Any) -> str:

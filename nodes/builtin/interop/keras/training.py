@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from nodes.builtin.interop.keras.network import Network, Tensor
+from nodes.builtin.interop.keras.network import ConvertedNetwork, Tensor
 from nodes.builtin.models.config import Loss
 
 BATCH_SIZE = 32
@@ -63,11 +63,12 @@ def keras_loss(training: Any, names: Sequence[str], index: int) -> KerasLoss:
     if isinstance(loss, dict) and isinstance(loss["config"], str):  # a function
         loss = loss["config"]
     elif isinstance(loss, dict):
-        loss, options = loss["class_name"], loss["config"]
+        options = loss["config"]
+        loss = loss["class_name"]
     return KerasLoss(str(loss or ""), dict(options), 1.0 if weight is None else float(weight))
 
 
-def add_output(net: Network, y: Tensor, given: KerasLoss, *, alone: bool) -> ModelOutput:
+def add_output(net: ConvertedNetwork, y: Tensor, given: KerasLoss, *, alone: bool) -> ModelOutput:
     """Choose the loss of a Keras output, and remove a softmax or sigmoid that the loss includes.
 
     Args:
@@ -82,13 +83,16 @@ def add_output(net: Network, y: Tensor, given: KerasLoss, *, alone: bool) -> Mod
     logits = Tensor(last["inputs"][0], y.shape, y.order) if function else y
     takes_logits = given.options.get("from_logits") and function not in ("softmax", "sigmoid")
     if takes_logits and wanted:
-        function, logits = "softmax" if wanted == "cross_entropy" else "sigmoid", y
+        function = "softmax" if wanted == "cross_entropy" else "sigmoid"
+        logits = y
     loss: Loss = "mean_absolute_error" if wanted == "mean_absolute_error" else "mean_squared_error"
     is_vector = alone and y.shape[-1] == max(y.shape) and sum(size > 1 for size in y.shape) <= 1
     if wanted != loss and function == "softmax" and is_vector and y.shape[-1] > 1:
-        y, loss = logits, "cross_entropy"
+        y = logits
+        loss = "cross_entropy"
     elif wanted in (None, "binary_cross_entropy") and function == "sigmoid":
-        y, loss = logits, "binary_cross_entropy"
+        y = logits
+        loss = "binary_cross_entropy"
     if takes_logits and loss == wanted:
         net.notes.append("the Keras model returns logits; this one predicts their probabilities")
     if loss != wanted:
@@ -127,12 +131,14 @@ def train_section(training: Any, notes: list[str]) -> dict[str, Any]:
     entry = (training or {}).get("optimizer_config") or (training or {}).get("optimizer") or ""
     if isinstance(entry, str):
         entry = {"class_name": entry, "config": {}}
-    kind, options = str(entry["class_name"]).rpartition(">")[2], dict(entry["config"])
+    kind = str(entry["class_name"]).rpartition(">")[2]
+    options = dict(entry["config"])
     name = kind.lower()
     if name not in _OPTIMIZER_KEYS:
         reason = f"its optimizer {kind} is not supported" if kind else "it has no optimizer"
         notes.append(f"{reason}: the recipe trains with adam")
-        name, options = "adam", {}
+        name = "adam"
+        options = {}
     default = 0.01 if name == "sgd" else 0.001
     rate = options.get("learning_rate", options.get("lr", default))
     if isinstance(rate, dict):

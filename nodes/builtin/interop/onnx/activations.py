@@ -34,7 +34,8 @@ def gelu(g: OnnxGraph, x: Tensor) -> Tensor:
 
 def nonlinearity(g: OnnxGraph, function: Nonlinearity, x: Tensor) -> Tensor:
     """Add the ONNX nodes that apply an activation such as ELU or leaky ReLU to `x`."""
-    alpha, limit = function.alpha, np.float32(function.limit)
+    alpha = function.alpha
+    limit = np.float32(function.limit)
     match function.name:
         case "relu" if not alpha:
             return g("Clip", x, np.float32(0), limit)

@@ -45,8 +45,10 @@ def encode(
     if spelling == "codes":  # float64 would round a long code
         long = g("GreaterOrEqual", g("Abs", number), np.float64(MAX_EXACT_INTEGER))
         digits = g.cast(g.cast(g("Where", long, x, np.array("0", object)), np.uint64), np.int64)
-        integer, whole = g("Where", long, digits, integer), g("Or", whole, long)
-    integers, fractions = {}, {}
+        integer = g("Where", long, digits, integer)
+        whole = g("Or", whole, long)
+    integers = {}
+    fractions = {}
     for name, code in codes.items():
         if _is_integer(name) and -(1 << 63) <= int(name) < 1 << 64:
             integers[(int(name) + (1 << 63)) % (1 << 64) - (1 << 63)] = code

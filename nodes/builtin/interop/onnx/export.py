@@ -46,7 +46,8 @@ def to_onnx(
         ModelError: ONNX cannot express a layer or a preprocessing step, or the model is too large.
     """
     tables = trained.rows.values()
-    if (rows := sum(map(len, tables))) > MAX_SPARSE_ROWS:
+    rows = sum(map(len, tables))
+    if rows > MAX_SPARSE_ROWS:
         raise ModelError(
             f"{trained.path}: its sparse tables have {rows:,} rows, and ONNX export is limited to "
             f"{MAX_SPARSE_ROWS:,}: serve the model with `paramserver predict --listen`"
@@ -54,7 +55,9 @@ def to_onnx(
     too_large = ModelError(f"{trained.path}: its weights exceed the 2 GiB of an ONNX file")
     if trained.weights.nbytes + sum(one.arrays[1].nbytes for one in tables) > MAX_WEIGHT_BYTES:
         raise too_large
-    g, schema, model = OnnxGraph(), trained.schema, trained.model
+    g = OnnxGraph()
+    schema = trained.schema
+    model = trained.model
     metadata = {"class_names": json.dumps(schema.labels)} if schema.labels else {}
     if schema.target_names:
         metadata["target_names"] = json.dumps(schema.target_names)
@@ -96,7 +99,8 @@ def to_onnx(
 
 
 def _add_classes(g: OnnxGraph, trained: TrainedModel, outputs: list[Tensor]) -> None:
-    (logits,), shape = outputs, trained.model.heads[0].source.shape
+    (logits,) = outputs
+    shape = trained.model.heads[0].source.shape
     if trained.schema.task == "multilabel":
         probabilities = g("Sigmoid", g("Flatten", logits))
         g.output("probabilities", probabilities, np.float32, (trained.model.width,))
@@ -114,7 +118,8 @@ def _add_values(g: OnnxGraph, trained: TrainedModel, outputs: list[Tensor]) -> N
         for head, x in zip(trained.model.heads, outputs, strict=True)
     ]
     y = g("Concat", *parts, axis=1)
-    if (target := trained.schema.target) is not None:
+    target = trained.schema.target
+    if target is not None:
         y = g("Mul", g.cast(y, np.float64), np.array(target.std, np.float64))
         y = g("Add", y, np.array(target.mean, np.float64))
     g.output("predictions", y, trained.dtype, (trained.model.width,))

@@ -10,8 +10,12 @@ import numpy.typing as npt
 import onnx
 from onnx import helper, numpy_helper
 
-OPSET, ML_OPSET, IR_VERSION = 17, 2, 8
-"""The ONNX versions to target. They are old enough for the runtimes on phones and in browsers."""
+OPSET = 17
+"""The version of ONNX's standard operators. It is old enough for runtimes on phones and in browsers."""
+ML_OPSET = 2
+"""The version of the operators in the domain ``ai.onnx.ml``."""
+IR_VERSION = 8
+"""The version of the ONNX file format that goes with `OPSET`."""
 BATCH = "batch"
 """The name of the dynamic first axis of all inputs and outputs."""
 

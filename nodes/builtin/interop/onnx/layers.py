@@ -32,7 +32,7 @@ from nodes.builtin.models.model import Model
 from nodes.errors import ModelError
 from paramserver.base import Floats
 from paramserver.checkpoint import MappedRows
-from paramserver_kernels.engine.window import Pair, Window
+from paramserver_kernels.engine.window import Pair, SlidingWindow
 from paramserver_kernels.ops.max_norm import max_norm_reference
 
 
@@ -69,9 +69,11 @@ def add_network(
         return value if has == source.shape else g.reshape(value, *source.shape)
 
     for index, vertex in enumerate(model.vertices):
-        g.scope, layer = f"layers.{vertex.name}", vertex.layer
+        g.scope = f"layers.{vertex.name}"
+        layer = vertex.layer
         tensors = [weights[one.span].reshape(one.shape) for one in model.vertex_tensors[index]]
-        inputs, shapes = list(map(read, vertex.sources)), [one.shape for one in vertex.sources]
+        inputs = list(map(read, vertex.sources))
+        shapes = [one.shape for one in vertex.sources]
         try:
             if isinstance(layer, SparseLayer):
                 assert entries is not None
@@ -161,7 +163,7 @@ def _convert(
             return g("Max", *inputs)
         case merging.Concatenate():
             return g("Concat", *inputs, axis=layer.axis + 1)
-        case merging.Slice():
+        case merging.SliceLayer():
             return g("Slice", x, ints(layer.start), ints(layer.stop), ints(layer.axis + 1))
         case merging.Transpose():
             return g("Transpose", x, perm=[0, 2, 1])
@@ -186,7 +188,7 @@ def _convert(
     raise ModelError(f"{type(layer).__name__} cannot be exported to ONNX")
 
 
-def _window(window: Window, extra: Pair = (0, 0)) -> dict[str, Any]:
+def _window(window: SlidingWindow, extra: Pair = (0, 0)) -> dict[str, Any]:
     top, left = window.padding
     pads = [top, left, top + extra[0], left + extra[1]]
     return {"kernel_shape": window.size, "strides": window.stride, "pads": pads}

@@ -21,7 +21,7 @@ from nodes.builtin.data.pipeline.operations import numbers
 from nodes.builtin.data.pipeline.operations.categories import OneHot
 from nodes.builtin.data.pipeline.operations.dates import DAY, DateParts
 from nodes.builtin.data.pipeline.operations.ids import MakeIds
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.operations.lists import MAX_SCORE, SelectSparse, Vector
 from nodes.builtin.data.readers.tabular.cells import TICKS
 from nodes.builtin.data.readers.tabular.columns import DAY_OF_TIMES
@@ -33,12 +33,13 @@ from nodes.builtin.interop.onnx.vocabulary import Vocabulary
 from nodes.errors import ModelError
 
 MAX_SPARSE_WIDTH = 1 << 20
-"""Sparse rows become a dense input with a column per index, up to this many."""
+"""The maximum width of the dense ONNX input that represents sparse rows, with a column per index."""
 _NUMERIC = (
     numbers.Impute | numbers.Log | numbers.Clip | numbers.Scale | numbers.Quantile
     | numbers.Bucketize | numbers.PiecewiseLinear
 )  # fmt: skip
-_NAN, _ZERO = np.float64(np.nan), np.float64(0)
+_NAN = np.float64(np.nan)
+_ZERO = np.float64(0)
 
 
 def check_steps(pipeline: FittedPipeline) -> None:
@@ -57,8 +58,10 @@ def _unsupported_steps(pipeline: FittedPipeline) -> dict[str, list[str]]:
     found: dict[str, dict[str, None]] = {}
     for column in pipeline.schemas[-1].values():
         for step in column.steps:
-            supported = isinstance(step, _NUMERIC | DateParts | Vector | MakeIds)
-            if isinstance(step, OneHot):
+            supported = isinstance(step, _NUMERIC | DateParts | Vector)
+            if isinstance(step, MakeIds):
+                supported = step.digits is None
+            elif isinstance(step, OneHot):
                 supported = kinds[column.source] != "tokens"
             elif isinstance(step, SelectSparse):
                 indices = (*step.indices, *step.unpacked)
@@ -84,13 +87,15 @@ def add_pipeline(
         model.
     """
     final = pipeline.schemas[-1]
-    steps: dict[str, list[Operation]] = {}
+    steps: dict[str, list[ColumnOperation]] = {}
     for column in final.values():
         steps.setdefault(column.source, []).extend(column.steps)
     sources = {source.name: source for source in pipeline.inputs if source.name in steps}
     g.scope = "preprocessing"
     origin = ", as the query in data.sql returns it" if from_query else ""
-    values, spellings, entries = {}, dict[Tensor, Spelling](), dict[str, Entries]()
+    values = {}
+    spellings = dict[Tensor, Spelling]()
+    entries = dict[str, Entries]()
     for name, source in sources.items():
         x = values[name] = _input(g, source, steps[name], origin)
         if source.kind in ("category", "text", "id", "tokens"):
@@ -99,7 +104,8 @@ def add_pipeline(
     for operation in (one for stage in pipeline.stages for one in stage.operations):
         if id(operation) not in needed or isinstance(operation, Drop):
             continue
-        g.scope, x = f"preprocessing/{operation.output}", values[operation.column]
+        g.scope = f"preprocessing/{operation.output}"
+        x = values[operation.column]
         spelling = spellings.get(x, "numbers")
         if isinstance(operation, MakeIds):
             source = sources[needed[id(operation)]]
@@ -123,7 +129,7 @@ def add_pipeline(
     return features, Entries(all_ids, g.cast(all_values, np.float32))
 
 
-def _input(g: OnnxGraph, source: Input, steps: Sequence[Operation], origin: str) -> Tensor:
+def _input(g: OnnxGraph, source: Input, steps: Sequence[ColumnOperation], origin: str) -> Tensor:
     """Declare the input of a column, with a description of how its values must be given."""
 
     def declare(dtype: npt.DTypeLike, shape: Sequence[int | str], what: str, rest: str) -> Tensor:
@@ -172,9 +178,11 @@ def _ids(
 ) -> Entries:
     """Add the nodes of the step `ids`, and the input of the indices if ``x`` holds sparse rows."""
     if source.kind == "sparse" and step.column == source.name:
-        shape, what = (f"{source.name}:length",), "the index of each value, ascending"
+        shape = (f"{source.name}:length",)
+        what = "the index of each value, ascending"
         indices = g.input(f"{source.name}:indices", np.int64, shape, what)
-        ids, values = g("Add", indices, np.int64(step.offset)), x
+        ids = g("Add", indices, np.int64(step.offset))
+        values = x
     else:
         missing = int((ints(MISSING_ID) + step.offset)[0])
         ids = encode(g, x, spelling, vocabulary.columns[step.output], vocabulary.unknown, missing)
@@ -207,7 +215,7 @@ def _ones_like(g: OnnxGraph, x: Tensor) -> Tensor:
     return g("Expand", np.float64(1), g("Shape", x))
 
 
-def _apply(g: OnnxGraph, operation: Operation, x: Tensor, spelling: Spelling) -> list[Tensor]:
+def _apply(g: OnnxGraph, operation: ColumnOperation, x: Tensor, spelling: Spelling) -> list[Tensor]:
     match operation:
         case numbers.Impute():
             missing = g("IsNaN", x)
@@ -327,7 +335,8 @@ def add_array_inputs(
 
     ``named`` is `model.inputs`. Each of them becomes an input, so that they cannot be mixed up.
     """
-    g.scope, transform = "preprocessing", schema.transform
+    g.scope = "preprocessing"
+    transform = schema.transform
     if named is None:
         x = g.input("input", np.float32, schema.shape, "raw values")
     else:

@@ -59,11 +59,13 @@ def _cell(g: OnnxGraph, layer: Lstm | Recurrent, weights: Sequence[Floats], x: T
     if isinstance(layer, Lstm):  # ONNX's gates are in the order input, output, forget, cell
         order = np.arange(4 * layer.units).reshape(4, -1)[[0, 3, 1, 2]].ravel()
         w, u, b = (array[..., order] for array in weights)
-        operator, c = "LSTM", np.zeros_like(b)
+        operator = "LSTM"
+        c = np.zeros_like(b)
         attributes |= _activations(layer.activations, gated=True, count=2)
     else:
         w, b, u, *rest = weights
-        operator, c = layer.cell.kind.upper(), np.zeros_like(b)
+        operator = layer.cell.kind.upper()
+        c = np.zeros_like(b)
         attributes |= _activations(layer.cell.activations, gated=operator == "GRU", count=1)
         if operator == "GRU":
             u = np.concatenate([u, rest[0]], axis=1)
@@ -104,7 +106,8 @@ def attention(g: OnnxGraph, layer: Attention, inputs: Sequence[Tensor]) -> Tenso
     all keys are masked gets an output of zeros.
     """
     x, *masks = inputs
-    steps, width = layer.steps, layer.units // layer.heads
+    steps = layer.steps
+    width = layer.units // layer.heads
     heads = g("Transpose", g.reshape(x, steps, 3, layer.heads, width), perm=[2, 0, 3, 1, 4])
     query, key, value = (g("Gather", heads, np.int64(index)) for index in range(3))
     scores = g("MatMul", query, g("Transpose", key, perm=[0, 1, 3, 2]))

@@ -31,7 +31,10 @@ from paramserver.base import pluralize, suppress_echo
 from paramserver.config import expand_path, ids_of
 
 MAX_INFERRED_INTEGER = 1 << 40
-"""An id this close to its column's offset is an integer value. A hash is so close once in 8 million."""
+"""The distance from its column's offset within which an id is assumed to encode an integer.
+
+The hash of a string falls into this range only once in 8 million cases.
+"""
 
 
 class Vocabulary:
@@ -43,7 +46,8 @@ class Vocabulary:
     """
 
     def __init__(self, trained: TrainedModel, pipeline: FittedPipeline) -> None:
-        self._trained, self._inputs = trained, {one.name: one for one in pipeline.inputs}
+        self._trained = trained
+        self._inputs = {one.name: one for one in pipeline.inputs}
         self._columns = {n: c for n, c in pipeline.id_columns.items() if c.kind == "ids"}
         keys = [ids_of(table.arrays[0]) for table in trained.rows.values()]
         self._ids = np.unique(np.concatenate([np.empty(0, np.int64), *keys]))
@@ -115,7 +119,7 @@ class Vocabulary:
         )
 
     def _find(self, ids: Ints) -> np.typing.NDArray[np.bool_]:
-        """Return a mask of the ``ids`` that have a row, and record them as explained."""
+        """Return a mask of the ``ids`` that have a row, and mark their original values as known."""
         positions = np.searchsorted(self._ids, ids)
         found = positions < len(self._ids)
         found[found] = self._ids[positions[found]] == ids[found]

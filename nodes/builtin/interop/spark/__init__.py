@@ -2,7 +2,7 @@
 
 Start reading at `estimators`, which trains on a DataFrame. `model` predicts on the executors, and saves
 and loads a trained model. The code that runs peers as Spark tasks is not here, but in
-`paramserver.peer.launch.managers.spark`.
+`paramserver.launch.managers.spark`.
 """
 
 from paramserver.base import import_optional

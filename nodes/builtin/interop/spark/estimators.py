@@ -14,9 +14,9 @@ from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.ml.param.shared import HasLabelCol
 from pyspark.ml.util import DefaultParamsReadable, DefaultParamsWritable
 
+from nodes.builtin.api.library import train
 from nodes.builtin.data.config import Task
 from nodes.builtin.data.readers.tabular.spark import select_columns
-from nodes.builtin.driver.library import train
 from nodes.builtin.interop.spark.model import OutputParams, SparkModel
 from nodes.errors import DataError
 from paramserver.errors import ConfigurationError, NotReady
@@ -32,7 +32,7 @@ KEYWORDS = {
     "learningRate": "learning_rate",
     "seed": "seed",
 }
-"""The keyword argument of `paramserver.train` for each parameter that is one."""
+"""Maps the names of Spark parameters to the equivalent keyword arguments of `paramserver.train`."""
 
 
 def _param(name: str, doc: str, convert: Callable[[Any], Any] | None = None) -> Any:
@@ -103,7 +103,8 @@ class SparkEstimator(
 
     def _fit(self, dataset: Any) -> SparkModel:
         values = {param.name: value for param, value in self.extractParamMap().items()}
-        features, label = values["featuresCol"], values["labelCol"]
+        features = values["featuresCol"]
+        label = values["labelCol"]
         features = list(dict.fromkeys([features] if isinstance(features, str) else features))
         if label in features:
             raise ConfigurationError(f"the label {label!r} is also in featuresCol: remove it there")
@@ -121,7 +122,8 @@ class SparkEstimator(
             word: values[name] for name, word in KEYWORDS.items() if values.get(name) is not None
         }
         with _run_directory(values.get("outputDir")) as directory:
-            recipe, progress = values.get("recipe"), values["progress"]
+            recipe = values.get("recipe")
+            progress = values["progress"]
             result = train(recipe, data=data, output=directory, progress=progress, **options)
             model = SparkModel(directory)
         model.result = result

@@ -13,7 +13,7 @@ from nodes.builtin.models.layers.interface import (
 )
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.ops.grouped_convolution import (
     grouped_convolve,
     grouped_convolve_backward_data,
@@ -35,7 +35,7 @@ class _Convolution(BaseLayer):
 
     inputs: Shape
     filters: int
-    window: Window
+    window: SlidingWindow
     groups = 1
 
     @property
@@ -47,7 +47,8 @@ class _Convolution(BaseLayer):
     @property
     def weights(self) -> tuple[Weight, ...]:
         """The parameters `weight` [filters, C / groups, *kernel_size] and `bias` [filters]."""
-        channels, taps = self.inputs[0] // self.groups, self.window.taps
+        channels = self.inputs[0] // self.groups
+        taps = self.window.taps
         fans = channels * taps, self.filters // self.groups * taps
         weight = Weight("weight", (self.filters, channels, *self.window.size), fans=fans)
         return weight, Weight("bias", (self.filters,))
@@ -78,13 +79,16 @@ class Conv2d(_Convolution):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradients with respect to the filters, the bias and the input."""
-        engine, (x,) = ctx.engine, ctx.inputs
+        engine = ctx.engine
+        (x,) = ctx.inputs
         if ctx.grad_weights is not None:
             weight, bias = ctx.grad_weights
             engine.convolve_backward_filter(x, grad_output, weight, self.window, grad_bias=bias)
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             epilogue = Epilogue(derivative=(grad_input.activation, x))
-            weight, out = ctx.weights[0], grad_input.out
+            weight = ctx.weights[0]
+            out = grad_input.out
             engine.convolve_backward_data(grad_output, weight, out, self.window, epilogue)
 
 
@@ -111,12 +115,15 @@ class GroupedConv2d(_Convolution):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradients with respect to the filters, the bias and the input."""
-        engine, (x,), window = ctx.engine, ctx.inputs, self.window
+        engine = ctx.engine
+        (x,) = ctx.inputs
+        window = self.window
         if ctx.grad_weights is not None:
             weight, bias = ctx.grad_weights
             grouped_convolve_backward_filter(engine, x, grad_output, weight, window)
             sums = ctx.scratch.view(0, (x.shape[0], self.filters))
             scatter(engine, grad_output, View((sums.size, *self.outputs[1:]), (1, 0, 0)), sums)
             column_sum(engine, sums, bias)
-        if (grad := grad_inputs[0]) is not None:
+        grad = grad_inputs[0]
+        if grad is not None:
             grouped_convolve_backward_data(engine, grad_output, ctx.weights[0], grad.out, window)

@@ -71,21 +71,25 @@ class Dense(BaseLayer):
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the matrix multiplication with bias and activation."""
-        weight, bias = self._weight(ctx), ctx.weights[1]
+        weight = self._weight(ctx)
+        bias = ctx.weights[1]
         if self.max_norm is not None:
             max_norm(ctx.engine, ctx.weights[0], weight, limit=self.max_norm)
-        x, out = as_matrix(ctx.inputs[0], self.width), as_matrix(ctx.out, self.units)
+        x = as_matrix(ctx.inputs[0], self.width)
+        out = as_matrix(ctx.out, self.units)
         ctx.engine.matmul(x, weight, out, Epilogue(bias, self.activation))
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradients with respect to the weight, the bias and the input."""
-        x, dy = as_matrix(ctx.inputs[0], self.width), as_matrix(grad_output, self.units)
+        x = as_matrix(ctx.inputs[0], self.width)
+        dy = as_matrix(grad_output, self.units)
         if ctx.grad_weights is not None:
             grad, grad_bias = ctx.grad_weights
             ctx.engine.matmul(x, dy, grad, layout="tn", column_sums=grad_bias)
             if self.max_norm is not None:
                 max_norm_gradient(ctx.engine, grad, ctx.weights[0], grad, limit=self.max_norm)
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             epilogue = Epilogue(derivative=(grad_input.activation, x))
             out = as_matrix(grad_input.out, self.width)
             ctx.engine.matmul(dy, self._weight(ctx), out, epilogue, layout="nt")

@@ -46,7 +46,8 @@ class Activation(SameShapeLayer):
 
         The caller has already multiplied `grad_output` by the activation's derivative.
         """
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             affine(ctx.engine, grad_output, grad_input.out)
 
 
@@ -60,7 +61,8 @@ class Gelu(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             gelu_gradient(ctx.engine, grad_output, ctx.inputs[0], grad_input.out)
 
 
@@ -76,7 +78,8 @@ class Nonlinear(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        if (grad := grad_inputs[0]) is not None:
+        grad = grad_inputs[0]
+        if grad is not None:
             nonlinearity_gradient(ctx.engine, self.function, grad_output, ctx.inputs[0], grad.out)
 
 
@@ -92,7 +95,8 @@ class Softmax(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             arrays = (grad_output, ctx.out, grad_input.out)
             softmax_gradient(ctx.engine, *(as_matrix(one, self.shape[-1]) for one in arrays))
 
@@ -123,7 +127,8 @@ class Prelu(SameShapeLayer):
         Returns:
             The broadcast slopes and an unused scratch array, both [rows, size].
         """
-        rows, size = ctx.out.shape[0], math.prod(self.shape)
+        rows = ctx.out.shape[0]
+        size = math.prod(self.shape)
         slopes, free = (ctx.scratch.view(offset, (rows, size)) for offset in (0, rows * size))
         view = broadcast_view(self.slopes, self.shape).batched(rows, 0)
         gather(ctx.engine, ctx.weights[0], view, slopes)
@@ -131,7 +136,9 @@ class Prelu(SameShapeLayer):
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue `relu(x) + slopes * (x - relu(x))`."""
-        engine, (x,), (slopes, below) = ctx.engine, ctx.inputs, self._buffers(ctx)
+        engine = ctx.engine
+        (x,) = ctx.inputs
+        slopes, below = self._buffers(ctx)
         nonlinearity(engine, _RELU, x, ctx.out)
         difference(engine, x, ctx.out, below)
         combine(engine, "multiply", (slopes, below), below)
@@ -139,9 +146,12 @@ class Prelu(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradients with respect to the input and the slopes."""
-        engine, (x,), (slopes, below) = ctx.engine, ctx.inputs, self._buffers(ctx)
+        engine = ctx.engine
+        (x,) = ctx.inputs
+        slopes, below = self._buffers(ctx)
         nonlinearity_gradient(engine, _RELU, grad_output, x, below)
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             affine(engine, below, grad_input.out)
         difference(engine, grad_output, below, below)  # the gradient where x <= 0
         if grad_input is not None:
@@ -167,7 +177,8 @@ class Affine(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             affine(ctx.engine, grad_output, grad_input.out, scale=self.scale)
 
 
@@ -204,18 +215,23 @@ class Dropout(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Apply the forward pass's mask to the gradient."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             self._mask(ctx, grad_output, grad_input.out)
 
     def _mask(self, ctx: LayerContext, x: Array, out: Array) -> None:
-        engine, rate, noise = ctx.engine, self.rate, self.noise_shape
+        engine = ctx.engine
+        rate = self.rate
+        noise = self.noise_shape
         if not ctx.training:
             affine(engine, x, out)
         elif noise is None:
             dropout(engine, x, out, ctx.rng_state, rate=rate, stream_id=ctx.stream_id)
         else:
-            rows, size = x.shape[0], math.prod(noise)
-            mask, whole = ctx.scratch.view(x.size, (rows, size)), ctx.scratch.view(0, x.shape)
+            rows = x.shape[0]
+            size = math.prod(noise)
+            mask = ctx.scratch.view(x.size, (rows, size))
+            whole = ctx.scratch.view(0, x.shape)
             fill(engine, mask, 1.0)
             dropout(engine, mask, mask, ctx.rng_state, rate=rate, stream_id=ctx.stream_id)
             gather(engine, mask, broadcast_view(noise, self.shape).batched(rows, size), whole)

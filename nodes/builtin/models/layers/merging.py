@@ -57,7 +57,8 @@ class Concatenate(BaseLayer):
     @property
     def outputs(self) -> Shape:
         """The shape of one example's output."""
-        before, after = self.inputs[0][: self.axis], self.inputs[0][self.axis + 1 :]
+        before = self.inputs[0][: self.axis]
+        after = self.inputs[0][self.axis + 1 :]
         return (*before, sum(shape[self.axis] for shape in self.inputs), *after)
 
     def _column_ranges(self) -> list[tuple[int, int]]:
@@ -83,7 +84,7 @@ class Concatenate(BaseLayer):
 
 
 @dataclass(frozen=True)
-class Slice(BaseLayer):
+class SliceLayer(BaseLayer):
     """Selects the indices `[start, stop)` along `axis`."""
 
     inputs: Shape
@@ -102,14 +103,16 @@ class Slice(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input, which is zero outside the slice."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             fill(ctx.engine, grad_input.out, 0.0)
             self._copy(ctx, grad_output, grad_input.out)
 
     def _copy(self, ctx: LayerContext, source: Array, out: Array) -> None:
         inner = math.prod(self.inputs[self.axis + 1 :])
         rows = ctx.out.shape[0] * math.prod(self.inputs[: self.axis])
-        offset, views = self.start * inner, (source, out)
+        offset = self.start * inner
+        views = (source, out)
         source, out = (array.view(0, (rows, array.size // rows)) for array in views)
         copy_columns(ctx.engine, source, out, offset)
 
@@ -131,7 +134,8 @@ class Transpose(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the transposition of the gradient."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             transpose(ctx.engine, grad_output, grad_input.out)
 
 
@@ -146,7 +150,8 @@ class UnitNorm(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             arrays = (grad_output, ctx.inputs[0], grad_input.out)
             dy, x, out = (as_matrix(array, math.prod(self.shape)) for array in arrays)
             l2_normalize_gradient(ctx.engine, dy, x, out)

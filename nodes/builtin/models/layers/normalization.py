@@ -74,14 +74,18 @@ class BatchNorm(SameShapeLayer):
 
     def _buffers(self, ctx: LayerContext) -> tuple[Array, Array]:
         """Return the buffers for the minibatch statistics and for the partial sums."""
-        rows, channels = ctx.out.shape[0], self.shape[0]
+        rows = ctx.out.shape[0]
+        channels = self.shape[0]
         sums = ctx.scratch.view(0, (2, rows, channels) if self._is_spatial else (0,))
         return ctx.saved.view(0, (2, channels)), sums
 
     def forward(self, ctx: LayerContext) -> None:
         """Normalize with the minibatch statistics in training, else with the running statistics."""
-        (gain, bias, running), (x,) = ctx.weights, ctx.inputs
-        engine, out, epsilon = ctx.engine, ctx.out, self.epsilon
+        gain, bias, running = ctx.weights
+        (x,) = ctx.inputs
+        engine = ctx.engine
+        out = ctx.out
+        epsilon = self.epsilon
         if ctx.training:
             batch_norm(engine, x, gain, bias, out, *self._buffers(ctx), epsilon=epsilon)
         else:
@@ -94,7 +98,9 @@ class BatchNorm(SameShapeLayer):
         The running statistics have no gradient. Their place in `ctx.grad_weights` receives the amount
         to subtract from them instead.
         """
-        engine, (x,), (gain, _, running) = ctx.engine, ctx.inputs, ctx.weights
+        engine = ctx.engine
+        (x,) = ctx.inputs
+        gain, _, running = ctx.weights
         if ctx.grad_weights is None:
             self._backward_frozen(ctx, grad_output, grad_inputs)
             return
@@ -105,7 +111,8 @@ class BatchNorm(SameShapeLayer):
         if x.size == self.shape[0]:  # the variance of one value per channel is undefined
             fill(engine, running_delta, 0.0)
             return
-        arrays, momentum = (running, moments, running_delta), 1 - self.decay
+        arrays = (running, moments, running_delta)
+        momentum = 1 - self.decay
         running_stats_update(engine, *arrays, x.shape, momentum=momentum, epsilon=self.epsilon)
 
     def _backward_frozen(
@@ -115,9 +122,12 @@ class BatchNorm(SameShapeLayer):
 
         This reuses the inference kernel, with the running variance but a mean and a bias of zero.
         """
-        if (grad_input := grad_inputs[0]) is None:
+        grad_input = grad_inputs[0]
+        if grad_input is None:
             return
-        engine, (gain, _, running), channels = ctx.engine, ctx.weights, self.shape[0]
+        engine = ctx.engine
+        gain, _, running = ctx.weights
+        channels = self.shape[0]
         zeros = ctx.scratch.view(0, (channels,))
         centered = ctx.scratch.view(channels, (2, channels))
         fill(engine, ctx.scratch.view(0, (2 * channels,)), 0.0)
@@ -155,15 +165,18 @@ class LayerNorm(SameShapeLayer):
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the normalization."""
-        width, (gain, bias) = self.shape[-1], ctx.weights
-        x, out = as_matrix(ctx.inputs[0], width), as_matrix(ctx.out, width)
+        width = self.shape[-1]
+        gain, bias = ctx.weights
+        x = as_matrix(ctx.inputs[0], width)
+        out = as_matrix(ctx.out, width)
         layer_norm(ctx.engine, x, gain, bias, out, self._moments(ctx), epsilon=self.epsilon)
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradients with respect to the gain, the bias and the input."""
         width = self.shape[-1]
         grads = ctx.grad_weights or [ctx.scratch.view(offset, (width,)) for offset in (0, width)]
-        x, dy = as_matrix(ctx.inputs[0], width), as_matrix(grad_output, width)
+        x = as_matrix(ctx.inputs[0], width)
+        dy = as_matrix(grad_output, width)
         out = as_matrix(grad_inputs[0].out, width) if grad_inputs[0] is not None else dy
         moments = self._moments(ctx)
         layer_norm_gradient(ctx.engine, dy, x, ctx.weights[0], moments, out, grads[0], grads[1])

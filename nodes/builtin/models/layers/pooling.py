@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from nodes.builtin.models.layers.interface import BaseLayer, InputGrads, LayerContext, Shape
 from paramserver_kernels.engine.arrays import Array
-from paramserver_kernels.engine.window import Pair, Window
+from paramserver_kernels.engine.window import Pair, SlidingWindow
 from paramserver_kernels.ops.pooling import Pooling, pool, pool_gradient
 
 
@@ -19,7 +19,7 @@ class Pool2d(BaseLayer):
 
     kind: Pooling
     inputs: Shape
-    window: Window
+    window: SlidingWindow
     extra: Pair = (0, 0)
     fuses_activation_grad = True
 
@@ -35,7 +35,8 @@ class Pool2d(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             out, name = grad_input
             operands = grad_output, ctx.inputs[0], out, self.window
             pool_gradient(ctx.engine, self.kind, *operands, extra=self.extra, derivative=name)

@@ -36,7 +36,8 @@ class _Gather(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the input gradient, by scattering `grad_output` back through the view."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             scatter(ctx.engine, grad_output, self._view(ctx), grad_input.out)
 
 
@@ -121,7 +122,8 @@ class Pad(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the input gradient, which is `grad_output` without the padding."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             gather(ctx.engine, grad_output, self._interior(ctx), grad_input.out)
 
 

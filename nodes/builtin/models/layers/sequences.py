@@ -77,7 +77,8 @@ class PositionEmbedding(SameShapeLayer):
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the addition of the position vectors."""
         size = math.prod(self.shape)
-        x, out = as_matrix(ctx.inputs[0], size), as_matrix(ctx.out, size)
+        x = as_matrix(ctx.inputs[0], size)
+        out = as_matrix(ctx.out, size)
         add_row(ctx.engine, x, ctx.weights[0].view(0, (size,)), out)
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
@@ -87,7 +88,8 @@ class PositionEmbedding(SameShapeLayer):
             column_sum(
                 ctx.engine, as_matrix(grad_output, size), ctx.grad_weights[0].view(0, (size,))
             )
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             affine(ctx.engine, grad_output, grad_input.out)
 
 
@@ -145,10 +147,8 @@ class Lstm(_Recurrence):
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the recurrence over all time steps."""
-        weights, arrays = (
-            LstmWeights(*ctx.weights),
-            (ctx.inputs[0], ctx.out, ctx.saved, ctx.scratch),
-        )
+        weights = LstmWeights(*ctx.weights)
+        arrays = (ctx.inputs[0], ctx.out, ctx.saved, ctx.scratch)
         lstm(ctx.engine, weights, *arrays, mask=_mask(ctx), activations=self.activations)
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
@@ -281,7 +281,8 @@ class Attention(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the queries, keys and values."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             arrays = grad_output, ctx.inputs[0], ctx.out, ctx.saved, grad_input.out
             mask = _mask(ctx)
             attention_gradient(ctx.engine, *arrays, heads=self.heads, causal=self.causal, mask=mask)

@@ -68,7 +68,8 @@ class SparseBag(SparseLayer):
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the weighted sum of each example's rows, with any interactions and bias."""
-        (bags, table, _), bias = ctx.rows[self.table], ctx.weights[0] if self.bias else None
+        bags, table, _ = ctx.rows[self.table]
+        bias = ctx.weights[0] if self.bias else None
         sparse.embedding_bag(
             ctx.engine, self.bag, bags, table, ctx.out, bias=bias, sums=self._sums(ctx)
         )
@@ -135,5 +136,6 @@ class Interactions(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the embeddings."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             sparse.interactions_gradient(ctx.engine, ctx.inputs[0], grad_output, grad_input.out)

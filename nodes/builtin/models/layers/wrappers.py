@@ -134,7 +134,8 @@ class WithoutWeights(Wrapper):
 
     def _context(self, ctx: LayerContext) -> LayerContext:
         offset = size = self.layer.saved_size(ctx.out.shape[0])
-        weights, grads = list(ctx.weights), list(ctx.grad_weights or ())
+        weights = list(ctx.weights)
+        grads = list(ctx.grad_weights or ())
         for index, weight in enumerate(self.layer.weights):
             if weight.name in self.omitted:
                 weights.insert(index, ctx.saved.view(offset, weight.shape))

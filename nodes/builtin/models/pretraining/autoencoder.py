@@ -40,7 +40,9 @@ class Autoencoder:
 
     def __call__(self, step: PretrainingContext) -> None:
         """Enqueue the gradient of a minibatch, summed over its examples."""
-        engine, stage, rows = self._engine, self._stage, step.x.shape[0]
+        engine = self._engine
+        stage = self._stage
+        rows = step.x.shape[0]
         weight, bias, visible_bias = stage.views(step.weights)
         grad_weight, grad_bias, grad_visible_bias = stage.views(step.gradient)
         left = self._left.view(0, (2 * rows, stage.inputs))
@@ -49,7 +51,8 @@ class Autoencoder:
         grad_code, code = split_rows(right, rows)
         decoded = self._decoded.view(0, step.x.shape)
 
-        rng, rate = step.rng_state, stage.corruption
+        rng = step.rng_state
+        rate = stage.corruption
         masking_noise(engine, step.x, corrupted, rng, rate=rate, stream_id=FIRST_STREAM_ID)
         engine.matmul(corrupted, weight, code, Epilogue(bias, stage.activation))
         engine.matmul(code, weight, decoded, Epilogue(visible_bias), layout="nt")

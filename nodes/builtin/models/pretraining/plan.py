@@ -311,7 +311,8 @@ def _extras(model: Model, pretrained: Sequence[int], pretrain: PretrainConfig) -
     """
     extras = []
     for index in pretrained:
-        name, layer = model.vertices[index].name, model.layers[index]
+        name = model.vertices[index].name
+        layer = model.layers[index]
         inputs, units = layer.weights[0].shape
         if not pretrain.unroll:
             extras.append(Weight(f"pretraining.{name}.visible_bias", (inputs,)))

@@ -57,7 +57,9 @@ class Rbm:
 
     def __call__(self, step: PretrainingContext) -> None:
         """Enqueue the gradient of a minibatch, summed over its examples."""
-        engine, stage, rows = self._engine, self._stage, step.x.shape[0]
+        engine = self._engine
+        stage = self._stage
+        rows = step.x.shape[0]
         chain_span = Span(0, rows) if stage.chains is None else chain_rows(stage, step.share)
         chains = len(chain_span)
         visible = self._visible.view(0, (rows + chains, stage.inputs))
@@ -117,7 +119,9 @@ class Rbm:
         `v_model` receives the final visible samples, and `h_model` the final hidden means. Unless the
         chains are persistent, `v_model` already holds the first step's visible samples.
         """
-        engine, stage, persistent = self._engine, self._stage, self._stage.chains is not None
+        engine = self._engine
+        stage = self._stage
+        persistent = self._stage.chains is not None
         rng_state = step.chain_rng_state if persistent else step.rng_state
         for i in range(stage.k):
             stream_id = FIRST_STREAM_ID + 1 + 2 * i
@@ -132,7 +136,9 @@ class Rbm:
 
     def _enqueue_gradients(self, step: PretrainingContext, visible: Array, hidden: Array) -> None:
         """Enqueue the weight and bias gradients: the negative phase minus the positive phase."""
-        engine, stage, rows = self._engine, self._stage, step.x.shape[0]
+        engine = self._engine
+        stage = self._stage
+        rows = step.x.shape[0]
         v_data, v_model = split_rows(visible, rows)
         h_data, h_model = split_rows(hidden, rows)
         chain_weight = rows / v_model.shape[0]  # equal total weight for both phases
@@ -158,7 +164,9 @@ class Rbm:
 
     def _enqueue_pseudo_likelihood(self, step: PretrainingContext, v_data: Array) -> None:
         """Enqueue the summed negative log pseudo-likelihood of the binarized data."""
-        engine, stage, rows = self._engine, self._stage, v_data.shape[0]
+        engine = self._engine
+        stage = self._stage
+        rows = v_data.shape[0]
         sums = step.stats.view(1, (1,))
         if not stage.is_binary:
             fill(engine, sums, 0.0)

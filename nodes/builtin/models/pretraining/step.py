@@ -80,7 +80,8 @@ def copy_decoder_gradient(engine: Engine, stage: PretrainingStage, gradient: Arr
     """
     if stage.decoder_weight is None:
         return
-    (inputs, units), decoder_weight = stage.weight.shape, stage.decoder_weight
+    inputs, units = stage.weight.shape
+    decoder_weight = stage.decoder_weight
     grad = gradient.view(stage.weight.offset, (1, inputs, units))
     transpose(engine, grad, gradient.view(decoder_weight.offset, (1, units, inputs)))
 

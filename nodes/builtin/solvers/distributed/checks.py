@@ -19,7 +19,8 @@ def check_solver(recipe: Recipe, model: Model, dataset: Dataset) -> list[str]:
     Raises:
         ConfigurationError: The solver cannot work with this model, or would take no step.
     """
-    train, examples = recipe.train, dataset.examples
+    train = recipe.train
+    examples = dataset.examples
     if model.uses_batch_statistics or model.is_stochastic:
         raise ConfigurationError(
             "train.solver: needs a deterministic loss, which batch_norm and stochastic layers "

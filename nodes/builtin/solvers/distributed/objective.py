@@ -95,7 +95,8 @@ class RunObjective:
             await self.begin_step(point)
             loss = await self._loss()
         else:
-            loss, self._first = self._first, None
+            loss = self._first
+            self._first = None
         if not self._l2:
             await self._vectors.compute({gradient: {GRADIENT: 1.0}})
             return loss
@@ -136,7 +137,8 @@ class RunObjective:
         If ``over`` is True, training ends with these weights instead.
         """
         await self._vectors.compute({WEIGHTS: {point: 1.0}})
-        moves, self._moves = self._moves, False
+        moves = self._moves
+        self._moves = False
         await self._request(SolverStepDone(self._spec.name, self._step, moves, over))
 
     async def _request(self, message: RequestMessage[A]) -> A:

@@ -54,7 +54,9 @@ class RecipeSolver:
         peer: PeerContext,
         checkpoint: Checkpoint | None,
     ) -> None:
-        self._train, self._model, self._checkpoint = train, model, checkpoint
+        self._train = train
+        self._model = model
+        self._checkpoint = checkpoint
         self._spec = spec
         self._peer = peer
         self._save: Callable[[], Awaitable[None]] | None = None
@@ -80,7 +82,8 @@ class RecipeSolver:
         Raises:
             ParamserverError: The scheduler or a shard timed out, or rejected a request.
         """
-        spec, checkpoint = self._spec, self._checkpoint
+        spec = self._spec
+        checkpoint = self._checkpoint
         table = TableClient(
             run_router(self._peer, spec, TIMEOUT_FACTOR * spec.recovery_timeout), self._peer.me
         )
@@ -88,7 +91,8 @@ class RecipeSolver:
         step = int(checkpoint.run["step"]) if checkpoint is not None else 0
         async with table.vectors() as vectors:
             l2 = self._train.l2
-            objective, over = RunObjective(spec, self._peer, vectors, l2, step), False
+            objective = RunObjective(spec, self._peer, vectors, l2, step)
+            over = False
             try:
                 await objective.begin(used=state is None or not state.vectors)
             except Stopped as stopped:
@@ -123,7 +127,8 @@ class RecipeSolver:
         Raises:
             Stopped: The run is stopping.
         """
-        spec, solver = self._spec, None
+        spec = self._spec
+        solver = None
         if state is not None:
             self._passes = state.passes
             if state.values is not None:
@@ -161,7 +166,8 @@ class RecipeSolver:
         async for _ in solver.run(limits):
             self._record(solver)
             if self._save is not None:
-                save, self._save = self._save, None
+                save = self._save
+                self._save = None
                 self._state = await self._snapshot_state(vectors)
                 await save()
 

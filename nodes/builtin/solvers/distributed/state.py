@@ -65,7 +65,8 @@ class SolverState:
             return None
         content = checkpoint.read(FILE)
         try:
-            arrays, known = safetensors.numpy.load(content), view_metadata(content)
+            arrays = safetensors.numpy.load(content)
+            known = view_metadata(content)
             found = SolverOutcome(*json.loads(known["found"]))
             return cls(json.loads(known["solver"]), arrays, int(known["passes"]), found)
         except (safetensors.SafetensorError, KeyError, TypeError, ValueError) as error:

@@ -23,7 +23,7 @@ from nodes.frameworks.adapters.run import AdapterRun
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import Attributes, Placement, encode
 from nodes.frameworks.state.framework import LOCAL
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 
 MAX_EPOCHS = 1_000_000
 """Stands for ``max_epochs=-1``."""
@@ -31,10 +31,16 @@ _END = object()
 
 
 class _Batches:
-    """The whole batches of a ``CombinedLoader``. Without a length, it looks ahead as Lightning does."""
+    """Iterates over the batches of a ``CombinedLoader``, without their indices.
+
+    With ``looks_ahead``, it reads one batch ahead to set ``is_last``, as Lightning does for a loader
+    without a length.
+    """
 
     def __init__(self, loader: Any, *, looks_ahead: bool) -> None:
-        self._loader, self._looks_ahead, self.is_last = loader, looks_ahead, False
+        self._loader = loader
+        self._looks_ahead = looks_ahead
+        self.is_last = False
         for name in ("dataset", "sampler", "batch_sampler", "num_workers"):  # for their generators
             setattr(self, name, getattr(loader.iterables, name, None))
         for index, one in enumerate(loader.flattened):
@@ -77,7 +83,8 @@ class Fit:
         hooks_use_batch: bool,
         **sizes: int | None,
     ) -> None:
-        self._trainer, self._module = trainer, trainer.lightning_module
+        self._trainer = trainer
+        self._module = trainer.lightning_module
         self._script = script_of(TORCH)
         self._update_rank = update_rank
         self._loops = internals.Loops(trainer)
@@ -107,7 +114,7 @@ class Fit:
             logger.save()
 
     def _attributes(self) -> Iterator[Attributes]:
-        """Yield the attributes of all that has hooks."""
+        """Yield an `Attributes` tracker for the module, the callbacks and the data module."""
         trainer = self._trainer
         ignored = {*internals.NOT_STATE, *vars(torch.nn.Module())}
         yield HookAttributes(self._module, self._module, ignored)
@@ -121,7 +128,8 @@ class Fit:
 
     def loop(self) -> None:
         """Train for all remaining epochs. Lightning calls this instead of its own fit loop."""
-        trainer, loops = self._trainer, self._loops
+        trainer = self._trainer
+        loops = self._loops
         loops.set_up_data()
         # A joining worker may have skipped an earlier fit of this trainer, so its counters say nothing.
         if self._first_epoch is None and loops.has_nothing_to_do():
@@ -130,7 +138,8 @@ class Fit:
         self._has_begun = True
         self._follow_main()
         if (first := self._first_epoch) is None:
-            first = self._first_epoch = trainer.current_epoch
+            first = trainer.current_epoch
+            self._first_epoch = first
         last = trainer.max_epochs if trainer.max_epochs >= 0 else MAX_EPOCHS
         for epoch in self.run.epochs(range(first, last)):
             if self._script.is_catching_up:  # the epoch's opening hooks need its number
@@ -154,9 +163,11 @@ class Fit:
         loops.end_fit()
 
     def _train_epoch(self) -> None:
-        loops, combined = self._loops, self._loops.loader
+        loops = self._loops
+        combined = self._loops.loader
         length = self._trainer.num_training_batches
-        data = batches = _Batches(combined, looks_ahead=length == math.inf)
+        batches = _Batches(combined, looks_ahead=length == math.inf)
+        data = batches
         is_one_loader = combined.iterables is combined.flattened[0]
         if is_one_loader and length < math.inf and not self.steps.hooks_use_batch:
             data = combined.iterables  # each worker then loads only its own microbatches
@@ -174,14 +185,16 @@ class Fit:
             )
 
     def _follow_main(self) -> None:
-        """Take the main worker's ``should_stop``, and what its hooks have changed."""
+        """Copy ``trainer.should_stop``, and the attributes that hooks change, from the main worker."""
         label = f"trainer.should_stop in step {self.run.step}"
         self._trainer.should_stop = self._decisions.follow(label, bool(self._trainer.should_stop))
         self._update_rank()
 
     def _report_length(self) -> None:
-        trainer, progress = self._trainer, self._script.progress
-        length, ready = trainer.num_training_batches, self._loops.batches_begun
+        trainer = self._trainer
+        progress = self._script.progress
+        length = trainer.num_training_batches
+        ready = self._loops.batches_begun
         epochs = trainer.max_epochs - trainer.current_epoch if trainer.max_epochs >= 0 else math.inf
         steps = trainer.max_steps - trainer.global_step if trainer.max_steps >= 0 else math.inf
         left = min(epochs * length - ready, steps * trainer.accumulate_grad_batches)

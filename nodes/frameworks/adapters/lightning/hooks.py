@@ -10,8 +10,10 @@ from typing import Any
 
 from paramserver.base import import_optional
 
-NEW, OLD = "lightning.pytorch", "pytorch_lightning"
-"""Lightning is published under two names, whose classes are unrelated."""
+NEW = "lightning.pytorch"
+"""Lightning's current package name."""
+OLD = "pytorch_lightning"
+"""Lightning's original package name. Its classes are unrelated to those under `NEW`."""
 pl = import_optional(
     OLD if find_spec(OLD) and not find_spec("lightning") else NEW,
     "paramserver.lightning",

@@ -110,13 +110,15 @@ class Loops:
 
         This shortens the epochs as ``limit_train_batches`` would.
         """
-        length = self._epochs.max_batches = self.batches_begun + 1
+        length = self.batches_begun + 1
+        self._epochs.max_batches = length
         self._trainer.val_check_batch = min(self._trainer.val_check_batch, length)
 
     def train_batch(self, batch: Any, *, is_last: bool, after_hooks: Callable[[], None]) -> None:
         """Train on a batch, validate if that is due, and call ``after_hooks`` after each of those."""
         loop = self._batches
-        self._offered, self.done = [batch], is_last
+        self._offered = [batch]
+        self.done = is_last
         while self._offered and not loop.done:  # after ckpt_path, the first round may only validate
             try:
                 loop.advance(self)
@@ -165,7 +167,8 @@ class Loops:
 
     def _counters(self) -> Iterator[tuple[Any, str]]:
         """Yield the owner and name of each attribute that Lightning's checkpoints omit."""
-        connector, loop = self._trainer._logger_connector, self._epochs
+        connector = self._trainer._logger_connector
+        loop = self._epochs
         yield from ((connector, name) for name in vars(connector) if name != "trainer")
         yield from ((loop, name) for name in ("_last_train_dl_reload_epoch", "_restarting"))
         yield from (
@@ -231,9 +234,11 @@ def set_directories(trainer: Any, versions: list[Any], paths: list[Any]) -> None
 
 def continue_csv(logger: Any) -> None:
     """Make a ``CSVLogger`` append to an earlier main worker's file, instead of deleting it."""
-    if (path := Path(logger.log_dir, "metrics.csv")).exists():
+    path = Path(logger.log_dir, "metrics.csv")
+    if path.exists():
         header = next(csv.reader(path.read_text().splitlines()[:1]), [])
-        kept, logger._experiment = path.replace(path.with_suffix(".kept")), None
+        kept = path.replace(path.with_suffix(".kept"))
+        logger._experiment = None
         with warnings.catch_warnings(action="ignore"):  # that the directory is not empty
             logger.experiment.metrics_keys = header
         kept.replace(path)

@@ -38,7 +38,8 @@ def disable_compute_groups(module: Any) -> None:
     """
     for one in module.modules():
         if hasattr(one, "_enable_compute_groups"):
-            one._enable_compute_groups = one._groups_checked = False
+            one._enable_compute_groups = False
+            one._groups_checked = False
 
 
 class StepLogs:
@@ -49,17 +50,20 @@ class StepLogs:
     """
 
     def __init__(self, module: Any) -> None:
-        self._module, self._metrics = module, metrics_of(module)
+        self._module = module
+        self._metrics = metrics_of(module)
         self._names = {id(metric): name for name, metric in self._metrics.items()}
         self._before = {name: state_of(metric) for name, metric in self._metrics.items()}
-        self._signature, self._calls = inspect.signature(module.log), list[Any]()
+        self._signature = inspect.signature(module.log)
+        self._calls = list[Any]()
         for metric in self._metrics.values():
             _clear(metric)
         vars(module)["log"] = torch.compiler.disable(self._log)
 
     def _log(self, *arguments: Any, **keywords: Any) -> None:
         options = self._signature.bind(*arguments, **keywords).arguments
-        name, value = options.pop("name"), options.pop("value")
+        name = options.pop("name")
+        value = options.pop("value")
         reduction = options.get("reduce_fx", "mean")
         options["reduce_fx"] = getattr(reduction, "__name__", reduction).lower()
         if isinstance(value, Metric) and id(value) not in self._names:
@@ -70,7 +74,9 @@ class StepLogs:
 
     def take_back(self, loss: Any, examples: int) -> Any:
         """Remove and return the log calls and metric updates of the microbatch that has just ended."""
-        calls, self._calls, states = self._calls, [], {}
+        calls = self._calls
+        self._calls = []
+        states = {}
         for name, metric in self._metrics.items():
             if metric._computed is not None:
                 raise UserError(
@@ -118,7 +124,8 @@ class StepLogs:
             if states and states[0]["_forward_cache"] is not None
         }
         for name, metric in self._metrics.items():
-            step, before = state_of(metric), self._before[name]
+            step = state_of(metric)
+            before = self._before[name]
             vars(metric).update(before)
             if steps[name]:
                 _add(name, metric, step, is_first=not before["_update_count"])
@@ -138,10 +145,16 @@ def _item(value: Any) -> float:
 
 
 def _clear(metric: Any) -> None:
-    """Reset a metric without its operands, and without emptying the lists that it has had."""
+    """Reset a metric's own state to its defaults.
+
+    Unlike ``Metric.reset``, this leaves the operands of a composed metric alone, and replaces lists
+    instead of emptying them, because the caller may still hold them.
+    """
     for name, default in metric._defaults.items():
         setattr(metric, name, [] if isinstance(default, list) else default.clone())
-    metric._update_count, metric._forward_cache, metric._computed = 0, None, None
+    metric._update_count = 0
+    metric._forward_cache = None
+    metric._computed = None
 
 
 def _add(name: str, metric: Any, state: dict[str, Any], *, is_first: bool) -> None:

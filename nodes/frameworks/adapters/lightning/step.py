@@ -52,7 +52,8 @@ class LightningSteps:
     def __init__(
         self, trainer: Any, run: AdapterRun, reduction: str, *, hooks_use_batch: bool
     ) -> None:
-        self._trainer, self._module = trainer, trainer.lightning_module
+        self._trainer = trainer
+        self._module = trainer.lightning_module
         self._scaler = trainer.scaler
         self._run = run
         self._reduction = reduction
@@ -78,7 +79,8 @@ class LightningSteps:
             helpers[f"lr_schedulers()[{index}]"] = config.scheduler
         earlier_scale = self._loss_scale()
         earlier = _swap_gradients(dict.fromkeys(run.parameters))
-        trainer, should_stop = self._trainer, self._trainer.should_stop
+        trainer = self._trainer
+        should_stop = self._trainer.should_stop
         with (
             contextlib.closing(logs.StepLogs(self._module)) as held,
             contextlib.closing(step.microbatches("training_step")) as microbatches,
@@ -110,7 +112,8 @@ class LightningSteps:
 
     def _compute(self, microbatch: Any, training_step: Callable[[Any], Any]) -> tuple[Any, Any]:
         """Return a microbatch's loss, and the rest of its output if a hook uses that."""
-        strategy, before = self._trainer.strategy, dict(vars(self._module))
+        strategy = self._trainer.strategy
+        before = dict(vars(self._module))
         if not self.hooks_use_batch:
             microbatch = strategy.batch_to_device(
                 strategy.precision_plugin.convert_input(microbatch)

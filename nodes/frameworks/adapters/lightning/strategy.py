@@ -21,7 +21,7 @@ from nodes.frameworks.adapters.lightning import hooks, internals, logs
 from nodes.frameworks.adapters.lightning.fit import Fit
 from nodes.frameworks.adapters.lightning.hooks import NEW, OLD, pl
 from nodes.frameworks.loop.script import Script, script_of
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from nodes.frameworks.versions import warn_if_untested
 from nodes.frameworks.worker import host_first
 from paramserver.errors import UserError
@@ -42,7 +42,10 @@ def _has_joined() -> bool:
 
 
 class _Rank(int):
-    """The value of ``rank_zero_only.rank``, which notices when that decorator compares it with 0."""
+    """An integer for ``rank_zero_only.rank`` that calls ``on_read`` when it is compared with ``==``.
+
+    The run thereby learns that the script has code which only the main worker executes.
+    """
 
     on_read: weakref.WeakMethod[Callable[[], None]]
     __hash__ = int.__hash__
@@ -54,7 +57,7 @@ class _Rank(int):
 
 
 class _LocalLogDirectory:
-    """Extends ``Trainer``. The workers agree on ``log_dir`` already, so one may read it alone."""
+    """A mixin for ``Trainer`` whose ``log_dir`` skips its broadcast, so one worker can read it."""
 
     strategy: Any
 
@@ -88,7 +91,8 @@ class _Hooks:
         }
         self._preparing = contextlib.ExitStack()
         self._surrounded = contextlib.ExitStack()
-        self._in_script_setup = self._avoids_collectives = False
+        self._in_script_setup = False
+        self._avoids_collectives = False
         self._fit: Fit | None = None
         self._postponed: list[Any] = []
         self.parallel_devices: list[Any] = []  # the trainer sets this and the number of nodes
@@ -109,13 +113,19 @@ class _Hooks:
         return not _has_joined() or _script().is_main
 
     def _note_read(self) -> None:
-        """Tell the run that the rank was read. Before the first step, only the script's hooks count."""
+        """Record a read of the rank as a read of ``is_main``.
+
+        During the set-up, only reads in the script's own hooks are recorded, and not Lightning's.
+        """
         if self._in_script_setup or not _script().main.in_setup:
             _script().read_is_main()
 
     @contextlib.contextmanager
     def _script_setup(self) -> Iterator[None]:
-        """Run one of the script's hooks that a successor of the main worker repeats in rank zero."""
+        """Wrap a set-up hook of the script, so that a new main worker has rank zero while it runs.
+
+        Outside such hooks, a worker that is still catching up never has rank zero.
+        """
         self._in_script_setup = True
         self._update_rank()
         try:
@@ -134,8 +144,10 @@ class _Hooks:
     def setup_environment(self) -> None:
         trainer = self.lightning_module.trainer
         warn_if_untested("lightning", pl.__version__)
-        if trainer.state.fn == "fit" and (problems := list(self._problems(trainer))):
-            raise UserError(f"paramserver.lightning does not support {'; '.join(problems)}")
+        if trainer.state.fn == "fit":
+            problems = list(self._problems(trainer))
+            if problems:
+                raise UserError(f"paramserver.lightning does not support {'; '.join(problems)}")
         self._base.setup_environment()
         if not isinstance(trainer, _LocalLogDirectory):
             trainer.__class__ = type(
@@ -151,7 +163,8 @@ class _Hooks:
         self._preparing.enter_context(host_first())  # for prepare_data()
 
     def _problems(self, trainer: Any) -> Iterator[str]:
-        module, settings = self.lightning_module, _script().settings
+        module = self.lightning_module
+        settings = _script().settings
         if len(self.parallel_devices) > 1 or self.num_nodes > 1:
             yield "several devices or nodes: pass devices=1, and start a worker for each device"
         if not module.automatic_optimization:
@@ -190,13 +203,15 @@ class _Hooks:
             self._surrounded.callback(hooks.surround_next_call(owner, name, self._script_setup))
         self._update_rank(is_new=True)
         while self._postponed and not _script().is_catching_up:
-            (callback := self._postponed.pop()).already_saved = False
+            callback = self._postponed.pop()
+            callback.already_saved = False
             with self.without_collectives():  # which a worker that catches up would not make
                 callback.setup(trainer, self.lightning_module, "fit")
             callback.already_saved = True
 
     def _run(self, fit: Fit, trainer: Any) -> None:
-        if not (script := _script()).is_local:
+        script = _script()
+        if not script.is_local:
             internals.remove_signal_handlers(trainer)  # on SIGTERM, the worker leaves at a boundary
         with self._surrounded:
             fit.loop()
@@ -228,7 +243,8 @@ class _Hooks:
     @contextlib.contextmanager
     def without_collectives(self) -> Iterator[None]:
         """Let the broadcasts and barriers of a block return at once."""
-        before, self._avoids_collectives = self._avoids_collectives, True
+        before = self._avoids_collectives
+        self._avoids_collectives = True
         try:
             yield
         finally:
@@ -283,8 +299,13 @@ class _Hooks:
             self._update_rank()
 
     def _update_rank(self, *, is_new: bool = False) -> None:
-        """Let only the main worker's loggers work. Unless ``is_new``, they continue their files."""
-        script, ranked = _script(), pl.utilities.rank_zero_only
+        """Set ``rank_zero_only.rank`` to 0 in the main worker, and to 1 in the others.
+
+        If this worker has just become rank zero, its CSV loggers append to their existing files,
+        unless ``is_new`` is True.
+        """
+        script = _script()
+        ranked = pl.utilities.rank_zero_only
         is_main = script.is_main if _has_joined() else script.is_local
         is_active = is_main and (self._in_script_setup or not script.is_catching_up)
         was_active = not ranked.rank

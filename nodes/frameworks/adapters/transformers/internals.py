@@ -13,7 +13,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, sort_checkpoints
 from nodes.frameworks.adapters.files import in_main_worker, remove, staged
 from nodes.frameworks.adapters.transformers.ranks import is_main, read_by
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 
 LOOP_METHODS = frozenset({"_inner_training_loop", "_run_epoch"})
 COUNTERS = ("current_flos", "num_input_tokens_seen", "_total_train_tokens")
@@ -118,7 +118,9 @@ class StagingTrainer(Trainer):
     """
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
-        state, args, path = self.state, self.args, _checkpoint_path(self)
+        state = self.state
+        args = self.args
+        path = _checkpoint_path(self)
         best = state.best_model_checkpoint
         with staged(args.output_dir) as staging:
             self._staging: Path | None = staging
@@ -138,7 +140,10 @@ class StagingTrainer(Trainer):
 
 
 def _is_written_by(folder: str, step: int) -> bool:
-    """Return False for a user's copy of a checkpoint, and for that of a run that has got further."""
+    """Return True if ``folder`` is named ``checkpoint-N``, where N is at most ``step``.
+
+    That excludes a user's renamed copies, and checkpoints of a run that has trained further.
+    """
     number = Path(folder).name.removeprefix(f"{PREFIX_CHECKPOINT_DIR}-")
     return number.isdecimal() and int(number) <= step
 

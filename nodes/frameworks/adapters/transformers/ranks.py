@@ -1,7 +1,8 @@
 """Tells the script and the trainer whether this worker is the main one.
 
-If the script asks before its first step, the main worker has a set-up of its own, which a successor
-must repeat; see `Script.read_is_main`. The trainer asks all the time, and its questions do not count.
+If the script asks before its first step, the main worker has a set-up of its own, which a new main
+worker must repeat; see `Script.read_is_main`. The trainer asks all the time, and its questions do not
+count.
 """
 
 from __future__ import annotations
@@ -12,10 +13,13 @@ from contextvars import ContextVar
 from typing import Any, Literal
 
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 
 Reader = Literal["script", "library", "writer"]
-"""Whose code is running. The writer of a checkpoint acts as the main worker, even if there is none."""
+"""Who calls `is_main`: the user's script, the library, or the code that writes a checkpoint.
+
+The writer of a checkpoint acts as the main worker, even while the run has none.
+"""
 _reader = ContextVar[Reader]("reader", default="script")
 
 
@@ -54,7 +58,7 @@ def in_script_setup(state: Any) -> Iterator[None]:
     """Treat each check for the main worker in this block as one by the user's script.
 
     That includes checks through the fields of ``state``, a ``TrainerState``. After such a check, the
-    main worker's successor must repeat the set-up; see `Script.read_is_main`.
+    next main worker must repeat the set-up; see `Script.read_is_main`.
     """
     original = type(state)
     extend(state, _State, original)
@@ -66,7 +70,8 @@ def in_script_setup(state: Any) -> Iterator[None]:
 
 
 class _State:
-    is_world_process_zero = is_local_process_zero = property(is_main, lambda *_: None)
+    is_world_process_zero = property(is_main, lambda *_: None)
+    is_local_process_zero = is_world_process_zero
 
 
 class Arguments:
@@ -82,7 +87,8 @@ class Arguments:
 class AcceleratorMixin:
     """A mixin that makes the trainer's ``Accelerator`` treat the main worker as the main process."""
 
-    is_main_process = is_local_main_process = property(is_main)
+    is_main_process = property(is_main)
+    is_local_main_process = is_main_process
 
     def wait_for_everyone(self) -> None:
         """If the script calls this, wait until all workers see the main worker's closed files."""

@@ -122,7 +122,8 @@ class TrainerSteps:
         if items is not None:
             items = items * 0 + step_items * share  # a tensor stays one, on its device
         trainer.accelerator.backward = partial(self._backward, share)
-        logs = self.logs = []
+        self.logs = []
+        logs = self.logs
         try:
             with self._after_backward:
                 self._original.training_step(model, inputs, items)
@@ -135,7 +136,8 @@ class TrainerSteps:
 
     def _backward(self, share: float, loss: Any, **options: Any) -> None:
         """Stand in for ``accelerator.backward``."""
-        run, accelerator = self._run, self._trainer.accelerator
+        run = self._run
+        accelerator = self._trainer.accelerator
         self._after_backward.close()
         loss = loss / accelerator.gradient_accumulation_steps  # which is not 1 in transformers 5.3
         if accelerator.scaler is not None:
@@ -149,7 +151,10 @@ class TrainerSteps:
 
 
 class _GradientGuard(TorchFunctionMode):
-    """Refuses the use of a parameter's ``.grad``, which the run takes during the backward pass."""
+    """A context in which any access to a parameter's ``.grad`` raises `UserError`.
+
+    Within a ``training_step``, the workers' gradients have not been added up yet.
+    """
 
     def __init__(self, trainer_name: str) -> None:
         super().__init__()

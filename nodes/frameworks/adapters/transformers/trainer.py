@@ -33,7 +33,7 @@ from nodes.frameworks.adapters.transformers.training import (
     is_reporter,
 )
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from nodes.frameworks.versions import warn_if_untested
 from paramserver.errors import UserError
 
@@ -123,7 +123,8 @@ def _continue_directories(trainer: Any) -> None:
 
 
 def _problems(trainer: Any) -> Iterator[str]:
-    args, classes = trainer.args, type(trainer).__mro__
+    args = trainer.args
+    classes = type(trainer).__mro__
     subclasses = classes[: classes.index(Trainer)]
     names = [one.__name__.removeprefix("Async") for one in subclasses if "trl" in one.__module__]
     if any(name.startswith(GENERATING_TRAINERS) for name in names):
@@ -160,7 +161,8 @@ def _keep_saved_models(model_class: Any) -> None:
 class _ElasticTrainer(internals.PrivateOverrides):
     """The public methods that `prepare` overrides in a trainer of any class."""
 
-    is_world_process_zero = is_local_process_zero = ranks.is_main
+    is_world_process_zero = ranks.is_main
+    is_local_process_zero = ranks.is_main
 
     def connect_to_run(
         self, join: Callable[..., AdapterRun], loss_weight: LossWeight | None
@@ -215,7 +217,8 @@ class _ElasticTrainer(internals.PrivateOverrides):
         if self._training is None or not (self.is_in_train and self.control.should_evaluate):
             return super().evaluation_loop(*arguments, **options)
         self._training.run.synchronize()
-        output, script = super().evaluation_loop(*arguments, **options), script_of(TORCH)
+        output = super().evaluation_loop(*arguments, **options)
+        script = script_of(TORCH)
         numbers = {k: v for k, v in output.metrics.items() if isinstance(v, int | float)}
         numbers = script.from_main(f"evaluating step {self.state.global_step}", numbers)
         output.metrics.update(numbers)
@@ -227,8 +230,11 @@ class _ElasticTrainer(internals.PrivateOverrides):
         script = script_of(TORCH)
 
         def call(event: str, wanted: Callable[[Any], bool]) -> Any:
-            state.is_world_process_zero = state.is_local_process_zero = script.is_main
-            handler, result = copy.copy(self.callback_handler), control
+            is_main = script.is_main
+            state.is_world_process_zero = is_main
+            state.is_local_process_zero = is_main
+            handler = copy.copy(self.callback_handler)
+            result = control
             for callback in list(filter(wanted, handler.callbacks)):
                 handler.callbacks = [callback]
                 is_setup = event == "on_train_begin" and not (

@@ -30,7 +30,7 @@ from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import Attributes
 from nodes.frameworks.state.framework import LOCAL
 from nodes.frameworks.state.trees import package_of
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.errors import UserError
 
 _NOT_ATTRIBUTES = ("model_wrapped", "optimizer", "state", "is_in_train", "_staging")
@@ -94,17 +94,22 @@ class Training:
         join: Callable[..., AdapterRun],
         create_steps: Callable[[AdapterRun], TrainerSteps],
     ) -> None:
-        self._trainer, self._script = trainer, script_of(TORCH)
-        self._join, self._create_steps = join, create_steps
+        self._trainer = trainer
+        self._script = script_of(TORCH)
+        self._join = join
+        self._create_steps = create_steps
         self._attributes = HookAttributes(trainer, trainer.model, _NOT_ATTRIBUTES)
         self._watched = {id(one.owner): one for one in attributes_of_callbacks(trainer)}
         self.run: AdapterRun
         self.steps: TrainerSteps | None = None
         self.best: dict[str, Any] | None = None
-        self.all_workers_log = self.has_saved = False
+        self.all_workers_log = False
+        self.has_saved = False
         self._epochs: Generator[int] | None = None
         self._batches: Generator[Batch] | None = None
-        self._has_joined = self._is_reporting = self._should_stop = False
+        self._has_joined = False
+        self._is_reporting = False
+        self._should_stop = False
         self._postponed: set[str] = set()  # the flags that will stop the loop after this step
         self._opening: tuple[float, int] = (0, 0)  # state.epoch and global_step before this epoch
         self._progress: float | None = None  # state.epoch after the latest step of this epoch
@@ -112,7 +117,7 @@ class Training:
         logging.getLogger(Trainer.__module__).addFilter(self._shows)
 
     def _shows(self, record: logging.LogRecord) -> bool:
-        """Drop the trainer's warning that an epoch is empty, if this worker has skipped the epoch."""
+        """Filter out the trainer's warning about an empty epoch, which a skipped epoch would cause."""
         return not (self._has_joined and "a single sample" in str(record.msg))
 
     def state_dict(self) -> dict[str, Any]:
@@ -199,7 +204,11 @@ class Training:
         return control
 
     def _postpone_stop(self, control: Any, *, has_ended: bool) -> None:
-        """Keep a worker from leaving between two batches of a step, where the others cannot follow."""
+        """Hold back a callback's request to stop until the step ``has_ended``.
+
+        A worker must not leave the loop between two batches of a step, because the others would go
+        on.
+        """
         self._postponed |= {flag for flag in _STOP_FLAGS if getattr(control, flag)}
         for flag in self._postponed:
             setattr(control, flag, has_ended)
@@ -218,15 +227,19 @@ class Training:
             flags.update(self._decisions.follow(label, flags))
 
     def _begin(self) -> None:
-        trainer, args, state = self._trainer, self._trainer.args, self._trainer.state
+        trainer = self._trainer
+        args = self._trainer.args
+        state = self._trainer.state
         loader = trainer.callback_handler.train_dataloader
         batches = args.gradient_accumulation_steps
-        self._max_steps, self._has_length = state.max_steps, has_length(loader)
+        self._max_steps = state.max_steps
+        self._has_length = has_length(loader)
         self._length = len(loader) if self._has_length else state.max_steps * batches
         # After resume_from_checkpoint, the trainer skips these epochs, and expects a shorter one.
         first, self._start = divmod(state.global_step, max(-(-self._length // batches), 1))
         self._start *= not args.ignore_data_skip
-        self._epoch, self._run_epoch = first - 1, -1.0
+        self._epoch = first - 1
+        self._run_epoch = -1.0
         self._loader = getattr(loader, "base_dataloader", loader)
         if (
             isinstance(getattr(self._loader, "dataset", None), IterableDataset)
@@ -271,7 +284,9 @@ class Training:
         self._epoch += 1
         while self._run_epoch < self._epoch:
             self._run_epoch = next(self._epochs, math.inf)
-        state, self._should_stop, self._progress = self._trainer.state, False, None
+        state = self._trainer.state
+        self._should_stop = False
+        self._progress = None
         self._has_joined = self._script.is_catching_up or self._run_epoch > self._epoch
         if self._run_epoch == self._epoch:
             state.epoch, state.global_step = self._opening
@@ -282,7 +297,8 @@ class Training:
                 start=self._start,
                 until=lambda: self._batches_left() <= 0,
             )
-            self._batches, self._start = iter(steps), 0  # type: ignore[assignment]
+            self._batches = iter(steps)  # type: ignore[assignment]
+            self._start = 0
 
     def _batches_left(self) -> int:
         """Return the number of this epoch's batches from the current step on.
@@ -297,7 +313,8 @@ class Training:
 
         The list is empty at the end of the epoch.
         """
-        trainer, script = self._trainer, self._script
+        trainer = self._trainer
+        script = self._script
         batch = next(self._batches, None) if self._batches is not None else None
         self._should_stop = trainer.control.should_training_stop
         if batch is None:

@@ -50,7 +50,8 @@ class EnsembleDialer:
             Unreachable: No server accepted the connection.
         """
         self._reset_zxid_if_rebuilt()
-        hosts, why = self.address.hosts, "none was tried"
+        hosts = self.address.hosts
+        why = "none was tried"
         deadline = self.clock() + seconds
         for tried in range(len(hosts)):
             host, port = hosts[self._next % len(hosts)]
@@ -89,7 +90,8 @@ class EnsembleDialer:
         A server closes the connection of a client whose zxid is ahead of its own. One server may
         just be lagging; if all of them stay behind, the ensemble was rebuilt and lost its data.
         """
-        record, now = self.record, asyncio.get_running_loop().time()
+        record = self.record
+        now = asyncio.get_running_loop().time()
         since = record.refused.values()
         all_rejected = len(since) == len(self.address.hosts)
         if record.zxid and all_rejected and now - max(since) > 2 * self.session_timeout:

@@ -142,8 +142,10 @@ class SessionKeeper:
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         """Mark the session closed when the background task exits, to release its waiters."""
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("%s: the session task crashed", self.host, exc_info=error)
+        if not task.cancelled():
+            error = task.exception()
+            if error is not None:
+                log.error("%s: the session task crashed", self.host, exc_info=error)
         self.session.move(SessionState.CLOSED)
 
     async def close(self) -> None:
@@ -175,7 +177,8 @@ class SessionKeeper:
         """Serve each link until it fails, then reconnect, until the session is closed."""
         attempt = 0
         while not self._closed():
-            lag, timeout = self.session.lag, self.session.timeout
+            lag = self.session.lag
+            timeout = self.session.timeout
             # Retry faster while the session can still be resumed before it expires.
             urgent = lag is not None and lag < timeout
             delay = backoff(
@@ -185,7 +188,8 @@ class SessionKeeper:
                 if link is None:
                     seconds = max(STORE_CONNECT_TIMEOUT_FRACTION * timeout, MIN_RECONNECT_DELAY)
                     link = await self._attach(seconds)
-                attempt, delay = 0, backoff(0)
+                attempt = 0
+                delay = backoff(0)
                 await self._serve(link)
             except SessionExpired as error:
                 if self._closed():
@@ -197,7 +201,8 @@ class SessionKeeper:
             except ParamserverError as error:
                 log.debug("%s: %s: %s", self.host, type(error).__name__, error)
             finally:
-                broken, link = link, None
+                broken = link
+                link = None
                 self._suspend(broken)
                 if broken is not None:
                     await broken.close()
@@ -309,7 +314,9 @@ class SessionKeeper:
             AuthenticationFailed: The credentials were rejected, or the znode's ACL is too open.
             StoreError: The server replied with an error.
         """
-        session, link, caller = self.session, self._link, self._caller
+        session = self.session
+        link = self._link
+        caller = self._caller
         renews = session.single or (writes if renews is None else renews)
         if link is None:
             raise Unavailable(f"the coordinator at {self.host} cannot be reached now")

@@ -44,7 +44,8 @@ TICK = 0.2
 STALL_THRESHOLD = 2 * TICK
 """Gap between clock readings, in seconds, above which the host is considered stalled."""
 
-MIN_TIMEOUT, MAX_TIMEOUT = 0.5, 120.0
+MIN_TIMEOUT = 0.5
+MAX_TIMEOUT = 120.0
 MAX_NODES = 100_000
 MAX_BYTES = 256 * 1024 * 1024
 MAX_SESSIONS = 10_000
@@ -325,7 +326,9 @@ class Tree:
             self._bytes -= grown
 
         undo.append(revert)
-        node.data, node.mzxid, node.version = data, self.zxid, node.version + 1
+        node.data = data
+        node.mzxid = self.zxid
+        node.version = node.version + 1
         self._bytes += grown
 
     def _insert(self, path: str, node: _Node) -> None:

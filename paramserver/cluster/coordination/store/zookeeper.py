@@ -74,7 +74,10 @@ MODIFY_PERMISSIONS = 0b11110
 """ACL bits for write, create, delete and admin."""
 DIGESTS = ("sha1", "sha256", "sha384", "sha512", "sha3_256", "sha3_384", "sha3_512")
 """Hash algorithms that ZooKeeper's digest authentication may use; sha1 is the default."""
-CREATED, DELETED, CHANGED, CHILDREN = 1, 2, 3, 4
+CREATED = 1
+DELETED = 2
+CHANGED = 3
+CHILDREN = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,7 +229,8 @@ class ZooKeeperLink:
         record.refused.clear()
         if not response.session_id:
             raise SessionExpired(f"ZooKeeper at {self._host} expired the session")
-        record.session, record.password = response.session_id, response.password
+        record.session = response.session_id
+        record.password = response.password
         self._connection.start()
         if self._credentials is not None:
             await self._authenticate(self._credentials)

@@ -153,7 +153,10 @@ async def _check_device(
     during = ""
     try:
         async with start_probe(PROBE_MODULE, select, mode, timeout=DEVICE_TIMEOUT) as probe:
-            while not {"end", "error"} & (message := await probe.receive()).keys():
+            while True:
+                message = await probe.receive()
+                if "end" in message or "error" in message:
+                    break
                 during = f" in {message['checking']}" if "checking" in message else ""
                 _record_message(findings, record, message)
             record.failure = message.get("error", "")
@@ -178,7 +181,8 @@ async def _check_device(
 def _record_message(findings: Findings, record: DeviceRecord, message: dict[str, Any]) -> None:
     """Add a message of the probe process to a device's record, and show the progress."""
     if "device" in message:
-        record.device, info = message["device"], DeviceInfo(**message["device"])
+        record.device = message["device"]
+        info = DeviceInfo(**message["device"])
         findings.ok(f"{info}, driver {info.driver}; opened in {message['seconds']:.1f} s")
     elif "measurement" in message:
         record.measurements.append(Measurement(**message["measurement"]))

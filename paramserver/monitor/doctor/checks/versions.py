@@ -28,7 +28,8 @@ def machine() -> str:
     """Return the operating system, CPU architecture and x86-64 microarchitecture level."""
     level = host_isa_level()
     # Apple's OpenCL driver is a part of macOS, so that system's release identifies it.
-    system = f"macOS {release}" if (release := platform.mac_ver()[0]) else platform.system()
+    release = platform.mac_ver()[0]
+    system = f"macOS {release}" if release else platform.system()
     return f"{system} {platform.machine()}{f', {level}' if level else ''}"
 
 

@@ -15,10 +15,13 @@ const KIND_LABELS = {
   shard_full: "Shard nearly full",
   under_replicated: "Under-replicated",
   peer_unreachable: "Unreachable",
+  unused_input: "Input not used",
   lone_host: "Only one host in use",
   checkpoint_failed: "Checkpoint failed",
   follow_stalled: "No new versions",
   bad_input: "Files quarantined",
+  rewritten_input: "Learned rows rewritten",
+  anomalous_input: "Unusual files await review",
   slow_link: "Slow link",
   replay_mismatch: "Replay mismatch",
 };

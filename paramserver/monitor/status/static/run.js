@@ -143,11 +143,12 @@ function epochNumbers(run) {
 }
 
 function followNumbers(run) {
-  const { version, files, quarantined } = map(run.follow);
+  const { version, files, quarantined, skipped_rows: skipped } = map(run.follow);
   return [
     ["Version", count(version), "the newest"],
     ["Files learned", count(files), "since the first fit"],
     ["Quarantined", count(quarantined), quarantined === 1 ? "file" : "files"],
+    ["Skipped", count(skipped), skipped === 1 ? "bad row" : "bad rows"],
     ["Examples", count(run.examples), `in ${duration(run.seconds)} of training`],
   ];
 }

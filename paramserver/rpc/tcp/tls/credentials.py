@@ -75,16 +75,25 @@ class Credentials:
 
     def contexts(self) -> Contexts:
         """Return the contexts for a new connection, with the current secrets or certificates."""
-        if self._site is not None and (current := _file_versions(self._site)) != self._loaded:
-            try:
-                self._contexts = _site_contexts(self._site)
-                self._loaded, self._reload_error = current, ""
-            except ConfigurationError as error:  # such as a new certificate beside the old key
-                # The next connection tries again: the cause may pass, like too many open files.
-                if str(error) != self._reload_error:
-                    self._reload_error = str(error)
-                    log.warning("keeping the previous TLS certificate: %s", error)
+        self._reload_certificates()
         return self._contexts or _derived_contexts(accepted_secrets(self._secret))
+
+    def _reload_certificates(self) -> None:
+        """Load the site's certificates again if their files have changed."""
+        if self._site is None:
+            return
+        current = _file_versions(self._site)
+        if current == self._loaded:
+            return
+        try:
+            self._contexts = _site_contexts(self._site)
+            self._loaded = current
+            self._reload_error = ""
+        except ConfigurationError as error:  # such as a new certificate beside the old key
+            # The next connection tries again: the cause may pass, like too many open files.
+            if str(error) != self._reload_error:
+                self._reload_error = str(error)
+                log.warning("keeping the previous TLS certificate: %s", error)
 
     def watch(self, on_change: Callable[[], None]) -> Callable[[], None]:
         """Keep reloading the secret file, if there is one; return a function that stops this.
@@ -123,7 +132,8 @@ class Credentials:
             other_key = alert[1] == "DECRYPT_ERROR" or (is_client and alert[1] == "UNKNOWN_CA")
             text = f"{remote} rejected the certificate of {me.name}: {describe(error)}"
         elif error.reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
-            other_key, text = False, f"{remote} presented no certificate to {me.name}"
+            other_key = False
+            text = f"{remote} presented no certificate to {me.name}"
         else:
             return None
         if self._site is not None:
@@ -167,10 +177,8 @@ def _first_certificate(chain: str) -> str:
 
 def _new_contexts(certificate: str) -> Contexts:
     """Return contexts that require TLS 1.3 and a peer certificate. No authority is loaded yet."""
-    client, server = (
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
-    )
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     for context in (client, server):
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False  # all peers have the same rights, at any address
@@ -214,7 +222,9 @@ def _file_versions(tls: TlsConfig) -> object:
 
 
 def _site_contexts(tls: TlsConfig) -> Contexts:
-    ca, certificate, key = tls.ca_file, tls.cert_file, tls.key_file
+    ca = tls.ca_file
+    certificate = tls.cert_file
+    key = tls.key_file
     assert ca is not None
     assert certificate is not None
     assert key is not None

@@ -24,6 +24,8 @@ READ_SIZE = 512 << 10
 
 Each read costs a turn of the event loop, and on a busy core it also interrupts the computation.
 """
+SMALL_BUFFER_SIZE = 48 << 10
+"""Replaces `CHUNK_SIZE` and `READ_SIZE` after `TlsSession.use_small_buffers`."""
 MAX_BURST = 4 << 20
 """The bytes that a session encrypts before it yields to the event loop."""
 
@@ -63,16 +65,24 @@ class TlsSession:
     def __init__(self, transport: asyncio.Transport, on_writable: Callable[[], None]) -> None:
         self._transport = transport
         self._on_writable = on_writable
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._ssl: ssl.SSLObject | None = None
         self._queue: deque[memoryview] = deque()
         self._queued = 0
         self._last_chunk = 0
+        self._chunk_size = CHUNK_SIZE
+        self._read_size = READ_SIZE
         self._burst = 0
         self._resuming: asyncio.Handle | None = None
         self._closing = self._discarding = False
         self.remote_speaks_tls: bool | None = None
         self.established = self.authenticated = self.incomplete = False
+
+    def use_small_buffers(self) -> None:
+        """Read and encrypt less at a time, because OpenSSL's buffers keep their largest size."""
+        self._chunk_size = SMALL_BUFFER_SIZE
+        self._read_size = SMALL_BUFFER_SIZE
 
     # The handshake
 
@@ -126,7 +136,7 @@ class TlsSession:
         backpressure, the event loop may read once for each frame that is consumed, so these bytes
         would otherwise pile up.
         """
-        size = READ_SIZE if self.authenticated else HANDSHAKE_SCRATCH_SIZE
+        size = self._read_size if self.authenticated else HANDSHAKE_SCRATCH_SIZE
         return _read_buffer.view[: max(size - self._incoming.pending, 1)]
 
     def buffer_updated(self, count: int) -> None:
@@ -143,7 +153,10 @@ class TlsSession:
             ssl.SSLError: A record was altered, or the remote end sent an alert.
             EOFError: The remote end closed the session.
         """
-        tls, incoming, size, filled = self._ssl, self._incoming, len(view), 0
+        tls = self._ssl
+        incoming = self._incoming
+        size = len(view)
+        filled = 0
         assert tls is not None
         try:
             while filled < size and (incoming.pending or tls.pending()):
@@ -186,7 +199,8 @@ class TlsSession:
 
     def flush(self) -> None:
         """Resume sending after the transport's buffer has drained, or after a pause for `MAX_BURST`."""
-        self._burst, self._resuming = 0, None
+        self._burst = 0
+        self._resuming = None
         self._send_queued()
         if self._closing and not self._queue:
             # Closed from within resume_writing(), asyncio's transport would end twice.
@@ -203,9 +217,11 @@ class TlsSession:
 
     def _encrypt_chunk(self) -> None:
         assert self._ssl is not None
-        queue, size = self._queue, 0
-        while queue and size < CHUNK_SIZE:
-            piece, room = queue.popleft(), CHUNK_SIZE - size
+        queue = self._queue
+        size = 0
+        while queue and size < self._chunk_size:
+            piece = queue.popleft()
+            room = self._chunk_size - size
             if len(piece) > room:
                 queue.appendleft(piece[room:])
                 piece = piece[:room]
@@ -216,7 +232,8 @@ class TlsSession:
         self._send_records()
 
     def _send_records(self) -> None:
-        if (records := self._outgoing.read()) and not self._transport.is_closing():
+        records = self._outgoing.read()
+        if records and not self._transport.is_closing():
             self._transport.write(records)
 
     # Closing

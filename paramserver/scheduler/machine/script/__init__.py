@@ -5,7 +5,7 @@ Start reading at `paramserver.scheduler.machine.script.handlers.dispatch`.
     handlers        applies one event to a run
     run             the state
     membership      the workers' reports, their admission and their eviction
-    succession      chooses the main worker, and its successor
+    succession      chooses the main worker, and replaces a lost one
     switching       takes spares out of the plan, and moves the main role off them
     review          adapts the microbatches to unequal workers
     saved           what a checkpoint stores

@@ -22,7 +22,7 @@ from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.machine.stragglers import record_stragglers
 from paramserver.scheduler.messages import (
     AwaitPlan,
-    ReplicaProgress,
+    MemberProgress,
     Report,
     ResumeRun,
     SetBatchSize,
@@ -41,7 +41,7 @@ def dispatch(run: ScriptRun, event: Event, now: float) -> Answer | None:
         ParamserverError: The event is rejected.
     """
     match event:
-        case Report(replica=ReplicaProgress() as progress):
+        case Report(member=MemberProgress() as progress):
             _report(run, event, progress, now)
         case Tick():
             _tick(run, event, now)
@@ -79,7 +79,7 @@ def query(run: ScriptRun, request: Query) -> QueryResult:
     return QueryResult(state, is_ready=state.key != request.known)
 
 
-def _report(run: ScriptRun, report: Report, progress: ReplicaProgress, now: float) -> None:
+def _report(run: ScriptRun, report: Report, progress: MemberProgress, now: float) -> None:
     """Record a worker's report, unless it is a duplicate. An unknown worker joins the run.
 
     Raises:

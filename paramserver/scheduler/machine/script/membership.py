@@ -12,16 +12,16 @@ from collections.abc import Iterable, Iterator
 from paramserver.base import STRAGGLER_FACTOR, PeerId
 from paramserver.config import Phase
 from paramserver.errors import SlicesLost, UserError, WorkersOutOfMemory
-from paramserver.scheduler.dispatch.replicas import PATIENCE
+from paramserver.scheduler.dispatch.worker_group import PATIENCE
 from paramserver.scheduler.machine.script import succession, switching
 from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.machine.script.succession import RESTARTING
 from paramserver.scheduler.messages import (
     MAX_REASONS,
+    MemberPlan,
+    MemberProgress,
     PlanState,
     Preview,
-    ReplicaPlan,
-    ReplicaProgress,
     ScriptRecord,
     SnapshotAt,
 )
@@ -39,7 +39,8 @@ def plan_state(run: ScriptRun, peer: PeerId) -> PlanState:
     Raises:
         Evicted: This incarnation was evicted from a run that continues.
     """
-    group, checkpoints = run.replicas, run.checkpoints
+    group = run.group
+    checkpoints = run.checkpoints
     if not run.finished:
         run.workers.raise_if_evicted(peer)
     previews = group.previews
@@ -62,11 +63,13 @@ def plan_state(run: ScriptRun, peer: PeerId) -> PlanState:
     )
 
 
-def record(run: ScriptRun, worker: Worker, progress: ReplicaProgress, now: float) -> None:
+def record(run: ScriptRun, worker: Worker, progress: MemberProgress, now: float) -> None:
     """Update a script's run with the progress, metrics and outcome that a worker has reported."""
-    group, statistics = run.replicas, run.statistics
+    group = run.group
+    statistics = run.statistics
     group.progress[worker.id] = progress._replace(records=[], published=None)
-    worker.speed, worker.step = progress.speed or worker.speed, progress.step
+    worker.speed = progress.speed or worker.speed
+    worker.step = progress.step
     worker.examples = progress.examples
     if run.finished:
         return
@@ -89,21 +92,22 @@ def record(run: ScriptRun, worker: Worker, progress: ReplicaProgress, now: float
         del group.newcomers[worker.id]
         group.has_rejected = False
     if progress.published is not None:
-        group.published, group.published_at = progress.published, progress.published_at
+        group.published = progress.published
+        group.published_at = progress.published_at
     if progress.unpublished:
-        _evict_joiners(run, "the state for it could not be uploaded", now)
+        _evict_awaiting_state(run, "the state for it could not be uploaded", now)
     if progress.restart_obstacle is not None and group.lacks_main:
         reason = f"{worker.id.name} cannot restart ({progress.restart_obstacle})"
         succession.give_up(run, reason, now)
     _record_outcome(run, worker.id, progress, now)
 
 
-def _record_position(run: ScriptRun, peer: PeerId, progress: ReplicaProgress) -> None:
-    """Keep what a member has reported for the workers that are getting ready."""
-    previews = run.replicas.previews
+def _record_position(run: ScriptRun, peer: PeerId, progress: MemberProgress) -> None:
+    """Record a member's latest preview and position, which newcomers need to catch up."""
+    previews = run.group.previews
     if progress.saved_preview:
         previews.record_saved(Preview(progress.saved_preview, peer))
-    if progress.cursor is None or peer in run.replicas.newcomers:
+    if progress.cursor is None or peer in run.group.newcomers:
         return
     if previews.cursor is None or previews.cursor.position < progress.cursor.position:
         previews.cursor = progress.cursor
@@ -111,8 +115,9 @@ def _record_position(run: ScriptRun, peer: PeerId, progress: ReplicaProgress) ->
             run.revision += 1
 
 
-def _record_outcome(run: ScriptRun, peer: PeerId, progress: ReplicaProgress, now: float) -> None:
-    group = run.replicas
+def _record_outcome(run: ScriptRun, peer: PeerId, progress: MemberProgress, now: float) -> None:
+    """Evict a worker, or end the attempt, if the worker has reported that it exits."""
+    group = run.group
     assert group.plan is not None
     if progress.outcome == "left":
         if peer == group.plan.main == group.plan.source:  # its files precede its checkpoint
@@ -126,9 +131,8 @@ def _record_outcome(run: ScriptRun, peer: PeerId, progress: ReplicaProgress, now
         group.behind.append(peer.name)
         run.evict(peer, "it starts its script again for the next epoch", now, cause="restarting")
     elif progress.outcome == "out_of_memory":
-        if (
-            progress.examples
-        ):  # otherwise the worker's device is the likely cause, and not the batch
+        # If the worker has computed nothing yet, its device is the likely cause, and not the batch.
+        if progress.examples:
             group.out_of_memory_at = progress.step
         run.evict(peer, progress.reason, now, cause="out_of_memory")
     elif progress.outcome in ("deferred", "turned_away"):
@@ -143,7 +147,7 @@ def _record_outcome(run: ScriptRun, peer: PeerId, progress: ReplicaProgress, now
 
 
 def _check_metrics(run: ScriptRun, one: ScriptRecord, now: float) -> ScriptRecord:
-    """Return a record with only its finite metrics, and warn of all that it then lacks."""
+    """Remove a record's non-finite metrics, and warn about each metric that was left out."""
     if one.omitted:
         run.journal.warn_of_excess(one.omitted, now)
     finite = {name: value for name, value in one.metrics.items() if abs(value) <= MAX_METRIC}
@@ -152,18 +156,21 @@ def _check_metrics(run: ScriptRun, one: ScriptRecord, now: float) -> ScriptRecor
 
 
 def _apply(run: ScriptRun, one: ScriptRecord, now: float) -> None:
-    """Count a record, unless the previous source has already reported it."""
-    statistics, group = run.statistics, run.replicas
+    """Add a record to the run's statistics, unless another member has already reported it."""
+    statistics = run.statistics
+    group = run.group
     run.revision += 1
     if one.kind == "epoch":
         if one.epoch > statistics.epochs_done:
-            statistics.epochs_done, statistics.epoch_examples = one.epoch, statistics.examples
+            statistics.epochs_done = one.epoch
+            statistics.epoch_examples = statistics.examples
             statistics.report_epoch(MetricSums(1, one.metrics), run.journal, now)
     elif one.step < statistics.steps:
         return
     elif one.kind == "step":
         result = MetricSums.of_means(one.metrics, one.examples)
-        statistics.steps, statistics.reported_rate = one.step, one.learning_rate
+        statistics.steps = one.step
+        statistics.reported_rate = one.learning_rate
         statistics.count_steps(result, one.examples, now)
         group.record_step(one.examples, one.max_microbatches)
         run.batch_size = group.examples or run.batch_size
@@ -173,7 +180,8 @@ def _apply(run: ScriptRun, one: ScriptRecord, now: float) -> None:
     else:
         last = statistics.last_validation
         if last is None or (last["steps"], last["metrics"]) != (one.step, one.metrics):
-            epoch, metrics = statistics.epochs_done, dict(one.metrics)
+            epoch = statistics.epochs_done
+            metrics = dict(one.metrics)
             last = {"epoch": epoch, "steps": one.step, "metrics": metrics}
             statistics.last_validation = last
             statistics.count_validation(MetricSums.of_means(metrics, 1))
@@ -197,9 +205,12 @@ def follow_workers(run: ScriptRun, now: float) -> None:
 
     Call this after every event. If no worker with the script's state is left, the attempt ends.
     """
-    group, workers = run.replicas, run.workers
+    group = run.group
+    workers = run.workers
     is_starting = group.plan is None or not (run.spec.resumed or run.statistics.steps)
-    if run.finished or (group.plan is None and not _found(run, now)):
+    if run.finished:
+        return
+    if group.plan is None and not _start_attempt(run, now):
         return
     assert group.plan is not None
     oldest = group.plan.members[0]
@@ -216,12 +227,20 @@ def follow_workers(run: ScriptRun, now: float) -> None:
             run.revision += 1
         if group.update_previews(workers, resumed=run.spec.resumed):
             run.revision += 1
-    elif run.stop_reason is not None:
+    else:
+        _end_without_members(run, oldest, now)
+
+
+def _end_without_members(run: ScriptRun, oldest: PeerId, now: float) -> None:
+    """End an attempt in which no worker has the state, with the reason why ``oldest`` has left."""
+    workers = run.workers
+    error = workers.fatal_errors.get(oldest)
+    if run.stop_reason is not None:
         run.finish("stopped", now)
-    elif (error := workers.fatal_errors.get(oldest)) is not None:
+    elif error is not None:
         run.fail(UserError(f"{oldest.name}: {error.reason}"), now)
     elif workers.has_left_for(oldest, "out_of_memory"):
-        group.lost = True
+        run.group.lost = True
         run.fail(WorkersOutOfMemory("the last worker with the script's state lacked memory"), now)
     elif workers.has_left_for(oldest, "restarting"):
         _lose(run, f"{oldest.name} has saved the state, and {RESTARTING}", now)
@@ -230,24 +249,28 @@ def follow_workers(run: ScriptRun, now: float) -> None:
         _lose(run, f"no worker with the script's state is left ({oldest.name}: {reason})", now)
 
 
-def _evict_dependents(run: ScriptRun, plan: ReplicaPlan, now: float) -> None:
-    """Evict the joiners and newcomers that cannot go on because an older member is gone."""
+def _evict_dependents(run: ScriptRun, plan: MemberPlan, now: float) -> None:
+    """Evict the newcomers that needed a lost member, either for its state or to check them."""
     active = run.workers.active
-    # The replicas may still follow an earlier plan, whose source was the oldest member.
+    # The members may still follow an earlier plan, whose source was the oldest member.
     for source in (plan.source, plan.members[0]):
         if source is not None and source not in active:
-            _evict_joiners(run, f"{source.name} is gone, from which it was to get its state", now)
+            _evict_awaiting_state(
+                run, f"{source.name} is gone, from which it was to get its state", now
+            )
     # The others are compared with the oldest member, so a newcomer must never become that.
     for peer in plan.members:
-        if peer in run.replicas.newcomers:
+        if peer in run.group.newcomers:
             run.evict(peer, "no older worker is left to confirm it", now)
         elif peer in active:
             break
 
 
-def _found(run: ScriptRun, now: float) -> bool:
+def _start_attempt(run: ScriptRun, now: float) -> bool:
     """Start the attempt with one worker once enough have arrived; return True if it has started."""
-    group, workers, spec = run.replicas, run.workers, run.spec
+    group = run.group
+    workers = run.workers
+    spec = run.spec
     arrived = [worker for peer, worker in workers.active.items() if peer in group.progress]
     if not arrived or (spec.resumed and run.phase is Phase.INITIALIZE):
         return False
@@ -255,19 +278,21 @@ def _found(run: ScriptRun, now: float) -> bool:
     patience = spec.recovery_timeout if more_are_starting else spec.timeout
     if len(arrived) < spec.min_workers and now - arrived[0].joined_at < patience:
         return False
-    if (founder := _choose_founder(run, arrived, now)) is None:
+    first = _choose_first_worker(run, arrived, now)
+    if first is None:
         return False
-    group.found(founder.id, run.first_microbatches)
+    group.start(first.id, run.first_microbatches)
     run.start_training(now)
     run.revision += 1
     return True
 
 
-def _choose_founder(run: ScriptRun, arrived: list[Worker], now: float) -> Worker | None:
+def _choose_first_worker(run: ScriptRun, arrived: list[Worker], now: float) -> Worker | None:
     """Return the attempt's first worker, or None to wait for one that is fit to be the main worker."""
-    progress, spec = run.replicas.progress, run.spec
+    progress = run.group.progress
+    spec = run.spec
     able = [worker for worker in arrived if not progress[worker.id].skipped_setup]
-    # Nothing checks a founder, so a worker that has failed to be admitted is the last resort.
+    # Nothing checks the first worker, so one that has failed to be admitted is the last resort.
     preferred = [worker for worker in able if not progress[worker.id].is_deferred]
     if not preferred:
         since = arrived[0].joined_at
@@ -280,23 +305,24 @@ def _choose_founder(run: ScriptRun, arrived: list[Worker], now: float) -> Worker
         for worker in arrived:
             run.evict(worker.id, RESTARTING, now, cause="restarting")
         return None
-    founder = min(
+    first = min(
         preferred or able,
         key=lambda w: (w.is_doubtful, not progress[w.id].near_driver, w.is_tunneled),
     )
     is_early = now - arrived[0].joined_at < spec.timeout
-    if founder.is_tunneled and is_early and run.workers.live_preparations(now):
+    if first.is_tunneled and is_early and run.workers.live_preparations(now):
         return None
-    return founder
+    return first
 
 
-def _evict_joiners(run: ScriptRun, reason: str, now: float) -> None:
-    for peer in run.replicas.joiners:
+def _evict_awaiting_state(run: ScriptRun, reason: str, now: float) -> None:
+    for peer in run.group.awaiting_state:
         run.evict(peer, reason, now)
 
 
 def _lose(run: ScriptRun, error: str, now: float) -> None:
-    run.replicas.lost = True
+    """Fail this attempt, so that the driver starts another one from the last checkpoint."""
+    run.group.lost = True
     run.fail(SlicesLost(error), now)
 
 
@@ -320,10 +346,10 @@ def tick(run: ScriptRun, now: float, *, shards_in_doubt: bool) -> None:
         run.evict(peer, reason, now)
 
 
-def _waiting(run: ScriptRun, peers: Iterable[PeerId], now: float) -> list[ReplicaProgress]:
-    """Return the reports of those replicas that are responsive, and have waited for a while."""
+def _waiting(run: ScriptRun, peers: Iterable[PeerId], now: float) -> list[MemberProgress]:
+    """Return the reports of those members that are responsive, and have waited for a while."""
     workers = run.workers
-    reports = {peer: run.replicas.progress[peer] for peer in peers}
+    reports = {peer: run.group.progress[peer] for peer in peers}
     return [
         progress
         for peer, progress in reports.items()
@@ -335,7 +361,8 @@ def _waiting(run: ScriptRun, peers: Iterable[PeerId], now: float) -> list[Replic
 
 def _dead(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
     """Yield the workers that have exited, or whose silence delays others, each with the reason."""
-    group, spec = run.replicas, run.spec
+    group = run.group
+    spec = run.spec
     for peer, reason in run.workers.timed_out(now):
         worker = run.workers.active[peer]
         # This peer closes a connection that has been silent for longer, as when a script has the GIL.
@@ -343,9 +370,9 @@ def _dead(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
         has_exited = closed is not None and (
             worker.suspected or closed - worker.last_seen <= 2 * spec.heartbeat_interval
         )
-        has_replacement = group.outside or group.joiners or group.newcomers
+        has_replacement = group.outside or group.awaiting_state or group.newcomers
         limit = spec.recovery_timeout * (1 if has_replacement else PATIENCE)
-        if peer in group.previews.assigned and peer not in group.joiners:  # it delays nobody
+        if peer in group.previews.assigned and peer not in group.awaiting_state:  # it delays nobody
             is_awaited = False
             limit = spec.recovery_timeout * PATIENCE
         else:
@@ -355,13 +382,18 @@ def _dead(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
 
 
 def _hung(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
-    """Mark the replicas for which others wait, and yield those that have taken too long."""
-    group, spec = run.replicas, run.spec
+    """Yield the members that have kept the others waiting for too long, each with the reason.
+
+    A member that delays the others, but is still within its time limit, is marked as a straggler.
+    """
+    group = run.group
+    spec = run.spec
     waiting = _waiting(run, group.starts, now)
     confirmed = group.confirmed
     for peer in group.starts:
-        own, worker = group.progress[peer], run.workers.active[peer]
-        # Evicting the last confirmed replica would not help the newcomers that wait for it.
+        own = group.progress[peer]
+        worker = run.workers.active[peer]
+        # Evicting the last confirmed member would not help the newcomers that wait for it.
         is_needed = confirmed == [peer]
         if own.failing > spec.timeout and not is_needed and any(not one.failing for one in waiting):
             yield peer, f"it cannot reach a shard: {worker.transient_error}"
@@ -380,10 +412,12 @@ def _hung(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
 
 
 def _time_limit(run: ScriptRun, peer: PeerId) -> float:
-    """Return the seconds for which a replica's current activity may keep the others waiting."""
-    group, timeout = run.replicas, run.spec.recovery_timeout
+    """Return the seconds for which a member's current activity may keep the others waiting."""
+    group = run.group
+    timeout = run.spec.recovery_timeout
     assert group.plan is not None
-    own, reports = group.progress[peer], group.progress.values()
+    own = group.progress[peer]
+    reports = group.progress.values()
     # Nobody would repeat what only the main worker does, such as a validation. Holds have a bound.
     if own.holding or (own.activity == "script" and peer == group.plan.main):
         return math.inf

@@ -29,13 +29,13 @@ def review_speed(run: ScriptRun, now: float) -> None:
     review_spares(run, now)
     if run.spare_review.policy.retries > retries:
         _retry_idle(run, now)
-    plan = run.replicas.plan
+    plan = run.group.plan
     if not begin_review(run, now) or plan is None:
         return
-    workers = run.replicas.usable(run.workers)
-    fitting = run.replicas.fitting_microbatches(plan.members, run.workers, now)
+    workers = run.group.usable(run.workers)
+    fitting = run.group.fitting_microbatches(plan.members, run.workers, now)
     if fitting != plan.microbatches:
-        run.replicas.publish(plan, fitting, run.workers, now)
+        run.group.publish(plan, fitting, run.workers, now)
         run.reschedule()
         return
     if not has_new_speeds(run, workers, run.statistics.steps, run.first_step):
@@ -48,27 +48,28 @@ def review_speed(run: ScriptRun, now: float) -> None:
     if may_adapt(run, speeds):
         count = _suited_microbatches(speeds, examples, count, run.max_microbatches)
     if review_shares(run, workers, speeds, examples, count):
-        run.replicas.publish(plan, count, run.workers, now)
+        run.group.publish(plan, count, run.workers, now)
         run.reschedule()
 
 
 def _retry_idle(run: ScriptRun, now: float) -> None:
-    """Give a typical share to the workers in use that were too slow for any, to measure them again."""
-    plan = run.replicas.plan
+    """Give microbatches to the workers that were too slow to get any, to measure them again."""
+    plan = run.group.plan
     assert plan is not None
     shares = dict(zip(plan.members, plan.shares, strict=True))
-    idle = [w for w in run.replicas.usable(run.workers) if w.planned_speed and not shares[w.id]]
+    idle = [w for w in run.group.usable(run.workers) if w.planned_speed and not shares[w.id]]
     for worker in idle:
         worker.planned_speed = None
     if idle:
-        run.replicas.publish(plan, plan.microbatches, run.workers, now)
+        run.group.publish(plan, plan.microbatches, run.workers, now)
         run.reschedule()
 
 
 def _suited_microbatches(speeds: list[Speed], examples: int, count: int, most: int) -> int:
-    """Return the number of microbatches, up to `most`, that suits the speeds better than `count`.
+    """Return the number of microbatches that gives the shortest step at these speeds.
 
-    A worker merges its microbatches, so more of them cost nothing. But if only a few are possible,
+    The result is at most ``most``, or is the current ``count`` if no other is clearly better. A
+    worker merges its microbatches, so more of them cost nothing. But if only a few are possible,
     fewer may fit better: seven equal workers end a step sooner with 7 than with 12.
     """
 

@@ -7,23 +7,23 @@ from dataclasses import dataclass
 from typing import Any
 
 from paramserver.config import MAX_TABLE_MICROBATCHES, ScriptRunSpec
-from paramserver.scheduler.dispatch.replicas import Replicas
+from paramserver.scheduler.dispatch.worker_group import WorkerGroup
 from paramserver.scheduler.gaps import Gap
-from paramserver.scheduler.machine.run import Details, Run
+from paramserver.scheduler.machine.run import BaseRun, Details
 from paramserver.scheduler.machine.script.saved import SavedScriptProgress, SavedScriptTotals
 from paramserver.scheduler.state.serialization import Spec
 from paramserver.scheduler.state.statistics import ScriptStatistics
 
 
 @dataclass(init=False, repr=False, kw_only=True)
-class ScriptRun(Run):
+class ScriptRun(BaseRun):
     """The state of a run whose workers execute a script, which owns the data and the optimizer.
 
     The scheduler assigns no examples. It decides who takes part, and counts what the script reports.
     `batch_size` is the most examples that a step has had, and 0 before the first step.
 
     Attributes:
-        replicas: The plan of the workers.
+        group: The script's workers, with their plan and their roles.
         first_microbatches: The microbatches per step with which this attempt starts.
         first_step: The step at which this attempt starts.
         main_gaps: The steps whose code under ``is_main`` may not have completed. A return to a
@@ -34,7 +34,7 @@ class ScriptRun(Run):
 
     spec: Spec[ScriptRunSpec]
     statistics: ScriptStatistics
-    replicas: Replicas
+    group: WorkerGroup
     first_microbatches: int
     first_step: int = 0
     main_gaps: list[Gap]
@@ -45,7 +45,7 @@ class ScriptRun(Run):
         command = "paramserver worker --join ADDRESS script.py"
         super().__init__(spec, ScriptStatistics(last_step_at=now), now, worker_command=command)
         self.batch_size = 0
-        self.replicas = Replicas()
+        self.group = WorkerGroup()
         self.main_gaps = []
         self.not_bit_identical = []
         self.turned_away = {}
@@ -55,42 +55,42 @@ class ScriptRun(Run):
     @property
     def microbatches(self) -> int:
         """The number of microbatches per step in the newest plan."""
-        plan = self.replicas.plan
+        plan = self.group.plan
         return self.first_microbatches if plan is None else plan.microbatches
 
     @property
     def max_microbatches(self) -> int:
-        """See `Run.max_microbatches`."""
+        """The most microbatches into which a step may be divided."""
         if not self.spec.elastic_microbatches:
             return self.microbatches
-        return self.replicas.max_microbatches
+        return self.group.max_microbatches
 
     @property
     def is_switching(self) -> bool:
-        """See `Run.is_switching`. A worker that waits for the next epoch has not returned yet."""
-        group = self.replicas
+        """True while the workers in use are changing, including while one waits for the next epoch."""
+        group = self.group
         if super().is_switching or group.handover is not None or group.lacks_main:
             return True
         in_use = {peer for peer in self.workers.active if peer.name not in self.workers.spares}
-        return bool(group.joiners or group.newcomers) or in_use != set(group.starts)
+        return bool(group.awaiting_state or group.newcomers) or in_use != set(group.starts)
 
     @property
     def main_worker(self) -> str | None:
-        """See `Run.main_worker`."""
-        plan = self.replicas.plan
+        """The name of the main worker, or None if the run has none."""
+        plan = self.group.plan
         if plan is None or plan.main is None:
             return None
         return plan.main.name
 
     @property
     def has_main_code(self) -> bool:
-        """See `Run.has_main_code`."""
-        return any(progress.has_main_code for progress in self.replicas.progress.values())
+        """True if any worker has reported code that only the main worker runs."""
+        return any(progress.has_main_code for progress in self.group.progress.values())
 
     @property
     def required_workers(self) -> frozenset[str]:
-        """See `Run.required_workers`."""
-        required = self.replicas.required_until
+        """The names of the workers that may not become spares at present."""
+        required = self.group.required_until
         return frozenset(peer.name for peer, until in required.items() if self.time < until)
 
     def details(self) -> Details:
@@ -103,12 +103,12 @@ class ScriptRun(Run):
             step=self.statistics.steps,
             final_step=self.statistics.steps,
             validation={"last": self.statistics.last_validation, "best": None},
-            waits_for="a main worker" if self.replicas.lacks_main else None,
-            deferred=sorted(peer.name for peer in self.replicas.deferred),
+            waits_for="a main worker" if self.group.lacks_main else None,
+            deferred=sorted(peer.name for peer in self.group.deferred),
             main_gaps=self.main_gaps,
             not_bit_identical=reasons,
             turned_away=self.turned_away,
-            lost=self.replicas.lost,
+            lost=self.group.lost,
         )
 
     def progress(self, now: float) -> dict[str, Any]:

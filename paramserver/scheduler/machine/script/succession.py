@@ -1,24 +1,24 @@
-"""Chooses the main worker of a script, and finds its successor.
+"""Chooses the main worker of a script, and replaces a lost one.
 
-The oldest replica succeeds a lost main worker at once, unless it has skipped set-up code that only the
-main worker runs. Then the role is *vacant* until a process starts the script as the main worker. That
-is the next worker to join, or else a survivor that the scheduler asks to restart. Meanwhile the
-replicas hold at their next boundary. A run that prefers speed holds only at the end of its loop,
-because the code there often saves the model.
+The oldest member takes the role at once, unless it has skipped set-up code that only the main worker
+runs. Then the role is vacant until a process starts the script as the main worker. That is the next
+worker to join, or else a member that the scheduler asks to restart. Meanwhile the members wait at their
+next boundary. With ``wait_for_main=false``, they wait only at the end of their loop, because the code
+there often saves the model.
 
-If no successor is admitted, the run stops with a checkpoint. Promoting a survivor would be worse: it
-would fail on the first object that it lacks, and so would each survivor after it.
+If no new main worker is admitted, the run stops with a checkpoint. Promoting a member would be worse:
+it would fail on the first object that it lacks, and so would each member after it.
 """
 
 from __future__ import annotations
 
 from paramserver.base import PeerId
-from paramserver.scheduler.dispatch.replicas import PATIENCE, Vacancy
+from paramserver.scheduler.dispatch.worker_group import PATIENCE, Vacancy
 from paramserver.scheduler.gaps import Gap, merge_gaps
 from paramserver.scheduler.machine.script.run import ScriptRun
 
 RESTARTING = "it starts its script again to become the main worker"
-MAX_LOST_SUCCESSORS = 3
+MAX_LOST_REPLACEMENTS = 3
 """A run stops waiting for a new main worker once this many candidates in a row were lost before they
 were confirmed.
 """
@@ -28,12 +28,13 @@ def choose_main(run: ScriptRun, members: list[PeerId], now: float) -> PeerId | N
     """Return which of ``members`` is the main worker in the next plan, or None if none can be.
 
     A worker cannot take the role if it has skipped set-up code that only the main worker runs. The
-    function also updates `Replicas.vacancy` when the main worker is lost or its successor is confirmed.
+    function also sets `WorkerGroup.vacancy` when the main worker is lost, and clears it when a new
+    one is confirmed.
     """
-    group = run.replicas
+    group = run.group
     assert group.plan is not None
     if group.handover is not None:
-        return next((peer for peer in members if peer.name == group.handover.successor), None)
+        return next((peer for peer in members if peer.name == group.handover.new_main), None)
     previous = group.appointed or group.plan.main
     group.appointed = None
     if previous in members and not group.progress[previous].skipped_setup:
@@ -42,7 +43,7 @@ def choose_main(run: ScriptRun, members: list[PeerId], now: float) -> PeerId | N
         return previous
     if not group.progress[members[0]].skipped_setup:
         return members[0]
-    if previous is None and group.vacancy is None:  # the predecessor of a handover was lost
+    if previous is None and group.vacancy is None:  # the old main worker was lost in a handover
         _record_loss(run, now)
     elif previous is not None:
         _record_loss(run, now, is_failure=not run.workers.has_left_for(previous, "out_of_memory"))
@@ -54,24 +55,24 @@ def choose_main(run: ScriptRun, members: list[PeerId], now: float) -> PeerId | N
 
 
 def _record_loss(run: ScriptRun, now: float, *, is_failure: bool = True) -> None:
-    """Begin a vacancy, or continue one whose successor was lost before it was confirmed."""
-    vacancy = run.replicas.vacancy
+    """Record the loss of the main worker, or of a worker that was about to replace it."""
+    vacancy = run.group.vacancy
     if vacancy is None:
-        run.replicas.vacancy = Vacancy(since=now)
+        run.group.vacancy = Vacancy(since=now)
         if run.stop_reason is None:
             effect = "training pauses" if run.spec.waits_for_main else "its code is skipped"
             message = (
-                f"the run has no main worker: {effect} until a successor has started the script, "
+                f"the run has no main worker: {effect} until a new one has started the script, "
                 "which reads is_main before its first step"
             )
             run.journal.record_hint(message, now)
         return
     vacancy.since = now
-    vacancy.survivor = None
+    vacancy.restarting = None
     if is_failure:
-        vacancy.lost_successors += 1
-    if vacancy.lost_successors >= MAX_LOST_SUCCESSORS:
-        give_up(run, f"{vacancy.lost_successors} successors have failed", now)
+        vacancy.lost_replacements += 1
+    if vacancy.lost_replacements >= MAX_LOST_REPLACEMENTS:
+        give_up(run, f"{vacancy.lost_replacements} replacements have failed", now)
 
 
 def review_vacancy(run: ScriptRun, now: float) -> None:
@@ -81,7 +82,7 @@ def review_vacancy(run: ScriptRun, now: float) -> None:
     script as the main worker. If that has failed or is likely to, or the wait has lasted too long, the
     run stops.
     """
-    group = run.replicas
+    group = run.group
     spec = run.spec
     vacancy = group.vacancy
     if vacancy is None or vacancy.is_given_up or not group.lacks_main:
@@ -89,13 +90,13 @@ def review_vacancy(run: ScriptRun, now: float) -> None:
     if run.stop_reason is not None:
         vacancy.is_given_up = True
         return
-    if _has_deferred_successor(run) and not spec.waits_for_main:
-        vacancy.since = now  # the replicas train on to the start of the next epoch
+    if _has_deferred_new_main(run) and not spec.waits_for_main:
+        vacancy.since = now  # the members train on to the start of the next epoch
         return
     if now - vacancy.since > PATIENCE * spec.recovery_timeout:
-        give_up(run, f"no successor was admitted within {now - vacancy.since:.0f} s", now)
+        give_up(run, f"no replacement was admitted within {now - vacancy.since:.0f} s", now)
         return
-    if vacancy.survivor in group.starts:
+    if vacancy.restarting in group.starts:
         return
     # A replacement announces itself within seconds, long before its script has started. If none has,
     # its host is probably gone. Only the decision to stop the run deserves a longer wait.
@@ -105,58 +106,56 @@ def review_vacancy(run: ScriptRun, now: float) -> None:
         for peer in group.outside
         if peer.name in run.workers.spares and group.progress[peer].skipped_setup
     ]
-    if vacancy.survivor is not None:
+    if vacancy.restarting is not None:
         if silence > spec.recovery_timeout:
             _record_loss(run, now)
-    elif stateless:  # unlike a survivor, such a worker has nothing to give up
+    elif stateless:  # unlike a member, such a worker has nothing to give up
         if silence > min(spec.timeout, spec.recovery_timeout):
             run.evict(stateless[-1], RESTARTING, now, cause="restarting")
             vacancy.since = now
-    elif _may_restart_survivor(run, vacancy):
+    elif _may_restart_member(run, vacancy):
         if silence > min(spec.timeout, spec.recovery_timeout):
-            vacancy.survivor = group.confirmed[-1]
+            vacancy.restarting = group.confirmed[-1]
             vacancy.since = now
-    elif _has_deferred_successor(run) and (
-        group.is_holding("step") or group.is_holding("loop_end")
-    ):
+    elif _has_deferred_new_main(run) and (group.is_holding("step") or group.is_holding("loop_end")):
         reason = (
-            "its successor can join only at the start of an epoch. A resume from within this epoch "
+            "the new one can join only at the start of an epoch. A resume from within this epoch "
             "may lack the same state, and then trains differently. Register that state, or let such "
             "a run finish the epoch without a main worker: --set wait_for_main=false"
         )
         give_up(run, reason, now)
     elif silence > spec.recovery_timeout:
-        give_up(run, "no successor was admitted", now)
+        give_up(run, "no replacement was admitted", now)
 
 
-def _has_deferred_successor(run: ScriptRun) -> bool:
+def _has_deferred_new_main(run: ScriptRun) -> bool:
     """Return True if a worker that could take the role waits for the start of an epoch."""
-    group = run.replicas
+    group = run.group
     return any(not group.progress[peer].skipped_setup for peer in group.deferred)
 
 
-def _may_restart_survivor(run: ScriptRun, vacancy: Vacancy) -> bool:
-    """Return True if a survivor should give up its healthy state to become the main worker.
+def _may_restart_member(run: ScriptRun, vacancy: Vacancy) -> bool:
+    """Return True if a member should discard its state and restart as the main worker.
 
-    After a worker was not admitted, the survivor might not be either. It then tries only if no
-    successor has, and if another survivor remains to check it.
+    If the last newcomer was not admitted, the restarted member might not be either. It then restarts
+    only if no other replacement has failed, and if another member remains to check it.
     """
-    group = run.replicas
+    group = run.group
     if group.has_rejected:
-        return len(group.confirmed) > 1 and not vacancy.lost_successors
+        return len(group.confirmed) > 1 and not vacancy.lost_replacements
     return bool(group.confirmed)
 
 
 def give_up(run: ScriptRun, reason: str, now: float) -> None:
-    """Stop a run that can get no main worker. Its source saves a checkpoint first."""
-    vacancy = run.replicas.vacancy
+    """Stop the run with a checkpoint, because it cannot get a new main worker."""
+    vacancy = run.group.vacancy
     if vacancy is not None:
         vacancy.is_given_up = True
         run.stop(f"it has no main worker, because {reason}", now)
 
 
 def record_gaps(run: ScriptRun, gaps: list[Gap]) -> None:
-    """Add the gaps that a replica has found in the main worker's work to those of the run."""
+    """Add the gaps that a member has found in the main worker's work to those of the run."""
     merged = merge_gaps(run.main_gaps + gaps)
     if merged != run.main_gaps:
         run.main_gaps = merged

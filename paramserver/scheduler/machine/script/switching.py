@@ -4,9 +4,10 @@ The plan announces a switch, and the members wait for it at one boundary. The sc
 all of them have reported from there. So no spare gives up its state unless a confirmed worker in use
 has the same one, and the scheduler can call a switch off at any time before that.
 
-A successor that has skipped the main worker's set-up must start its script again. During that
-`Handover`, the old main worker stays a member without the role. It gives the successor its state,
-checks its first step, and leaves in a further switch. If the successor fails, the role returns.
+If the main worker becomes a spare, another member takes the role. If that member has skipped the main
+worker's set-up, it must start its script again. During that `Handover`, the old main worker stays a
+member without the role. It gives the new one its state, checks its first step, and leaves in a further
+switch. If the new main worker fails, the old one gets the role back.
 """
 
 from __future__ import annotations
@@ -14,21 +15,24 @@ from __future__ import annotations
 import math
 
 from paramserver.base import PeerId
-from paramserver.scheduler.dispatch.replicas import PATIENCE, Handover
+from paramserver.scheduler.dispatch.worker_group import PATIENCE, Handover
 from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.machine.script.succession import RESTARTING
 from paramserver.scheduler.messages import PlanSwitch
 
 SET_ASIDE = "it is a spare"
 MIN_STEPS_LEFT = 4
-"""No successor restarts with fewer steps to go, because the handover would outlast them."""
+"""No handover begins with fewer steps to go, because it would take longer than they do."""
 OBSTACLE_SECONDS = 600.0
 """The time for which a worker stays in use after an obstacle that may pass, such as an open file."""
 
 
 def follow_spares(run: ScriptRun, now: float) -> None:
-    """Announce, make or call off a switch. Call this after every event, before the plan is revised."""
-    group = run.replicas
+    """Announce, carry out or cancel the removal of spares from the plan.
+
+    Call this after every event, before the plan is revised.
+    """
+    group = run.group
     assert group.plan is not None
     if group.handover is not None:
         _review_handover(run, group.handover, now)
@@ -47,35 +51,39 @@ def follow_spares(run: ScriptRun, now: float) -> None:
 
 def _choose_switch(run: ScriptRun, now: float) -> PlanSwitch | None:
     """Return the switch that the members should make, or None if none is needed or safe now."""
-    group = run.replicas
+    group = run.group
     workers = run.workers
     plan = group.plan
     assert plan is not None
     leaving = [peer for peer in plan.members if peer.name in workers.spares]
     if not leaving or plan.main is None or group.handover or run.stop_reason is not None:
         return None
-    if group.joiners or group.newcomers or any(one not in workers.active for one in plan.members):
+    if (
+        group.awaiting_state
+        or group.newcomers
+        or any(one not in workers.active for one in plan.members)
+    ):
         return None
     staying = [worker for worker in workers.in_use if worker.id in group.starts]
     if not staying:
         return None
-    successor = None
+    new_main = None
     if plan.main in leaving:
         able = [worker for worker in staying if group.progress[worker.id].delivers_files]
         if not able:
             reason = "it is the main worker, and the others would return no files"
             _keep_in_use(run, plan.main, reason, now)
             return None
-        successor = min(able, key=lambda w: (w.is_tunneled, group.progress[w.id].skipped_setup)).id
+        new_main = min(able, key=lambda w: (w.is_tunneled, group.progress[w.id].skipped_setup)).id
     current = group.switch
-    if current is not None and current.leaving == leaving and current.successor == successor:
+    if current is not None and current.leaving == leaving and current.new_main == new_main:
         return current
-    return PlanSwitch(plan.generation + 1, leaving, successor)
+    return PlanSwitch(plan.generation + 1, leaving, new_main)
 
 
 def _make_switch(run: ScriptRun, switch: PlanSwitch, now: float) -> None:
     """Remove the spares or begin a handover, now that all members wait at the same boundary."""
-    group = run.replicas
+    group = run.group
     assert group.plan is not None
     main = group.plan.main
     assert main is not None
@@ -86,50 +94,50 @@ def _make_switch(run: ScriptRun, switch: PlanSwitch, now: float) -> None:
             leaving.append(peer)
         else:
             _keep_in_use(run, peer, obstacle, now)
-    if switch.successor is not None and main in leaving:
-        if group.progress[switch.successor].skipped_setup:
+    if switch.new_main is not None and main in leaving:
+        if group.progress[switch.new_main].skipped_setup:
             # The other spares stay too, because a script that starts now might claim the role.
-            _restart_successor(run, main, switch.successor, now)
+            _restart_new_main(run, main, switch.new_main, now)
             return
-        group.appointed = switch.successor
-        run.journal.record_worker("promoted", switch.successor.name, now)
+        group.appointed = switch.new_main
+        run.journal.record_worker("promoted", switch.new_main.name, now)
     for peer in leaving:
         run.evict(peer, SET_ASIDE, now, cause="switching")
 
 
-def _restart_successor(run: ScriptRun, main: PeerId, successor: PeerId, now: float) -> None:
-    """Begin a handover, unless the successor might not get back into the run."""
-    group = run.replicas
-    obstacle = group.progress[successor].switch_obstacle
+def _restart_new_main(run: ScriptRun, main: PeerId, new_main: PeerId, now: float) -> None:
+    """Restart a member as the new main worker, unless it might not get back into the run."""
+    group = run.group
+    obstacle = group.progress[new_main].switch_obstacle
     if group.has_rejected:
         obstacle = "the last newcomer was not admitted"
     planned = run.statistics.planned_steps
     if planned and planned - group.progress[main].step < MIN_STEPS_LEFT:
         obstacle = "the loop is about to end"
     if obstacle is not None:
-        reason = f"{successor.name} cannot restart as the main worker ({obstacle})"
+        reason = f"{new_main.name} cannot restart as the main worker ({obstacle})"
         _keep_in_use(run, main, reason, now)
         return
-    group.handover = Handover(main, successor.name, now, heard_at=now)
-    run.journal.record_worker("promoted", successor.name, now)
-    run.evict(successor, RESTARTING, now, cause="switching")
+    group.handover = Handover(main, new_main.name, now, heard_at=now)
+    run.journal.record_worker("promoted", new_main.name, now)
+    run.evict(new_main, RESTARTING, now, cause="switching")
 
 
 def _review_handover(run: ScriptRun, handover: Handover, now: float) -> None:
-    """End a handover that has succeeded, or give the role back if it cannot."""
-    group = run.replicas
+    """End a handover that has succeeded, or return the role to the old main worker if it failed."""
+    group = run.group
     workers = run.workers
     assert group.plan is not None
     main = group.plan.main
-    if main in group.confirmed or handover.predecessor not in workers.active:
+    if main in group.confirmed or handover.old_main not in workers.active:
         group.handover = None
         return
     if main in workers.active:  # the limits for any newcomer apply
         return
-    if handover.successor in workers.preparing:
-        heard_at = workers.preparing[handover.successor].last_seen
+    if handover.new_main in workers.preparing:
+        heard_at = workers.preparing[handover.new_main].last_seen
         handover.heard_at = max(handover.heard_at, heard_at)
-    peer = workers.by_name.get(handover.successor)
+    peer = workers.by_name.get(handover.new_main)
     has_failed = (
         main is not None
         or (peer is not None and group.progress[peer].skipped_setup)
@@ -137,10 +145,10 @@ def _review_handover(run: ScriptRun, handover: Handover, now: float) -> None:
         or now - handover.since > PATIENCE * run.spec.recovery_timeout
     )
     if has_failed:
-        reason = f"{handover.successor} has failed to start as the main worker"
-        _keep_in_use(run, handover.predecessor, reason, now, seconds=math.inf)
+        reason = f"{handover.new_main} has failed to start as the main worker"
+        _keep_in_use(run, handover.old_main, reason, now, seconds=math.inf)
     if has_failed or run.stop_reason is not None:
-        group.appointed = handover.predecessor
+        group.appointed = handover.old_main
         group.handover = None
 
 
@@ -148,7 +156,7 @@ def _keep_in_use(
     run: ScriptRun, peer: PeerId, reason: str, now: float, seconds: float = OBSTACLE_SECONDS
 ) -> None:
     """Tell the user and the policy that a worker cannot be set aside for ``seconds``."""
-    run.replicas.required_until[peer] = now + seconds
+    run.group.required_until[peer] = now + seconds
     run.journal.record_hint(f"{peer.name} slows the run down, but stays in use: {reason}", now)
     spares = {name: why for name, why in run.workers.spares.items() if name != peer.name}
     run.set_spares(spares, now)

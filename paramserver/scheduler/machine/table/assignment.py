@@ -26,11 +26,12 @@ from paramserver.scheduler.messages import Calibrate, Finished, InitWeights, Ste
 from paramserver.scheduler.state.records import Worker
 
 MIN_CALIBRATION_INTERVAL = 1.0
-MAX_CALIBRATION_INTERVAL = 60.0
-"""The first and the longest interval, in seconds, between two speed measurements of a BSP worker that
-has no microbatches. The interval doubles after each measurement. A spare waits for the longest
-interval in addition.
+"""The initial seconds between two speed measurements of a BSP worker that has no microbatches.
+
+The interval doubles after each measurement.
 """
+MAX_CALIBRATION_INTERVAL = 60.0
+"""The most seconds between two speed measurements. A spare waits this long in addition."""
 
 
 def assign_tasks(run: TableRun, idle: Iterable[PeerId], now: float) -> None:

@@ -1,8 +1,8 @@
 """Handles the requests with which the driver of a follow run feeds it. Each can be sent again.
 
-After its first fit, a follow run repeats three phases. In `Phase.WAIT`, no step is assigned, so the
-driver can commit a version. `LearnFile` starts `Phase.EVALUATE`, which scores the file as a test set.
-`Phase.TRAIN` then takes one epoch over the file.
+After its first fit, a follow run rests in `Phase.WAIT`, where no step is assigned, and returns there
+after each pass over a file. The first pass, in `Phase.EVALUATE`, scores the file as a test set. Unless
+the driver then holds the file back, it asks for one epoch in `Phase.TRAIN`, and commits a version.
 """
 
 from __future__ import annotations
@@ -11,18 +11,19 @@ from paramserver.base import pluralize
 from paramserver.config import Phase
 from paramserver.errors import NotReady
 from paramserver.scheduler.machine.table.run import TableRun
-from paramserver.scheduler.messages import FeedStatus, LearnFile, VersionDone
+from paramserver.scheduler.messages import FeedStatus, StartFilePass, VersionDone
 from paramserver.scheduler.state.follow import MAX_SCORES, FollowState
 
 
-def learn_file(run: TableRun, request: LearnFile, now: float) -> None:
-    """Make a follow run score and then train on the file that its driver has named.
+def start_file_pass(run: TableRun, request: StartFilePass, now: float) -> None:
+    """Make a follow run score or train on the file that its driver has named.
 
-    A retried request is ignored, even if its file has been learned in the meantime.
+    A retried request is ignored, even if its pass has ended in the meantime.
     """
     follow = _state(run, request.attempt)
-    if run.phase is Phase.WAIT and request.files == follow.files:
-        run.start_file(request.file, now)
+    if run.phase is Phase.WAIT and request.passes == follow.passes:
+        follow.passes += 1
+        run.start_file(request.file, now, trains=request.trains)
 
 
 def record_status(run: TableRun, status: FeedStatus, now: float) -> None:
@@ -35,6 +36,8 @@ def record_status(run: TableRun, status: FeedStatus, now: float) -> None:
     follow.quarantined = status.quarantined
     follow.last_quarantined = status.last_quarantined
     follow.error = status.error
+    follow.warnings = status.warnings
+    follow.skipped_rows = status.skipped_rows
     run.revision += 1
     if version is None or version.number <= (follow.version or 0):
         return

@@ -36,7 +36,6 @@ from paramserver.scheduler.messages import (
     EvalStatsChunk,
     FeedStatus,
     FetchEvalStats,
-    LearnFile,
     Report,
     RequestCheckpoint,
     RequestPull,
@@ -46,6 +45,7 @@ from paramserver.scheduler.messages import (
     SetWorkerEnabled,
     SnapshotAt,
     SolverStepDone,
+    StartFilePass,
     StepLoss,
     StepProgress,
     SyncProgress,
@@ -95,8 +95,8 @@ def dispatch(run: TableRun, event: Event, now: float) -> Answer | None:
         case ResumeRun():
             if run.phase is Phase.INITIALIZE:
                 run.restore(event.state, event.updates, now)
-        case LearnFile():
-            follow.learn_file(run, event, now)
+        case StartFilePass():
+            follow.start_file_pass(run, event, now)
         case FeedStatus():
             follow.record_status(run, event, now)
         case RequestCheckpoint() if run.follow is not None:
@@ -178,7 +178,7 @@ def _report(run: TableRun, report: Report, now: float) -> Answer | None:
     """
     peer = PeerId(report.worker, report.incarnation)
     workers = run.workers
-    if report.replica is not None:
+    if report.member is not None:
         raise wrong_kind(run, report)
     worker = workers.active.get(peer)
     if worker is None:

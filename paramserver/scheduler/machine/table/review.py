@@ -41,7 +41,10 @@ def _rebalance(run: TableRun, workers: list[Worker], now: float) -> None:
 
 
 def _suited_microbatches(run: TableRun, speeds: list[Speed]) -> int:
-    """Return the number of microbatches that suits the speeds; the current one if steps are short."""
+    """Return the number of microbatches per step that best suits the workers' ``speeds``.
+
+    The current number is kept if a step is too short to give every worker a worthwhile microbatch.
+    """
     limit = most_microbatches(speeds, run.stride)
     if limit < len(speeds):
         return run.microbatches

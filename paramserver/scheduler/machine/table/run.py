@@ -21,7 +21,7 @@ from paramserver.scheduler.dispatch.ranges import RangeAssigner
 from paramserver.scheduler.dispatch.staleness import StalenessBound
 from paramserver.scheduler.dispatch.step import BspSteps
 from paramserver.scheduler.machine.instructions import SnapshotDue
-from paramserver.scheduler.machine.run import Details, Run
+from paramserver.scheduler.machine.run import BaseRun, Details
 from paramserver.scheduler.machine.saved import SavedSums
 from paramserver.scheduler.machine.table.saved import (
     SavedFollow,
@@ -40,7 +40,7 @@ from paramserver.scheduler.state.statistics import TableStatistics
 
 
 @dataclass(init=False, repr=False, kw_only=True)
-class TableRun(Run):
+class TableRun(BaseRun):
     """The state of a run in which the scheduler assigns the examples, and the shards update a table.
 
     Attributes:
@@ -90,7 +90,7 @@ class TableRun(Run):
 
     @property
     def max_microbatches(self) -> int:
-        """See `Run.max_microbatches`."""
+        """See `BaseRun.max_microbatches`."""
         if not self.spec.elastic_microbatches:
             return self.microbatches
         return self.step.max_microbatches(self.stride)
@@ -125,7 +125,9 @@ class TableRun(Run):
     @property
     def stride(self) -> int:
         """The number of examples in one BSP step, one SSP or ASP push, or one local step of DiLoCo."""
-        return self.batch_size * (self.spec.local_steps if self.spec.diloco is None else 1)
+        if self.spec.diloco is not None:
+            return self.batch_size
+        return self.batch_size * self.spec.local_steps
 
     @property
     def final_step(self) -> int | None:
@@ -155,7 +157,10 @@ class TableRun(Run):
 
     @property
     def _should_validate_start(self) -> bool:
-        """True if the weights are those of a warm start, which no later epoch may be able to beat."""
+        """True if the initial weights of a warm start still have to be validated.
+
+        They are a candidate for the best model, because training may only make them worse.
+        """
         spec = self.spec
         is_candidate = spec.warm_start and spec.validation_examples > 0 and not spec.pretraining
         return (
@@ -194,7 +199,7 @@ class TableRun(Run):
     # Spares
 
     def set_spares(self, spares: dict[str, str], now: float) -> None:
-        """Replace the run's spares, and divide the steps that no worker has reached anew.
+        """Replace the run's spares, and redistribute the steps that no worker has reached yet.
 
         A new spare finishes the window that it has begun. A returning worker is calibrated like a
         newcomer, because its old speed may be the very reason why it got no share.
@@ -260,7 +265,7 @@ class TableRun(Run):
             self.phase = Phase.SOLVE
             self.reschedule()
         elif self.follow is not None and file is not None and self.step.file is None:
-            self.follow.files = self.follow.files + 1
+            self.follow.files += 1
             self.follow.examples = file.examples
             self._wait_for_file(now)
         else:
@@ -371,16 +376,18 @@ class TableRun(Run):
         self.revision += 1
         if self.stop_reason is not None:
             self.finish("stopped", now)
+            return
         # A solver's last trial point may be far worse than its best weights.
-        elif self.spec.uses_solver or not self._fail_if_diverged(now, final=True):
-            if self.spec.test_examples:
-                self.journal.record_phase(Phase.EVALUATE, "evaluating on the test data", now)
-                self._evaluate("test", now)
-            else:
-                self._complete(now)
+        if not self.spec.uses_solver and self._fail_if_diverged(now, final=True):
+            return
+        if self.spec.test_examples:
+            self.journal.record_phase(Phase.EVALUATE, "evaluating on the test data", now)
+            self._evaluate("test", now)
+        else:
+            self._complete(now)
 
     def _complete(self, now: float) -> None:
-        """End a run that has trained and tested. In a follow run, that was only the first fit."""
+        """Finish a run after its training and its test. A follow run waits for new files instead."""
         if not self.spec.follows:
             self.finish("done", now)
             return
@@ -396,12 +403,12 @@ class TableRun(Run):
         self.statistics.ended = now
         self.reschedule()
 
-    def start_file(self, file: DataFile, now: float) -> None:
-        """Begin a follow run's next file: evaluate the current weights on it, before training on it."""
+    def start_file(self, file: DataFile, now: float, *, trains: bool) -> None:
+        """Begin a pass over a follow run's file, which trains on it or evaluates the weights on it."""
         self.step.file = file
-        self._evaluate("test", now)
-
-    def _train_on_file(self, now: float) -> None:
+        if not trains:
+            self._evaluate("test", now)
+            return
         assert self.statistics.ended is not None
         self.statistics.exclude_time(self.statistics.ended, now)
         self.statistics.ended = None
@@ -456,17 +463,24 @@ class TableRun(Run):
         elif evaluation.split == "validation":
             self._record_validation(evaluation.number, total, now)
         else:
-            self.statistics.test = total
-            if self.stop_reason is not None:
-                self.finish("stopped", now)
-            elif self.follow is not None:
-                self._train_on_file(now)
-            else:
-                self._complete(now)
+            self._record_test(total, now)
+
+    def _record_test(self, total: MetricSums, now: float) -> None:
+        """Record the metrics of the test data, or of the file that a follow run has scored."""
+        self.statistics.test = total
+        if self.stop_reason is not None:
+            self.finish("stopped", now)
+        elif self.follow is not None:
+            self.step.file = None
+            self.phase = Phase.WAIT
+            self.reschedule()
+        else:
+            self._complete(now)
 
     def _record_validation(self, pass_id: int, total: MetricSums, now: float) -> None:
         """Record a validation; if it is the best so far, wait for the driver to save the model."""
-        if (error := self.early_stopping.missing_metric(total)) is not None:
+        error = self.early_stopping.missing_metric(total)
+        if error is not None:
             self.fail(UserError(error), now)
             return
         epochs = self.statistics.epochs_done
@@ -491,7 +505,8 @@ class TableRun(Run):
 
     def end_validation(self, now: float) -> None:
         """Resume training, and exclude the validation's duration from the training time."""
-        self.evaluations.pending_best = self.evaluations.current = None
+        self.evaluations.pending_best = None
+        self.evaluations.current = None
         self.statistics.exclude_time(self.evaluations.started_at, now)
         self._continue_training(now)
 
@@ -565,13 +580,16 @@ class TableRun(Run):
         stopping = self.early_stopping
         self._restore_shared(saved, now)
         vars(statistics).update(vars(saved.restore_pushes()))
-        step.number = step.committed = step.first = saved.step
+        step.number = saved.step
+        step.committed = saved.step
+        step.first = saved.step
         step.epoch = saved.epoch
         step.position = saved.position
         step.epoch_sums = saved.epoch_sums.restore()
         self.ranges.queue = saved.queue.restore()
         self.batch_size = saved.batch_size
-        stopping.history = stopping.previous = saved.early_stopping.restore()
+        stopping.history = saved.early_stopping.restore()
+        stopping.previous = stopping.history
         if self.spec.epochs <= saved.total_epochs:  # raising the epochs restarts a stopped run
             stopping.reason = stopping.check_patience()
             self.solver_ended = saved.solver_ended

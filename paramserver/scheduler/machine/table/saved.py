@@ -114,6 +114,8 @@ class SavedFollow:
     quarantined: Count
     last_quarantined: str | None
     error: str | None
+    warnings: dict[str, str]
+    skipped_rows: Count
 
     @classmethod
     def of(cls, state: FollowState) -> Self:
@@ -126,6 +128,8 @@ class SavedFollow:
             quarantined=state.quarantined,
             last_quarantined=state.last_quarantined,
             error=state.error,
+            warnings=state.warnings,
+            skipped_rows=state.skipped_rows,
         )
 
     def restore(self) -> FollowState:
@@ -138,6 +142,8 @@ class SavedFollow:
             quarantined=self.quarantined,
             last_quarantined=self.last_quarantined,
             error=self.error,
+            warnings=dict(self.warnings),
+            skipped_rows=self.skipped_rows,
         )
 
 

@@ -85,12 +85,18 @@ class Bursts:
     def __init__(
         self, trainer: Trainer, machine: StepMachine, meter: SpeedMeter, shard: Shard | None
     ) -> None:
-        spec, table = trainer.spec, trainer.spec.table
+        spec = trainer.spec
+        table = trainer.spec.table
         is_plain = spec.mode == "gradient" and table.has_dense_steps and table.compression is None
         self._shard = shard if is_plain and table.size <= MAX_BURST_SIZE else None
-        self._spec, self._table_name, self._reporter = spec, spec.table_name, trainer.reporter
-        self._prefetcher, self._thread = trainer.prefetcher, trainer.thread
-        self._machine, self._meter, self._now = machine, meter, precise_clock()
+        self._spec = spec
+        self._table_name = spec.table_name
+        self._reporter = trainer.reporter
+        self._prefetcher = trainer.prefetcher
+        self._thread = trainer.thread
+        self._machine = machine
+        self._meter = meter
+        self._now = precise_clock()
         self._previous: StepTransaction | None = None
         self._last_discarded = -1  # the step at which a burst has last been discarded
         self._free_buffers: list[Floats] = []
@@ -103,7 +109,9 @@ class Bursts:
 
     def begin(self) -> Burst | None:
         """Return a burst that starts with the current step, or None if that step must be pushed."""
-        step, previous, self._previous = self._machine.step, self._previous, None
+        step = self._machine.step
+        previous = self._previous
+        self._previous = None
         if self._shard is None or step <= self._last_discarded:
             return None
         shares = self._machine.lone_shares()
@@ -134,7 +142,9 @@ class Bursts:
 
     def _commit(self, burst: Burst) -> bool:
         """Commit and report a burst's steps; return False if the shard has refused them."""
-        transaction, pending, now = burst.transaction, self._reporter.pending, self._now()
+        transaction = burst.transaction
+        pending = self._reporter.pending
+        now = self._now()
         compute = now - burst.started - burst.update_seconds
         pending.record_time(compute=compute, waiting=burst.update_seconds)
         self._meter.end_burst(transaction.step - self._machine.step, burst.examples, compute, now)
@@ -150,14 +160,19 @@ class Bursts:
     # On the compute thread
 
     def _compute(self, burst: Burst) -> None:
-        """Take steps until the burst's time is up, or somebody needs the table as it is."""
-        transaction, deadline = burst.transaction, burst.started + BURST_SECONDS
+        """Compute and apply a burst's steps, for about `BURST_SECONDS` at most.
+
+        The burst ends early if a result is not finite, or if its transaction asks to be committed.
+        """
+        transaction = burst.transaction
+        deadline = burst.started + BURST_SECONDS
         with transaction.working_in(self._weights):
             for step, window, microbatches in self._steps(burst):
                 if (summed := self._sum(burst, step, window.epoch, microbatches)) is None:
                     return
                 values, total = summed
-                computed, rate = self._now(), window.learning_rate
+                computed = self._now()
+                rate = window.learning_rate
                 goes_on = transaction.apply(values, total.examples, total.weight, total.norm, rate)
                 self._free_buffers.append(values)
                 now = self._now()

@@ -17,11 +17,11 @@ from paramserver.config import OVERFLOW_LOSS, Rows, Window, subtrees
 from paramserver.errors import ParamserverError
 from paramserver.rpc import ARENA, is_referenced
 from paramserver.scheduler.messages import MicrobatchDone
-from paramserver.shard import Encoded
+from paramserver.shard import EncodedGradient
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver.training.worker.bsp.machine import Ranges, Share, StepMachine
 from paramserver.training.worker.bsp.summation import Leaf, Summation, leaves_of
-from paramserver.training.worker.compute_thread import Examples
+from paramserver.training.worker.compute_thread import SparseExamples
 from paramserver.training.worker.overlap import Overlap
 from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.speed import SpeedMeter
@@ -62,9 +62,14 @@ class StepGradients:
     """
 
     def __init__(self, trainer: Trainer, machine: StepMachine, meter: SpeedMeter) -> None:
-        self._spec, self._reporter, self._table = trainer.spec, trainer.reporter, trainer.table
-        self._prefetcher, self._thread = trainer.prefetcher, trainer.thread
-        self._machine, self._meter, self._now = machine, meter, precise_clock()
+        self._spec = trainer.spec
+        self._reporter = trainer.reporter
+        self._table = trainer.table
+        self._prefetcher = trainer.prefetcher
+        self._thread = trainer.thread
+        self._machine = machine
+        self._meter = meter
+        self._now = precise_clock()
         self._sums: dict[Span, PartialSum] = {}  # of step `_step`
         self._step = -1
         self._to_compute = 0
@@ -107,7 +112,8 @@ class StepGradients:
 
     async def measure(self, window: Window) -> None:
         """Compute the first microbatch of ``window`` only to measure how long that takes."""
-        examples, out = len(window.minibatch(window.step)), self._acquire()
+        examples = len(window.minibatch(window.step))
+        out = self._acquire()
         self._to_compute = 0
         info = MicrobatchInfo(window.step, 0, window.microbatches, examples, discarded=True)
         await self._compute_microbatch(window, info, out)
@@ -123,7 +129,8 @@ class StepGradients:
     # One microbatch
 
     def _info(self, window: Window, step: int, leaf: Leaf) -> MicrobatchInfo:
-        examples, ranges = len(window.minibatch(step)), self._machine.ranges(step)
+        examples = len(window.minibatch(step))
+        ranges = self._machine.ranges(step)
         return MicrobatchInfo(
             step,
             leaf.span.start,
@@ -150,7 +157,8 @@ class StepGradients:
             raise StepAbandoned
         self._to_compute -= 1
         ahead = self._adopt_ahead(window, info)
-        out, overlap = (ahead.out, ahead.overlap) if ahead else (self._acquire(), None)
+        out = ahead.out if ahead else self._acquire()
+        overlap = ahead.overlap if ahead else None
 
         def compute() -> Awaitable[tuple[StepResult, Rows, float]]:
             if ahead is not None:
@@ -182,7 +190,10 @@ class StepGradients:
     def _staging(
         self, overlap: Overlap, overlapped: Overlapped, pushed: Sequence[Span], last: list[Floats]
     ) -> AbstractAsyncContextManager[None]:
-        """Return a context that stages a push's sums. The unfinished one is the sum of ``last``."""
+        """Return a context in which the sums of the subtrees ``pushed`` are sent ahead, slice by slice.
+
+        One subtree is still being computed. Its gradient will be the sum of the arrays ``last``.
+        """
         summands = [
             [self._sums[s].values] if s in self._sums else last
             for s in sorted(pushed, key=lambda span: span.start)  # as the push lists them
@@ -199,18 +210,22 @@ class StepGradients:
         self, window: Window, info: MicrobatchInfo, out: Floats, overlap: Overlap | None = None
     ) -> tuple[StepResult, Rows, float]:
         """Compute a microbatch into ``out``; return its result, its rows and the seconds it took."""
-        step, discarded = info.step, info.discarded
+        step = info.step
+        discarded = info.discarded
         span = window.microbatch(step, info.microbatch)
         info = info._replace(transfers=overlap) if overlap is not None else info
         # The last step of an epoch has fewer local steps rather than smaller ones.
         local_steps = -(-info.examples * self._spec.local_steps // window.stride)
         batches = span.split(local_steps) if local_steps > 1 else (span,)
-        started, call = self._now(), None
+        started = self._now()
+        call = None
         self._meter.start_microbatch(len(span), self._to_compute, started)
         try:
             if self._spec.table.rows:
                 at = None if discarded else step
-                call = await self._thread.pull_rows(Examples("train", window.epoch, span, at, info))
+                call = await self._thread.pull_rows(
+                    SparseExamples("train", window.epoch, span, at, info)
+                )
             pulled = self._now() - started if call else 0.0
             weights = self._prefetcher.weights()
             result, rows = await self._thread.train(
@@ -235,7 +250,7 @@ class StepGradients:
         encode = partial(self._table.encode, total.values, feedback=total.examples > 0)
         encoded = await self._thread.run(encode)
         self._reporter.pending.record_time(network=self._now() - started)
-        return total._replace(encoded=cast(Encoded, encoded))
+        return total._replace(encoded=cast(EncodedGradient, encoded))
 
     # The microbatch that starts ahead
 
@@ -251,7 +266,8 @@ class StepGradients:
         overlap with the computation, it computes the microbatch as the push fills ``weights``.
         """
         self.drop_ahead()
-        thread, table = self._thread, self._spec.table
+        thread = self._thread
+        table = self._spec.table
         if not table.rows and (overlapped is None or not thread.overlaps):
             return
         window, ranges, _ = self._machine.share(step)
@@ -259,9 +275,10 @@ class StepGradients:
         info = self._info(window, step, leaves_of(first, thread.max_subtree)[0])
         span = window.microbatch(step, first.start)
         if table.rows:
-            thread.plan_ahead(Examples("train", window.epoch, span, step, info))
+            thread.plan_ahead(SparseExamples("train", window.epoch, span, step, info))
         elif overlapped is not None:
-            overlap, out = Overlap(self._table, has_weights=False), self._acquire()
+            overlap = Overlap(self._table, has_weights=False)
+            out = self._acquire()
             overlapping = info._replace(transfers=overlap)
             train = thread.train(weights, window.epoch, span, [], step, out, None, overlapping)
             self._ahead = _Ahead(window, info, overlap, out, asyncio.create_task(train))
@@ -270,7 +287,8 @@ class StepGradients:
     def drop_ahead(self) -> None:
         """Abandon the microbatch that was started ahead. It ends before any later computation."""
         if self._ahead is not None:
-            (_, _, overlap, out, result), self._ahead = self._ahead, None
+            _, _, overlap, out, result = self._ahead
+            self._ahead = None
             overlap.on_weights(None)
             if not result.cancel() and not result.cancelled():
                 result.exception()
@@ -278,7 +296,7 @@ class StepGradients:
             self._prefetcher.upload_again()
 
     def _adopt_ahead(self, window: Window, info: MicrobatchInfo) -> _Ahead | None:
-        """Take over the microbatch that was started ahead if it is the one to compute, or drop it."""
+        """Return the microbatch that was started ahead if it matches ``info``; otherwise discard it."""
         if (ahead := self._ahead) is None:
             return None
         if (ahead.window, ahead.info) != (window, info) or ahead.overlap.abandoned:
@@ -290,7 +308,9 @@ class StepGradients:
 
     async def _finish_ahead(self, ahead: _Ahead) -> tuple[StepResult, Rows, float]:
         """Wait for a microbatch that was started ahead, and return what `_compute_microbatch` does."""
-        window, info, adopted = ahead.window, ahead.info, self._now()
+        window = ahead.window
+        info = ahead.info
+        adopted = self._now()
         examples = len(window.microbatch(info.step, info.microbatch))
         self._meter.start_microbatch(examples, self._to_compute, adopted - ahead.overlap.computed)
         result, rows = await ahead.result

@@ -107,7 +107,8 @@ class StepMachine:
             The worker's share of that step. None if the plan has no further step, or if the worker is
             ready to leave.
         """
-        self._state, floor = StepState.COMPUTING, self.floor
+        self._state = StepState.COMPUTING
+        floor = self.floor
         if event is StepEvent.PUSHED and self.ranges(self.step) in (self._begun, ()):
             self.step += 1
         is_called_off = self._leaving or not self.ranges(self.step)
@@ -117,7 +118,8 @@ class StepMachine:
         self.step = max(self.step, floor)
         for share in self._shares:
             if self.step < share.end:
-                self.step, self._begun = max(self.step, share.window.step), share.ranges
+                self.step = max(self.step, share.window.step)
+                self._begun = share.ranges
                 return None if self._leaving and self.step > self._last_early else share
         return None
 
@@ -143,7 +145,8 @@ class StepMachine:
             must fail as soon as the table has another. Otherwise None.
         """
         self._state = StepState.PULLING
-        (step, chain_version), self._provisional = self._provisional, (-1, 0)
+        step, chain_version = self._provisional
+        self._provisional = (-1, 0)
         return chain_version if step == self.step > self.committed else None
 
     # Other events
@@ -155,7 +158,8 @@ class StepMachine:
 
     def update_plan(self, plan: StepPlan) -> bool:
         """Adopt a newer plan; return True if the worker must stop waiting for the shards."""
-        before, known = self.ranges(self.step), {share.window for share in self._shares}
+        before = self.ranges(self.step)
+        known = {share.window for share in self._shares}
         self._adopt(plan)
         has_changed = self.ranges(self.step) != before
         if self._state is StepState.PUSHING:
@@ -202,7 +206,8 @@ class StepMachine:
 
         They begin at the current step, and end before the first step that needs another worker.
         """
-        shares, step = list[Share](), self.step
+        shares = list[Share]()
+        step = self.step
         for share in self._shares:
             if share.end <= step:
                 continue

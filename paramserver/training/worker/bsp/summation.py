@@ -32,7 +32,8 @@ class Leaf(NamedTuple):
 
     def describe(self, step: int) -> str:
         """Name the microbatches that may be at fault if this one's result is not finite."""
-        first, last = (self.on_device or self.span).start, self.span.start
+        first = (self.on_device or self.span).start
+        last = self.span.start
         which = f"microbatch {last}" if first == last else f"microbatches {first} to {last}"
         return f"{which} of step {step}"
 
@@ -61,7 +62,8 @@ class Summation:
     """
 
     def __init__(self, table: str, step: int) -> None:
-        self._table, self._step = table, step
+        self._table = table
+        self._step = step
         self.stack: list[PartialSum] = []
 
     def addends(self, last: Leaf) -> list[Floats]:

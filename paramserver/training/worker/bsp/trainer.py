@@ -36,10 +36,10 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-MAX_CALIBRATION_SECONDS, MAX_RECALIBRATION_SECONDS = 1.5, 0.75
-"""A calibration repeats its microbatch only if it is expected to end within this time. The second limit
-applies once the worker has trained, because it then needs less time to warm up.
-"""
+MAX_CALIBRATION_SECONDS = 1.5
+"""A calibration repeats its microbatch only if it is expected to end within this many seconds."""
+MAX_RECALIBRATION_SECONDS = 0.75
+"""The time limit of a calibration once the worker has trained, and so needs less time to warm up."""
 
 
 @dataclass(eq=False, repr=False)
@@ -85,7 +85,9 @@ class BspTrainer(Trainer):
             ParamserverError: A request to a shard failed.
         """
         self._machine.start(plan)
-        self._partly_pulled, event, completed = -1, StepEvent.READY, False
+        self._partly_pulled = -1
+        event = StepEvent.READY
+        completed = False
         reporting = group.create_task(self._report_periodically())
         try:
             while (share := self._machine.advance(event)) is not None:
@@ -106,7 +108,8 @@ class BspTrainer(Trainer):
         self._meter.reset()
         if not work.is_spare:
             self._record_updates(work.window.step)
-        started, has_trained = self._now(), self._gradients.has_trained
+        started = self._now()
+        has_trained = self._gradients.has_trained
         # A step that overlaps hides its push, so it waits for only one of its two transfers.
         arrays = 2 if self.table.crosses_hosts and self.thread.overlaps else 1
         limit = MAX_RECALIBRATION_SECONDS if has_trained else MAX_CALIBRATION_SECONDS
@@ -126,7 +129,7 @@ class BspTrainer(Trainer):
     # Reports
 
     def _payload(self) -> int:
-        """Return the bytes of the dense weights, or of their gradient, in transit."""
+        """Return the bytes of one transfer of the dense weights or gradient, after any compression."""
         table = self.spec.table
         if table.compression is None:
             return table.size * ITEMSIZE
@@ -137,7 +140,8 @@ class BspTrainer(Trainer):
             self._meter.record_updates(step, self.shard.busy_seconds, self._now())
 
     def _record_progress(self, revision: int | None, *, remaining: float | None = None) -> None:
-        pending, machine = self.reporter.pending, self._machine
+        pending = self.reporter.pending
+        machine = self._machine
         pending.progress = StepProgress(machine.step, machine.committed, revision, remaining)
         self._record_updates(machine.step)
         pending.speed = self._meter.pop_speed() or pending.speed
@@ -162,12 +166,15 @@ class BspTrainer(Trainer):
         if not self.thread.has_data(share.window.data):
             await self._gradients.use_data(share.window)
             return StepEvent.READY  # meanwhile, the plan may have moved on to yet another file
-        step, overlapped = self._machine.step, None
+        step = self._machine.step
+        overlapped = None
         try:
-            if self.error is None and (burst := self._bursts.begin()) is not None:
-                self._gradients.drop_ahead()
-                await self._bursts.take(burst)
-                return StepEvent.READY
+            if self.error is None:
+                burst = self._bursts.begin()
+                if burst is not None:
+                    self._gradients.drop_ahead()
+                    await self._bursts.take(burst)
+                    return StepEvent.READY
             if self.prefetcher.iteration != step:
                 self._gradients.drop_ahead()
                 return await self._pull(step)
@@ -193,8 +200,10 @@ class BspTrainer(Trainer):
 
     async def _pull(self, step: int) -> StepEvent:
         """Pull the weights of a step, or learn that the step is already committed."""
-        is_partial, self._partly_pulled = self._partly_pulled == step, -1
-        buffer, started = self.prefetcher.back_buffer(clear=not is_partial), self._now()
+        is_partial = self._partly_pulled == step
+        self._partly_pulled = -1
+        buffer = self.prefetcher.back_buffer(clear=not is_partial)
+        started = self._now()
         pull = self.table.pull_into(
             buffer,
             step=step,
@@ -211,7 +220,8 @@ class BspTrainer(Trainer):
             if not await self._unless_interrupted(pulling):
                 return StepEvent.PULL_FAILED
         finally:
-            network = min(self._meter.transfer, seconds := self._now() - started)
+            seconds = self._now() - started
+            network = min(self._meter.transfer, seconds)
             self.reporter.pending.record_time(network=network, waiting=seconds - network)
         if not is_partial:  # or the pull says nothing about the other slices
             self._machine.record_committed(buffer.committed)
@@ -226,7 +236,8 @@ class BspTrainer(Trainer):
     ) -> None:
         """Push a step's sums, and wait for the next step's weights."""
         early = self._machine.begin_push(self.table.router.entry.chain_version)
-        gradients, is_compressed = self._gradients, self.spec.table.compression is not None
+        gradients = self._gradients
+        is_compressed = self.spec.table.compression is not None
         pulls = self.spec.uses_solver or (is_compressed and overlapped is None)
         into = None if pulls else self.prefetcher.back_buffer()
         if early:
@@ -252,7 +263,8 @@ class BspTrainer(Trainer):
         gradients.open_pushes -= 1
         self.error = None
         self._machine.record_committed(outcome.committed)
-        pending, now = self.reporter.pending, self._now()
+        pending = self.reporter.pending
+        now = self._now()
         if outcome.duplicate:
             pending.count_pushes(duplicate=1)
         compute = min(gradients.seconds_ahead, now - started)

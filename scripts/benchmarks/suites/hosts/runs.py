@@ -180,7 +180,7 @@ def _arguments(
     """Write the files of a run to the user's project, and return its command."""
     options = machines.ssh_options(hosts)
     if len(hosts) > MAX_RESPONSIVE_HOSTS:
-        options.append("--set=cluster.failure_timeout=10")
+        options += ["--set=cluster.failure_timeout=10", "--set=cluster.recovery_timeout=300"]
     if setup.keeps_all and setup.late:  # with --peers, the start would wait for all hosts
         options.append(f"--set=cluster.min_in_use={len(hosts)}")
     elif setup.keeps_all:

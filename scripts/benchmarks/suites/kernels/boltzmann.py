@@ -22,7 +22,8 @@ NETWORK = "rbm"
 
 def build_pretraining(model: Model) -> Pretraining:
     """Return the RBM pretraining plan for a model's first layer, for inputs in [0, 1]."""
-    x, y = np.zeros((1, model.inputs), np.float32), np.zeros(1, np.int32)
+    x = np.zeros((1, model.inputs), np.float32)
+    y = np.zeros(1, np.int32)
     schema = Schema("classification", (model.inputs,), model.outputs)
     dataset = from_arrays("random", schema, train=(x, y))
     config = PretrainConfig(method="rbm", epochs=(1,), visible=("binary",))
@@ -69,9 +70,12 @@ def torch_step(torch: Any, compiled: Any, model: Model, batch: int) -> Any:
 
 def jax_step(jax: Any, model: Model, batch: int) -> Any:
     """Return a function that runs one JAX RBM step on the minibatch with a given index."""
-    numpy, random = jax.numpy, jax.random
+    numpy = jax.numpy
+    random = jax.random
     weights = [*map(numpy.asarray, initial_tensors(model)[:2]), numpy.zeros(model.inputs)]
-    data, key, rows = [x for x, _ in minibatches(model, batch)], random.key(1), np.arange(batch)
+    data = [x for x, _ in minibatches(model, batch)]
+    key = random.key(1)
+    rows = np.arange(batch)
 
     def learn(weights: Any, key: Any, x: Any) -> Any:
         weight, bias, visible = weights

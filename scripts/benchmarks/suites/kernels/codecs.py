@@ -53,11 +53,14 @@ class Coding(LoopWorkload):
     """Encodes a push or decodes a pull, as a worker does."""
 
     def __init__(self, runner: CodecRunner, *, quick: bool) -> None:
-        self._runner, self._quick = runner, quick
+        self._runner = runner
+        self._quick = quick
 
     async def prepare(self, name: CodecName, operation: str, size: int) -> Prepared:
         """Create the buffer sets and warm up."""
-        codec, runner, sets = Codec(name, DEFAULT_DENSITY), self._runner, buffer_set_count(8 * size)
+        codec = Codec(name, DEFAULT_DENSITY)
+        runner = self._runner
+        sets = buffer_set_count(8 * size)
         values = np.random.default_rng(1).standard_normal((sets, size), np.float32)
         outs = np.zeros_like(values)
         payloads = np.empty((sets, codec.layout(size).words), np.uint32)

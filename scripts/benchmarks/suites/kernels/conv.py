@@ -30,7 +30,9 @@ def cases(quick: bool) -> list[Case]:
     """Return the convolution cases; a network's first layer needs no input gradient."""
     found = []
     for name, layer in list(LAYERS.items())[: 1 if quick else None]:
-        (channels, *plane), size, filters = layer["x"], layer["size"], layer["filters"]
+        channels, *plane = layer["x"]
+        size = layer["size"]
+        filters = layer["filters"]
         out_size = [extent + 2 * layer["padding"] - size + 1 for extent in plane]
         work = 2e-9 * filters * channels * size * size * out_size[0] * out_size[1]
         first = name.startswith("lenet1")
@@ -71,7 +73,8 @@ class Ours(LoopWorkload):
 
     async def prepare(self, *, backward: str | None = None, **params: Any) -> Prepared:
         """Upload the buffer sets to the device and warm up."""
-        engine, problem = self._engine, Convolution(**params)
+        engine = self._engine
+        problem = Convolution(**params)
         steps: list[Replay] = []
         results: list[list[Array]] = []
         for host in problem.sets:

@@ -24,7 +24,9 @@ from scripts.benchmarks.suites.kernels.comparison import compare_kernels, engine
 from scripts.benchmarks.suites.kernels.problems import checksum
 from scripts.benchmarks.suites.kernels.torch_baseline import Torch
 
-ROWS, COLUMNS, TOKENS = 50_000, 256, 8192
+ROWS = 50_000
+COLUMNS = 256
+TOKENS = 8192
 CASE = Case(f"gradient/{ROWS}x{COLUMNS}/tokens{TOKENS}", "ms", target=0.5)
 
 
@@ -51,11 +53,13 @@ class Ours(LoopWorkload):
     """The gradient on our engine."""
 
     def __init__(self, engine: Engine, *, quick: bool) -> None:
-        self._engine, self._quick = engine, quick
+        self._engine = engine
+        self._quick = quick
 
     async def prepare(self) -> Prepared:
         """Upload the inputs and warm up."""
-        engine, hosts = self._engine, [array.astype(np.float32) for array in inputs()]
+        engine = self._engine
+        hosts = [array.astype(np.float32) for array in inputs()]
         found = np.empty((ROWS, COLUMNS), np.float32)
         ids, grad_output, grad_table = (engine.empty(host.shape) for host in (*hosts, found))
         for array, host in zip((ids, grad_output), hosts, strict=True):
@@ -74,7 +78,9 @@ class Baseline(LoopWorkload):
     """The gradient in PyTorch. Autograd's operator allocates a table for each call."""
 
     def __init__(self, torch: Torch, *, cores: int, quick: bool) -> None:
-        self._torch, self._cores, self._quick = torch, cores, quick
+        self._torch = torch
+        self._cores = cores
+        self._quick = quick
 
     async def prepare(self) -> Prepared:
         """Select the fastest variant."""

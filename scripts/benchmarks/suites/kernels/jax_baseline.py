@@ -12,7 +12,7 @@ from nodes.builtin.models.layers.convolution import Conv2d
 from nodes.builtin.models.layers.dense import Dense
 from nodes.builtin.models.layers.elementwise import Gelu
 from nodes.builtin.models.layers.interface import BaseLayer
-from nodes.builtin.models.layers.merging import ElementwiseMerge, Slice
+from nodes.builtin.models.layers.merging import ElementwiseMerge, SliceLayer
 from nodes.builtin.models.layers.normalization import LayerNorm
 from nodes.builtin.models.layers.pooling import Pool2d
 from nodes.builtin.models.layers.sequences import Attention, DenseEmbedding, Lstm, PositionEmbedding
@@ -189,7 +189,8 @@ class Convolve(LoopWorkload):
         self, problem: Convolution, backward: str | None, layout: str
     ) -> tuple[TimingLoop, Any]:
         """Return the timing loop for a layout, and the outputs for the first buffer set."""
-        jax, padding = self._jax.api, problem.window.padding
+        jax = self._jax.api
+        padding = problem.window.padding
 
         def forward(x: Any, w: Any) -> Any:
             return self._jax.convolve(x, w, layout, padding)
@@ -255,7 +256,8 @@ def forward_pass(jax: Any, model: Model, weights: list[Any], x: Any) -> Any:
 
 def _compute(jax: Any, layer: BaseLayer, params: list[Any], inputs: list[Any]) -> Any:
     """Return a layer's output before its activation."""
-    x, numpy = inputs[0], jax.numpy
+    x = inputs[0]
+    numpy = jax.numpy
     match layer:
         case Dense():
             return x.reshape(len(x), *layer.outputs[:-1], layer.width) @ params[0] + params[1]
@@ -264,13 +266,14 @@ def _compute(jax: Any, layer: BaseLayer, params: list[Any], inputs: list[Any]) -
         case PositionEmbedding():
             return x + params[0]
         case LayerNorm():
-            mean, variance = x.mean(-1, keepdims=True), x.var(-1, keepdims=True)
+            mean = x.mean(-1, keepdims=True)
+            variance = x.var(-1, keepdims=True)
             return (x - mean) / numpy.sqrt(variance + layer.epsilon) * params[0] + params[1]
         case Gelu():
             return jax.nn.gelu(x, approximate=False)
         case ElementwiseMerge(kind="add"):
             return sum(inputs[1:], x)
-        case Slice():
+        case SliceLayer():
             return jax.lax.slice_in_dim(x, layer.start, layer.stop, axis=layer.axis + 1)
         case Attention() if len(inputs) == 1:
             shape = (len(x), layer.steps, layer.heads, layer.units // layer.heads)
@@ -284,7 +287,8 @@ def _compute(jax: Any, layer: BaseLayer, params: list[Any], inputs: list[Any]) -
 
 def _lstm(jax: Any, layer: Lstm, params: list[Any], x: Any) -> Any:
     w_input, w_hidden, bias = params
-    numpy, sigmoid = jax.numpy, jax.nn.sigmoid
+    numpy = jax.numpy
+    sigmoid = jax.nn.sigmoid
 
     def step(state: Any, projected: Any) -> Any:
         hidden, cell = state

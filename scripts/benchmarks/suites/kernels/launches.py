@@ -27,7 +27,8 @@ from scripts.benchmarks.harness.results import Case, Row
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.kernels.networks import CHARACTERS, STEPS, minibatches
 
-IMAGES, TEXT = ((28, 28), 10, 1), ((STEPS,), CHARACTERS, STEPS)
+IMAGES = ((28, 28), 10, 1)
+TEXT = ((STEPS,), CHARACTERS, STEPS)
 RECIPES = {"mnist": IMAGES, "lenet": IMAGES, "charlm-transformer": TEXT, "charlm-lstm": TEXT}
 """The input shape, the number of classes and the number of positions of each bundled recipe's data."""
 MICROBATCHES = (1, 2, 4)
@@ -71,7 +72,8 @@ def count_step(
     """Compute a step with the microbatches ``spans`` twice, and return the second one's counts."""
     learner = Learner(engine, model, max(map(len, spans)))
     x, y = minibatches(model, spans[-1].stop)[0]
-    weights, out = model.initial_weights(1), aligned(model.size)
+    weights = model.initial_weights(1)
+    out = aligned(model.size)
     for _ in range(2):  # the first step also uploads constants
         with _counting() as counts:
             for index, span in enumerate(spans):
@@ -87,7 +89,8 @@ def _counting() -> Iterator[Counter[str]]:
     """Count the replayed launches, which are all that a step has, and the copied bytes."""
     counts = Counter[str]()
     replay = RecordedLaunches.__call__
-    copy_in, copy_out = DeviceContext.copy_in, DeviceContext.copy_out
+    copy_in = DeviceContext.copy_in
+    copy_out = DeviceContext.copy_out
 
     def replaying(recorded: RecordedLaunches) -> None:
         counts["launches"] += len(recorded.launches)
@@ -115,7 +118,8 @@ def _row(case: Case, ours: Counter[str], on_host: Counter[str]) -> Row:
         "launches": ours["launches"],
         "small": 100 * ours["small"] / ours["launches"],
     }
-    down, other = ours["down"] / 1e6, on_host["down"] / 1e6
+    down = ours["down"] / 1e6
+    other = on_host["down"] / 1e6
     return Row(
         SUITE.name, case.name, down, other, "host", case.unit, other / down, (other / down,), extra
     )

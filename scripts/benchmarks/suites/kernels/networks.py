@@ -45,7 +45,8 @@ LSTM: tuple[dict[str, object], ...] = (
     {"time_distributed": True},
 )
 SEQUENCES = {"transformer": TRANSFORMER, "lstm": LSTM}
-STEPS, CHARACTERS = 64, 65
+STEPS = 64
+CHARACTERS = 65
 MINIBATCHES = 8
 LEARNING_RATE = 0.01
 CHECKED_STEP = 3

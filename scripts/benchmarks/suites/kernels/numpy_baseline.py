@@ -58,7 +58,9 @@ class Product(LoopWorkload):
     """Matrix multiplication in NumPy, with the fastest BLAS thread count for each case."""
 
     def __init__(self, blas: Blas, *, cores: int, quick: bool) -> None:
-        self._blas, self._cores, self._quick = blas, cores, quick
+        self._blas = blas
+        self._cores = cores
+        self._quick = quick
 
     async def prepare(self, form: str, m: int, n: int, k: int) -> Prepared:
         """Create the input matrices and select the fastest thread count."""

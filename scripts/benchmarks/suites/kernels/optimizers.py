@@ -97,7 +97,8 @@ class Updates(LoopWorkload):
     """Updates through `OptimizerRunner`, as on a shard."""
 
     def __init__(self, engine: Engine, *, quick: bool) -> None:
-        self._engine, self._quick = engine, quick
+        self._engine = engine
+        self._quick = quick
 
     async def prepare(self, optimizer: str, size: int) -> Prepared:
         """Create the buffer sets and warm up; the result is the L1 norm of two updates."""

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from scripts.benchmarks.harness.timing import buffer_set_count
 
 Floats = npt.NDArray[np.float32]
@@ -32,7 +32,7 @@ class Convolution:
         self, x: tuple[int, int, int], filters: int, size: int, padding: int, batch: int
     ) -> None:
         rng = np.random.default_rng(1)
-        self.window = Window((size, size), padding=(padding, padding))
+        self.window = SlidingWindow((size, size), padding=(padding, padding))
         self.out = (batch, filters, *self.window.output_size((x[1], x[2])))
         self.sets: list[tuple[Floats, Floats, Floats]] = []
         for _ in range(buffer_set_count(4 * batch * int(np.prod(x)) + 4 * int(np.prod(self.out)))):

@@ -63,13 +63,16 @@ class Ours(LoopWorkload):
 
     async def prepare(self, network: str, batch: int) -> Prepared:
         """Build the network and the minibatches, and warm up."""
-        model, runner, pretraining = build_model(network), self._runner, None
+        model = build_model(network)
+        runner = self._runner
+        pretraining = None
         data = minibatches(model, batch)
         if network == NETWORK:
             pretraining = build_pretraining(model)
             model = pretraining.model
         learner = Learner(self._engine, model, batch, pretraining=pretraining)
-        weights, gradient = aligned(model.size), aligned(model.size)
+        weights = aligned(model.size)
+        gradient = aligned(model.size)
         weights[:] = model.initial_weights(1)
 
         def step(number: int) -> float:

@@ -139,7 +139,8 @@ class Convolve(LoopWorkload):
 
     async def prepare(self, *, backward: str | None = None, **params: Any) -> Prepared:
         """Create the buffer sets and select the fastest variant."""
-        torch, problem = self._torch.api, Convolution(**params)
+        torch = self._torch.api
+        problem = Convolution(**params)
         padding = list(problem.window.padding)
         output_mask = [backward == "both", True, False]
         conv_grad = torch.ops.aten.convolution_backward
@@ -158,7 +159,8 @@ class Convolve(LoopWorkload):
                 x, w, grad_output = sets[number]
                 if backward is None:
                     return [torch.nn.functional.conv2d(x, w, padding=padding)]
-                ones, zeros = [1, 1], [0, 0]
+                ones = [1, 1]
+                zeros = [0, 0]
                 return conv_grad(
                     grad_output, x, w, None, ones, padding, ones, False, zeros, 1, output_mask
                 )

@@ -15,7 +15,7 @@ from nodes.builtin.models.layers.elementwise import Gelu
 from nodes.builtin.models.layers.interface import BaseLayer
 from nodes.builtin.models.layers.merging import (
     ElementwiseMerge,
-    Slice,
+    SliceLayer,
 )
 from nodes.builtin.models.layers.normalization import LayerNorm
 from nodes.builtin.models.layers.pooling import Pool2d
@@ -107,7 +107,8 @@ def _build_module(torch: Any, layer: BaseLayer) -> Any:
 
 def _compute(torch: Any, layer: BaseLayer, module: Any, inputs: list[Any]) -> Any:
     """Return a layer's output before its activation."""
-    x, functional = inputs[0], torch.nn.functional
+    x = inputs[0]
+    functional = torch.nn.functional
     match layer:
         case Dense():
             return module(x.reshape(len(x), *layer.outputs[:-1], layer.width))
@@ -127,7 +128,7 @@ def _compute(torch: Any, layer: BaseLayer, module: Any, inputs: list[Any]) -> An
             return functional.gelu(x)
         case ElementwiseMerge(kind="add"):
             return sum(inputs[1:], x)
-        case Slice():
+        case SliceLayer():
             return x.narrow(layer.axis + 1, layer.start, layer.stop - layer.start)
         case Conv2d() | LayerNorm():
             return module(x)

@@ -30,11 +30,20 @@ from scripts.benchmarks.suites.live.deployment import (
 SIZES = {"10M": 10**7, "100M": 10**8, "1B": 10**9}
 SMALL = "10M"
 """The size with ``--quick``, and in the cases ``memory``, where more would hide a leak."""
-FILES, MEMORY_FILES, QUICK_FILES = 100, 1000, 10
-"""After `FILES`, the last chain has nearly its full length, which is the worst for a restore."""
+FILES = 100
+"""The number of files to learn.
+
+The last chain of increments then has nearly its full length, which is the worst case for a restore.
+"""
+MEMORY_FILES = 1000
+"""The number of files in the cases ``memory``."""
+QUICK_FILES = 10
+"""The number of files with ``--quick``."""
 MAX_PAUSE = 0.5
 """Files arrive after a random pause of up to so many seconds, to be out of step with the polls."""
-INCREMENT_FACTOR, SERVED_SECONDS, MEMORY_GROWTH = 2.0, 1.0, 1.05
+INCREMENT_FACTOR = 2.0
+SERVED_SECONDS = 1.0
+MEMORY_GROWTH = 1.05
 
 
 async def measure_versions(size: str, settings: Settings, reporter: Reporter) -> None:
@@ -55,7 +64,8 @@ async def measure_versions(size: str, settings: Settings, reporter: Reporter) ->
             return
         reporter.note(f"{size}: {live.rows:,} rows, of which a file changes {live.changed_rows:,}")
         reporter.note(_describe("the first fit", [await live.start()]))
-        count, files = QUICK_FILES if settings.quick else FILES, []
+        count = QUICK_FILES if settings.quick else FILES
+        files = []
         for number, pause in enumerate(np.random.default_rng(0).uniform(0, MAX_PAUSE, count), 1):
             reporter.show_progress(size, number, count)
             await asyncio.sleep(pause)
@@ -110,7 +120,8 @@ async def measure_memory(settings: Settings, reporter: Reporter) -> None:
     cases += [Case(f"memory/disk/{name}", "MB") for name in ("output", "cache")]
     if not any(map(reporter.selects, cases)):
         return
-    count, samples = QUICK_FILES if settings.quick else MEMORY_FILES, []
+    count = QUICK_FILES if settings.quick else MEMORY_FILES
+    samples = []
     async with Deployment(settings, SIZES[SMALL], "--set=follow.poll=0.02") as live:
         await live.start()
         for number in range(count):

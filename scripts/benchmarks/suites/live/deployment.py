@@ -73,14 +73,16 @@ class Deployment(contextlib.AsyncExitStack):
 
     def __init__(self, settings: Settings, parameters: int, *train_options: str) -> None:
         super().__init__()
-        self._settings, self._train_options = settings, train_options
+        self._settings = settings
+        self._train_options = train_options
         self._ids_per_field = parameters // (FIELDS * DIM)
         self.rows = FIELDS * self._ids_per_field
         self.changed_rows = FIELDS * round(CHANGED * self._ids_per_field)
         self.directory = Path(self.enter_context(TemporaryDirectory(prefix="bench-")))
         self._output = self.directory / "output"
         self._reader = VersionReader(self._output)
-        self._rng, self._files = np.random.default_rng(0), 0
+        self._rng = np.random.default_rng(0)
+        self._files = 0
 
     async def start(self) -> Timeline:
         """Start both commands, and learn the first file."""
@@ -122,7 +124,8 @@ class Deployment(contextlib.AsyncExitStack):
             ParamserverError: A request failed, the trainer exited, or the version took too long.
         """
         self._write_file()
-        arrived, longest = time.time(), 0.0
+        arrived = time.time()
+        longest = 0.0
         while True:
             sent = time.time()
             version = await self._ask()
@@ -133,7 +136,8 @@ class Deployment(contextlib.AsyncExitStack):
             if self.trainer.process.returncode is not None or served > arrived + RUN_TIMEOUT:
                 raise self.trainer.error(f"get version {self._files} served")
             await asyncio.sleep(REQUEST_INTERVAL)
-        newest, checkpoint = self._reader.list()[0], self._reader.open(version)
+        newest = self._reader.list()[0]
+        checkpoint = self._reader.open(version)
         manifest = checkpoint.directory.parent / f"log/{newest.position}.json"
         written = folder_bytes(checkpoint.directory) + manifest.stat().st_size
         return Timeline(arrived, newest.version.time, served, written, longest)

@@ -24,13 +24,17 @@ from scripts.benchmarks.suites.local.progress import log_progress
 
 def train(task: RecipeTask) -> Iterator[int]:
     """Take the recipe's steps, and yield the number of examples of each."""
-    recipe, model, examples = task.recipe, task.model, task.dataset.examples
-    batch_size, limit = recipe.train.batch_size, recipe.train.clip_norm
+    recipe = task.recipe
+    model = task.model
+    examples = task.dataset.examples
+    batch_size = recipe.train.batch_size
+    limit = recipe.train.clip_norm
     engine = open_engine(recipe.device.select)
     compute = ModelCompute(engine, model, task.dataset, seed=recipe.seed, max_batch=batch_size)
     optimizer = recipe.train.build_optimizer()
     runner = OptimizerRunner(engine, optimizer_spec(optimizer))
-    weights, gradient = aligned(model.size), aligned(model.size)
+    weights = aligned(model.size)
+    gradient = aligned(model.size)
     weights[:] = model.initial_weights(recipe.seed)
     state = tuple(aligned(model.size) for _ in range(state_count(optimizer.name)))
     for array in state:
@@ -40,7 +44,8 @@ def train(task: RecipeTask) -> Iterator[int]:
         for start in range(0, examples, batch_size):
             stop = min(start + batch_size, examples)
             norm = compute.gradient(weights, epoch, start, stop, gradient).norm
-            scale, rate = 1 / (stop - start), optimizer.rate_at(step)
+            scale = 1 / (stop - start)
+            rate = optimizer.rate_at(step)
             if limit is not None and norm is not None:
                 scale *= clip_factor(norm * scale, limit)
             step += 1

@@ -63,7 +63,8 @@ class TorchScript(Contender):
     """Times `torch_loop` from its import of PyTorch until it has saved the model."""
 
     def __init__(self, settings: Settings, job: Job) -> None:
-        self._cores, self._job = settings.cores, job
+        self._cores = settings.cores
+        self._job = job
         self._variant: Variant | None = None
 
     async def prepare(self, case: Case) -> Prepared:

@@ -16,7 +16,8 @@ INTERVAL = 0.25
 def log_progress(steps: Iterable[int], directory: Path) -> None:
     """Take all ``steps``, each of which yields its number of examples, and write an event log."""
     directory.mkdir()
-    examples, due = 0, 0.0
+    examples = 0
+    due = 0.0
     with (directory / EVENTS_FILE).open("w") as log:
         for step, count in enumerate(steps, 1):
             examples += count

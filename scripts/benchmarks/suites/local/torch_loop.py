@@ -26,9 +26,11 @@ from scripts.benchmarks.suites.steady_run import EPOCHS
 
 def train(torch: Any, module: Any, task: RecipeTask, x: Any, y: Any, epochs: int) -> Iterator[int]:
     """Train on the features ``x`` and the labels ``y``, and yield each step's number of examples."""
-    settings, parameters = task.recipe.train, list(module.parameters())
+    settings = task.recipe.train
+    parameters = list(module.parameters())
     optimizer = fused_optimizer(torch, parameters, settings)
-    x, y = torch.from_numpy(x), torch.from_numpy(y).long()
+    x = torch.from_numpy(x)
+    y = torch.from_numpy(y).long()
     for _ in range(epochs):
         for rows in torch.randperm(len(x)).split(settings.batch_size):
             labels = y.index_select(0, rows).reshape(-1)
@@ -68,7 +70,8 @@ def main() -> None:
         fastest, _ = select_fastest(candidates, build_loop)
         print(json.dumps(asdict(fastest)))
         return
-    module, output = build_module(Variant(**request["variant"])), Path(request["output"])
+    module = build_module(Variant(**request["variant"]))
+    output = Path(request["output"])
     log_progress(train(torch, module, task, x, y, task.recipe.train.epochs), output)
     torch.save(module.state_dict(), output / "model.pt")
     print(json.dumps({"seconds": time.perf_counter() - start}))

@@ -56,7 +56,8 @@ async def _lose_node(
         raylets = [process for process in run.family() if process.name() == "raylet"]
         nodes = [[raylet, *raylet.children(recursive=True)] for raylet in raylets]
         # The log has the process ids of the cluster's own PID namespace.
-        pid, killed_at = sorted({line["pid"] for line in run.events})[next(victims)], time.time()
+        pid = sorted({line["pid"] for line in run.events})[next(victims)]
+        killed_at = time.time()
         kill(next(node for node in nodes if pid in map(_innermost_pid, node)))
         replaced = await run.until(lambda: replaced_at(run), "replace its worker")
         return [

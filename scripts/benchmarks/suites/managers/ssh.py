@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from nodes.run.peers import THREAD_VARIABLES
+from nodes.run.driver.peers import THREAD_VARIABLES
 from paramserver.config import create_secret_file
 from scripts.benchmarks.harness.commands import OUTPUT, STOP_TIMEOUT, running
 from scripts.benchmarks.harness.frameworks import is_installed

@@ -38,7 +38,8 @@ from scripts.benchmarks.suites.steady_run import Period, Periods
 ROUNDS = 3
 MODULE = "scaling.emulated_task"
 SHARDS = 2
-MANY, QUICK_MANY = 16, 2
+MANY = 16
+QUICK_MANY = 2
 SLOW = 0.2
 PERIODS = Periods(warmup=Period(3.0, 2), window=Period(4.0, 2))
 """The warm-up lets the scheduler measure the speeds of its workers."""
@@ -173,7 +174,8 @@ class Training:
 
     async def add_worker(self, speed: float) -> str:
         """Have an idle process join the cluster as a worker, and return its name."""
-        index, self._joined = self._joined, self._joined + 1
+        index = self._joined
+        self._joined = self._joined + 1
         await self._idle[index].request("joining", TIMEOUT, prepare={"speed": speed})
         return _name(index)
 
@@ -208,7 +210,8 @@ class Training:
 
     async def train_for(self, period: Period) -> None:
         """Wait until ``period`` has passed."""
-        start, steps = time.monotonic(), self.steps
+        start = time.monotonic()
+        steps = self.steps
         await self.until(
             lambda: period.covered_by(time.monotonic() - start, self.steps - steps), str(period)
         )

@@ -140,7 +140,8 @@ class EmulatedDevice:
         info: MicrobatchInfo = FULL_BATCH,
     ) -> StepResult:
         """Write a constant gradient, and return after a time in proportion to the examples."""
-        now, examples = time.monotonic(), stop - start
+        now = time.monotonic()
+        examples = stop - start
         if not info.discarded:  # a calibration names a step that has not started
             self.step_starts.setdefault(info.step, now)
         out[:] = examples
@@ -150,7 +151,8 @@ class EmulatedDevice:
     def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
         """Like `gradient`, for steps that this device numbers itself; write the new weights."""
         assert weights is not None
-        end, examples = time.monotonic(), sum(map(len, steps.batches))
+        end = time.monotonic()
+        examples = sum(map(len, steps.batches))
         for batch in steps.batches:
             self.step_starts[len(self.step_starts)] = end
             end += len(batch) * self._seconds_per_example

@@ -13,8 +13,10 @@ from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.scaling.emulated import PERIODS, SHARDS, Cluster, Scenario
 from scripts.benchmarks.suites.steady_run import Period
 
-WEIGHTS, QUICK_WEIGHTS = 24 << 20, 1 << 21
-"""Number of float32 weights: 101 MB in 24 slices, which three shards can share evenly."""
+WEIGHTS = 24 << 20
+"""The number of float32 weights: 101 MB in 24 slices, which three shards can share evenly."""
+QUICK_WEIGHTS = 1 << 21
+"""The number of weights with ``--quick``."""
 PAUSE_BUDGET = 0.5
 SHARE = Case("late-shard/share", "% of replicas", 100.0, target=1.0)
 PAUSE = Case("late-shard/pause", "s", target=1.0)
@@ -39,7 +41,8 @@ async def run(settings: Settings, reporter: Reporter) -> None:
     """Add a third shard to a run, once."""
     if not reporter.selects(SHARE) and not reporter.selects(PAUSE):
         return
-    weights, fair = QUICK_WEIGHTS if settings.quick else WEIGHTS, 1 / (SHARDS + 1)
+    weights = QUICK_WEIGHTS if settings.quick else WEIGHTS
+    fair = 1 / (SHARDS + 1)
     periods = PERIODS.under(settings)
     async with Cluster(settings) as cluster:
         await cluster.provide(1)

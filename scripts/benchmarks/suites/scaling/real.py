@@ -14,7 +14,8 @@ from scripts.benchmarks.suites.jobs import Job, prepare_jobs
 from scripts.benchmarks.suites.steady_run import PERIODS, SteadyRun
 
 ROUNDS = 3
-ONE_CORE, ONE_PEER = "1 core", "--peers 1"
+ONE_CORE = "1 core"
+ONE_PEER = "--peers 1"
 
 MNIST_DEFAULT = Case("default/mnist", "examples/s", 1.0, target=0.97)
 MNIST_TWO = Case("two-peers/mnist", "examples/s", 1.0)
@@ -67,7 +68,8 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         def one_core(job: Job) -> SteadyRun:
             return on_cores(1, _unsplit(job))
 
-        mnist_one, mnist_two = on_cores(2, _with_peers(1, mnist)), two_peers(mnist)
+        mnist_one = on_cores(2, _with_peers(1, mnist))
+        mnist_two = two_peers(mnist)
         lenet_alone = one_core(lenet)
         transformer_one = on_cores(2, _with_peers(1, transformer))
         lstm = Job("charlm-lstm", transformer.overrides)

@@ -40,7 +40,8 @@ class Cluster(AsyncExitStack):
         self, network: Network, roles: Sequence[str], device: str, keys: Mapping[str, Any]
     ) -> None:
         super().__init__()
-        self.network, self._roles = network, roles
+        self.network = network
+        self._roles = roles
         self._address = f"{network.hosts[0].address}:{COORDINATOR_PORT}"
         secret = Path(self.enter_context(TemporaryDirectory(prefix="bench-")), "secret")
         secret.touch(0o600)
@@ -62,7 +63,8 @@ class Cluster(AsyncExitStack):
 
     async def start_peer(self, index: int) -> None:
         """Start a host's peer, after killing any earlier one; do not wait for it to join."""
-        host, roles = self.network.hosts[index], self._roles[index]
+        host = self.network.hosts[index]
+        roles = self._roles[index]
         name = host.name
         if index in self.peers:
             self.peers[index].process.kill()

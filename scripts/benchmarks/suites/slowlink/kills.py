@@ -15,7 +15,9 @@ async def run(runner: Runner) -> None:
     """Compare the transformer's final validation loss with and without kills."""
     if not runner.selects(CASE):
         return
-    links, calm, killed = equal_links(len(ROLES)), [], []
+    links = equal_links(len(ROLES))
+    calm = []
+    killed = []
     for seed in runner.seeds:
         runner.reporter.show_progress(CASE, seed, len(runner.seeds))
         calm.append(await runner.train("charlm", KILLS, seed, links, ROLES))

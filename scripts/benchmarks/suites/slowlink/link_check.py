@@ -21,8 +21,10 @@ from scripts.benchmarks.suites.slowlink.settings import RATE, RTT
 
 PORT = 7100
 PINGS = 11
-WARMUP_SECONDS, WINDOW_SECONDS = 1.0, 1.5
-"""The warm-up covers TCP's slow start."""
+WARMUP_SECONDS = 1.0
+"""The time for which data is sent before the measurement, to get past TCP's slow start."""
+WINDOW_SECONDS = 1.5
+"""The time over which the link's rate is measured."""
 
 
 @dataclass(frozen=True)
@@ -87,7 +89,8 @@ def _connect(address: str) -> None:
             times.append(time.monotonic() - start)
         connection.sendall(b"!")
         for seconds in (WARMUP_SECONDS, WINDOW_SECONDS):
-            start, received = time.monotonic(), 0
+            start = time.monotonic()
+            received = 0
             while (elapsed := time.monotonic() - start) < seconds:
                 received += len(connection.recv(1 << 20))
         print(json.dumps({"rtt": statistics.median(times), "rate": 8 * received / elapsed}))

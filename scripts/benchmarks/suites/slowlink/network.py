@@ -133,9 +133,11 @@ async def open_network(links: Sequence[Link], cores: Sequence[int]) -> AsyncIter
         switch = await _hold(stack, ["unshare", "--map-root-user", "--net", "--uts"], "switch")
         await _run(switch, "ip link add switch type bridge && " + _up("switch"))
         has_netem = any(link.rtt for link in links) and await _has_netem(switch)
-        hosts, delays = [], []
+        hosts = []
+        delays = []
         for index, link in enumerate(links):
-            name, port = f"host-{index}", f"port{index}"
+            name = f"host-{index}"
+            port = f"port{index}"
             pid = await _hold(stack, [*_enter(switch), "unshare", "--net", "--uts"], name)
             host = Host(name, f"10.77.0.{index + 1}", (cores[index % len(cores)],), pid)
             if link.rtt and not has_netem:

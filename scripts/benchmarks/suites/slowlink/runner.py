@@ -51,7 +51,9 @@ class Runner:
     """
 
     def __init__(self, settings: Settings, reporter: Reporter, directory: Path) -> None:
-        self.settings, self.reporter, self.directory = settings, reporter, directory
+        self.settings = settings
+        self.reporter = reporter
+        self.directory = directory
         self.journal = Journal(settings.reuse)
         self.seeds = range(1, settings.rounds_or(SEEDS, quick=1) + 1)
         self._data: dict[str, Keys] = {}
@@ -108,7 +110,8 @@ class Runner:
         Raises:
             NotReady: The run failed.
         """
-        values, device = self.keys(model, keys, seed), self.settings.device
+        values = self.keys(model, keys, seed)
+        device = self.settings.device
         roles = roles or [BOTH] * len(links)
         job = Job(RECIPES[model], {**values, **self.data(model)})
         victims = [index for index, role in enumerate(roles) if role == "worker" and kill_interval]
@@ -160,7 +163,8 @@ def _summarize(result: Mapping[str, Any]) -> Record:
     ``curve`` has the training seconds and the loss of each validation, and ``compute`` the seconds
     that each worker spent in training steps.
     """
-    history, workers = result["history"], result["time_breakdown"]["workers"]
+    history = result["history"]
+    workers = result["time_breakdown"]["workers"]
     curve = zip(history["seconds"], history.get("val_loss", ()), strict=False)
     names = "accuracy", "examples", "repeated_examples", "seconds", "total_seconds"
     return {
@@ -184,7 +188,8 @@ def cost_row(
     target: float | None = None,
 ) -> Row:
     """Return a row that compares the medians of a quantity of which less is better."""
-    mine, theirs = statistics.median(ours), statistics.median(other)
+    mine = statistics.median(ours)
+    theirs = statistics.median(other)
     ratios = tuple(theirs / value for value in ours)
     spread = {"ours_min": min(ours), "ours_max": max(ours)}
     return Row(SUITE, case, mine, theirs, against, unit, theirs / mine, ratios, {}, spread, target)

@@ -9,8 +9,10 @@ from typing import Any
 Keys = Mapping[str, Any]
 """Overrides of a recipe, by dotted key. Runs have one replica unless they say otherwise."""
 
-RATE, RTT = 100e6, 0.05
-"""The slow link: bits per second each way, and seconds per round trip."""
+RATE = 100e6
+"""The bandwidth of the slow link, in bits per second in each direction."""
+RTT = 0.05
+"""The round-trip time of the slow link, in seconds."""
 SEEDS = 3
 RECIPES = {"mnist": "mnist", "charlm": "charlm-transformer"}
 
@@ -51,9 +53,12 @@ TRAFFIC: dict[str, dict[str, Keys]] = {
     "mnist": {**_traffic(DILOCO["mnist"]), "asp": ASP, "asp+int4": {**ASP, **INT4}},
     "charlm": _traffic(DILOCO["charlm"]),
 }
-INT8_TARGET, BEST_TARGET = 3.5, 200.0
-ACCURACY_TOLERANCE, LOSS_TOLERANCE = 0.5, 0.03
-"""What a setting may lose: points of test accuracy, and a fraction of the validation loss."""
+INT8_TARGET = 3.5
+BEST_TARGET = 200.0
+ACCURACY_TOLERANCE = 0.5
+"""The percentage points of test accuracy that a setting may lose."""
+LOSS_TOLERANCE = 0.03
+"""The fraction by which a setting may raise the validation loss."""
 
 # time-to-loss/*, all with charlm
 
@@ -73,7 +78,9 @@ def schedule(steps: int, validations: int, batch_size: int = 12, rate: float = 0
 ONE_HOST: Keys = {**schedule(2000, 20), "train.microbatches": 1}
 _TWO_HOSTS = {**DILOCO["charlm"], **INT4, **schedule(2000, 5), "train.local_steps": 20}
 TWO_HOSTS: dict[str, Keys] = {"r1": _TWO_HOSTS, "r2": {**_TWO_HOSTS, **TWO_REPLICAS}}
-SPEEDUP_TARGET, COMPUTE_TARGET, HOOK_TARGET = 1.25, 0.85, 3.0
+SPEEDUP_TARGET = 1.25
+COMPUTE_TARGET = 0.85
+HOOK_TARGET = 3.0
 
 
 @dataclass(frozen=True)
@@ -105,11 +112,16 @@ TORCH_SEEDS = 1
 
 # straggler and kills
 
-STRAGGLER_WORKERS, STRAGGLER_SPEED, STRAGGLER_TARGET = 4, 0.1, 0.9
-STRAGGLER_STEP_SECONDS, STRAGGLER_LOCAL_STEPS = 0.06, 100
-"""About those of charlm on one core."""
+STRAGGLER_WORKERS = 4
+STRAGGLER_SPEED = 0.1
+STRAGGLER_TARGET = 0.9
+STRAGGLER_STEP_SECONDS = 0.06
+"""The duration of a fast worker's step, which is about that of charlm on one core."""
+STRAGGLER_LOCAL_STEPS = 100
+"""The local steps in a round, about as many as charlm takes."""
 KILLS: Keys = {**DILOCO["charlm"], **INT4}
-KILL_INTERVAL, KILL_TOLERANCE = 15.0, 0.02
+KILL_INTERVAL = 15.0
+KILL_TOLERANCE = 0.02
 
 QUICK: dict[str, Keys] = {
     "mnist": {"train.epochs": 1},

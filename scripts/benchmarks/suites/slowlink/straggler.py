@@ -30,8 +30,13 @@ from scripts.benchmarks.suites.slowlink.settings import (
 from scripts.benchmarks.suites.steady_run import Period
 
 CASE = Case("straggler", "steps/s", 1.0, target=STRAGGLER_TARGET)
-WARMUP_ROUNDS, TIMED_ROUNDS = 1, 4
-"""In units of the time that a fast worker computes between two synchronizations of a weight."""
+WARMUP_ROUNDS = 1
+"""The rounds before the measurement.
+
+A round is the time that a fast worker computes between two synchronizations of a weight.
+"""
+TIMED_ROUNDS = 4
+"""The rounds over which the speed is measured."""
 
 
 @dataclass(frozen=True)
@@ -42,7 +47,8 @@ class EmulatedDiloco(EmulatedTask):
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> TableRunSpec:
         """Describe the run."""
-        plain, config = super().spec(name, workers, microbatches), DilocoConfig()
+        plain = super().spec(name, workers, microbatches)
+        config = DilocoConfig()
         table = TableSpec(
             size=self.weights,
             optimizer=config.build_optimizer(),

@@ -68,7 +68,8 @@ def time_row(
 
     The baseline's median must be finite. If ours is not, the ratio is 0.
     """
-    mine, theirs = statistics.median(ours), statistics.median(other)
+    mine = statistics.median(ours)
+    theirs = statistics.median(other)
     if math.isinf(mine):
         return Row(SUITE, case, None, theirs, against, "s", 0.0, (), {}, {"reached": False}, target)
     ratios = tuple(theirs / seconds for seconds in ours)
@@ -180,7 +181,8 @@ def _note(
     runner.reporter.note(f"{name}: at the target after {seconds}; final loss {losses}{busy}")
 
 
-TIMED_STEPS, QUICK_TIMED_STEPS = 30, 4
+TIMED_STEPS = 30
+QUICK_TIMED_STEPS = 4
 
 
 async def train_torch(runner: Runner, setting: TorchSetting, seed: int) -> Record:

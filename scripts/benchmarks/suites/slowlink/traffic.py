@@ -46,7 +46,8 @@ async def _measure(runner: Runner, model: str) -> dict[str, Outcome]:
     if runner.selects(f"traffic/{model}/best"):
         wanted |= {name for name in table if replicas[name] == 1}
     wanted |= {BASELINES[count] for name in wanted for count in (1, replicas[name])}
-    outcomes, examples = {}, set()
+    outcomes = {}
+    examples = set()
     for name in (name for name in table if name in wanted):
         seeds = runner.seeds[:1] if name == BASELINES[2] else runner.seeds
         records = []
@@ -64,7 +65,9 @@ async def _measure(runner: Runner, model: str) -> dict[str, Outcome]:
 
 
 def _report(runner: Runner, model: str, outcomes: Mapping[str, Outcome], limit: float) -> None:
-    reporter, unit, exact = runner.reporter, QUALITY[model], outcomes[BASELINES[1]]
+    reporter = runner.reporter
+    unit = QUALITY[model]
+    exact = outcomes[BASELINES[1]]
     for name, outcome in outcomes.items():
         reporter.note(
             f"{model}/{name}: {describe(outcome.megabytes, ',.1f')} MB, "
@@ -74,7 +77,8 @@ def _report(runner: Runner, model: str, outcomes: Mapping[str, Outcome], limit: 
         if not runner.selects(traffic, quality):
             continue
         against = BASELINES[outcome.replicas]
-        target, other = INT8_TARGET if name == "int8" else None, outcomes[against].megabytes
+        target = INT8_TARGET if name == "int8" else None
+        other = outcomes[against].megabytes
         reporter.add(cost_row(traffic, "MB", outcome.megabytes, against, other, target))
         if name != against:
             worst = max(exact.costs) if name == "int8" else limit

@@ -19,7 +19,8 @@ CARDINALITIES = (
 )
 """Thirteen bucketized counts, then the numbers of categories in Criteo's Kaggle data."""
 EXPONENT = 1.1
-WEIGHT_SCALE, BIAS = 0.2, -1.3
+WEIGHT_SCALE = 0.2
+BIAS = -1.3
 LABEL = "clicked"
 
 
@@ -40,8 +41,11 @@ def write_clicks(directory: Path, sizes: Mapping[str, int]) -> tuple[float, int]
     Returns:
         The log loss of the true weights on the last split, and the distinct ids of the first.
     """
-    rng, total = np.random.default_rng(0), sum(sizes.values())
-    logits, columns, distinct = np.zeros(total, np.float32), {}, 0
+    rng = np.random.default_rng(0)
+    total = sum(sizes.values())
+    logits = np.zeros(total, np.float32)
+    columns = {}
+    distinct = 0
     for field, count in enumerate(CARDINALITIES):
         # The inverse distribution function of a power law from 1 to count + 1.
         uniform = rng.random(total) * ((count + 1) ** (1 - EXPONENT) - 1) + 1
@@ -57,7 +61,8 @@ def write_clicks(directory: Path, sizes: Mapping[str, int]) -> tuple[float, int]
     options = csv.WriteOptions(include_header=False, delimiter=" ", quoting_style="none")
     start = stop = 0
     for split, size in sizes.items():
-        start, stop = stop, stop + size
+        start = stop
+        stop = stop + size
         parquet.write_table(table[start:stop], directory / f"{split}.parquet")
         csv.write_csv(text[start:stop], directory / f"{split}.vw", options)
     return log_loss(logits[start:], clicked[start:]), distinct

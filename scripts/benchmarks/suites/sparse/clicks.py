@@ -28,13 +28,17 @@ from scripts.benchmarks.suites.sparse.vowpal_baseline import CANDIDATES, PACKAGE
 SIZES = {"train": 1_000_000, "validation": 50_000, "test": 100_000}
 QUICK_DIVISOR = 50
 ROUNDS = 3
-BATCH, QUICK_BATCH = 6250, 250
-"""They divide the training rows. The examples of a shorter last step would weigh more."""
-RATES, INITIAL_ACCUMULATOR = ((0.0, 0.1), (0.95, 0.03)), 5.0
-"""AdaGrad's rate from each fraction of the steps on, and its accumulator for summed gradients.
+BATCH = 6250
+"""The batch size. It divides the training rows, as a shorter last step's examples would weigh more."""
+QUICK_BATCH = 250
+"""The batch size with ``--quick``, which also divides the training rows."""
+RATES = ((0.0, 0.1), (0.95, 0.03))
+"""AdaGrad's schedule, as pairs of a fraction of the steps and the learning rate from there on.
 
-They were chosen on the validation split. The lower rate removes the noise that large steps leave.
+The rates were chosen on the validation split. The lower one removes the noise that large steps leave.
 """
+INITIAL_ACCUMULATOR = 5.0
+"""AdaGrad's initial accumulator for summed gradients, which was chosen on the validation split."""
 
 CLUSTERS = {
     "one-replica": {"cluster.shards": 1, "cluster.workers": 1, "train.row_slices": 1},
@@ -56,7 +60,8 @@ async def run(settings: Settings, reporter: Reporter) -> None:
     cases = [entry for entry in CASES if reporter.selects(entry[0])]
     if not cases or not is_installed(PACKAGE, reporter):
         return
-    sizes, cores = _sizes(settings), tuple(dict.fromkeys(settings.pair))
+    sizes = _sizes(settings)
+    cores = tuple(dict.fromkeys(settings.pair))
     clusters = dict.fromkeys(cluster for _, cluster, _ in cases)
     with TemporaryDirectory(prefix="bench-") as scratch:
         directory = Path(scratch)
@@ -142,7 +147,8 @@ async def _train(
     toml = json.JSONEncoder(ensure_ascii=False, separators=(", ", " = ")).encode
     text = "".join(f"{key} = {toml(value)}\n" for key, value in keys.items())
     await asyncio.to_thread(recipe.write_text, text, "utf-8")
-    env, start = {**os.environ, DIRECTORY_VARIABLE: f"{directory}/blocks"}, time.perf_counter()
+    env = {**os.environ, DIRECTORY_VARIABLE: f"{directory}/blocks"}
+    start = time.perf_counter()
     async with running(Job(str(recipe)).command(), cores, env) as run:
         result = await run.result()
         seconds = time.perf_counter() - start

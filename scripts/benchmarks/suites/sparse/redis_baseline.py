@@ -32,7 +32,8 @@ class RedisRows:
         self._socket.settimeout(MEASURE_TIMEOUT)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
         self._socket.connect(address)
-        self._reader, self._buffer = hiredis.Reader(), bytearray(BUFFER_BYTES)
+        self._reader = hiredis.Reader()
+        self._buffer = bytearray(BUFFER_BYTES)
         self._rows = workload.QUICK_ROWS if quick else workload.ROWS
         self._batches = [*map(workload.ids_of, workload.zipf_batches(self._rows, quick=quick))]
 
@@ -57,7 +58,8 @@ class RedisRows:
 
     def _set(self, keys: list[bytes], values: Floats) -> None:
         pairs = keys * 2
-        pairs[::2], pairs[1::2] = keys, values.reshape(-1).view(f"V{4 * workload.DIM}").tolist()
+        pairs[::2] = keys
+        pairs[1::2] = values.reshape(-1).view(f"V{4 * workload.DIM}").tolist()
         self.call(b"MSET", *pairs)
 
     async def prepare(self) -> Prepared:

@@ -66,7 +66,8 @@ class RoundTrip:
 
     async def prepare(self, path: str, rows: int) -> Prepared:
         """Note the file and its number of rows."""
-        self._path, self._rows = path, rows
+        self._path = path
+        self._rows = rows
         return Prepared()
 
     async def measure(self) -> dict[str, float]:

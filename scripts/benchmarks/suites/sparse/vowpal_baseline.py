@@ -31,13 +31,15 @@ class Vowpal:
 
     async def prepare(self, options: str, split: str) -> Prepared:
         """Set the options of training, and cache the split to test on."""
-        self._options, self._split = options.split(), split
+        self._options = options.split()
+        self._split = split
         self._run(split, "--noop", "-b", "24").finish()
         return Prepared()
 
     async def measure(self) -> dict[str, float]:
         """Return the seconds of training, those until the model is saved and tested, and its loss."""
-        model, start = str(self._directory / "model.vw"), time.perf_counter()
+        model = str(self._directory / "model.vw")
+        start = time.perf_counter()
         learner = self._run("train", "-f", model, "--predict_only_model", *self._options)
         training = time.perf_counter() - start
         learner.finish()  # saves the model

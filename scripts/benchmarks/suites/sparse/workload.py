@@ -15,9 +15,12 @@ DIM = 16
 BATCH = 4096
 EXPONENT = 1.05
 LEARNING_RATE = 0.05
-ROWS, QUICK_ROWS = 1_000_000, 20_000
-BATCHES, QUICK_BATCHES = 64, 4
-"""The batches of a round. Together their rows do not fit into a core's cache."""
+ROWS = 1_000_000
+QUICK_ROWS = 20_000
+BATCHES = 64
+"""The number of batches in a round. Together their rows do not fit into a core's cache."""
+QUICK_BATCHES = 4
+"""The number of batches in a round with ``--quick``."""
 FILL_BATCH = 1 << 16
 SCATTER = np.uint64(0x9E3779B97F4A7C15)
 """An odd multiplier, which spreads row numbers over all 64-bit ids without a collision."""
@@ -41,7 +44,8 @@ def zipf_batches(rows: int, *, quick: bool) -> list[Ids]:
 
     Popular rows are scattered over the table, or they would share cache lines and pages.
     """
-    random, batches = np.random.default_rng(1), []
+    random = np.random.default_rng(1)
+    batches = []
     for _ in range(QUICK_BATCHES if quick else BATCHES):
         distinct = np.empty(0, np.int64)
         while len(distinct) < BATCH:

@@ -33,8 +33,10 @@ MAX_PAUSE = 1.0
 TORCHRUN = "torchrun"
 TORCHFT = "torchft"
 PYTHON = "python script.py"
-SPEED_TARGET, MEMORY_TARGET = 0.97, 1 / 1.3
-"""The targets against DDP, for the throughput and for the memory of all processes."""
+SPEED_TARGET = 0.97
+"""The target for the throughput, as a fraction of DDP's."""
+MEMORY_TARGET = 1 / 1.3
+"""The target for memory: all processes together may use 1.3 times as much as with DDP."""
 FINE_TUNING_TARGET = 0.95
 """The target for the throughput of distilgpt2, whose steps exchange 150 times the CNN's bytes."""
 
@@ -166,11 +168,13 @@ def prepare_script(
     model: Model, directory: Path, settings: Settings, *, faults: bool
 ) -> script.Settings:
     """Write a model's data; raise `NotReady` if its pretrained weights cannot be downloaded."""
-    data, pretrained = directory / f"{model.key}.npy", ""
+    data = directory / f"{model.key}.npy"
+    pretrained = ""
     if model.key in ("mlp", "cnn"):
         np.save(data, np.random.default_rng(1).integers(0, 256, (IMAGES, 32, 32, 3), np.uint8))
     else:
-        hub, files = load("huggingface_hub"), ["*.json", "model.safetensors"]
+        hub = load("huggingface_hub")
+        files = ["*.json", "model.safetensors"]
         try:
             pretrained = hub.snapshot_download(PRETRAINED, allow_patterns=files)
         except OSError as error:

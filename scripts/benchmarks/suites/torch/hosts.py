@@ -78,11 +78,13 @@ async def training_script(
 
 def main() -> None:
     """Train until killed. The arguments are the recipe and its overrides."""
-    torch, task = load("torch"), load_task(sys.argv[1], sys.argv[2:])
+    torch = load("torch")
+    task = load_task(sys.argv[1], sys.argv[2:])
     use_one_thread(torch)
     model = build_network(torch, task.model, task.model.initial_weights(task.recipe.seed))
     optimizer = fused_optimizer(torch, list(model.parameters()), task.recipe.train)
-    size, minibatches = task.recipe.train.batch_size, []
+    size = task.recipe.train.batch_size
+    minibatches = []
     for start in itertools.islice(range(0, task.dataset.examples - size + 1, size), MINIBATCHES):
         x, y = task.dataset.buffers(size)
         task.dataset.minibatch(task.recipe.seed, 0, start, start + size, x, y)

@@ -62,7 +62,8 @@ async def until_steady(run: Command, periods: Periods, peers: int = PEERS) -> fl
     """Wait until all workers have trained for ``periods``, and return the seconds per example."""
 
     def seconds() -> float | None:
-        lines, seen = run.events, set()
+        lines = run.events
+        seen = set()
         for index, line in enumerate(lines):
             seen.add(line["pid"])
             if len(seen) == peers:
@@ -105,7 +106,8 @@ class System:
 
     @contextlib.asynccontextmanager
     async def _running(self) -> AsyncIterator[Command]:
-        cores, env = tuple(self.settings.cores), environments.for_baseline()
+        cores = tuple(self.settings.cores)
+        env = environments.for_baseline()
         async with AsyncExitStack() as stack:
 
             async def torchrun(ranks: int, **changes: Any) -> Command:

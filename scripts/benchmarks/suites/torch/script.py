@@ -81,7 +81,8 @@ class Workload:
         torch.set_num_threads(1)
         torch.set_flush_denormal(True)
         torch.manual_seed(1)
-        self.settings, self.dataset = settings, Examples(settings.data)
+        self.settings = settings
+        self.dataset = Examples(settings.data)
         self._has_images = settings.model in ("mlp", "cnn")
         self.model = {"mlp": self._mlp, "cnn": self._cnn}.get(
             settings.model, self._language_model
@@ -109,7 +110,9 @@ class Workload:
 
     def _cnn(self) -> Any:
         """Return a VGG-style network for CIFAR-10 with 0.55M parameters."""
-        nn, layers, channels = self.torch.nn, [], 3
+        nn = self.torch.nn
+        layers = []
+        channels = 3
         for width in (32, 64, 128):
             for _ in range(2):
                 convolution = nn.Conv2d(channels, width, 3, padding=1, bias=False)
@@ -149,7 +152,8 @@ class Workload:
 
     def share(self, rank: int, ranks: int) -> Any:
         """Return a function from a step to one rank's share of its batch."""
-        torch, size = self.torch, self.settings.batch
+        torch = self.torch
+        size = self.settings.batch
         order = torch.randperm(EXAMPLES, generator=torch.Generator().manual_seed(1))
         return lambda step: torch.utils.data.default_collate(
             [
@@ -211,8 +215,11 @@ def train_with_ray(settings: Settings) -> None:
 def train_with_ddp(settings: Settings) -> None:
     """Train as a rank of an initialized process group, from the checkpoint if there is one."""
     work = Workload(settings)
-    torch, checkpoint, first = work.torch, Path(settings.directory, "checkpoint.pt"), 0
-    rank, has_faults = torch.distributed.get_rank(), settings.faults or settings.system == "ray"
+    torch = work.torch
+    checkpoint = Path(settings.directory, "checkpoint.pt")
+    first = 0
+    rank = torch.distributed.get_rank()
+    has_faults = settings.faults or settings.system == "ray"
     if checkpoint.exists():
         work.load(saved := torch.load(checkpoint))
         first = saved["step"]
@@ -236,7 +243,8 @@ def train_with_ddp(settings: Settings) -> None:
 def train_with_torchft(settings: Settings) -> None:
     """Train as a replica group of one rank, which gets its state from a live one."""
     pin_process(os.getppid(), [settings.cores[settings.replica]])
-    work, torchft = Workload(settings), importlib.import_module("torchft")
+    work = Workload(settings)
+    torchft = importlib.import_module("torchft")
     store = work.torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     manager = torchft.Manager(
         torchft.ProcessGroupGloo(TORCHFT_TIMEOUT),
@@ -251,10 +259,8 @@ def train_with_torchft(settings: Settings) -> None:
         hostname="127.0.0.1",
         init_sync=False,
     )
-    optimizer, share = (
-        torchft.Optimizer(manager, work.optimizer),
-        work.share(settings.replica, len(settings.cores)),
-    )
+    optimizer = torchft.Optimizer(manager, work.optimizer)
+    share = work.share(settings.replica, len(settings.cores))
     while True:
         optimizer.zero_grad()
         step = manager.current_step()

@@ -18,7 +18,9 @@ from typing import Any
 from scripts.benchmarks.harness.frameworks import load
 from scripts.benchmarks.harness.pinning import keep_freed_memory
 
-BATCH_SIZE, TOKENS, EXAMPLES = 16, 64, 4096
+BATCH_SIZE = 16
+TOKENS = 64
+EXAMPLES = 4096
 
 
 def progress_log(directory: Path) -> Any:

@@ -23,14 +23,17 @@ from tests.harness.faults.exactly_once.shards import ShardProcesses
 
 HOST = "host"
 """Name of the peer in this process, which holds no slices."""
-SHARDS, REPLICAS = 4, 2
+SHARDS = 4
+REPLICAS = 2
 SHARD_NAMES = tuple(f"shard-{number}" for number in range(SHARDS))
 RECOVERY_TIMEOUT = 60.0
 """Seconds allowed for removing a failed shard, or for restoring full replication."""
 FAIL_POINT_TIMEOUT = 1.0
 """Seconds to wait for a shard to reach a fail point."""
-POLL_INTERVAL, STALL_THRESHOLD = 0.1, 1.0
-"""Seconds between clock readings, and the gap that counts as a stall of this process."""
+POLL_INTERVAL = 0.1
+"""Seconds between two readings of the clock."""
+STALL_THRESHOLD = 1.0
+"""The gap between two clock readings, in seconds, that counts as a stall of this process."""
 
 
 class ShardCluster:

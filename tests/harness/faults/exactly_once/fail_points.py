@@ -44,7 +44,8 @@ def signal_of(name: str) -> int:
 
 def install(name: str) -> None:
     """Install a fail point and the signal handler that arms it."""
-    point, armed = POINTS[name], False
+    point = POINTS[name]
+    armed = False
 
     def arm(*_: object) -> None:
         nonlocal armed

@@ -48,7 +48,8 @@ class Rotation:
             NotReady: A phase did not finish, or a removed secret was accepted.
         """
         while not (self.completed and done()):
-            old, new = self._secret, secrets.token_hex(32)
+            old = self._secret
+            new = secrets.token_hex(32)
             for phase in (f"{old}\n{new}\n", f"{new}\n{old}\n", f"{new}\n"):
                 await self._edit_files(phase)
                 await self._until_finished(config, address)

@@ -45,12 +45,14 @@ class DenseMarks:
     """A `MarkedTable` that is dense."""
 
     def __init__(self, table: TableClient, marks: Marks) -> None:
-        self._table, self._marks = table, marks
+        self._table = table
+        self._marks = marks
 
     @staticmethod
     async def create(client: Client, marks: Marks) -> None:
         """See `MarkedTable.create`."""
-        zeros, sgd = np.zeros(marks.size, np.float32), Optimizer(learning_rate=1.0)
+        zeros = np.zeros(marks.size, np.float32)
+        sgd = Optimizer(learning_rate=1.0)
         await client.create_table(TABLE, zeros, optimizer=sgd, min_slice_bytes=MIN_SLICE_BYTES)
 
     @classmethod
@@ -71,7 +73,8 @@ class SparseMarks:
     """A `MarkedTable` that is sparse: each `DIM` elements of the marks are one row."""
 
     def __init__(self, table: SparseTableClient, marks: Marks) -> None:
-        self._table, self._marks = table, marks
+        self._table = table
+        self._marks = marks
         self._ids = np.arange(marks.size // DIM) * SCATTER
 
     @staticmethod

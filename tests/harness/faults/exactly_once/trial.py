@@ -188,7 +188,8 @@ class Trial:
     @contextlib.asynccontextmanager
     async def _lossy_client(self) -> AsyncIterator[tuple[LossyLinks, MarkedTable]]:
         """Connect a client over links that lose pushes."""
-        cluster, me = self._cluster.config, new_identity(None)
+        cluster = self._cluster.config
+        me = new_identity(None)
         identity = Identity(cluster.name, me.name, me.incarnation, "client")
         secret = Keyring(self._secret_file) if self._secret_file is not None else b""
         network = TcpNetwork(identity, secret, idle_timeout=idle_timeout_for(cluster.timeout))
@@ -228,7 +229,8 @@ class Trial:
         lost = acknowledged & (counts == 0).any(axis=0)
         doubled = (counts > 1).any(axis=0)
         outcome.acknowledged = int(acknowledged.sum())
-        outcome.lost, outcome.doubled = int(lost.sum()), int(doubled.sum())
+        outcome.lost = int(lost.sum())
+        outcome.doubled = int(doubled.sum())
         for text, pushes in (("lost", lost), ("applied twice", doubled)):
             for push in np.flatnonzero(pushes)[:MAX_LISTED]:
                 outcome.failures.append(
@@ -237,7 +239,8 @@ class Trial:
         for reader in self._readers:
             reader.compare(counts, acknowledged)
         missed = sorted(set().union(*(reader.missed for reader in self._readers)))
-        outcome.missed, outcome.pulls = len(missed), sum(one.pulls for one in self._readers)
+        outcome.missed = len(missed)
+        outcome.pulls = sum(one.pulls for one in self._readers)
         for push in missed[:MAX_LISTED]:
             outcome.failures.append(f"a reader missed push {push}, or saw it rolled back")
         if outcome.acknowledged < MIN_ACK_RATE * outcome.pushes:
@@ -310,7 +313,8 @@ class Trial:
         """Freeze or partition a primary until it is replaced, then update the stale clients."""
         victim = self._choose(chain.members[0] for chain in self._cluster.map.chains)
         for links in self._stale:
-            links.lossy, links.stale_map = False, True
+            links.lossy = False
+            links.stale_map = True
         if self._fault == "freeze":
             self._cluster.freeze(victim)
             self._outcome.freezes += 1

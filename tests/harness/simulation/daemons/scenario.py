@@ -11,7 +11,7 @@ from random import Random
 from typing import TypeVar
 
 from paramserver.checkpoint import MODEL_FILE
-from paramserver.peer import LOCALHOST
+from paramserver.launch import LOCALHOST
 from paramserver.training import EVENTS_FILE, term_of
 from tests.harness.simulation.daemons.world import CLUSTER, RUN, Host, World
 from tests.harness.simulation.loop import InvariantViolation, SimulatedLoop

@@ -14,10 +14,11 @@ from paramserver.base import cancel_and_wait, gather_or_cancel
 from paramserver.checkpoint import attempt_and_step, decode_manifest
 from paramserver.checkpoint.storage.directory import Content
 from paramserver.config import ClusterConfig
+from paramserver.daemon import Failover, Membership
+from paramserver.daemon.messages import Appointment, DriverEndpoint, RegisterDriver
+from paramserver.daemon.service import Daemon
 from paramserver.errors import BlobUnavailable, NotReady, ParamserverError, StorageFailed
-from paramserver.peer import LOCALHOST, Failover, Membership
-from paramserver.peer.daemon.messages import Appointment, DriverEndpoint, RegisterDriver
-from paramserver.peer.daemon.service import Daemon
+from paramserver.launch import LOCALHOST
 from paramserver.rpc import ConnectionPool, Identity, ReceiveBudget
 from paramserver.training import MANIFEST_FILE, RunState, RunWriter, StoredRun, StoredRuns, term_of
 from tests.harness.simulation.daemons.trainer import Trainer

@@ -1,4 +1,4 @@
-"""A main worker that freezes as it sends files or a state, and goes on once it has a successor."""
+"""A main worker that freezes as it sends files or a state, and goes on after it was replaced."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from tests.harness.simulation.scripts.run import ScriptRun
 
 MAX_FREEZE = 12.0
-"""The seconds after which the worker wakes up even without a successor."""
+"""The seconds after which the worker wakes up even without a new main worker."""
 REVEALING = (AwaitPlan, Report, AwaitTotal, Contribute, RestoreTotal)
 """The requests whose replies would tell the worker that it was evicted."""
 NEWS_DELAY = 1.0
@@ -37,7 +37,7 @@ class Deposition:
         self._has_frozen = False
         self._is_overtaken = asyncio.Event()
         self._may_hear = asyncio.Event()
-        peer = worker.member.peer
+        peer = worker.launched.peer
         assert peer is not None
         for pool in (peer.pool, peer.blob_pool):
             pool.request = partial(self._request, pool.request)  # type: ignore[method-assign]
@@ -61,7 +61,7 @@ class Deposition:
     async def _freeze(self) -> None:
         run = self._run
         name = self._worker.name
-        process = self._worker.member.process
+        process = self._worker.launched.process
         run.cluster.record(f"fault: {name} freezes before {self._kind.__name__}")
         run.loop.freeze(process)
         for other in (run.cluster.host, *run.peers):
@@ -79,6 +79,6 @@ class Deposition:
         self._may_hear.set()
 
     def _on_request(self, request: object) -> None:
-        """Wake the worker when its successor commits a state, which follows that worker's files."""
+        """Wake the worker when its replacement commits a state, which follows that worker's files."""
         if isinstance(request, CommitState) and (request.outcome or not self._awaits_last_state):
             self._is_overtaken.set()

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from nodes.frameworks.messages import ReadState
 from paramserver.errors import Evicted
 from paramserver.shard.reducer.messages import AwaitTotal
-from paramserver.training.replica.replica import ScriptReplica
+from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.loop import Process
 from tests.harness.simulation.scripts.deposition import Deposition
 from tests.harness.simulation.scripts.scenario import MAIN, OTHERS
@@ -58,28 +58,28 @@ class Triggers:
 
     def on_spoiled(self, worker: WorkerProcess) -> None:
         """Kill all workers that could reveal the wrong weights of a newcomer."""
-        assert worker.replica is not None
+        assert worker.member is not None
         if self._scenario.orphans_newcomer and self._is_first("orphans"):
-            for peer in worker.replica.members:
-                if peer != worker.replica.me:
+            for peer in worker.member.members:
+                if peer != worker.member.me:
                     self._run.crash(peer.name)
 
-    def rolls_back(self, replica: ScriptReplica, step: int) -> bool:
+    def rolls_back(self, member: ScriptMember, step: int) -> bool:
         """Return True if the workers must return to the last checkpoint instead of taking a step."""
         if step != self._scenario.rolls_back_in:
             return False
-        attempt = (self._run.sessions, replica.spec.attempt)
+        attempt = (self._run.sessions, member.spec.attempt)
         if self._is_first("rollbacks"):
             self._rolled_back = attempt
         return attempt == self._rolled_back
 
     def before_step(self, worker: WorkerProcess, step: int) -> None:
         """Change the spares, and kill or freeze the main worker."""
-        assert worker.replica is not None
+        assert worker.member is not None
         while self._spares and self._spares[0][0] <= step:
             self._set_spares(self._spares.pop(0)[1])
         scenario = self._scenario
-        is_main = worker.replica.is_main
+        is_main = worker.member.is_main
         if is_main and step == scenario.kills_main_in and self._is_first("killed main workers"):
             self._run.crash(worker.name, seconds=scenario.replaced_after)
         if is_main and step == scenario.deposes_main_in and self._is_first("frozen main workers"):
@@ -88,11 +88,11 @@ class Triggers:
     def _set_spares(self, chosen: tuple[str, ...]) -> None:
         """Stand in for the policy. The scheduler acts on the new spares after its next event."""
         state = self._run.scheduler_state
-        if state is None or state.replicas.plan is None:
+        if state is None or state.group.plan is None:
             return
         spares = {}
         for peer in state.workers.active:
-            role = MAIN if peer == state.replicas.plan.main else OTHERS
+            role = MAIN if peer == state.group.plan.main else OTHERS
             if peer.name in chosen or role in chosen:
                 spares[peer.name] = "the simulation has chosen it"
         state.set_spares(spares, state.time)
@@ -106,8 +106,8 @@ class Triggers:
         """Lose a worker's total of chunk 1 twice while the other chunks go on, and kill the shards."""
         if step != self._scenario.interrupts or not self._is_first("withheld totals"):
             return
-        assert worker.member.peer is not None
-        pool = worker.member.peer.pool
+        assert worker.launched.peer is not None
+        pool = worker.launched.peer.pool
         send = pool.request
 
         async def request(address: str, message: Any, *args: Any, **options: Any) -> Any:
@@ -129,8 +129,8 @@ class Triggers:
 
     def before_collective(self, worker: WorkerProcess, step: int) -> None:
         """Hold back for a second what a shard sends to a worker."""
-        assert worker.replica is not None
-        if step != self._scenario.interrupts or worker.replica.is_main:
+        assert worker.member is not None
+        if step != self._scenario.interrupts or worker.member.is_main:
             return
         if self._is_first("withheld totals"):
             loop = self._run.loop

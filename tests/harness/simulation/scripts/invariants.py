@@ -40,9 +40,9 @@ class ScriptInvariants:
 
     def term_of(self, worker: WorkerProcess) -> tuple[int, int, int]:
         """Return a value that is greater for each later main worker."""
-        replica = worker.replica
-        assert replica is not None
-        term = (self._run.sessions, replica.spec.attempt, replica.role_generation)
+        member = worker.member
+        assert member is not None
+        term = (self._run.sessions, member.spec.attempt, member.role_generation)
         return self._terms.setdefault(worker, term)
 
     def on_grant(self, worker: WorkerProcess) -> None:
@@ -55,18 +55,18 @@ class ScriptInvariants:
 
     def after_boundary(self, worker: WorkerProcess, place: Place) -> None:
         """Check that no worker trains on once it has agreed that the main worker's role is vacant."""
-        assert worker.replica is not None
-        if not worker.replica.is_main:  # the role returns after a handover that has failed
+        assert worker.member is not None
+        if not worker.member.is_main:  # the role returns after a handover that has failed
             self._terms.pop(worker, None)
         must_wait = self._scenario.waits_for_main and place != "epoch_start"
-        if must_wait and worker.replica._plan.main is None:
+        if must_wait and worker.member._plan.main is None:
             self._fail(f"{worker.name} trains on without a main worker")
 
     def before_step(self, worker: WorkerProcess, step: int) -> None:
         """Check that no attempt repeats a step that an earlier attempt's checkpoint has."""
-        assert worker.replica is not None
+        assert worker.member is not None
         attempt, saved = self._checkpoint
-        if worker.replica.spec.attempt > attempt and step < saved:
+        if worker.member.spec.attempt > attempt and step < saved:
             self._fail(f"{worker.name} takes step {step}, although a checkpoint has {saved} steps")
 
     def on_reply(self, server: Process, request: object, reply: object) -> None:
@@ -85,7 +85,7 @@ class ScriptInvariants:
             events["relayed ranges" if server.name == "host" else "direct ranges"] += 1
 
     def _check_returned_file(self) -> None:
-        """Check that a deposed main worker has not overwritten the file of its successor."""
+        """Check that a deposed main worker has not overwritten the file of its replacement."""
         file = Path(LATEST_FILE)
         returned = json.loads(file.read_text()) if file.exists() else []
         if returned < self._returned:
@@ -127,7 +127,7 @@ class ScriptInvariants:
         """Return True if all workers were turned away, except one whose host was down for too long."""
         scenario = self._scenario
         rejected = {
-            one.name for one in self._run.spoiled if one.peer.standing.rejection == "turned_away"
+            one.name for one in self._run.spoiled if one.peer.join_status.rejection == "turned_away"
         }
         others = [one for one in self._run.peers if one.worker and one.name not in rejected]
         return len(others) <= 1 and scenario.replaced_after > scenario.recovery_timeout

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from nodes.frameworks.worker.restart import Restarter
-from paramserver.peer.launch.bootstrap import BootstrapInfo
-from paramserver.peer.launch.launcher import LaunchJob, PeerStatus
+from paramserver.launch.bootstrap import BootstrapInfo
+from paramserver.launch.launcher import LaunchJob, PeerStatus
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.loop import Process
 from tests.harness.simulation.scripts.worker import WorkerProcess

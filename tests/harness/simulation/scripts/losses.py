@@ -72,13 +72,11 @@ class HostLosses:
             one
             for one in workers
             if one.name not in names
-            and one.peer.standing.is_confirmed
+            and one.peer.join_status.is_confirmed
             and not self._is_switching(one)
         ]
         self._survivors = [one for one in self._survivors if one.name not in names] + survivors
-        loses_main = any(
-            one.name in names and one.replica and one.replica.is_main for one in workers
-        )
+        loses_main = any(one.name in names and one.member and one.member.is_main for one in workers)
         if self._loses_slice(names):
             cost = "a slice"
         elif not survivors:
@@ -93,8 +91,8 @@ class HostLosses:
 
     def _is_switching(self, worker: WorkerProcess) -> bool:
         """Return True if a worker has left in a switch, or is about to."""
-        replica = worker.replica
-        return replica is not None and replica.must_switch and replica.restarts_in_switch
+        member = worker.member
+        return member is not None and member.must_switch and member.restarts_in_switch
 
     def _loses_slice(self, names: set[str]) -> bool:
         run = self._run

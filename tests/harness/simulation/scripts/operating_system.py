@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from paramserver.training.replica.layout import layout_of
+from paramserver.training.member.layout import layout_of
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.scripts.script import export_model
 from tests.harness.simulation.scripts.threads import allocate_waiter
@@ -41,7 +41,7 @@ def simulated_system(loop: SimulatedLoop, directory: Path) -> Iterator[None]:
 
     def temporary_directory() -> str:
         worker = current_worker.get(None)
-        return str(directory if worker is None else worker.member.disk)
+        return str(directory if worker is None else worker.launched.disk)
 
     own = current_worker.get
     substitutes = {
@@ -57,7 +57,7 @@ def simulated_system(loop: SimulatedLoop, directory: Path) -> Iterator[None]:
         f"{WORKER}.process.exit_within": lambda *args: own().exit_within(*args),
         f"{WORKER}.process.exit_by_signal": lambda number: own().exit_by_signal(number),
         f"{WORKER}.process.atexit": SimpleNamespace(register=_ignore),
-        f"{WORKER}.parent.TcpNetwork": lambda identity, *_: own().member.network(identity),
+        f"{WORKER}.parent.TcpNetwork": lambda identity, *_: own().launched.network(identity),
         f"{WORKER}.project.sys": SimpleNamespace(path=[]),
         f"{WORKER}.project.copy_location": SimpleNamespace(),
         f"{WORKER}.restart.child_processes": set,
@@ -70,8 +70,8 @@ def simulated_system(loop: SimulatedLoop, directory: Path) -> Iterator[None]:
         "nodes.frameworks.project.outputs.time": SimpleNamespace(thread_time=loop.time),
         "nodes.frameworks.task.export_model": export_model,
         "nodes.run.cache.MIN_FREE_BYTES": 0,
-        "nodes.run.session.nonblocking_echo": contextlib.nullcontext,
-        "paramserver.peer.launch.supervisor.time": SimpleNamespace(monotonic=loop.time),
+        "nodes.run.driver.session.nonblocking_echo": contextlib.nullcontext,
+        "paramserver.launch.supervisor.time": SimpleNamespace(monotonic=loop.time),
     }
     with contextlib.ExitStack() as stack:
         stack.enter_context(contextlib.chdir(project))

@@ -16,7 +16,7 @@ from paramserver.peer.peer import Peer
 from paramserver.scheduler.machine.script.run import ScriptRun as SchedulerState
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.training.events import Event
-from paramserver.training.replica.replica import ScriptReplica
+from paramserver.training.member.member import ScriptMember
 from paramserver.training.result import Result
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.faults import Fault, inject
@@ -163,10 +163,10 @@ class ScriptRun:
             except ParamserverError as error:
                 self.invariants.check_failure(error)
 
-    async def before_closing(self, replica: ScriptReplica) -> None:
+    async def before_closing(self, member: ScriptMember) -> None:
         """Do nothing. Tests replace this method to disturb the code that closes an epoch."""
 
-    async def before_collective(self, replica: ScriptReplica, state: State) -> str:
+    async def before_collective(self, member: ScriptMember, state: State) -> str:
         """Return the label of a step's collectives. Tests replace this method to disturb a script."""
         return f"step {state.step}"
 

@@ -26,7 +26,7 @@ OTHERS = "the other workers"
 EXAMPLES = 12
 STEPS_PER_EPOCH = 4
 MUCH_LATER = 1.2 * RECOVERY_TIMEOUT
-"""The seconds after which a replacement comes too late to be the successor of the main worker."""
+"""The seconds after which a replacement comes too late to be the new main worker."""
 FAULT_KINDS = (*KINDS, *["crash"] * 6, "freeze", "partition", TERMINATE, TERMINATE)
 CODECS: tuple[CodecName, ...] = ("int4", "top_k", "int8", "bf16")
 MID_EPOCH: tuple[Place, ...] = ("step", "loop_end")
@@ -36,15 +36,15 @@ ROUTES: tuple[Route, ...] = ("step", "step", "step", *get_args(Route))
 LIMITS = (
     ("nodes.frameworks.state_files.RANGE_BYTES", 32),
     ("nodes.frameworks.worker.cluster_group.WAKE_SIZE", 8),
-    ("paramserver.training.replica.layout.CHUNK_OVERHEAD", 10),
-    ("paramserver.training.replica.layout.MIN_SPREAD_BYTES", 200),
+    ("paramserver.training.member.layout.CHUNK_OVERHEAD", 10),
+    ("paramserver.training.member.layout.MIN_SPREAD_BYTES", 200),
     ("paramserver.shard.reducer.service.MAX_INLINE_SIZE", 20),
     ("paramserver.shard.reducer.service.MAX_INLINE_BYTES", 150),
-    ("paramserver.training.replica.collective.MAX_POLLS", 3),
-    ("paramserver.training.replica.collective.MAX_UPLOADS", 2),
+    ("paramserver.training.member.collective.MAX_POLLS", 3),
+    ("paramserver.training.member.collective.MAX_UPLOADS", 2),
 )
 """Small limits. With the last two, a worker that gets no replies would not reach every chunk."""
-SMALL_WINDOW = ("paramserver.training.replica.totals.WINDOW_SIZE", 200)
+SMALL_WINDOW = ("paramserver.training.member.totals.WINDOW_SIZE", 200)
 """The limit with which the collectives of mixed types, and the compressed ones, are large."""
 
 
@@ -82,7 +82,7 @@ class ScriptScenario:
         deposed_before: The request before which it freezes.
         wakes_at_end: True if it wakes up at the last checkpoint, instead of at the next one.
         losses: The losses of whole hosts, in the order of their steps.
-        interrupts: The step in which a shard dies when only some replicas have its totals.
+        interrupts: The step in which a shard dies when only some members have its totals.
         kills_last_main: True if the main worker dies in the code that only it runs at the end.
         seek: The seconds that a joining or resumed worker needs for each batch that it skips.
         route: How a newcomer gets from its first preview to the members.
@@ -250,11 +250,13 @@ class ScriptScenario:
             if faults and rng.random() < 0.4:
                 at = faults[-1].at + rng.uniform(0.0, 0.1)
             seconds = rng.choice((0.1, 0.5, 2.0)) * timeout * rng.uniform(0.5, 1.0)
-            kind, (target, other) = rng.choice(FAULT_KINDS), rng.sample(["host", *names], 2)
+            kind = rng.choice(FAULT_KINDS)
+            target, other = rng.sample(["host", *names], 2)
             target = other if kind == TERMINATE and target == "host" else target
             faults.append(Fault(kind, at, seconds, target, other))
         if rng.random() < 0.1:  # all workers die, or leave
-            kind, at = rng.choice(("crash", TERMINATE)), rng.uniform(0.1, duration)
+            kind = rng.choice(("crash", TERMINATE))
+            at = rng.uniform(0.1, duration)
             faults += [Fault(kind, at, rng.uniform(0.1, 2.0), name, name) for name in workers]
         interrupts = rng.randrange(1, steps) if rng.random() < 0.25 else None
         scenario = cls(
@@ -283,7 +285,7 @@ class ScriptScenario:
         return scenario._with_newcomers(rng) if rng.random() < 0.5 else scenario
 
     def _with_newcomers(self, rng: Random) -> ScriptScenario:
-        """Add failed admissions, successors and rollbacks, in a run that lasts long enough for them."""
+        """Add failed admissions, new main workers and rollbacks, if the run lasts long enough."""
         steps = 3 * STEPS_PER_EPOCH
         has_survivor = self.members.count(WORKER) > 1
         return replace(

@@ -2,7 +2,7 @@
 
 Each collective has arrays of three kinds. Integer gradients depend on the script's state, and their
 total is known exactly. Large and small floats reveal the order of the additions. Noise differs each
-time that a part is computed, like dropout with an unseeded generator; the replicas add its total to
+time that a part is computed, like dropout with an unseeded generator; the members add its total to
 their state, and compare that state in the next collective. In some runs, each step also has a
 compressed collective, whose total they compare in the same way. In some, it has one that mixes 16-bit
 and float32 arrays, and whose totals the script overwrites if it owns them.
@@ -35,8 +35,8 @@ from paramserver.config.spec.rows import RowBlock, keys_of
 from paramserver.scheduler.messages import Cursor, Place, Readiness
 from paramserver.shard import STORAGE_TYPES, Elements, round_into, widen
 from paramserver.shard.reducer.messages import FloatType, Weighting
-from paramserver.training.replica.interface import StepSummary, Total
-from paramserver.training.replica.replica import ScriptReplica
+from paramserver.training.member.interface import StepSummary, Total
+from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.scripts.scenario import EXAMPLES, MID_EPOCH, STEPS_PER_EPOCH
 from tests.harness.simulation.scripts.threads import sleep, wait_for
 from tests.harness.simulation.scripts.worker import WorkerProcess
@@ -129,9 +129,9 @@ class Script:
         self._drawn = 0
 
     @property
-    def _replica(self) -> ScriptReplica:
-        assert self._worker.replica is not None
-        return self._worker.replica
+    def _member(self) -> ScriptMember:
+        assert self._worker.member is not None
+        return self._worker.member
 
     def execute(self) -> None:
         """Run the script from its top to its end."""
@@ -217,7 +217,7 @@ class Script:
         self._group.arrive()
         if self._state.shared:
             self._check_shared(self._state.shared)
-        joined_at = self._worker.peer.standing.joined_at
+        joined_at = self._worker.peer.join_status.joined_at
         self._run.events["resumes" if len(self._group.members) == 1 else "joins"] += 1
         if joined_at in self._scenario.spoiled and self._state.step < self._scenario.steps:
             self._state.weights ^= 1
@@ -261,7 +261,7 @@ class Script:
         self._run.invariants.after_boundary(self._worker, place)
 
     def _close_epoch(self) -> None:
-        wait_for(self._run.before_closing(self._replica))
+        wait_for(self._run.before_closing(self._member))
         self._group.report_metrics({"val_f1": 0.5})
         self._group.report_epoch(self._state.step // STEPS_PER_EPOCH, {"loss": 1.0})
         if self._is_main():
@@ -274,7 +274,7 @@ class Script:
         group = self._group
         scenario = self._scenario
         step = self._state.step
-        if self._run.triggers.rolls_back(self._replica, step):
+        if self._run.triggers.rolls_back(self._member, step):
             group.roll_back("the simulation rolls back")
         self._run.triggers.before_step(self._worker, step)
         self._run.losses.before_step(self._worker, step)
@@ -299,10 +299,10 @@ class Script:
         group.report_step(StepSummary(step, EXAMPLES, {"loss": 1.0}, 0.1))
         self._state.step += 1
         group.report_cursor(Cursor([step + 1], step + 1))
-        if group.meets:
-            meeting = group.begin("the end of a step", 1, ())
-            while not isinstance(meeting.next(), Total):
-                meeting.finish([b""], 0)
+        if group.has_step_barriers:
+            barrier = group.begin("the end of a step", 1, ())
+            while not isinstance(barrier.next(), Total):
+                barrier.finish([b""], 0)
         group.confirm()
 
     def _barrier(self, step: int) -> None:
@@ -346,7 +346,7 @@ class Script:
     def _collective(self, sizes: tuple[int, ...]) -> None:
         group = self._group
         state = self._state
-        label = wait_for(self._run.before_collective(self._replica, state))
+        label = wait_for(self._run.before_collective(self._member, state))
         ends = [*accumulate(group.merged or [1] * group.microbatches, initial=0)]
         parts = len(ends) - 1
         note = repr(state).encode()

@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 from nodes.frameworks.driver.session import ScriptSession
-from nodes.run.peers import Launch, Peers
+from nodes.run.driver.peers import Launch, Peers
 from nodes.run.settings import RunSettings
 from paramserver.checkpoint.runs.saved import has_checkpoints, load_latest
+from paramserver.launch.bootstrap import BootstrapInfo
+from paramserver.launch.launcher import LaunchJob, PeerCommand
 from paramserver.monitor.events.run_page import RunPage
-from paramserver.peer.launch.bootstrap import BootstrapInfo
-from paramserver.peer.launch.launcher import LaunchJob, PeerCommand
 from paramserver.peer.peer import Peer
 from paramserver.training.result import Result
 from tests.harness.simulation.scripts.launcher import LaunchedPeer, SimulatedLauncher

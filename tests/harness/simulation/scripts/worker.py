@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from nodes.frameworks.command import ScriptCommand
-from nodes.frameworks.description import Identity as CodeIdentity
+from nodes.frameworks.description import ScriptIdentity
 from nodes.frameworks.messages import ScriptEnd
 from nodes.frameworks.worker.cluster_group import ClusterGroup
 from nodes.frameworks.worker.identity import UserCode
-from nodes.frameworks.worker.membership import Membership
+from nodes.frameworks.worker.membership import JoinSettings
 from nodes.frameworks.worker.parent import FAILED_PATIENCE, _return_last_files, baseline_file
 from nodes.frameworks.worker.peer import WorkerPeer
 from nodes.frameworks.worker.process import _Process
@@ -30,7 +30,7 @@ from paramserver.config.sections import PeerConfig
 from paramserver.errors import ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.rpc.wire.handshake import Identity
-from paramserver.training.replica.replica import ScriptReplica
+from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.cluster import StatusStub
 from tests.harness.simulation.scripts.scenario import RUN, SCRIPT
 from tests.harness.simulation.scripts.threads import Killed, SimulatedThread, sleep, wait_for
@@ -47,8 +47,8 @@ current_worker: ContextVar[WorkerProcess] = ContextVar("current_worker")
 class _UneditedCode:
     """The `UserCode` of a script that is the same on all hosts."""
 
-    def identify(self) -> CodeIdentity:
-        return CodeIdentity()
+    def identify(self) -> ScriptIdentity:
+        return ScriptIdentity()
 
     def describe_edit(self) -> None:
         return None
@@ -58,7 +58,7 @@ class WorkerProcess:
     """Does what ``paramserver worker`` does, from its start until it exits or executes itself again.
 
     Args:
-        member: The worker whose new process this is.
+        launched: The worker whose new process this is.
         restarter: What the process inherits from its previous execution.
 
     Attributes:
@@ -67,19 +67,19 @@ class WorkerProcess:
         is_alive: False once the process has ended.
     """
 
-    def __init__(self, member: LaunchedWorker, restarter: Restarter) -> None:
-        cluster = member.cluster
-        self.member = member
-        self.name = member.name
+    def __init__(self, launched: LaunchedWorker, restarter: Restarter) -> None:
+        cluster = launched.cluster
+        self.launched = launched
+        self.name = launched.name
         self.is_alive = True
         self.group: ClusterGroup | None = None
         self._loop = cluster.fabric.loop
         self._restarter = restarter
-        self._process = member.process
+        self._process = launched.process
         self._process.context.run(current_worker.set, self)
         self._control: _Process | None = None
         self._serving: list[asyncio.Task[Any]] = []
-        self._membership = Membership(
+        self._membership = JoinSettings(
             cluster.config_of(self.name), new_identity(self.name), b"", cluster.address, RUN
         )
         self._project = self._process.context.run(self._create_project)
@@ -92,13 +92,13 @@ class WorkerProcess:
         self._threads[0].start()
 
     @property
-    def replica(self) -> ScriptReplica | None:
-        """The worker's replica, once it has joined."""
-        return self.peer._replica
+    def member(self) -> ScriptMember | None:
+        """The worker's member, once it has joined."""
+        return self.peer._member
 
     def sees(self, path: Path) -> bool:
         """Return False for a path on another host's disk."""
-        return self._project.copy is None or path.is_relative_to(self.member.disk)
+        return self._project.copy is None or path.is_relative_to(self.launched.disk)
 
     def locate(self, name: str) -> Path:
         """Return the path of a file in the script's working directory."""
@@ -107,16 +107,16 @@ class WorkerProcess:
         return Path(path if copy is None else copy.locate(path))
 
     def _create_project(self) -> WorkerProject:
-        options = self.member.options
+        options = self.launched.options
         if "--copy" not in options:  # working in place would install an import hook in this process
             return WorkerProject(None, None)
-        with private_cache(self.member.cache):
+        with private_cache(self.launched.cache):
             return WorkerProject(options["--snapshot"], options["--copy"])
 
     def _main(self) -> None:
         sleep(START_SECONDS)
         copy = self._project.copy
-        with private_cache(self.member.cache), contextlib.ExitStack() as stack:
+        with private_cache(self.launched.cache), contextlib.ExitStack() as stack:
             if copy is not None:
                 stack.callback(copy.cache.hold(copy.name).release)
             self._exit(self._run_script())
@@ -127,7 +127,7 @@ class WorkerProcess:
             self.peer.start()
         except ParamserverError as error:
             echo(f"paramserver: {error!r}")
-            self.member.failed_starts += 1
+            self.launched.failed_starts += 1
             return error.exit_code
         self.group = ClusterGroup(self.peer)
         self.group.code = cast("UserCode", _UneditedCode())
@@ -138,7 +138,7 @@ class WorkerProcess:
         except ParamserverError as error:
             return self._control.fail(ScriptEnd(error.exit_code, str(error)))
         try:
-            self.member.script(self)
+            self.launched.script(self)
         except (ParamserverError, SystemExit, MemoryError) as error:
             code = self._control.conclude(error)
         else:
@@ -148,7 +148,7 @@ class WorkerProcess:
 
     def terminate(self) -> None:
         """Deliver SIGTERM, for which a script has a handler only once it has joined."""
-        if self._control is None or self.replica is None or self.peer.dismissal is not None:
+        if self._control is None or self.member is None or self.peer.dismissal is not None:
             self._exit(-signal.SIGTERM)
         else:
             self._process.context.copy().run(self._control._on_signal, signal.SIGTERM, None)
@@ -158,11 +158,11 @@ class WorkerProcess:
         if not self.is_alive:
             return
         self.is_alive = False
-        self.member.cluster.fabric.isolate(self._process, silently=silently)
+        self.launched.cluster.fabric.isolate(self._process, silently=silently)
         self._loop.thaw(self._process)
         for thread in self._threads:
             thread.kill()
-        self.member.spawn(self._cancel_tasks(), self._loop.default_process)
+        self.launched.spawn(self._cancel_tasks(), self._loop.default_process)
 
     async def _cancel_tasks(self) -> None:
         for task in self._serving:  # first, so that the peer stops its components in their order
@@ -173,25 +173,25 @@ class WorkerProcess:
     def _exit(self, code: int) -> None:
         if self.is_alive:
             self.kill()
-            parent = self.member.new_process()
+            parent = self.launched.new_process()
             parent.context.run(current_worker.set, self)
-            self.member.spawn(self._act_as_parent(code), parent)
+            self.launched.spawn(self._act_as_parent(code), parent)
 
     async def _act_as_parent(self, code: int) -> None:
         """Return the script's last files, like `nodes.frameworks.worker.parent.fork_worker`."""
         copy = self._project.copy
         if copy is not None and baseline_file(copy, os.getpid()).exists():
             await _return_last_files(copy, self._membership, os.getpid(), FAILED_PATIENCE)
-        self.member.record_exit(code)
+        self.launched.record_exit(code)
 
     # The substitutes that `simulated_system` installs
 
     def create_peer(self, config: PeerConfig, me: PeerId, secret: bytes, **options: Any) -> Peer:
         """Return the worker's peer, on the simulated network."""
-        network = self.member.network(Identity(config.cluster.name, *me))
+        network = self.launched.network(Identity(config.cluster.name, *me))
         options |= {"network": network, "clock": self._loop.time, "open_page": StatusStub}
-        self.member.peer = Peer(config, me, secret, **options)
-        return self.member.peer
+        self.launched.peer = Peer(config, me, secret, **options)
+        return self.launched.peer
 
     def run_loop(self, main: Coroutine[Any, Any, None]) -> None:
         """Block the peer's thread while its coroutine runs on the simulation's event loop."""
@@ -222,4 +222,4 @@ class WorkerProcess:
         if self.is_alive:
             self.kill()
             self._restarter.has_restarted = True
-            self.member.execute(self._restarter)
+            self.launched.execute(self._restarter)

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from paramserver.config import SshConfig
-from paramserver.peer import find_packages
+from paramserver.launch import find_packages
 from tests.harness import follow_files
 from tests.harness.managers.contract import (
     COMMON,
@@ -141,7 +141,8 @@ def test_script_equals_a_local_run_despite_an_edit_and_a_reboot_of_the_main_host
 ) -> None:
     pytest.importorskip("torch")
     wheels = request.getfixturevalue("wheels") if python == "fresh" else None
-    local, remote = write_project(tmp_path / "local"), write_project(tmp_path / "remote")
+    local = write_project(tmp_path / "local")
+    remote = write_project(tmp_path / "remote")
     common = ["--json", "--microbatches", "2", "--cpus", "1", "--output", "out"]
     common += ["--set", "device.select=numpy", "train.py"]
     with behind_firewalls(tmp_path / "shared", wheels) as (network, hold):

@@ -58,7 +58,8 @@ def test_a_credential_in_place_of_its_path_is_not_quoted(tmp_path: Path) -> None
 
 def test_wrong_files_are_named_before_connecting(tmp_path: Path) -> None:
     issue(tmp_path, "a")
-    credential, secret = tmp_path / "a.credential", tmp_path / SECRET_FILE
+    credential = tmp_path / "a.credential"
+    secret = tmp_path / SECRET_FILE
     credential.write_text(credential.read_text().replace("BEGIN PRIVATE", "BEGIN"))
     for cause, options in {
         "a credential, not the secret": {"secret_file": credential},

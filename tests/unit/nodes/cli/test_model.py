@@ -17,7 +17,8 @@ def test_swapped_arguments_suggest_the_correct_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    rows, run = Path("my rows.csv"), Path("clean")
+    rows = Path("my rows.csv")
+    run = Path("clean")
     rows.write_text("a,b\n1,2\n")
     run.mkdir()
     (run / "model.safetensors").touch()

@@ -19,7 +19,9 @@ def test_summary_omits_missing_values(capsys: pytest.CaptureFixture[str]) -> Non
     assert capsys.readouterr().out == (
         "stopped after 1 epoch, 9 steps\n2.0 s of training, 70 examples/s\n"
     )
-    result.loss, result.peers, result.device = 0.5, 3, "numpy"
+    result.loss = 0.5
+    result.peers = 3
+    result.device = "numpy"
     seconds: TimeDocument = {"compute": 0.3, "network": 0.62, "waiting": 0.08}
     result.time_breakdown = {"total": seconds, "workers": {"a": seconds, "b": seconds}}
     result.time_breakdown["workers"]["idle"] = {"compute": 0.0, "network": 0.1, "waiting": 0.9}

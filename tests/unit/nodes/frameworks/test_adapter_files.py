@@ -48,7 +48,8 @@ def test_a_worker_that_was_frozen_publishes_nothing(tmp_path: Path) -> None:
 
 
 def test_without_a_main_worker_the_oldest_one_does_the_work() -> None:
-    group, work = SavingGroup(), mock.Mock()
+    group = SavingGroup()
+    work = mock.Mock()
     group.is_main = False
     with new_script(group):
         in_main_worker(script_of(NUMPY), "saving", work)
@@ -63,7 +64,8 @@ def test_a_file_reaches_the_hosts_that_lack_it_or_have_another(
     for path, content in zip(paths[1:], (b"0123456789", b"older"), strict=False):
         write(path)
         path.write_bytes(content)
-    barrier, notes = threading.Barrier(len(paths), timeout=30), {}
+    barrier = threading.Barrier(len(paths), timeout=30)
+    notes = {}
 
     def work(index: int) -> None:
         def exchange(label: str, value: object) -> dict[int, object]:

@@ -10,11 +10,11 @@ from unittest import mock
 import pytest
 
 from nodes.frameworks.command import ScriptCommand
-from nodes.frameworks.description import Identity
+from nodes.frameworks.description import ScriptIdentity
 from nodes.frameworks.worker.identity import UserCode
 
 
-def start(machine: Path, files: dict[str, str], *words: str) -> tuple[UserCode, Identity]:
+def start(machine: Path, files: dict[str, str], *words: str) -> tuple[UserCode, ScriptIdentity]:
     """Identify a script in ``machine/code`` that has imported ``files``, each ``folder/module.py``."""
     modules = {}
     for name, text in {"code/train.py": "pass", **files}.items():

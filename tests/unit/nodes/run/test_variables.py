@@ -11,7 +11,7 @@ from nodes.run import describe_changes, resume_options
 from nodes.run.variables import with_variables
 from paramserver.config import LaunchConfig
 from paramserver.errors import UserError
-from paramserver.peer import LaunchJob, PeerCommand
+from paramserver.launch import LaunchJob, PeerCommand
 from paramserver.training import Result
 from tests.harness.command import error_line, run_in_process
 

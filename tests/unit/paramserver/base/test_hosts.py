@@ -12,7 +12,8 @@ import pytest
 
 from paramserver.base.hosts import connect_to, resolve_host
 
-HERE, FULL = "127.0.0.1", "127.0.0.2"
+HERE = "127.0.0.1"
+FULL = "127.0.0.2"
 NAMES = {"two": [FULL, HERE], "one": [HERE]}
 
 

@@ -29,8 +29,10 @@ asyncio.run(call())
 
 @both_loops
 async def test_calls_run_in_order_unless_canceled_before_their_turn() -> None:
-    run, executor = asyncio.get_running_loop().run_in_executor, SerialExecutor("test")
-    gate, seen = threading.Event(), list[int]()
+    run = asyncio.get_running_loop().run_in_executor
+    executor = SerialExecutor("test")
+    gate = threading.Event()
+    seen = list[int]()
     blocked = run(executor, gate.wait, 60)
     calls = [run(executor, seen.append, number) for number in range(3)]
     calls[1].cancel()

@@ -14,7 +14,9 @@ async def fail() -> None:
 
 
 async def test_notify_wakes_waiters_and_calls_subscribers() -> None:
-    changed, seen, value = Notifier(), [], 0
+    changed = Notifier()
+    seen = []
+    value = 0
     leave = changed.subscribe(lambda: seen.append(value))
     waiting = asyncio.create_task(changed.until(lambda: value == 2, 3600))
     await asyncio.sleep(0)
@@ -31,7 +33,8 @@ async def test_notify_wakes_waiters_and_calls_subscribers() -> None:
 
 
 async def test_waiters_wake_in_fifo_order() -> None:
-    changed, order = Notifier(), list[int]()
+    changed = Notifier()
+    order = list[int]()
 
     async def wait(number: int) -> None:
         assert await changed.until(lambda: ready, 3600)
@@ -83,7 +86,8 @@ async def test_a_failure_leaves_no_cancellation_behind() -> None:
 
 
 async def test_cancellation_reaches_all_coroutines() -> None:
-    begun, ended = asyncio.Event(), []
+    begun = asyncio.Event()
+    ended = []
 
     async def one(number: int) -> None:
         begun.set()

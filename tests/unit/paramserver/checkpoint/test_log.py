@@ -106,7 +106,8 @@ def check_fencing(storage: Directory) -> None:
     """Check a storage's conditional writes through the log; also used for buckets."""
     log = table_log(storage, "t")
     save(log, 0, 1)
-    winner, loser = prepare(log, 0, 2), prepare(log, 0, 3)
+    winner = prepare(log, 0, 2)
+    loser = prepare(log, 0, 3)
     log.commit(*winner)
     with pytest.raises(NotReady, match="another process has committed"):
         log.commit(*loser)
@@ -142,13 +143,13 @@ def test_stalled_writer_is_refused_after_its_seal_was_collected(log: CheckpointL
 @pytest.mark.parametrize("later", [(), (3,), (3, 4, 5)])
 def test_writer_frozen_at_any_point_cannot_harm_its_successor(later: tuple[int, ...]) -> None:
     def freeze_at(call: int) -> bool:
-        successor, memory = (
-            CheckpointLog(shared := MemoryDirectory()),
-            MemoryDirectory(shared.files),
-        )
+        successor = CheckpointLog(shared := MemoryDirectory())
+        memory = MemoryDirectory(shared.files)
         save(old := CheckpointLog(memory), 0, 0)
         save(old, 0, 1)
-        calls, loaded, is_acknowledged = itertools.count(), list[int](), False
+        calls = itertools.count()
+        loaded = list[int]()
+        is_acknowledged = False
 
         def take_over() -> None:
             if next(calls) == call:
@@ -185,7 +186,8 @@ class Crash(BaseException):
 
 def test_crash_at_any_step_leaves_only_intact_checkpoints() -> None:
     def crash_at(call: int) -> bool:
-        log, calls = CheckpointLog(memory := MemoryDirectory()), itertools.count()
+        log = CheckpointLog(memory := MemoryDirectory())
+        calls = itertools.count()
         save(log, 0, 1)
         save(log, 0, 2)
 
@@ -193,7 +195,8 @@ def test_crash_at_any_step_leaves_only_intact_checkpoints() -> None:
             if next(calls) == call:
                 raise Crash
 
-        memory.before, is_acknowledged = crash, False
+        memory.before = crash
+        is_acknowledged = False
         with contextlib.suppress(Crash):
             log.commit(*prepare(log, 2, 3))
             is_acknowledged = True

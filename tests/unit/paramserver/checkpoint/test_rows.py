@@ -83,7 +83,8 @@ def test_a_wrong_number_of_rows_leaves_the_file_unchanged(model: Path, rows: int
     assert list(model.parent.iterdir()) == [model]
 
 
-KEYS, WEIGHTS = np.array([1, 2], np.uint64), np.ones((2, 3), np.float32)
+KEYS = np.array([1, 2], np.uint64)
+WEIGHTS = np.ones((2, 3), np.float32)
 
 
 @pytest.mark.parametrize(
@@ -113,7 +114,8 @@ def test_a_flipped_bit_never_gives_a_wrong_row(
     monkeypatch.setattr(row_checksums, "PAGE_BYTES", 48)
     monkeypatch.setattr(row_files, "BLOCK_BYTES", 100)
     write_safetensors(model, DENSE, {"checksum": "1"})
-    ids, values = np.arange(31), rng.random((31, 2), np.float32)
+    ids = np.arange(31)
+    values = rng.random((31, 2), np.float32)
     add_rows(model, {"a": coalesce(ids, values)})
     intact = model.read_bytes()
     start, stop = TensorFile(model)._spans[f"rows.a.{tensor}"]
@@ -135,7 +137,8 @@ def test_files_that_are_not_models_are_refused(model: Path) -> None:
 
 def test_a_large_table_takes_little_memory(model: Path) -> None:
     """The weights are a hole of 256 MiB."""
-    count, dim = 1 << 12, 1 << 14
+    count = 1 << 12
+    dim = 1 << 14
     end = count * (8 + 4 * dim)
     tensors = {
         "rows.a.keys": {"dtype": "U64", "shape": [count], "data_offsets": [0, 8 * count]},

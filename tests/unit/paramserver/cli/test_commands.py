@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 
 from nodes.cli.main import PARAMSERVER
-from paramserver.cli.commands import Command, Group
+from paramserver.cli.commands import Command, CommandGroup
 from tests.harness.command import run_in_process
 
 
-def walk(group: Group, prefix: str = "") -> Iterator[tuple[str, Command]]:
+def walk(group: CommandGroup, prefix: str = "") -> Iterator[tuple[str, Command]]:
     """Yield every command with its words, such as "config check"."""
     for name, one in group.commands.items():
-        if isinstance(one, Group):
+        if isinstance(one, CommandGroup):
             yield from walk(one, f"{prefix}{name} ")
         else:
             yield prefix + name, one

@@ -11,7 +11,13 @@ import pytest
 from paramserver.base.identity import PeerId
 from paramserver.client.operator import Operator
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Block, Member, RunEntry, ScriptPlacement, TableEntry
+from paramserver.cluster.map_entries import (
+    Member,
+    RunEntry,
+    ScriptPlacement,
+    SliceBlock,
+    TableEntry,
+)
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NotReady, RequestFailed, Unreachable
@@ -31,7 +37,9 @@ def wait_for_checkpoint(after_an_hour: Callable[[MapView, Any], None], *progress
         revision=1,
         members=(Member(name="shard", incarnation=1, address="shard:1"),),
         tables={
-            "r/model": TableEntry(spec=TableSpec(size=9), attempt=1, blocks=(Block(1, (0,), 1),))
+            "r/model": TableEntry(
+                spec=TableSpec(size=9), attempt=1, blocks=(SliceBlock(1, (0,), 1),)
+            )
         },
         runs={"r": RunEntry(name="r", attempt=1, tables=("r/model",), chain=(0,), chain_version=1)},
     )

@@ -14,7 +14,7 @@ import pytest
 
 from paramserver.base import Floats
 from paramserver.client import parquet
-from paramserver.client.parquet import Batch, RowSource, write_batches
+from paramserver.client.parquet import Batch, ParquetRows, write_batches
 from paramserver.config import Ids
 from paramserver.errors import ConnectionLost, UserError
 
@@ -38,7 +38,7 @@ async def read(path: Path) -> list[tuple[int, list[float]]]:
     async def consume(ids: Ids, weights: Floats) -> None:
         rows.extend(zip(ids.tolist(), weights.tolist(), strict=True))
 
-    assert await RowSource(path, 2, "id", "weights").read_into(consume) == len(rows)
+    assert await ParquetRows(path, 2, "id", "weights").read_into(consume) == len(rows)
     return rows
 
 
@@ -55,7 +55,8 @@ async def repeated(count: int, error: BaseException | None = None) -> AsyncItera
     ids=str,
 )
 async def test_any_list_of_floats_is_read(file: Path, kind: pa.DataType) -> None:
-    ids, weights = pa.array([0, 2**63, 2**64 - 1], pa.uint64()), pa.array([ROW] * 3).cast(kind)
+    ids = pa.array([0, 2**63, 2**64 - 1], pa.uint64())
+    weights = pa.array([ROW] * 3).cast(kind)
     pq.write_table(pa.table({"weights": weights, "other": [None] * 3, "id": ids}), file)
     assert await read(file) == [(0, ROW), (-(2**63), ROW), (-1, ROW)]
 
@@ -76,7 +77,7 @@ async def test_any_list_of_floats_is_read(file: Path, kind: pa.DataType) -> None
 async def test_invalid_data_is_named(file: Path, ids: Any, weights: Any, problem: str) -> None:
     pq.write_table(pa.table({"id": ids, "weights": weights}), file)
     with pytest.raises(UserError, match=f"rows.parquet.*{problem}"):
-        await RowSource(file, 2, "id", "weights").check()
+        await ParquetRows(file, 2, "id", "weights").check()
 
 
 async def test_a_directory_is_read_in_order_without_its_markers(tmp_path: Path) -> None:
@@ -130,7 +131,7 @@ async def test_a_table_format_that_keeps_old_rows_is_refused(tmp_path: Path, mar
     pq.write_table(pa.table({"id": [1], "weights": [[1.0]]}), tmp_path / "part.parquet")
     (tmp_path / marker).mkdir()
     with pytest.raises(UserError, match=f"contains {marker}"):
-        await RowSource(tmp_path, 1, "id", "weights").check()
+        await ParquetRows(tmp_path, 1, "id", "weights").check()
 
 
 async def test_the_data_folder_of_an_iceberg_table_is_refused(tmp_path: Path) -> None:

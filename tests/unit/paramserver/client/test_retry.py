@@ -12,7 +12,7 @@ from paramserver.base.identity import PeerId
 from paramserver.client.routing import Router
 from paramserver.client.table import TableClient
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Block, TableEntry
+from paramserver.cluster.map_entries import SliceBlock, TableEntry
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
@@ -38,7 +38,7 @@ ME = PeerId("me", 1)
 def cluster_map(revision: int, *peers: FakePeer, attempt: int = 1) -> ClusterMap:
     """Return a map whose table "t" is spread over peers."""
     share = SLICES // len(peers)
-    blocks = tuple(Block(share, (place,), revision) for place in range(len(peers)))
+    blocks = tuple(SliceBlock(share, (place,), revision) for place in range(len(peers)))
     entry = TableEntry(
         spec=TableSpec(size=SIZE, min_slice_bytes=MIN_SLICE_BYTES), attempt=attempt, blocks=blocks
     )
@@ -68,10 +68,11 @@ async def test_retry_follows_moved_slices_with_the_same_sequence_number(
             old.reply = applied
             raise rejection
 
-        old.reply, new.reply = move, applied
+        old.reply = move
+        new.reply = applied
         result = await table(pool, maps, 2.0).push(np.ones(SIZE, np.float32))
         assert result.slices == SLICES
-        first, second, third = *old.requests, *new.requests
+        first, second, third = old.requests + new.requests
         assert {one.sequence for one in (first, second, third)} == {0}
         assert [one[:2] for one in third.slices] == [(index, 2) for index in range(8)]
         assert [one[:2] for one in second.slices] == [(index, 2) for index in range(8, 16)]
@@ -91,7 +92,8 @@ async def test_retry_after_regrouping_keeps_its_ticket() -> None:
         def forget(message: Push) -> PushReply:
             raise StaleSequence("this worker was forgotten", forgotten=True, ticket=9)
 
-        old.reply, new.reply = work, applied
+        old.reply = work
+        new.reply = applied
         with pytest.raises(StaleSequence):
             await table(pool, maps, 2.0).push(np.ones(SIZE, np.float32))
         assert [one.ticket for one in old.requests] == [0, 0]

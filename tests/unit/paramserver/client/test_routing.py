@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from paramserver.client.routing import MAX_BODY_BYTES, group_slices
-from paramserver.cluster.map_entries import Block, Member, TableEntry
+from paramserver.cluster.map_entries import Member, SliceBlock, TableEntry
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
 
@@ -12,7 +12,7 @@ MEMBERS = tuple(Member(name=name, incarnation=1, address=f"{name}:7000") for nam
 
 
 def test_adjacent_slices_of_one_primary_are_grouped() -> None:
-    blocks = (Block(10, (0,), 1), Block(6, (1,), 1))
+    blocks = (SliceBlock(10, (0,), 1), SliceBlock(6, (1,), 1))
     entry = TableEntry(
         spec=TableSpec(size=SIZE, min_slice_bytes=MIN_SLICE_BYTES), attempt=1, blocks=blocks
     )
@@ -26,7 +26,7 @@ def test_adjacent_slices_of_one_primary_are_grouped() -> None:
 
 
 def test_group_fits_the_body_limit() -> None:
-    entry = TableEntry(spec=TableSpec(size=1 << 26), attempt=1, blocks=(Block(64, (0,), 1),))
+    entry = TableEntry(spec=TableSpec(size=1 << 26), attempt=1, blocks=(SliceBlock(64, (0,), 1),))
     for arrays in (1, 3):
         groups = group_slices(entry, MEMBERS, range(64), arrays)
         assert sum(len(group.indices) for group in groups) == 64

@@ -61,8 +61,10 @@ def test_a_blocking_method_takes_and_passes_on_every_argument(
 ) -> None:
     expected = parameters(getattr(original, name))
     assert parameters(getattr(blocking, name)) == expected
-    handle, inner = mock.Mock(), mock.Mock()
-    handle.name, handle._table = "t", inner
+    handle = mock.Mock()
+    inner = mock.Mock()
+    handle.name = "t"
+    handle._table = inner
     if blocking is SyncClient:
         handle._client = inner
     given = {one.name: np.array([index]) for index, one in enumerate(expected[1:])}

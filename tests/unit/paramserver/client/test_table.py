@@ -13,7 +13,7 @@ from paramserver.base.identity import PeerId
 from paramserver.client.routing import Router
 from paramserver.client.table import TableClient
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Block, Member, TableEntry
+from paramserver.cluster.map_entries import Member, SliceBlock, TableEntry
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
@@ -47,7 +47,7 @@ def table(shard: Any) -> TableClient:
     view.map = ClusterMap(
         revision=1,
         members=(Member(name="shard", incarnation=1, address="shard:1"),),
-        tables={"t": TableEntry(spec=spec, attempt=1, blocks=(Block(2, (0,), 1),))},
+        tables={"t": TableEntry(spec=spec, attempt=1, blocks=(SliceBlock(2, (0,), 1),))},
     )
     return TableClient(Router(shard, LocalMap(view), "t", 1, timeout=3.0), PeerId("me", 1))
 

@@ -109,7 +109,8 @@ def test_pytree_round_trips_in_any_key_order(plan: Any) -> None:
     assert repr(unflatten(spec, flatten("t", reverse_keys(value), spec))) == repr(value)
 
 
-ONE, TWO = np.array(1.0), np.array(2.0)
+ONE = np.array(1.0)
+TWO = np.array(2.0)
 
 
 @pytest.mark.parametrize(

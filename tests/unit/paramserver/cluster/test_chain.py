@@ -5,7 +5,13 @@ from __future__ import annotations
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.cluster.chain import READ_LEASE_DURATION, Batch, Position, Replica, ReplicaRole
+from paramserver.cluster.chain import (
+    READ_LEASE_DURATION,
+    ChangeBatch,
+    Position,
+    Replica,
+    ReplicaRole,
+)
 from paramserver.errors import Moved, NotReady, Rejected
 
 A, B, C = (PeerId(name, 1) for name in "abc")
@@ -21,14 +27,15 @@ def backup(chain_version: int = 1, successor: PeerId | None = None) -> Replica[s
     return Replica(Position(chain_version, ReplicaRole.BACKUP, successor))
 
 
-def sent(replica: Replica[str], now: float = 0.0) -> Batch[str]:
+def sent(replica: Replica[str], now: float = 0.0) -> ChangeBatch[str]:
     batch = replica.next_batch(now)
     assert batch is not None
     return batch
 
 
 def test_changes_are_batched_while_a_batch_is_in_flight() -> None:
-    first, second = primary(), backup()
+    first = primary()
+    second = backup()
     assert first.append("x") == 1
     one = sent(first)
     first.append("y")
@@ -42,7 +49,9 @@ def test_changes_are_batched_while_a_batch_is_in_flight() -> None:
 
 
 def test_change_commits_once_the_tail_has_it() -> None:
-    first, second, third = primary(), backup(successor=C), backup()
+    first = primary()
+    second = backup(successor=C)
+    third = backup()
     first.append("x")
     one = sent(first)
     assert second.receive(one) == ("x",)
@@ -58,12 +67,13 @@ def test_change_commits_once_the_tail_has_it() -> None:
 
 
 def test_heartbeat_renews_the_lease_without_pending_changes() -> None:
-    first, second = primary(), backup()
+    first = primary()
+    second = backup()
     first.append("x")
     assert first.next_heartbeat(0.0) is None, "no ack was requested"
     first.request_ack()
     heartbeat = first.next_heartbeat(5.0)
-    assert heartbeat == Batch(1, 1, 0, 0, ())
+    assert heartbeat == ChangeBatch(1, 1, 0, 0, ())
     assert first.next_heartbeat(5.0) is None, "a batch is in flight"
     assert second.receive(heartbeat) is None
     first.on_ack(heartbeat)
@@ -72,8 +82,9 @@ def test_heartbeat_renews_the_lease_without_pending_changes() -> None:
 
 
 def test_new_primary_resends_uncommitted_changes() -> None:
-    second, third = backup(successor=C), backup()
-    second.receive(Batch(1, 1, 0, 2, ("x", "y")))
+    second = backup(successor=C)
+    third = backup()
+    second.receive(ChangeBatch(1, 1, 0, 2, ("x", "y")))
     with pytest.raises(Moved, match="is not the primary"):
         second.append("z")
     second.reconfigure(Position(2, ReplicaRole.PRIMARY, C))
@@ -83,23 +94,24 @@ def test_new_primary_resends_uncommitted_changes() -> None:
     third.reconfigure(Position(2, ReplicaRole.BACKUP))
     assert third.receive(batch) == ("x", "y", "z")
     with pytest.raises(Moved, match="outdated chain version 1") as caught:
-        third.receive(Batch(1, 2, 2, 3, ("lost",)))
+        third.receive(ChangeBatch(1, 2, 2, 3, ("lost",)))
     assert caught.value.detail["chain_version"] == 2
 
 
 def test_duplicate_batch_is_ignored_and_gap_is_rejected() -> None:
     second = backup()
-    second.receive(Batch(1, 1, 0, 2, ("x", "y")))
-    assert second.receive(Batch(1, 1, 0, 1, ("x",))) is None
-    assert second.receive(Batch(1, 2, 1, 3, ("y", "z"))) == ("z",)
+    second.receive(ChangeBatch(1, 1, 0, 2, ("x", "y")))
+    assert second.receive(ChangeBatch(1, 1, 0, 1, ("x",))) is None
+    assert second.receive(ChangeBatch(1, 2, 1, 3, ("y", "z"))) == ("z",)
     with pytest.raises(Rejected, match="missing .* index 4"):
-        second.receive(Batch(1, 3, 4, 5, ("v",)))
+        second.receive(ChangeBatch(1, 3, 4, 5, ("v",)))
     with pytest.raises(Rejected, match="does not accept batches"):
-        primary().receive(Batch(1, 1, 0, 1, ("x",)))
+        primary().receive(ChangeBatch(1, 1, 0, 1, ("x",)))
 
 
 def test_joining_replica_catches_up_from_a_snapshot() -> None:
-    first, joining = primary(successor=None), Replica[str](Position(2, ReplicaRole.JOINING))
+    first = primary(successor=None)
+    joining = Replica[str](Position(2, ReplicaRole.JOINING))
     first.append("x")
     assert first.commit_index == 1
     first.reconfigure(Position(2, ReplicaRole.PRIMARY, B, successor_joining=True))
@@ -110,7 +122,7 @@ def test_joining_replica_catches_up_from_a_snapshot() -> None:
     with pytest.raises(Rejected, match="no snapshot"):
         joining.reconfigure(Position(3, ReplicaRole.PRIMARY))
     with pytest.raises(Rejected, match="is missing changes"):
-        joining.receive(Batch(2, 1, 0, 1, ("x",)))
+        joining.receive(ChangeBatch(2, 1, 0, 1, ("x",)))
     assert joining.receive(snapshot) == ()
     first.on_ack(snapshot)
     assert not first.successor_caught_up, "it lacks a committed change"

@@ -12,10 +12,17 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from paramserver.base.identity import PeerId
-from paramserver.cluster.chain import READ_LEASE_DURATION, Batch, Position, Replica, ReplicaRole
+from paramserver.cluster.chain import (
+    READ_LEASE_DURATION,
+    ChangeBatch,
+    Position,
+    Replica,
+    ReplicaRole,
+)
 from paramserver.errors import Moved, NotReady
 
-PICK, FAULT = st.integers(0, 999), st.booleans()
+PICK = st.integers(0, 999)
+FAULT = st.booleans()
 
 
 @dataclass(frozen=True)
@@ -48,7 +55,7 @@ class Member:
 
     replica: Replica[int]
     log: list[int] = field(default_factory=list)
-    pending_acks: list[tuple[Member, Batch[int], int]] = field(default_factory=list)
+    pending_acks: list[tuple[Member, ChangeBatch[int], int]] = field(default_factory=list)
     """Received batches that it has not acknowledged: (sender, batch, awaited batch_seq)."""
 
 
@@ -64,7 +71,7 @@ class Chains(RuleBasedStateMachine):
         self.changes = 0
         self.promised: dict[int, float] = {}
         self.members: dict[PeerId, Member] = {}
-        self.wire: list[tuple[Member, PeerId, Batch[int], list[int]]] = []
+        self.wire: list[tuple[Member, PeerId, ChangeBatch[int], list[int]]] = []
         self.peers = 3
         first = Map(1, tuple(PeerId(f"peer-{at}", 1) for at in range(3)))
         self.maps = [first]
@@ -211,7 +218,8 @@ class Chains(RuleBasedStateMachine):
     @rule(pick=PICK, fault=FAULT)
     def promote(self, pick: int, fault: bool) -> None:
         """Promote the joining replica or end the handoff, if a successor has caught up."""
-        replica, joining = self.pick_member(pick).replica, self.map.joining
+        replica = self.pick_member(pick).replica
+        joining = self.map.joining
         if replica.successor_caught_up and replica.position.chain_version == self.map.chain_version:
             if replica.position.successor_joining:
                 assert joining == replica.position.successor is not None
@@ -232,7 +240,8 @@ class Chains(RuleBasedStateMachine):
                 member is not None
                 and cluster_map.chain_version > member.replica.position.chain_version
             ):
-                member.log, member.pending_acks = [], []
+                member.log = []
+                member.pending_acks = []
                 del self.members[who]  # the replica and its data are gone
             return
         position = cluster_map.position(who)

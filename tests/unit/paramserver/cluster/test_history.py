@@ -51,7 +51,8 @@ def test_first_table_founds_the_cluster() -> None:
 
 @pytest.mark.parametrize("revision", [1, 1 << 50])
 def test_empty_map_replaces_nothing_whatever_its_revision(revision: int) -> None:
-    held, empty = create(initial_map(), "t", A), ClusterMap(timeline=new_id(), revision=revision)
+    held = create(initial_map(), "t", A)
+    empty = ClusterMap(timeline=new_id(), revision=revision)
     assert needs_merge(held, empty)
     both = merged(empty, held)
     assert (holders(both), both.cluster_id, both.recovering) == ({"t": {A}}, held.cluster_id, True)
@@ -82,7 +83,8 @@ def test_run_is_merged_with_its_scheduler() -> None:
 
 def test_only_the_replicas_of_a_diverged_map_are_refused() -> None:
     base = create(initial_map(), "t", A, B)
-    held, stored = keep_only(base, A), keep_only(base, B)
+    held = keep_only(base, A)
+    stored = keep_only(base, B)
     assert conflicts(held, stored) == ["t"]
     assert not needs_merge(held, stored)
     assert "copies of table t" in str(refusal(held, stored, A.id))
@@ -91,7 +93,8 @@ def test_only_the_replicas_of_a_diverged_map_are_refused() -> None:
 
 
 def test_every_peer_of_another_cluster_is_refused() -> None:
-    held, stored = create(initial_map(), "t", A), create(initial_map(), "u", B)
+    held = create(initial_map(), "t", A)
+    stored = create(initial_map(), "u", B)
     assert not needs_merge(held, stored)
     assert f"belongs to cluster {held.cluster_id}" in str(refusal(held, stored, C.id))
     assert refusal(initial_map(), stored, C.id) is None

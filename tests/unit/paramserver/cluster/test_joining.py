@@ -54,7 +54,8 @@ class FakeMembers:
     """A member list in which ``other`` stays for the given number of seconds."""
 
     def __init__(self, other: MemberInfo, seconds: float) -> None:
-        self._other, self._until = other, asyncio.get_running_loop().time() + seconds
+        self._other = other
+        self._until = asyncio.get_running_loop().time() + seconds
         self.registered: list[MemberInfo] = []
 
     async def read(self) -> list[MemberInfo]:

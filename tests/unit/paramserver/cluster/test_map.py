@@ -195,10 +195,8 @@ def test_map_fits_a_thousand_large_tables() -> None:
 
 
 def test_recreated_table_gets_a_new_attempt_and_member_slots_are_reused() -> None:
-    spec, cluster_map = (
-        TableSpec(size=3),
-        ClusterMap().with_table("stays", TableSpec(size=3), PEERS[:1]),
-    )
+    spec = TableSpec(size=3)
+    cluster_map = ClusterMap().with_table("stays", TableSpec(size=3), PEERS[:1])
     attempts = set()
     for incarnation in range(1, 50):
         shard = Member(name="shard", incarnation=incarnation, address="h:1")

@@ -27,7 +27,8 @@ def test_last_valid_map_remains_in_effect_and_problems_are_reported() -> None:
     async def scenario(cluster: Cluster) -> None:
         peer = await cluster.peer("a")
         assert await peer.leads()
-        records, view = peer.coordinator.records, MapView()
+        records = peer.coordinator.records
+        view = MapView()
         stored = StoredMap(records, view, SHARDS[0].id)
 
         async def after(value: Any) -> str:

@@ -8,7 +8,8 @@ from paramserver.errors import ConfigurationError
 
 
 def test_files_are_toml_or_json(tmp_path: Path) -> None:
-    toml, other = tmp_path / "a.toml", tmp_path / "a.json"
+    toml = tmp_path / "a.toml"
+    other = tmp_path / "a.json"
     toml.write_text("[cluster]\nport = 3\n")
     other.write_text(json.dumps({"cluster": {"port": 3}}))
     assert read_document(toml) == read_document(other) == {"cluster": {"port": 3}}

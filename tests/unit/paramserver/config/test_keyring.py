@@ -17,7 +17,8 @@ from tests.harness.keyrings import NEW, OLD, PHASES, new_keyring, write_secrets
 def test_half_written_file_is_harmless(
     tmp_path: Path, before: tuple[bytes, ...], after: tuple[bytes, ...]
 ) -> None:
-    keyring, text = new_keyring(tmp_path / "secret", before), b"\r\n".join(after) + b"\n\n"
+    keyring = new_keyring(tmp_path / "secret", before)
+    text = b"\r\n".join(after) + b"\n\n"
     for size in range(len(text) + 1):
         keyring.path.write_bytes(text[:size])
         keyring.reload()

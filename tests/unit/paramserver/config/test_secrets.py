@@ -70,7 +70,8 @@ def test_pipe_is_rejected_as_secret(tmp_path: Path) -> None:
 
 
 def test_created_secret_is_private_random_and_never_overwritten(tmp_path: Path) -> None:
-    one, other = tmp_path / "one", tmp_path / "other"
+    one = tmp_path / "one"
+    other = tmp_path / "other"
     assert create_secret_file(one)
     assert create_secret_file(other)
     secret = read_secret_file(one)
@@ -125,7 +126,8 @@ def test_listening_beyond_loopback_finds_the_default_secret(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model: type[PeerConfig | ScriptConfig]
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
-    path, flags = tmp_path / ".paramserver-lab.secret", {"cluster.host": "0.0.0.0"}
+    path = tmp_path / ".paramserver-lab.secret"
+    flags = {"cluster.host": "0.0.0.0"}
     sets = ["cluster.name=lab"]
     with pytest.raises(ConfigurationError, match="there is no secret"):
         load(model, sets=sets, flags=flags)

@@ -25,7 +25,8 @@ def rejection(section: type[Any], **values: object) -> str:
 
 
 def test_defaults_are_the_documented_ones() -> None:
-    cluster, train = ClusterConfig(), TrainConfig()
+    cluster = ClusterConfig()
+    train = TrainConfig()
     assert (cluster.peers, cluster.shards, cluster.workers) == (2, None, None)
     assert (cluster.replicas, cluster.min_workers, cluster.timeout) == (2, 1, 10.0)
     assert cluster.session_timeout == 4.0

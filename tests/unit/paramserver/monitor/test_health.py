@@ -76,7 +76,8 @@ def test_draining_shard_is_named() -> None:
 
 
 def test_problem_that_ends_within_the_grace_period_starts_over() -> None:
-    tracker, short = HealthTracker(), Evidence(view_of("t"), "a")
+    tracker = HealthTracker()
+    short = Evidence(view_of("t"), "a")
     for now, evidence in enumerate([short, short, Evidence(view_of(), "a"), short, short]):
         assert tracker.assess(evidence, now * PROBLEM_GRACE * 0.9) == []
 

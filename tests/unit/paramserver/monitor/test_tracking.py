@@ -93,7 +93,8 @@ def test_failing_writer_costs_one_warning_without_its_password() -> None:
 
 @pytest.mark.parametrize(("epochs", "problem"), [(2, "did not finish"), (9, "too slow")])
 def test_hung_writer_blocks_neither_the_events_nor_the_end(epochs: int, problem: str) -> None:
-    writer, warnings = Recorder(), list[str]()
+    writer = Recorder()
+    warnings = list[str]()
     tracker: Any = Tracker(writer, warnings.append, limit=3)
     tracker(epoch_end(1))
     assert writer.entered.wait(60)

@@ -21,7 +21,8 @@ ME, OTHER = (Member(name=name, incarnation=1, address=f"{name}:1") for name in (
 def test_any_slice_is_handed_off_if_another_shard_stays(
     copies: list[int], other_leaves: bool
 ) -> None:
-    cluster_map, view = ClusterMap(), MapView()
+    cluster_map = ClusterMap()
+    view = MapView()
     for replicas in copies:
         cluster_map = cluster_map.with_table(
             f"t{replicas}", TableSpec(size=9), [ME, OTHER], replicas=replicas

@@ -32,7 +32,8 @@ def host_with_reply(answer: dict[str, Any]) -> SchedulerHost:
 
     spec = TableRunSpec(name="r", table=TableSpec(size=10), examples=10)
     placed = ClusterMap().with_run(spec, [Member(name="a", incarnation=1, address="a:1")])
-    links, view = (Links(), SimpleNamespace(map=placed))
+    links = Links()
+    view = SimpleNamespace(map=placed)
     no: Any = None
     return SchedulerHost(PeerId("me", 1), links, view, {}, no, no, timeout=1.0)  # type: ignore[arg-type]
 
@@ -51,7 +52,8 @@ async def test_invalid_summary_returns_none(invalid: dict[str, Any]) -> None:
 async def test_requests_reach_the_scheduler_of_the_run_that_they_name() -> None:
     me = Member(name="a", incarnation=1, address="a:1")
     specs = {name: TableRunSpec(name=name, table=TableSpec(size=10), examples=10) for name in "rs"}
-    view, no = MapView(), Any
+    view = MapView()
+    no = Any
     handlers: dict[type, Any] = {}
 
     async def config(run: str) -> dict[str, object]:

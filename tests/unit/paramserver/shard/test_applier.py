@@ -49,7 +49,8 @@ async def test_unexpected_exception_quarantines_only_its_table(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     fail_updates(monkeypatch, ZeroDivisionError("float division by zero"))
-    bad, good = FakeShard(optimizer=Optimizer(learning_rate=7)), FakeShard()
+    bad = FakeShard(optimizer=Optimizer(learning_rate=7))
+    good = FakeShard()
     released: list[str] = []
     async with running_applier() as applier:
         pushes = [bad.push(A, 0, 1.0), good.push(A, 0, 1.0), bad.push(A, 1, 1.0)]
@@ -176,7 +177,8 @@ async def test_retries_behind_a_stalled_step_pin_only_once(
     async with running_applier() as applier:
         closing = applier.submit(shard.push_microbatch(0, 0, np.full(SIZE, 1e12, np.float32)))
         writer = SliceWriter(shard.store, applier, view, Mock(), Mock(), timeout=60.0)
-        refs, tries = [SliceRef(index, 7) for index in range(3)], []
+        refs = [SliceRef(index, 7) for index in range(3)]
+        tries = []
         for name in ("first", "second"):
             request = Request(cast(Any, None), PinSlices("t", name, refs), None, 1, attempt=1)
             tries.append(asyncio.create_task(writer._pin(request)))
@@ -189,7 +191,8 @@ async def test_retries_behind_a_stalled_step_pin_only_once(
 
 
 async def test_small_work_runs_inline_unless_its_table_is_busy() -> None:
-    first, second = FakeShard(), FakeShard(optimizer=Optimizer(name="adam"))
+    first = FakeShard()
+    second = FakeShard(optimizer=Optimizer(name="adam"))
     async with running_applier() as applier:
         for sequence, at_once in (
             (0, False),

@@ -84,7 +84,8 @@ def test_eviction_is_permanent_and_per_incarnation() -> None:
 
 def test_idle_workers_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledgers, "MAX_WORKERS", 10)
-    dedup, tickets = DedupLog(), {}
+    dedup = DedupLog()
+    tickets = {}
     dedup.record(WORKER, 0, 0, BOTH, 0)
     for incarnation in reversed(range(1000)):
         tickets[incarnation] = dedup.ticket
@@ -109,9 +110,11 @@ def test_first_push_can_be_retried_after_other_workers_have_arrived(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(ledgers, "MAX_WORKERS", 10)
-    dedup, pushes = DedupLog(), []
+    dedup = DedupLog()
+    pushes = []
     for incarnation in range(30):
-        worker, ticket = PeerId("w", incarnation), 0
+        worker = PeerId("w", incarnation)
+        ticket = 0
         try:
             dedup.raise_if_forgotten(worker, ticket)
         except StaleSequence as error:
@@ -128,7 +131,8 @@ def test_merged_log_does_not_displace_more_recent_workers(monkeypatch: pytest.Mo
     dedup = DedupLog()
     for incarnation in range(10):
         apply(dedup, PeerId("w", incarnation), 0)
-    entries, ticket = dedup.entries(0), dedup.ticket
+    entries = dedup.entries(0)
+    ticket = dedup.ticket
     apply(dedup, WORKER, 0)
     for entry in entries:
         dedup.apply_entry(entry, 2)
@@ -203,7 +207,8 @@ class Pushes(RuleBasedStateMachine):
         ledgers.MAX_WORKERS = self.capacity
 
     def deliver(self, push: Push, ticket: int) -> None:
-        sequence, below = push.sequence, push.acknowledged_below
+        sequence = push.sequence
+        below = push.acknowledged_below
         if not self.dedup.check(push.worker, sequence, below).applied:
             self.dedup.raise_if_forgotten(push.worker, ticket)
             self.dedup.record(push.worker, sequence, below, 1, ticket)
@@ -234,7 +239,8 @@ class Pushes(RuleBasedStateMachine):
 
     @rule(incarnation=st.integers(0, 4), fate=FATES)
     def push(self, incarnation: int, fate: str) -> None:
-        worker, sequence = PeerId("w", incarnation), len(self.pushes)
+        worker = PeerId("w", incarnation)
+        sequence = len(self.pushes)
         below = min([sequence, *(one.sequence for one in self.open if one.worker == worker)])
         push = Push(worker, sequence, below, self.tickets.get(worker, 0))
         self.pushes.append(push)

@@ -116,9 +116,11 @@ def test_initialize_and_restore(memory: LimitedAllocator) -> None:
 
 
 def test_a_copy_is_recycled_only_after_its_last_view_is_gone() -> None:
-    pool, ones = ArrayPool(3), np.ones(MIN_POOLED_SIZE, np.float32)
+    pool = ArrayPool(3)
+    ones = np.ones(MIN_POOLED_SIZE, np.float32)
     first = pool.copy(ones)
-    address, sending = first.ctypes.data, first[8:].data.cast("B")
+    address = first.ctypes.data
+    sending = first[8:].data.cast("B")
     del first
     second = pool.copy(2 * ones)
     assert (np.frombuffer(sending, np.float32) == 1).all()

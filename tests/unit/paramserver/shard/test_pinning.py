@@ -43,7 +43,8 @@ def test_released_work_pins_nothing() -> None:
 
 def test_asp_table_is_pinned_at_once_for_a_checkpoint_and_an_export() -> None:
     shard = FakeShard(optimizer=Optimizer(name="momentum"))
-    works, expected = [], []
+    works = []
+    expected = []
     for sequence in range(2):
         shard.finish(shard.push(A, sequence, 1.0))
         expected.append(shard.snapshot()[0])
@@ -62,7 +63,8 @@ def test_asp_table_is_pinned_at_once_for_a_checkpoint_and_an_export() -> None:
 def test_mismatched_optimizer_state_is_rejected(updates: int, sizes: list[int]) -> None:
     shard = FakeShard(optimizer=Optimizer(name="adam"))
     shard.load_table(shard.table.spec, attempt=2)
-    slice_, names = shard.slices[0], ("weights", "state.0", "state.1")
+    slice_ = shard.slices[0]
+    names = ("weights", "state.0", "state.1")
     tensors = {names[i]: np.zeros(slice_.size + more, np.float32) for i, more in enumerate(sizes)}
     with pytest.raises(BadCheckpoint, match="do not match its table"):
         load_snapshot(shard.table, slice_, SliceSnapshot(updates, 0, tensors))
@@ -89,7 +91,8 @@ def test_initial_weights_are_set_once_and_must_be_finite() -> None:
 
 def test_restored_table_continues_bit_identically() -> None:
     optimizer = Optimizer(name="adam", learning_rate=[[0, 0.1], [2, 0.01]])
-    shard, other = FakeShard(optimizer=optimizer), FakeShard(optimizer=optimizer)
+    shard = FakeShard(optimizer=optimizer)
+    other = FakeShard(optimizer=optimizer)
     shard.finish(shard.push(A, 0, 1.0), shard.push(A, 1, 2.0))
     values, _ = shard.snapshot()
     other.load_table(shard.table.spec, attempt=2)

@@ -20,7 +20,8 @@ class Harness:
     """One chunk of one element, whose request bodies are overwritten once they are released."""
 
     def __init__(self, held_bytes: int = 1000) -> None:
-        self.bodies, self.reduction = HeldBodies(held_bytes), Reduction(1 << 20)
+        self.bodies = HeldBodies(held_bytes)
+        self.reduction = Reduction(1 << 20)
         self.chunk: ReducedChunk = self.reduction.chunk(REF, 0) or pytest.fail("no chunk")
 
     def term(self, value: float | None) -> ChunkSum:

@@ -54,10 +54,12 @@ class Slices(RuleBasedStateMachine):
         super().__init__()
         self.memory = LimitedAllocator()
         self.real = memory.aligned, memory.MIN_POOLED_SIZE
-        memory.aligned, memory.MIN_POOLED_SIZE = self.memory, 1
+        memory.aligned = self.memory
+        memory.MIN_POOLED_SIZE = 1
         self.shard = FakeShard(self.microbatches, PLAIN)
         self.queue: list[Work] = []
-        self.sums, self.updates = [0.0] * 3, [0] * 3
+        self.sums = [0.0] * 3
+        self.updates = [0] * 3
         self.replies: list[tuple[memoryview, bytes]] = []
         self.saved: tuple[Floats, list[tuple[int, int]], list[float]] | None = None
 
@@ -116,7 +118,8 @@ class Slices(RuleBasedStateMachine):
         attempt = self.shard.table.attempt + 1
         self.shard.load_table(self.shard.table.spec, attempt)
         assert loading.restore(self.shard.table, self.shard.slices, values, versions) == 3
-        self.sums, self.updates = sums[:], [n for n, _ in versions]
+        self.sums = sums[:]
+        self.updates = [n for n, _ in versions]
         self.reset_pushes()
 
     def reset_pushes(self) -> None:
@@ -146,7 +149,8 @@ class Slices(RuleBasedStateMachine):
         while self.replies:
             self.sent(0)
         self.saved = None
-        table, known = self.shard.table, set[int]()
+        table = self.shard.table
+        known = set[int]()
         for slice_ in self.shard.slices:
             kept = (slice_.current, *slice_.previous)
             arrays = [version.array for version in kept if version is not None]

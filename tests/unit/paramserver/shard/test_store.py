@@ -24,7 +24,8 @@ def test_missing_slice_or_wrong_chain_version_raises_moved() -> None:
 
 
 def test_a_slice_that_is_being_handed_off_is_not_served_under_its_marker() -> None:
-    shard, refs = FakeShard(), [SliceRef(0, DEMOTED)]
+    shard = FakeShard()
+    refs = [SliceRef(0, DEMOTED)]
     table = shard.store.assign("t", shard.table.spec, 1, refs)
     with pytest.raises(Moved):
         shard.store.find(table, refs)

@@ -20,12 +20,14 @@ def delivered(*documents: Any) -> list[object]:
 
 
 def test_events_are_delivered_once() -> None:
-    one, two = state(epoch_end(1)), state(epoch_end(1), epoch_end(2))
+    one = state(epoch_end(1))
+    two = state(epoch_end(1), epoch_end(2))
     assert delivered(one, one, two) == [1, "progress", "progress", 2, "progress", "end"]
 
 
 def test_cursor_restarts_with_each_attempt() -> None:
-    first, second = state(epoch_end(1), epoch_end(2)), state(epoch_end(2), attempt=2)
+    first = state(epoch_end(1), epoch_end(2))
+    second = state(epoch_end(2), attempt=2)
     assert delivered(first, second, second) == [1, 2, "progress", 2, "progress", "progress", "end"]
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from paramserver.cluster import Member
 from paramserver.shard import STORAGE_TYPES
 from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE, FloatType
-from paramserver.training.replica.layout import addresses_by_host, layout_of, parts_of, reducer_of
+from paramserver.training.member.layout import addresses_by_host, layout_of, parts_of, reducer_of
 
 SIZES = st.sampled_from([0, 1, 1000, MAX_CHUNK_SIZE, 3_000_001])
 

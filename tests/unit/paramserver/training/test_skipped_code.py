@@ -6,7 +6,7 @@ import pytest
 
 from paramserver.base import PeerId
 from paramserver.scheduler.gaps import MAX_GAPS, Gap, describe_gaps, merge_gaps
-from paramserver.training.replica.skipped import SkippedCode
+from paramserver.training.member.skipped import SkippedCode
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from paramserver.checkpoint.storage.directory import Content, LocalDirectory
 from paramserver.checkpoint.storage.identity import init_storage
 from paramserver.config.sections import PeerConfig
 from paramserver.errors import InvalidDocument, LockLost, NotReady, StorageFailed, UserError
-from paramserver.peer.driver_process import DriverJob
+from paramserver.launch.driver_process import DriverJob
 from paramserver.training import Result, StoredDriver
 from paramserver.training.detached.stored import (
     MANIFEST_FILE,
@@ -82,12 +82,15 @@ def saved_by(writer: RunWriter) -> tuple[float, str]:
 def freeze_at(call: int, root: Path, *, trains: bool) -> bool:
     """Replace a driver before one call of its second save; return False if it has no such call."""
     (root / "storage").mkdir(parents=True)
-    storage, stored = Freezing(root / "storage"), StoredRun(LocalDirectory(root / "storage"), "run")
+    storage = Freezing(root / "storage")
+    stored = StoredRun(LocalDirectory(root / "storage"), "run")
     stored.submit(SUBMISSION, 0.0)
     old = take_over(StoredRun(storage, "run"), root / "old")
     save_checkpoint(old, 1)
     old.sync({})
-    calls, successors, expected = itertools.count(), list[RunWriter](), []
+    calls = itertools.count()
+    successors = list[RunWriter]()
+    expected = []
 
     def meanwhile() -> None:
         if next(calls) == call:
@@ -144,7 +147,8 @@ def test_submitting_is_idempotent(tmp_path: Path) -> None:
 def test_a_deleted_run_leaves_one_tenure_that_fences_its_drivers(tmp_path: Path) -> None:
     storage = LocalDirectory(tmp_path).sub("storage")
     other = StoredRun(storage, "run-2").submit(SUBMISSION, 0.0)
-    before, stored = storage.list(""), StoredRun(storage, "run")
+    before = storage.list("")
+    stored = StoredRun(storage, "run")
     stored.write_part(SUBMISSION, b"submission")
     stored.submit(SUBMISSION, 0.0)
     writer = take_over(stored, tmp_path / "driver")
@@ -175,10 +179,12 @@ def test_an_interrupted_submission_or_a_damaged_run_can_be_deleted(
 
 @pytest.mark.parametrize("call", range(12))
 def test_a_late_deletion_spares_the_next_run_of_that_name(tmp_path: Path, call: int) -> None:
-    storage, stored = Freezing(tmp_path), StoredRun(LocalDirectory(tmp_path), "run")
+    storage = Freezing(tmp_path)
+    stored = StoredRun(LocalDirectory(tmp_path), "run")
     stored.write_state(stored.submit(SUBMISSION, 0.0).updated(status="done"))
     stored.close(1)
-    calls, submitted = itertools.count(), list[RunState]()
+    calls = itertools.count()
+    submitted = list[RunState]()
     storage.meanwhile = lambda: submitted.extend(
         [stored.submit(SUBMISSION, 1.0)] if next(calls) == call else []
     )
@@ -203,7 +209,8 @@ def test_an_ended_run_keeps_its_checkpoints_but_not_for_the_next_run_of_that_nam
 
 
 def test_a_submission_needs_all_its_inputs(tmp_path: Path) -> None:
-    stored, data = StoredRun(LocalDirectory(tmp_path), "run"), part_of(b"data", 0)
+    stored = StoredRun(LocalDirectory(tmp_path), "run")
+    data = part_of(b"data", 0)
     document = Submission(recipe={}, files={"data/x": (data,)}).model_dump_json().encode()
     for content in (document, b"data"):
         assert not stored.has_inputs(part_of(document, 0))
@@ -253,7 +260,8 @@ def test_a_file_name_cannot_leave_the_directory(name: str) -> None:
 def test_a_lost_claim_neither_stalls_its_driver_nor_revives_the_one_before(tmp_path: Path) -> None:
     stored = StoredRun(init_storage(tmp_path / "storage")[0], "run")
     stored.submit(SUBMISSION, 0.0)
-    old, new = take_over(stored, tmp_path / "old"), take_over(stored, tmp_path / "new")
+    old = take_over(stored, tmp_path / "old")
+    new = take_over(stored, tmp_path / "new")
     (tmp_path / f"storage/detached/tenures/run/{new.state.tenure}").unlink()
     new.sync({"steps": 1})
     with pytest.raises(LockLost):

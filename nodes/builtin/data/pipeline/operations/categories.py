@@ -15,7 +15,7 @@ from typing_extensions import override
 from nodes.builtin.data.pipeline.config import MAX_FEATURES, StepConfig, Width
 from nodes.builtin.data.pipeline.hashing import hash_strings
 from nodes.builtin.data.pipeline.inputs import quote, read_strings
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.values import (
     Ints,
     Ragged,
@@ -60,7 +60,7 @@ def _as_strings(value: Strings | Doubles) -> Strings:
     return value if isinstance(value, Strings) else read_strings(pa.array(value))
 
 
-class OneHot(Operation):
+class OneHot(ColumnOperation):
     """Encodes a column as one 0/1 feature per category.
 
     In a column of tokens, a row has a 1 for each token that it contains.
@@ -127,7 +127,8 @@ class OneHot(Operation):
             return [Ragged(counts.indptr, counts.indices, np.ones_like(counts.values))]
         strings = _as_strings(value)
         indices = strings.lookup(self._vocabulary)
-        if (unknown := indices < 0).any():
+        unknown = indices < 0
+        if unknown.any():
             missing = strings.missing
             unknown &= ~missing
             if self.other:
@@ -143,7 +144,7 @@ class OneHot(Operation):
         return [Ragged.one_hot(indices)]
 
 
-class Hash(Operation):
+class Hash(ColumnOperation):
     """Counts categories or tokens in ``features`` hashed buckets, without a vocabulary."""
 
     accepts = ("category", "tokens", "number", "text")
@@ -163,10 +164,13 @@ class Hash(Operation):
     @override
     def apply(self, value: Strings | Tokens | Doubles, report: ValueCounts) -> list[Value]:
         if isinstance(value, Tokens):
-            strings, rows, row_count = value.strings, value.rows, value.row_count
+            strings = value.strings
+            rows = value.rows
+            row_count = value.row_count
         else:
             strings = _as_strings(value)
-            rows, row_count = np.arange(len(strings.codes)), len(strings.codes)
+            rows = np.arange(len(strings.codes))
+            row_count = len(strings.codes)
         buckets = (hash_strings(strings.dictionary) % np.uint64(self.features)).astype(np.int64)
         buckets[to_mask(strings.dictionary.is_null())] = -1
         return [count_entries(row_count, rows, buckets[strings.codes], self.features)]

@@ -9,14 +9,14 @@ from pydantic import Field
 from typing_extensions import override
 
 from nodes.builtin.data.pipeline.config import DatePart
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.values import Ints, Kind, Value, ValueCounts
 from paramserver.base import Doubles
 
 DAY = 86400
 
 
-class DateParts(Operation):
+class DateParts(ColumnOperation):
     """Extracts numbers from dates. `elapsed` is days since 1970, and `weekday` is 0 on Mondays."""
 
     accepts = ("date",)

@@ -17,7 +17,7 @@ from nodes.builtin.data.images import fitting
 from nodes.builtin.data.images.file_types import is_encoded_video, is_video
 from nodes.builtin.data.images.format import ImageFormat
 from nodes.builtin.data.pipeline.config import DECODING_STEPS, IMAGE_STEPS, Step, StepConfig
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.values import Images, UnusableImages, Value, ValueCounts
 from nodes.errors import DataError
 
@@ -37,7 +37,7 @@ def prerequisite(step: StepConfig, value: Value) -> Step | None:
     return None
 
 
-class EditImages(Operation):
+class EditImages(ColumnOperation):
     """The operation of a step that decodes, resizes, crops or flips a column of images.
 
     Its `format` describes this step together with all earlier image steps of the column.
@@ -68,7 +68,7 @@ class EditImages(Operation):
         return [replace(value, format=self.format)]
 
 
-class Normalize(Operation):
+class Normalize(ColumnOperation):
     """Turns images into standardized pixels. A row without an image gets the mean, 0."""
 
     accepts = ("image",)

@@ -10,7 +10,7 @@ from nodes.builtin.data.pipeline.values import Kind, Value, ValueCounts
 from paramserver.config import Section
 
 
-class Operation(Section):
+class ColumnOperation(Section):
     """A step fitted to one column. Its fields hold everything that it learned, stored as JSON.
 
     Fields come from model files, so a subclass validates whatever `apply` relies on.

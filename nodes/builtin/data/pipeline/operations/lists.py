@@ -9,7 +9,7 @@ from pydantic import Field, model_validator
 from typing_extensions import override
 
 from nodes.builtin.data.pipeline.config import MAX_FEATURES, StepConfig
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.scaling import Transform
 from nodes.builtin.data.pipeline.values import Kind, Ragged, Value, ValueCounts
 from nodes.errors import DataError
@@ -18,12 +18,12 @@ from paramserver.base import Doubles
 MAX_SCORE = 10.0
 """The largest magnitude of a scaled value, so that one outlier cannot swamp a network."""
 MAX_UNPACKED = 256
-"""The most indices of sparse rows that become columns of their own."""
+"""The maximum number of a sparse column's indices that are extracted as separate columns."""
 
 Index = Annotated[int, Field(ge=-(1 << 63), lt=1 << 63)]
 
 
-class Vector(Operation):
+class Vector(ColumnOperation):
     """Turns a column of equally long lists into one standardized feature per list position.
 
     A missing value becomes 0.
@@ -60,8 +60,10 @@ class Vector(Operation):
 
     @override
     def apply(self, value: Ragged, report: ValueCounts) -> list[Value]:
-        lengths, length = np.diff(value.indptr), len(self.centers)
-        if (bad := (lengths != length) & (lengths > 0)).any():
+        lengths = np.diff(value.indptr)
+        length = len(self.centers)
+        bad = (lengths != length) & (lengths > 0)
+        if bad.any():
             problem = f"has a list of length {lengths[bad.argmax()]}, not {length}"
             report.reject(self.column, np.flatnonzero(bad), problem)
         scaling = Transform(mean=np.array(self.centers), factor=np.array(self.factors))
@@ -83,7 +85,7 @@ def _matrix(lists: Ragged, length: int) -> Doubles:
     return matrix
 
 
-class Summarize(Operation):
+class Summarize(ColumnOperation):
     """Reduces lists of any length to the count, mean, minimum and maximum of their numbers."""
 
     accepts = ("list",)
@@ -96,7 +98,8 @@ class Summarize(Operation):
     @override
     def apply(self, value: Ragged, report: ValueCounts) -> list[Value]:
         known = ~np.isnan(value.values)
-        rows, items = value.rows[known], value.values[known]
+        rows = value.rows[known]
+        items = value.values[known]
         count = np.bincount(rows, minlength=value.row_count).astype(np.float64)
         mean = np.bincount(rows, items, value.row_count) / np.where(count > 0, count, np.nan)
         low, high = np.full((2, value.row_count), np.nan)
@@ -105,7 +108,7 @@ class Summarize(Operation):
         return [count, mean, low, high]
 
 
-class SelectSparse(Operation):
+class SelectSparse(ColumnOperation):
     """Turns a column of sparse rows into one feature for each index that it keeps from training.
 
     Values are divided by their index's largest magnitude, so zeros stay zeros and ones stay ones.
@@ -139,7 +142,8 @@ class SelectSparse(Operation):
         indices, codes, counts = np.unique(
             value.indices[nonzero], return_inverse=True, return_counts=True
         )
-        low, high = np.full(len(indices), np.inf), np.zeros(len(indices))
+        low = np.full(len(indices), np.inf)
+        high = np.zeros(len(indices))
         np.minimum.at(low, codes, magnitudes[nonzero])
         np.maximum.at(high, codes, magnitudes[nonzero])
         frequent = np.argsort(-counts, kind="stable")[: step.max_features]

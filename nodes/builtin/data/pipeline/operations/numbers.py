@@ -11,7 +11,7 @@ from pydantic import AfterValidator, Field, model_validator
 from typing_extensions import override
 
 from nodes.builtin.data.pipeline.config import MAX_BINS, StepConfig
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.values import Kind, Ragged, Value, ValueCounts
 from nodes.errors import DataError
 from paramserver.base import Doubles
@@ -48,12 +48,13 @@ def present(values: Doubles, column: str) -> Doubles:
 
 def is_constant(values: Doubles) -> bool:
     """Return True if values, none of them missing, are equal up to rounding."""
-    low, high = float(values.min()), float(values.max())
+    low = float(values.min())
+    high = float(values.max())
     return high - low <= max(CONSTANT_TOLERANCE * max(-low, high), 1e-150)
 
 
 def _median(values: Doubles) -> float:
-    """Return `numpy.median` without its overhead, which thousands of short columns add up."""
+    """Return the median, without the overhead that makes `numpy.median` slow on many short columns."""
     middle = [(len(values) - 1) // 2, len(values) // 2]
     low, high = np.partition(values, middle)[middle].tolist()
     return float(low + high) / 2
@@ -63,7 +64,7 @@ def _format(number: float) -> str:
     return repr(number).removesuffix(".0")
 
 
-class _NumberOperation(Operation):
+class _NumberOperation(ColumnOperation):
     accepts = ("number", "feature")
 
 
@@ -115,7 +116,8 @@ class Log(_NumberOperation):
     @override
     def apply(self, value: Doubles, report: ValueCounts) -> list[Value]:
         shifted = value + self.offset
-        if (bad := shifted <= 0).any():
+        bad = shifted <= 0
+        if bad.any():
             problem = (
                 f"is {value[bad.argmax()]:g}, but its log step needs values above "
                 f"{0.0 - self.offset:g}: set the step's offset, or clip first"
@@ -140,7 +142,8 @@ class Clip(_NumberOperation):
     @override
     def fit(cls, step: StepConfig, value: Doubles, column: str, output: str) -> Self:
         value = present(value, column)
-        low, high = step.min, step.max
+        low = step.min
+        high = step.max
         if step.quantiles is not None:
             low, high = np.quantile(value, step.quantiles).tolist()
         seen = (float(value.min()), float(value.max()))
@@ -174,9 +177,11 @@ class Scale(_NumberOperation):
             return cls.model_validate(keys)
         value = present(value, column)
         if step.type == "standardize":
-            center, spread = value.mean(), value.std()
+            center = value.mean()
+            spread = value.std()
         elif step.type == "min_max":
-            center, spread = value.min(), np.ptp(value)
+            center = value.min()
+            spread = np.ptp(value)
         else:
             low, center, high = np.quantile(value, [0.25, 0.5, 0.75])
             spread = value.std() if is_constant(np.array([low, high])) else high - low

@@ -17,7 +17,7 @@ from nodes.builtin.data.pipeline.operations.categories import (
     count_entries,
     fit_vocabulary,
 )
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.values import (
     Ints,
     Ragged,
@@ -37,7 +37,7 @@ MAX_WORD_LENGTH = 32
 """The number of leading characters of a word that are split into character n-grams."""
 
 
-class Tokenize(Operation):
+class Tokenize(ColumnOperation):
     """Splits text into n-grams of words, or of the characters of each word padded with spaces."""
 
     accepts = ("text", "category")
@@ -53,7 +53,8 @@ class Tokenize(Operation):
         rows, words = self._split(value.decode())
         ngrams = _word_ngrams if self.unit == "word" else _char_ngrams
         parts = [ngrams(rows, words, length) for length in self.ngrams]
-        codes, first = [], 0
+        codes = []
+        first = 0
         for _, strings in parts:
             codes.append(strings.codes + first)
             first += len(strings.dictionary)
@@ -120,7 +121,7 @@ def _char_ngrams(rows: Ints, words: Strings, length: int) -> tuple[Ints, Strings
     return _expand(rows, words, counts, pa.concat_arrays(by_start).take(order))
 
 
-class TfIdf(Operation):
+class TfIdf(ColumnOperation):
     """Weighs tokens by ``(1 + ln count) * idf``, and scales each row to unit Euclidean length.
 
     This is scikit-learn's `TfidfTransformer` with ``sublinear_tf=True``.

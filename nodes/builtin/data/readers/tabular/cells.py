@@ -38,7 +38,7 @@ TICKS: dict[TimeUnit, float] = {
     "microseconds": 1e6,
     "nanoseconds": 1e9,
 }
-"""The number of each unit in a second."""
+"""The length of one second in each time unit."""
 ANY_ZONE = "any"
 """The time zone of an `INSTANT`. Parquet files and queries do not keep the original one."""
 
@@ -46,7 +46,8 @@ PROBED_CELLS = 100
 """The number of cells on which a cast is tried first, because Arrow is slow to reject many cells."""
 
 # Building these arguments would take longer than applying them to a short column.
-_TO_INTEGERS, _TO_FLOATS = pc.CastOptions(pa.int64()), pc.CastOptions(pa.float64())
+_TO_INTEGERS = pc.CastOptions(pa.int64())
+_TO_FLOATS = pc.CastOptions(pa.float64())
 _EMPTY = pa.scalar("")
 _MISSING_TOKENS = pa.array(sorted(MISSING_TOKENS))
 _NUMBER = re.compile(r"(?i)^[+-]?((\d+(\.\d*)?|\.\d+)(e[+-]?\d+)?|inf|infinity|nan)$", re.ASCII)
@@ -79,7 +80,10 @@ _TIMES = ("%H:%M", "%H:%M:%S", "%H:%M:%S.%f", "%I:%M %p", "%I:%M:%S %p")
 
 def parse_number(text: str) -> float | None:
     """Parse one cell as a float, which may be infinite or NaN; return None if it is not a number."""
-    return float(text) if text.isascii() and _NUMBER.match(text := text.strip()) else None
+    if not text.isascii():
+        return None
+    text = text.strip()
+    return float(text) if _NUMBER.match(text) else None
 
 
 def is_missing_token(text: str) -> bool:

@@ -109,7 +109,8 @@ def cast_dictionaries(
             return kind if item == kind.value_type else pa.large_list(item)
         return convert(kind) if pa.types.is_dictionary(kind) else kind
 
-    return column if (kind := replace(column.type)) == column.type else column.cast(kind)
+    kind = replace(column.type)
+    return column if kind == column.type else column.cast(kind)
 
 
 def _simple_type(kind: pa.DataType) -> pa.DataType:

@@ -101,12 +101,15 @@ def stream(connection: duckdb.DuckDBPyConnection, query: str) -> Iterator[pa.Rec
 
 def coalesce(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Join consecutive batches until they reach `BATCH_BYTES`."""
-    pending, size = [], 0
+    pending = []
+    size = 0
     for batch in batches:
         pending.append(batch)
         size += batch.get_total_buffer_size()
         if size >= BATCH_BYTES * width_factor(batch.num_columns):
-            joined, pending, size = pa.concat_batches(pending), [], 0
+            joined = pa.concat_batches(pending)
+            pending = []
+            size = 0
             yield joined
     if pending:
         yield pa.concat_batches(pending)

@@ -26,7 +26,9 @@ class DecimalCommas:
     """
 
     def __init__(self, name: str, options: ReadOptions, *, grouping: bool = True) -> None:
-        self._name, self._decimals, self._grouping = name, options.decimals, grouping
+        self._name = name
+        self._decimals = options.decimals
+        self._grouping = grouping
         self.has_thousands = {name: False for name, one in self._decimals.items() if one == "."}
 
     def convert(self, column: str, strings: pa.Array) -> pa.Array:

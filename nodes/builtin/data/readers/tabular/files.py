@@ -21,7 +21,7 @@ from nodes.builtin.data.readers.tabular.formats.libsvm import LibsvmFile
 from nodes.builtin.data.readers.tabular.formats.parquet import ParquetFile
 from nodes.builtin.data.readers.tabular.parts import PartReader, ReadOptions, Reject
 from nodes.errors import DataError
-from paramserver.base import join_first, refuse_lakehouse_files
+from paramserver.base import committed_files, join_first
 
 FORMAT_KEYS = {"header", "delimiter", "decimal", "encoding", "on_error"}
 _READERS: dict[str, Callable[[Path, ReadOptions], PartReader]] = {
@@ -58,12 +58,6 @@ class Files:
         if not self._versions:
             problem = "no file matches" if is_pattern(path) else "cannot be read: it has no files"
             raise DataError(f"{path}: {problem}")
-        # A single file is read as it is. A follow run names its first file by a pattern.
-        if len(self._versions) > 1 or path.is_dir():
-            try:
-                refuse_lakehouse_files(self._versions)
-            except ValueError as error:
-                raise DataError(f"{path}: {error}") from None
 
     @property
     def files(self) -> Sequence[Files]:
@@ -94,7 +88,8 @@ class Files:
         first: PartReader | None = None
         for file in files or self._versions:
             try:
-                parts.append(part := self._open(file, first))
+                part = self._open(file, first)
+                parts.append(part)
                 first = first or part
             except DataError as error:
                 parts.append(error)
@@ -104,7 +99,8 @@ class Files:
 
     def check_unchanged(self) -> None:
         """Raise a `DataError` if a file was modified, added or removed since it was listed."""
-        now, before = self._list(), self._versions
+        now = self._list()
+        before = self._versions
         if changed := [str(file) for file in before | now if now.get(file) != before.get(file)]:
             raise DataError(
                 f"{join_first(changed)}: changed while it was being read: try again when it is "
@@ -116,6 +112,12 @@ class Files:
             files = sorted(set(find_files(self._path)), key=natural_order)
             if files == [self._path]:
                 self._path.stat()
+            # A single file is read as it is. A follow run names its first file by a pattern.
+            if len(files) > 1 or self._path.is_dir():
+                try:
+                    files = committed_files(files)
+                except ValueError as error:
+                    raise DataError(f"{self._path}: {error}") from None
         return {file: _version(file) for file in files}
 
     def _kind_of(self, file: Path) -> str:
@@ -128,15 +130,16 @@ class Files:
         return next((kind for kind in kinds if kind in TABULAR_FORMATS), "csv")
 
     def _open(self, file: Path, first: PartReader | None) -> PartReader:
-        options, kind = self._options, self._kind_of(file)
+        options = self._options
+        kind = self._kind_of(file)
         folders = file.relative_to(pattern_root(self._path)).parts[:-1]
         pairs = (name.split("=", 1) for name in folders if "=" in name)
         keys = {unquote(key): unquote(value) for key, value in pairs}
         if first is not None:
             header = "auto" if first.named else False
             config = options.config.model_copy(update={"header": header})
-            expected = [name for name in first.names if name not in keys]
-            options = replace(options, config=config, expected=expected)
+            options = replace(options, config=config, expected=first.names)
+        options = replace(options, expected=[name for name in options.expected if name not in keys])
         part = _READERS[kind](file, options)
         if keys := {key: value for key, value in keys.items() if key not in part.names}:
             part = _Partition(part, keys)
@@ -154,10 +157,12 @@ class _Partition:
     def __init__(self, part: PartReader, keys: Mapping[str, str]) -> None:
         self._part = part
         self._keys = keys
-        self.name, self.named, self.names = part.name, part.named, (*keys, *part.names)
+        self.name = part.name
+        self.named = part.named
+        self.names = (*keys, *part.names)
 
     def __getattr__(self, name: str) -> object:
-        """Return what only some readers have, such as `decimal_comma`."""
+        """Forward other attributes, such as `decimal_comma`, to the wrapped reader."""
         return getattr(self._part, name)
 
     def scan(
@@ -175,7 +180,7 @@ class _Partition:
 
 
 def _version(file: Path) -> tuple[int, ...]:
-    """Return a file's size, followed by whatever else changes when it is written or replaced."""
+    """Return a file's size and timestamps, to detect changes. The result is empty if `stat` fails."""
     try:
         status = file.stat()
     except OSError:  # its reader says why

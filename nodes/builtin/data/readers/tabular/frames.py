@@ -17,7 +17,7 @@ from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique
 from nodes.errors import DataError
 
 
-class Frame:
+class FrameReader:
     """Reads an in-memory data frame as tabular data. A pandas index is ignored.
 
     A data frame has only one part, so this class implements both `Origin` and `PartReader`.
@@ -83,7 +83,7 @@ class Frame:
             raise DataError(f"{name}: has no columns")
 
     @property
-    def parts(self) -> Sequence[Frame]:
+    def parts(self) -> Sequence[FrameReader]:
         """The readers of the data's parts. A data frame has one part, so this is ``[self]``."""
         return [self]
 

@@ -27,7 +27,7 @@ Fields = Iterable[tuple[str, Any]]
 
 
 @dataclass(frozen=True)
-class Leaf:
+class LeafColumn:
     """Locates a top-level column, or a nested field that is read as a column of its own.
 
     Attributes:
@@ -70,7 +70,7 @@ def find_leaves(
     *,
     flatten: bool,
     fields: Callable[[Any], Sequence[tuple[str, Any]]] = struct_fields,
-) -> dict[str, Leaf]:
+) -> dict[str, LeafColumn]:
     """Return the data's columns by name.
 
     Args:
@@ -84,14 +84,15 @@ def find_leaves(
         DataError: A column and a field have the same name.
     """
 
-    def walk(level: Fields, parent: Leaf) -> Iterator[Leaf]:
+    def walk(level: Fields, parent: LeafColumn) -> Iterator[LeafColumn]:
         for index, (key, kind) in enumerate(level):
-            leaf = Leaf((*parent.keys, key), (*parent.indices, index), kind)
+            leaf = LeafColumn((*parent.keys, key), (*parent.indices, index), kind)
             inner = fields(kind) if flatten and len(leaf.keys) < MAX_DEPTH else ()
             yield from walk(inner, leaf) if 0 < len(inner) <= MAX_FIELDS else [leaf]
 
-    leaves: dict[str, Leaf] = {}
-    for leaf in walk(columns, Leaf((), (), None)):
-        if leaves.setdefault(name := ".".join(leaf.keys), leaf) is not leaf:
+    leaves: dict[str, LeafColumn] = {}
+    for leaf in walk(columns, LeafColumn((), (), None)):
+        name = ".".join(leaf.keys)
+        if leaves.setdefault(name, leaf) is not leaf:
             raise DataError(f"{location}: {name!r} names both a column and a field of an object")
     return leaves

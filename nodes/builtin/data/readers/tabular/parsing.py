@@ -66,6 +66,7 @@ class ParsedRows:
         categorical: See `TabularData.categorical`. The batches have the values of these columns.
         rows: The number of rows that `batches` yields.
         is_complete: False if `Selection.head` may have left rows unread.
+        bad_rows: See `ReadOptions`.
 
     Raises:
         DataError: Columns have unsupported types.
@@ -80,13 +81,16 @@ class ParsedRows:
         selection: Selection,
         options: ReadOptions,
     ) -> None:
-        self.name, self._selection, self._options = name, selection, options
+        self.name = name
+        self._selection = selection
+        self._options = options
         self.named = next(part.named for part in parts if not isinstance(part, DataError))
         self.categorical = {name for part in parts for name in getattr(part, "categorical", ())}
         self._types = {
             n: pa.string() if n in selection.text else pa.null() for n in selection.columns
         }
         self._skip = options.config.on_error == "skip"
+        self.bad_rows = options.bad_rows
         self._spool = Spool(options.scratch)
         self._parts: list[PartReader] = []
         self._starts: list[int] = []
@@ -123,12 +127,15 @@ class ParsedRows:
         """
         if self._bad_files:
             problems = join_first([error.problem for error in self._bad_files], separator="; ")
-            if not (self._skip and self.rows):
+            if not (self._skip and self.rows) or self.bad_rows is not None:
                 if any(isinstance(error, InvalidRow) for error in self._bad_files):
                     raise InvalidRow(problems).with_advice(f", or {SKIP_ADVICE}")
                 raise DataError(problems)
             files = pluralize(len(self._bad_files), "file")
             echo(f"{self.name}: skipped what is unreadable in {files} (data.on_error): {problems}")
+        if self._malformed and self.bad_rows is not None:
+            self.bad_rows.malformed = self._malformed
+            self.bad_rows.example = self._first_malformed
         if self._malformed:
             share = f"{self._malformed:,} of {pluralize(self.rows + self._malformed, 'row')}"
             echo(f"{self.name}: skipped {share} (data.on_error), such as {self._first_malformed}")
@@ -146,7 +153,8 @@ class ParsedRows:
         first = next(self.batches())
         size = min(sample_size(len(first), first.nbytes, max_rows), self.rows)
         chosen = np.sort(np.random.default_rng(0).choice(self.rows, size, replace=False))
-        batches, seen = [], 0
+        batches = []
+        seen = 0
         for batch in self.batches():
             start, stop = np.searchsorted(chosen, [seen, seen + len(batch)])
             batches.append(batch.take(chosen[start:stop] - seen))
@@ -172,13 +180,15 @@ class ParsedRows:
     def _scan(self, part: PartReader) -> None:
         self._parts.append(part)
         self._starts.append(self.rows)
-        present, exact = set(part.names), {*self._selection.text, *self._selection.exact}
+        present = set(part.names)
+        exact = {*self._selection.text, *self._selection.exact}
         batches = part.scan([name for name in self._types if name in present], self._reject, exact)
         # The reader of a CSV file has converted them already.
         has_commas = self._options.config.decimal == "," and not hasattr(part, "commas")
         commas = DecimalCommas(part.name, self._options) if has_commas else None
         for batch in islice(batches, 1 if self._selection.head else None):
-            columns, unsupported = {}, {}
+            columns = {}
+            unsupported = {}
             for name in self._types:
                 raw = batch.column(name) if name in present else pa.nulls(batch.num_rows)
                 try:

@@ -58,8 +58,10 @@ class TabularData:
     """
 
     def __init__(self, origin: Origin, options: ReadOptions) -> None:
-        self._origin, self._options = origin, options
-        self.name, self.files = origin.name, origin.files
+        self._origin = origin
+        self._options = options
+        self.name = origin.name
+        self.files = origin.files
 
     @cached_property
     def names(self) -> tuple[str, ...]:
@@ -123,6 +125,10 @@ class TabularData:
         """False if a query has added, removed or possibly reordered rows."""
         return getattr(self._origin, "keeps_rows", True)
 
+    def add_empty_columns(self, names: Sequence[str]) -> None:
+        """Add columns that the data lacks. `parse` fills them with missing values."""
+        self.names = (*self.names, *names)
+
     def first_values(self, name: str) -> pa.Array | None:
         """Return the first batch of values of the column ``name``, unparsed, or None if it is empty."""
         part = next(part for part in self._readable if name in part.names)
@@ -174,7 +180,7 @@ class TabularData:
 
     @property
     def _raw(self) -> TabularData:
-        """The data that a query reads, or else this data."""
+        """The input of the SQL query if this data is a query's result, or else this data itself."""
         return getattr(self._origin, "main", self)
 
     @property

@@ -30,7 +30,8 @@ def select_columns(frame: Any, names: Collection[str]) -> list[Any]:
         DataError: A name is missing or ambiguous, or a vector is nested in its column.
     """
     for name in names:
-        if (count := frame.columns.count(name)) != 1:
+        count = frame.columns.count(name)
+        if count != 1:
             problem = f"{count} columns named" if count else "no column"
             raise DataError(f"the DataFrame has {problem} {name!r} (it has {frame.columns})")
         kind = frame.schema[name].dataType
@@ -99,7 +100,8 @@ def stream_frame(frame: Any) -> Iterator[pa.RecordBatch]:
     if frame.isStreaming:
         raise DataError("cannot train on a streaming DataFrame: write it to a table, and read that")
     select_columns(frame, frame.columns)
-    undecided, sparse = vector_columns(frame), dict[str, bool]()
+    undecided = vector_columns(frame)
+    sparse = dict[str, bool]()
     with translate_spark_errors("Spark failed to compute the DataFrame", DataError):
         for batch in _fetch(frame):
             for name in (name for name in undecided if name not in sparse):

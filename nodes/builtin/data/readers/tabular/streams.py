@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from nodes.builtin.data.readers.tabular.columns import cast_dictionaries
 from nodes.builtin.data.readers.tabular.database import BATCH_BYTES, width_factor
-from nodes.builtin.data.readers.tabular.frames import Frame
+from nodes.builtin.data.readers.tabular.frames import FrameReader
 from nodes.builtin.data.readers.tabular.spool import Spool
 from nodes.errors import DataError
 
@@ -21,7 +21,7 @@ def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") ->
     next and float in a third. The stream is therefore spooled to disk until its types are known.
 
     Args:
-        stream: Arrow batches, or anything else that `Frame` accepts. It is read once.
+        stream: Arrow batches, or anything else that `FrameReader` accepts. It is read once.
         scratch: The directory for the temporary file.
         name: The stream's name in messages to the user.
 
@@ -29,20 +29,24 @@ def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") ->
         DataError: An item is not a data frame, the types of a column conflict, or there are no rows.
         NotReady: The disk is full.
     """
-    spool, schema, rows, size = Spool(scratch), pa.schema([]), 0, 1
+    spool = Spool(scratch)
+    schema = pa.schema([])
+    rows = 0
+    size = 1
     categorical: set[str] = set()
     try:
         for item in stream:
             if isinstance(item, pa.RecordBatch | pa.Table) and not len(item):
                 continue  # an empty partition may have no columns
-            frame = Frame(item, name).arrow
-            categorical |= Frame(frame, name, flatten=True).categorical
+            frame = FrameReader(item, name).arrow
+            categorical |= FrameReader(frame, name, flatten=True).categorical
             frame = _decoded(frame)
             try:
                 schema = pa.unify_schemas([schema, frame.schema], promote_options="permissive")
             except pa.ArrowException as error:
                 raise DataError(f"{name}: the types change at row {rows:,}: {error}") from None
-            rows, size = rows + len(frame), size + frame.nbytes
+            rows = rows + len(frame)
+            size = size + frame.nbytes
             for batch in frame.to_batches():
                 spool.append(batch)
         if not rows:
@@ -68,7 +72,10 @@ def _decoded(frame: pa.Table) -> pa.Table:
 def _encoded(
     name: str, column: pa.Array | pa.ChunkedArray, categorical: set[str]
 ) -> pa.Array | pa.ChunkedArray:
-    """Make a column or its fields dictionaries again if they are ``categorical``, to declare that."""
+    """Dictionary-encode a column, or its nested fields, if ``categorical`` names them.
+
+    The encoding tells later readers that the values are categories.
+    """
     if pa.types.is_struct(column.type) and any(one.startswith(f"{name}.") for one in categorical):
         objects = column.combine_chunks() if isinstance(column, pa.ChunkedArray) else column
         names = objects.type.names
@@ -80,13 +87,15 @@ def _encoded(
 
 def _regroup(spool: Spool, schema: pa.Schema, rows: int) -> Iterator[pa.Table]:
     """Yield the spooled rows with the types of ``schema``, ``rows`` at a time."""
-    pending, count = [schema.empty_table()], 0
+    pending = [schema.empty_table()]
+    count = 0
     for batch in spool:
         pending.append(pa.table(batch))
         count += len(batch)
         while count >= rows:
             frame = pa.concat_tables(pending, promote_options="permissive")
             yield frame.slice(0, rows)
-            pending, count = [frame.slice(rows)], count - rows
+            pending = [frame.slice(rows)]
+            count = count - rows
     if count:
         yield pa.concat_tables(pending, promote_options="permissive")

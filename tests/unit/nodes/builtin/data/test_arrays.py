@@ -175,7 +175,8 @@ def test_in_memory_mixed_numeric_types(path: Path) -> None:
 
 
 def test_channels_last_images_are_converted(path: Path, rng: np.random.Generator) -> None:
-    images, y = rng.integers(0, 256, (ROWS, 3, 5, 6), np.uint8), np.arange(ROWS) % 2
+    images = rng.integers(0, 256, (ROWS, 3, 5, 6), np.uint8)
+    y = np.arange(ROWS) % 2
     first = load(path, {"x": images, "y": y}, test=0.0)
     last = load(path, {"x": images.transpose(0, 2, 3, 1), "y": y}, test=0.0)
     assert (first.shape, first.fingerprint()) == (last.shape, last.fingerprint())

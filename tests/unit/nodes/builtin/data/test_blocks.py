@@ -23,7 +23,8 @@ from nodes.builtin.data.readers import decompression
 from nodes.errors import DataError
 from nodes.run.sampling import MAX_PHILOX_KEYS, shuffle
 
-ROWS, CLASSES = 6000, 4
+ROWS = 6000
+CLASSES = 4
 CONFIG = DataConfig(source="iris")
 
 
@@ -84,7 +85,8 @@ def test_an_epoch_mixes_sorted_classes_and_has_every_row_once(
 def test_a_new_machine_seeks_and_fetches_only_what_is_near(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    original, fetched = sorted_rows(), []
+    original = sorted_rows()
+    fetched = []
 
     def fetch(digest: str) -> bytes:
         fetched.append(digest)
@@ -108,15 +110,18 @@ def test_a_new_machine_seeks_and_fetches_only_what_is_near(
 
 
 def test_sparse_rows_stay_sparse_whatever_the_batches(rng: np.random.Generator) -> None:
-    width, lengths = 1000, rng.integers(0, 6, 2000)
-    indices, values = rng.integers(0, width, lengths.sum()), np.ones(lengths.sum(), np.float32)
+    width = 1000
+    lengths = rng.integers(0, 6, 2000)
+    indices = rng.integers(0, width, lengths.sum())
+    values = np.ones(lengths.sum(), np.float32)
     numbers = np.arange(len(lengths), dtype=np.float32)[:, None]
     x = Encoded(numbers, Sparse(offsets(lengths), indices, values, width))
     expected = np.zeros((len(x), 1 + width), np.float32)
     expected[:, :1] = numbers
     for row, column in zip(np.repeat(np.arange(len(x)), lengths), indices, strict=True):
         expected[row, 1 + column] += 1
-    splits, datasets = (np.arange(len(x)) % 5 == 0).astype(np.uint8), []
+    splits = (np.arange(len(x)) % 5 == 0).astype(np.uint8)
+    datasets = []
     for size in (2000, 37):
         with BlockWriter("rows", CONFIG, Schema("regression", (1 + width,), 1)) as blocks:
             for start in range(0, len(x), size):
@@ -156,7 +161,8 @@ def test_ids_stay_with_their_examples(
     ones: bool,
 ) -> None:
     monkeypatch.setattr(order, "MIN_WINDOW_ROWS", window_rows)
-    lengths, limits = rng.integers(0, 6, 2000), np.iinfo(np.int64)
+    lengths = rng.integers(0, 6, 2000)
+    limits = np.iinfo(np.int64)
     pool = np.array([limits.min, -1, 0, limits.max, *rng.integers(limits.min, limits.max, 900)])
     lengths[:] = np.where(rng.random(2000) < 0.99, 3, lengths) if ones else lengths  # mostly fields
     ids = rng.choice(pool, lengths.sum())
@@ -165,7 +171,8 @@ def test_ids_stay_with_their_examples(
     rows = Encoded(numbers[:, :features], Sparse(offsets(lengths), ids, values, None))
     schema = Schema("regression", (features,), 1, ids=IdSchema())
     written = from_arrays("rows", schema, train=(rows, numbers), test=(rows, numbers))
-    data, expected = Dataset.open(written.fingerprint()), entries(rows.id_batch())
+    data = Dataset.open(written.fingerprint())
+    expected = entries(rows.id_batch())
     assert data.schema == schema
     assert len(data.train.blocks) > 12
     seen = []
@@ -215,7 +222,8 @@ def test_augmentation_is_keyed_by_seed_epoch_and_row() -> None:
 
 
 def test_values_that_are_not_finite_leave_nothing_in_the_cache(tmp_path: Path) -> None:
-    x, y = np.ones((ROWS, 2), np.float32), np.zeros(ROWS, np.int32)
+    x = np.ones((ROWS, 2), np.float32)
+    y = np.zeros(ROWS, np.int32)
     bad = x.copy()
     bad[17, 1] = np.nan
     for train, test in ((bad, x), (x, bad)):
@@ -271,7 +279,8 @@ def test_large_arrays_are_prepared_in_bounded_memory(
 
 def test_large_shuffles_are_uniform_permutations() -> None:
     n = 4 * MAX_PHILOX_KEYS
-    first, second = shuffle(1, 1, 0, n), shuffle(1, 1, 1, n)
+    first = shuffle(1, 1, 0, n)
+    second = shuffle(1, 1, 1, n)
     assert sorted(first) == list(range(n))
     for a, b in ((first, np.arange(n)), (first, second), (first[1:], first[:-1])):
         assert abs(np.corrcoef(a, b)[0, 1]) < 0.03

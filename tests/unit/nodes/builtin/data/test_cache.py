@@ -24,7 +24,8 @@ class Source:
     """An .npz file of about 40 kB that counts its preparations."""
 
     def __init__(self, path: Path, seed: int = 0) -> None:
-        self.path, self.preparations = path, 0
+        self.path = path
+        self.preparations = 0
         self.write(seed)
 
     def write(self, seed: int) -> None:
@@ -106,7 +107,8 @@ def test_a_source_must_not_change_while_it_is_read(source: Source) -> None:
 @pytest.mark.parametrize("fault", ["block", "manifest", "truncated", "deleted"])
 def test_a_damaged_dataset_is_rebuilt(source: Source, datasets: Path, fault: str) -> None:
     data = source.load()
-    expected, block = data.train.features(), data.store.path(data.train.blocks[0].hash)
+    expected = data.train.features()
+    block = data.store.path(data.train.blocks[0].hash)
     if fault == "deleted":
         shutil.rmtree(datasets)
     elif fault == "truncated":
@@ -120,7 +122,9 @@ def test_a_damaged_dataset_is_rebuilt(source: Source, datasets: Path, fault: str
 
 def test_damage_that_is_found_during_a_run(source: Source, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(caching, "MAX_VERIFIED_BYTES", 0)
-    expected, data, later = source.load().train.features(), source.load(), source.load()
+    expected = source.load().train.features()
+    data = source.load()
+    later = source.load()
     block = data.store.path(data.train.blocks[0].hash)
     damage(block)
     np.testing.assert_array_equal(data.train.features(), expected)

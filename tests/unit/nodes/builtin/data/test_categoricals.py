@@ -9,10 +9,10 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
+from nodes.builtin.api.in_process import train_in_process
 from nodes.builtin.data import DataConfig, Dataset, load_dataset
 from nodes.builtin.data.analysis.tabular import analyze_tabular
 from nodes.builtin.data.tabular.in_memory import write_frames
-from nodes.builtin.driver.in_process import train_in_process
 from nodes.builtin.recipe.loading import load_recipe
 from tests.harness.tables import feature_names, read_inputs
 
@@ -32,7 +32,8 @@ def load(directory: Path, data: object, **keys: Any) -> Dataset:
 
 def test_the_codes_of_branches_are_no_numbers() -> None:
     rng = np.random.default_rng(0)
-    branch, x = rng.integers(60, size=1000), rng.normal(size=1000)
+    branch = rng.integers(60, size=1000)
+    x = rng.normal(size=1000)
     frame = pd.DataFrame({"branch": branch, "x": x, "y": rng.normal(0, 3, 60)[branch] + x})
     declared = frame.astype({"branch": "category"})
     model = train_in_process(declared[:800], epochs=np.int64(15), device="numpy")

@@ -31,7 +31,8 @@ def test_omitted_features_are_zero(tmp_path: Path, name: str) -> None:
 
 
 def test_other_files_use_the_training_features(tmp_path: Path) -> None:
-    fewer, more = tmp_path / "fewer.t", tmp_path / "more.svm"
+    fewer = tmp_path / "fewer.t"
+    more = tmp_path / "more.svm"
     fewer.write_text("-1 0:1\n")
     more.write_text("1 3:1 9:1\n")
     keys = {"test_path": fewer, "validation_path": more}

@@ -17,7 +17,8 @@ from nodes.builtin.data.readers.in_memory import is_batched
 from nodes.builtin.data.readers.numpy_files import read_npz
 from nodes.errors import DataError
 
-X, Y = np.arange(24.0).reshape(4, 2, 3), np.array([0, 1, 0, 1])
+X = np.arange(24.0).reshape(4, 2, 3)
+Y = np.array([0, 1, 0, 1])
 
 
 def test_minibatches_are_concatenated_with_a_common_dtype(tmp_path: Path) -> None:

@@ -54,7 +54,8 @@ def test_driver_serves_and_repairs_only_its_own_blocks() -> None:
 
 def test_shared_cache_provides_only_intact_blocks(tmp_path: Path) -> None:
     store = load_dataset(DataConfig(source="iris")).store
-    shared, (train, test) = SharedCache(str(tmp_path), store.digest), store.manifest.blocks
+    shared = SharedCache(str(tmp_path), store.digest)
+    train, test = store.manifest.blocks
     received: list[int] = []
     assert shared.fetch(train.hash, received.append) is None
     shared.publish(store)

@@ -32,7 +32,8 @@ def read_entries(data: Any, schema: Schema, *, labeled: bool = False) -> list[An
 def test_every_format_keeps_all_64_bits(tmp_path: Path, suffix: str, first: int) -> None:
     users = [first, first + 1, None, first + 2]
     table: dict[str, Any] = {"user": users, "y": [0, 1, 0, 1]}
-    path, expected = tmp_path / f"t{suffix}", [[(expected_id("user", u or ""), 1)] for u in users]
+    path = tmp_path / f"t{suffix}"
+    expected = [[(expected_id("user", u or ""), 1)] for u in users]
     if suffix == ".csv":
         path.write_text(csv_text(table).replace("None", ""))
     else:

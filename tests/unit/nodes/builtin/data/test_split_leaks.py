@@ -65,7 +65,8 @@ def test_visits_of_the_same_patients(
     prefix: str,
     keys: dict[str, Any],
 ) -> None:
-    patients, path = np.arange(ROWS) // 6, tmp_path / "visits.csv"
+    patients = np.arange(ROWS) // 6
+    path = tmp_path / "visits.csv"
     traits = rng.normal(size=(100, 4))[patients] + rng.normal(0, 0.02, (ROWS, 4))
     columns = {f"m{number}": values for number, values in enumerate(traits.T)}
     columns[name] = [f"{prefix}{100 + patient}" for patient in patients]
@@ -81,7 +82,8 @@ def test_visits_of_the_same_patients(
 def test_ordinary_dependence_is_no_leak(
     tmp_path: Path, rng: np.random.Generator, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    number, noise = rng.integers(0, 50, ROWS), rng.normal(size=ROWS)
+    number = rng.integers(0, 50, ROWS)
+    noise = rng.normal(size=ROWS)
     effect = rng.normal(size=50)[number]
     for columns in (
         {"day": DAYS, "y": np.arange(ROWS) % 7 + noise},  # a weekly cycle

@@ -40,7 +40,8 @@ def test_the_split_depends_on_the_seed_but_not_on_the_batches(
     monkeypatch.setattr(splitting, "STRATUM_ROWS", 64)
     labels = rng.integers(0, 3, 1000)
     counts = np.bincount(labels)
-    whole, rows = splitter(counts, validation=0.1).assign(labels), splitter(counts, validation=0.1)
+    whole = splitter(counts, validation=0.1).assign(labels)
+    rows = splitter(counts, validation=0.1)
     parts = [rows.assign(part) for part in np.split(labels, [0, 1, 7, 500])]
     np.testing.assert_array_equal(np.concatenate(parts), whole)
     assert np.bincount(whole).tolist() == list(rows.sizes.values())

@@ -68,7 +68,8 @@ def test_stray_quotes_lose_no_row(
 
 
 def test_free_text(tmp_path: Path) -> None:
-    rng, words = np.random.default_rng(3), [f"word{letter}" for letter in "abcdefghijklmnop"]
+    rng = np.random.default_rng(3)
+    words = [f"word{letter}" for letter in "abcdefghijklmnop"]
     texts = [" ".join([*rng.choice(words, 6), ("prize", "meeting")[i % 2]]) for i in range(ROWS)]
     table = {"text": texts, "kind": ["bad", "good"] * (ROWS // 2)}
     assert score(load_text(tmp_path / "a.csv", csv_text(table))) > 0.98
@@ -84,7 +85,8 @@ def test_dates(tmp_path: Path) -> None:
 
 def test_list_columns_and_part_folders(tmp_path: Path, pumps: dict[str, np.ndarray]) -> None:
     vectors = np.stack([pumps["heat"], pumps["load"], pumps["heat"] ** 2], axis=1).tolist()
-    table, folder = pa.table({"v": vectors, "state": pumps["state"]}), tmp_path / "export.parquet"
+    table = pa.table({"v": vectors, "state": pumps["state"]})
+    folder = tmp_path / "export.parquet"
     folder.mkdir()
     (folder / "_SUCCESS").touch()
     for part in range(4):

@@ -64,7 +64,8 @@ def load_error(path: Path, **keys: object) -> str:
 
 def assert_equal_data(one: Path, other: Path) -> None:
     for keys in ({}, {"label": "code"}, {"label": "width", "task": "regression"}):
-        first, second = load(one, **keys), load(other, **keys)
+        first = load(one, **keys)
+        second = load(other, **keys)
         assert first.schema == second.schema
         assert first.fingerprint() == second.fingerprint()
     schema = load(one).schema

@@ -99,13 +99,11 @@ def test_every_row_is_used_or_counted(
 ) -> None:
     monkeypatch.setattr(rows, "CHUNK_BYTES", 300)
     lines = [f"{i + 1},{'xy'[i % 2]}\n" for i in range(100)]
-    lines[10], lines[20], lines[30], lines[31], lines[90] = (
-        "1,2,3\n",
-        "5,\n",
-        "-1,x\n",
-        "7,\n",
-        "0,y\n",
-    )
+    lines[10] = "1,2,3\n"
+    lines[20] = "5,\n"
+    lines[30] = "-1,x\n"
+    lines[31] = "7,\n"
+    lines[90] = "0,y\n"
     keys = {"pipeline": [{"type": "log"}, {"type": "passthrough"}], "test": 0.0}
     data = load(tmp_path, "".join(["a,y\n", *lines]), on_error="skip", **keys)
     kept = [i + 1 for i in range(100) if i not in (10, 20, 30, 31, 90)]
@@ -203,7 +201,8 @@ def test_large_table_is_parsed_once_and_fitted_on_a_uniform_sample(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(training, "SAMPLE_ROWS", 1000)
-    parsed, report = [], parsing.ParsedRows.report
+    parsed = []
+    report = parsing.ParsedRows.report
     monkeypatch.setattr(parsing.ParsedRows, "report", lambda *a: (parsed.append(1), report(*a)))
     text = csv_text({"a": np.arange(20_000) + 0.5, "y": ["x"] * 15_000 + ["y"] * 4999 + ["z"]})
     steps = [{"type": "standardize"}]

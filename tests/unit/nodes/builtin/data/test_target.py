@@ -24,7 +24,8 @@ def prices(directory: Path, **keys: object) -> Dataset:
 
 
 def test_targets_are_standardized_with_training_statistics(tmp_path: Path) -> None:
-    data, plain = prices(tmp_path), prices(tmp_path, standardize_target=False)
+    data = prices(tmp_path)
+    plain = prices(tmp_path, standardize_target=False)
     assert data.train.labels()[:, 0].mean() == pytest.approx(0, abs=1e-6)
     assert data.train.labels()[:, 0].std() == pytest.approx(1)
     assert not data.train.labels()[:, 1].any(), "a constant is exactly 0"

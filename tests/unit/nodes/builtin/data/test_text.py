@@ -46,7 +46,8 @@ def test_target_is_the_next_character(tmp_path: Path) -> None:
 
 
 def test_last_tenth_is_the_validation_split(tmp_path: Path) -> None:
-    data, end = load(write_text(tmp_path), context_length=8), int(len(TEXT) * 0.9)
+    data = load(write_text(tmp_path), context_length=8)
+    end = int(len(TEXT) * 0.9)
     assert (len(data.test.features()), len(data.validation.features())) == (
         0,
         (len(TEXT) - end - 1) // 8,
@@ -60,10 +61,8 @@ def test_last_tenth_is_the_validation_split(tmp_path: Path) -> None:
 
 def test_window_sampling_depends_only_on_seed_and_epoch(tmp_path: Path) -> None:
     path = write_text(tmp_path)
-    data, again = (
-        load(path, context_length=8, windows_per_epoch=500),
-        load(path, context_length=8, windows_per_epoch=500),
-    )
+    data = load(path, context_length=8, windows_per_epoch=500)
+    again = load(path, context_length=8, windows_per_epoch=500)
     assert data.examples == len(data.order(1, 0)) == 500
     assert (data.order(1, 2) == again.order(1, 2)).all()
     assert (data.order(1, 2) != data.order(1, 3)).any()
@@ -95,7 +94,8 @@ def test_directory_is_concatenated_by_file_name(tmp_path: Path) -> None:
 
 
 def test_separate_validation_and_test_files(tmp_path: Path) -> None:
-    path, other = write_text(tmp_path), write_text(tmp_path, TEXT[:100], "b.txt")
+    path = write_text(tmp_path)
+    other = write_text(tmp_path, TEXT[:100], "b.txt")
     data = load(path, context_length=8, validation_path=other, test_path=other)
     assert len(data.validation.features()) == len(data.test.features()) == 99 // 8
     assert len(data.train.features()) == len(TEXT) - 8

@@ -17,7 +17,8 @@ def test_shift_augmentation_stays_within_each_split() -> None:
         DataConfig(source="digits", validation=0.1, shift_augmentation="train")
     )
     for split in ("train", "validation", "test"):
-        x, y = getattr(plain, split).features(), getattr(plain, split).labels()
+        x = getattr(plain, split).features()
+        y = getattr(plain, split).labels()
         copies = getattr(shifted, split).features().reshape(5, -1, 8, 8)
         images = x.reshape(-1, 8, 8)
         np.testing.assert_array_equal(copies[0], images)

@@ -20,7 +20,8 @@ async def test_the_model_and_its_metrics_are_those_of_the_best_weights(
 ) -> None:
     task = plan_of(recipe_of(data__validation=0.1, early_stopping__restore_best=True)).task
     assert task.spec("run", 1, None).test_examples == 0, "workers would test the last weights"
-    best, last = task.model.initial_weights(1), task.model.initial_weights(2)
+    best = task.model.initial_weights(1)
+    last = task.model.initial_weights(2)
     task.save(tmp_path / MODEL_FILE, last, {})
     if saved:
         task.save(tmp_path / BEST_FILE, best, {VALIDATION_KEY: json.dumps({"epoch": 3})})

@@ -117,7 +117,8 @@ def test_the_times_of_later_events_are_not_unusual(events: Path, sparse: str) ->
     for day in (0, 5):
         lines = ["user_id,seen,ts,born,clicked"]
         for hour in range(24):
-            seen, unix = f"2024-03-1{day} {hour:02}:00", 1_700_000_000 + 3600 * (24 * day + hour)
+            seen = f"2024-03-1{day} {hour:02}:00"
+            unix = 1_700_000_000 + 3600 * (24 * day + hour)
             lines.append(f"{hour % 3},{seen},{unix},{1970 + hour}-01-20,{hour % 2}")
         deliver(events, f"{day}.csv", "\n".join(lines).encode())
     feed = start(events, f"data.sparse={sparse}")
@@ -130,19 +131,19 @@ def test_the_times_of_later_events_are_not_unusual(events: Path, sparse: str) ->
 
 
 def test_only_the_first_file_can_drop_a_column_with_a_bad_cell(events: Path) -> None:
-    feed = start(events)
+    feed = start(events, "data.on_error=error")
     rows = "".join(f"1,{row}.5,{row % 2}\n" for row in range(60))
     deliver(events, "1.csv", f"user_id,price,clicked\n{rows}1,C7,0\n".encode())
     assert drain(feed) == []
     assert "data.drop" not in str(feed.quarantined())
     (events / "0.csv").unlink()
     with pytest.raises(UserError, match=r"--set data\.drop=user_id,price"):
-        recipe_for(events, "data.drop=user_id")
+        recipe_for(events, "data.drop=user_id", "data.on_error=error")
 
 
 def test_a_dense_model_warns_of_its_vocabulary(events: Path) -> None:
     deliver(events, "0.csv", b"city,event_id,clicked\na,1,0\nb,2,1\na,3,1\n")
-    fitted = start(events)._fitted
+    fitted = start(events, "data.sparse=false")._fitted
     assert fitted.schema.ids is None
     assert "'city'" in check_first_fit(recipe_for(events), fitted)[0]
 
@@ -154,19 +155,18 @@ def test_defaults_suit_an_endless_run_and_outlast_the_files(events: Path) -> Non
     (events / "0.csv").unlink()
     assert recipe_for(events, resumed=recipe).dump() == recipe.dump()
     # The line about a quarantined file recommends this change.
-    check_fixed_keys(recipe.dump(), recipe_for(events, "data.on_error=skip", resumed=recipe))
+    check_fixed_keys(recipe.dump(), recipe_for(events, "follow.max_bad_fraction=1", resumed=recipe))
 
 
 def test_bad_content_is_quarantined_until_it_is_replaced(events: Path) -> None:
-    feed = start(events)
+    feed = start(events, "data.on_error=error")
     bad = {
-        "1-empty.csv": b"",
-        "2-header.csv": clicks(1, rows=0),
+        "1-line.csv": b"garbage",
         "3-garbage.csv": bytes(range(256)),
         "4-schema.csv": clicks(1).replace(b"price", b"cost"),
         "5-label.csv": clicks(1) + b"1,2,maybe\n",
         "6-truncated.csv.gz": b"\x1f\x8b\x08",
-        "7-\udcff.csv": b"",
+        "7-\udcff.csv": b"garbage",
     }
     for name, content in {**bad, "8.csv": clicks(8)}.items():
         deliver(events, name, content)
@@ -178,7 +178,7 @@ def test_bad_content_is_quarantined_until_it_is_replaced(events: Path) -> None:
         assert line.startswith(f"warning: quarantined {events / shown}: ")
         assert (events / name).read_bytes() == content
     deliver(events, "5-label.csv", clicks(5))
-    (events / "1-empty.csv").unlink()
+    (events / "1-line.csv").unlink()
     assert drain(feed) == ["8.csv", "5-label.csv"]
     assert feed.quarantined()[0] == len(bad) - 2
 
@@ -213,6 +213,20 @@ def test_a_learned_file_that_changes_is_neither_learned_nor_skipped(events: Path
     assert (drain(feed), feed.quarantined()) == (["1.csv"], (0, None))
 
 
+def test_an_excluded_folder_covers_its_unread_files_but_not_later_ones(events: Path) -> None:
+    feed = start(events)
+    for seed, name in enumerate(["day=1/a.csv", "day=1/b/c.csv", "day=10/a.csv"], 1):
+        deliver(events, name, clicks(seed))
+    drain(feed)
+    with pytest.raises(UserError, match=r"day=1/a\.csv.*already"):
+        feed.rewind(1, ["day=1"])
+    (events / "day=1/a.csv").unlink()
+    deliver(events, "day=1/unread.csv", clicks(4))
+    feed.rewind(0, ["day=1/"])
+    deliver(events, "day=1/written-again.csv", clicks(5))
+    assert drain(feed) == ["day=10/a.csv", "day=1/written-again.csv"]
+
+
 def test_a_renamed_or_linked_file_is_not_learned_again(events: Path) -> None:
     feed = start(events)
     for day in (1, 2):
@@ -228,7 +242,9 @@ def test_a_renamed_or_linked_file_is_not_learned_again(events: Path) -> None:
 
 
 def test_the_record_of_a_replaced_driver_is_followed(events: Path) -> None:
-    feed, other, folder = start(events), FileLog(events.parent / "run"), Folder(events)
+    feed = start(events)
+    other = FileLog(events.parent / "run")
+    folder = Folder(events)
     deliver(events, "1.csv", clicks(1))
     deliver(events, "2.csv", clicks(2, rows=7))
     other.load(0)

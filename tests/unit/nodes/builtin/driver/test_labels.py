@@ -62,9 +62,11 @@ def task_of(path: Path, **keys: object) -> RecipeTask:
 def fit(path: Path, steps: int = 60, **keys: object) -> tuple[TrainedModel, dict[str, Any]]:
     """Train by gradient descent without a cluster; return the model and its test metrics."""
     task = task_of(path, **keys)
-    data, weights = task.dataset, task.model.initial_weights(0)
+    data = task.dataset
+    weights = task.model.initial_weights(0)
     compute = ModelCompute(open_engine("numpy"), task.model, data, seed=0, max_batch=ROWS)
-    gradient, rate = np.empty_like(weights), 0.2 if data.task == "regression" else 5.0
+    gradient = np.empty_like(weights)
+    rate = 0.2 if data.task == "regression" else 5.0
     for _ in range(steps):
         compute.gradient(weights, 0, 0, data.examples, gradient)
         weights = weights - np.float32(rate / data.examples) * gradient
@@ -90,7 +92,8 @@ def test_a_target_with_a_large_offset_keeps_its_precision(
     tmp_path: Path, rng: np.random.Generator, suffix: str
 ) -> None:
     km = rng.uniform(0, 30, ROWS).round(1)
-    arrival, path = 1.7e9 + 3 * km + rng.normal(size=ROWS), tmp_path / f"arrivals{suffix}"
+    arrival = 1.7e9 + 3 * km + rng.normal(size=ROWS)
+    path = tmp_path / f"arrivals{suffix}"
     if suffix == ".csv":
         write_rows(path, {"km": km, "arrival": arrival})
     else:
@@ -123,7 +126,9 @@ def test_a_target_with_a_large_offset_keeps_its_precision(
 def test_large_integers_stay_distinct_classes(
     tmp_path: Path, suffix: str, classes: list[int]
 ) -> None:
-    x, y, path = np.arange(40) % 2, classes * 20, tmp_path / f"codes{suffix}"
+    x = np.arange(40) % 2
+    y = classes * 20
+    path = tmp_path / f"codes{suffix}"
     if suffix == ".npz":
         np.savez(path, x=x[:, None], y=y)
     else:
@@ -144,7 +149,8 @@ def test_several_label_columns_are_several_targets(
     _, _, _, output, *_ = json.loads(run_in_process("paramserver", *words).stdout)[-1]
     assert output == [2]
     assert [target["name"] for target in metrics["targets"]] == ["height", "width"]
-    y, predictions = np.stack([columns["height"], columns["width"]], 1), model.predict(path)
+    y = np.stack([columns["height"], columns["width"]], 1)
+    predictions = model.predict(path)
     assert 0.35 < (r2 := reference.r2_score(y, predictions)) < 0.65
     by_name = pa.table({"width": columns["width"], "height": columns["height"]})
     for data in (path, (pa.table({"x": x}), y), (pa.table({"x": x}), by_name)):
@@ -162,22 +168,28 @@ def test_several_label_columns_are_several_targets(
 @pytest.mark.parametrize("form", ["names", "columns", "indicators", "array"])
 def test_multi_label_classification(tmp_path: Path, rng: np.random.Generator, form: str) -> None:
     x = rng.normal(size=(ROWS, 2))
-    y, names = x + rng.normal(0, 0.3, x.shape) > 0.3, ["big", "old"]
-    columns, path, keys = {"a": x[:, 0], "b": x[:, 1]}, tmp_path / "tags.jsonl", {}
+    y = x + rng.normal(0, 0.3, x.shape) > 0.3
+    names = ["big", "old"]
+    columns = {"a": x[:, 0], "b": x[:, 1]}
+    path = tmp_path / "tags.jsonl"
+    keys = {}
     if form == "names":
         write_rows(path, columns | {"tags": [np.array(names)[row].tolist() for row in y]})
     elif form == "columns":
         path = write_rows(tmp_path / "tags.csv", columns | {"big": y[:, 0], "old": 1 * y[:, 1]})
         keys = {"data__label": names}
     elif form == "indicators":
-        path, names = write_rows(path, columns | {"tags": 1 * y}), ["0", "1"]
+        path = write_rows(path, columns | {"tags": 1 * y})
+        names = ["0", "1"]
     else:
-        path, names = tmp_path / "tags.npz", ["0", "1"]
+        path = tmp_path / "tags.npz"
+        names = ["0", "1"]
         np.savez(path, x=x, y=y)
     model, tested = fit(path, **keys)
     assert (model.schema.task, list(model.class_names)) == ("multilabel", names)
     assert tested["micro"]["f1"] > 0.75
-    probabilities, chosen = model.predict(path), model.predict_classes(path)
+    probabilities = model.predict(path)
+    chosen = model.predict_classes(path)
     metrics = paramserver.evaluate(model, path, device="numpy")
     assert "Hamming loss" in format_report(metrics)
     for found, expected in [
@@ -275,7 +287,8 @@ def test_the_columns_of_y_are_matched_by_name_if_x_is_an_array(
     for data in ((x, values), (x, y), (x, swapped), later):
         loss = paramserver.evaluate(model, data, device="numpy")["loss"]
         assert loss == pytest.approx(tested["loss"], rel=1e-4)
-    base, paths = read_pretrained(model.path), (later, saved("plain", x, values))
+    base = read_pretrained(model.path)
+    paths = (later, saved("plain", x, values))
     tuned = [load_dataset(DataConfig(path=path, task=task), base) for path in paths]
     assert [data.schema.output_names for data in tuned] == [("p", "q")] * 2
     np.testing.assert_array_equal(*(data.train.labels() for data in tuned))

@@ -19,7 +19,8 @@ def mlp(layers: int, units: int, batch_size: int = 1024) -> dict[str, Any]:
     return {"model__layers": [*[{"units": units}] * layers, {}], "train__batch_size": batch_size}
 
 
-DEEP, WIDE = mlp(110, 96), mlp(4, 2048)
+DEEP = mlp(110, 96)
+WIDE = mlp(4, 2048)
 LSTM = {
     "model__input_shape": [64, 1],
     "model__layers": [{"type": "lstm", "units": 200}, {}],

@@ -9,7 +9,7 @@ import pytest
 
 from nodes.builtin.driver.resume import match_recipe, recipe_of, stored_recipe
 from nodes.builtin.recipe.loading import load_recipe
-from nodes.run.resume import describe_changes
+from nodes.run.driver.resume import describe_changes
 from paramserver.checkpoint.runs.run_log import RunLog
 from paramserver.checkpoint.runs.saved import load_latest, open_log
 from paramserver.errors import BadCheckpoint, ConfigurationError
@@ -80,7 +80,8 @@ def test_local_peers_override_stored_zookeeper() -> None:
 
 def test_manager_is_not_taken_from_a_checkpoint_but_named() -> None:
     given = stored()
-    given.spec.recipe["cluster"]["max_workers"], given.spec.recipe["device"]["cores"] = 8, 16
+    given.spec.recipe["cluster"]["max_workers"] = 8
+    given.spec.recipe["device"]["cores"] = 16
     local = recipe_of(given, [], {})
     assert (local.cluster.max_workers, local.device.cores) == (8, 16)
     assert recipe_of(given, [], {"cluster.peers": 3}).cluster.max_workers is None
@@ -192,7 +193,8 @@ def test_resume_command_repeats_the_auth_file(tmp_path: Path) -> None:
 
 
 def test_rolled_back_run_ignores_abandoned_checkpoints(tmp_path: Path) -> None:
-    early, _ = save(tmp_path, 80), save(tmp_path, 240)
+    early = save(tmp_path, 80)
+    _ = save(tmp_path, 240)
     plan = resumed_from(early, "train.learning_rate=0.01")
     assert plan.resume_command(tmp_path) == (
         f"paramserver train --resume {early} --set train.learning_rate=0.01"
@@ -215,14 +217,16 @@ def test_rolled_back_run_ignores_abandoned_checkpoints(tmp_path: Path) -> None:
 def test_fallback_keeps_the_batch_size_and_the_rate_of_the_resumed_run(tmp_path: Path) -> None:
     save(tmp_path, 80)
     save(tmp_path, 160)
-    plan, changed = resumed_from(tmp_path), {"batch_size": 7, "learning_rate": 0.25}
+    plan = resumed_from(tmp_path)
+    changed = {"batch_size": 7, "learning_rate": 0.25}
     assert plan.resume is not None
     newest = plan.resume.checkpoint
     plan = replace(plan, resume=Resume(replace(newest, run={**newest.run, **changed})))
     assert plan.resume is not None
     write_checkpoint(plan, 240)
     manifest_path(load_latest(tmp_path).directory).write_bytes(b"")
-    restarted, older = plan.latest_resume(), plan.resume.fall_back(BadCheckpoint("damaged"))
+    restarted = plan.latest_resume()
+    older = plan.resume.fall_back(BadCheckpoint("damaged"))
     for resume, step in ((restarted, 160), (older, 80)):
         assert resume is not None
         found = resume.checkpoint.step, resume.batch_size, resume.checkpoint.run["learning_rate"]

@@ -8,11 +8,11 @@ import pyarrow as pa
 import pytest
 
 import paramserver
+from nodes.builtin.api.arguments import RecipeArguments
 from nodes.builtin.data import DataConfig, Schema, load_dataset
 from nodes.builtin.data.preparation import writer
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.sources import save_in_memory
-from nodes.builtin.driver.arguments import RecipeArguments
 from nodes.builtin.inference.metric_state import (
     compute_state,
     deserialize_state,
@@ -41,14 +41,14 @@ def scores(metrics: Any) -> list[float]:
 
 @pytest.mark.parametrize("task", ["classification", "regression", "multilabel"])
 def test_metrics_equal_those_of_repeated_rows(rng: np.random.Generator, task: Any) -> None:
-    schema, outputs, repeats = (
-        Schema(task, (1,), 6),
-        rng.normal(size=(60, 6)),
-        rng.integers(0, 9, 60),
-    )
+    schema = Schema(task, (1,), 6)
+    outputs = rng.normal(size=(60, 6))
+    repeats = rng.integers(0, 9, 60)
     y = outputs + rng.normal(size=outputs.shape)
     if task == "regression":
-        outputs, y = outputs + 1.7e9, y + 1.7e9  # rounded products would lose the variance
+        # rounded products would lose the variance
+        outputs = outputs + 1.7e9
+        y = y + 1.7e9
     else:
         y = y.argmax(axis=1) if task == "classification" else 1 * (y > 0)
     repeated = compute_state(schema, outputs.repeat(repeats, 0), y.repeat(repeats, 0))
@@ -75,7 +75,8 @@ def test_weights_stay_with_their_rows_across_blocks(
     keys = {"task": "regression", "standardize_target": False, "sparse": sparse}
     data = load_dataset(DataConfig(path=path, sample_weight="w", **keys))
     for split in (data.train, data.test):
-        (x, y), w = split.buffers(len(split)), np.zeros(len(split), np.float32)
+        x, y = split.buffers(len(split))
+        w = np.zeros(len(split), np.float32)
         split.gather(np.arange(len(split))[::-1], x, y, w)
         np.testing.assert_allclose(w, y[:, 0] / y.mean(), rtol=1e-5)
 
@@ -84,7 +85,9 @@ def test_weights_stay_with_their_rows_across_blocks(
 def test_only_training_and_evaluation_read_the_column(
     tmp_path: Path, rng: np.random.Generator, header: bool
 ) -> None:
-    w, x, y = rng.uniform(0.1, 5, 100), rng.normal(size=100), rng.normal(size=100)
+    w = rng.uniform(0.1, 5, 100)
+    x = rng.normal(size=100)
+    y = rng.normal(size=100)
     path = write_rows(tmp_path / "rows.csv", {"w": w, "x": x, "y": y})
     if not header:
         path.write_text(path.read_text().partition("\n")[2])
@@ -110,7 +113,8 @@ def test_only_training_and_evaluation_read_the_column(
 def test_local_steps_are_weighted(tmp_path: Path, rng: np.random.Generator) -> None:
     x, y, w = rng.uniform(size=(3, 40))
     np.savez(path := tmp_path / "rows.npz", x=x[:, None], y=y, sample_weight=w)
-    task, local = task_of(path), LocalTraining(OptimizerSpec("sgd"), 2)
+    task = task_of(path)
+    local = LocalTraining(OptimizerSpec("sgd"), 2)
     compute = ModelCompute(
         open_engine("numpy"), task.model, task.dataset, seed=0, max_batch=16, local=local
     )
@@ -124,7 +128,8 @@ def test_local_steps_are_weighted(tmp_path: Path, rng: np.random.Generator) -> N
 
 @pytest.mark.parametrize("bad", [-1, float("nan"), float("inf"), 1e60, "heavy", None])
 def test_invalid_weights_are_refused(tmp_path: Path, bad: Any) -> None:
-    x, y = np.arange(30.0), np.arange(30) % 2
+    x = np.arange(30.0)
+    y = np.arange(30) % 2
     w = [0] * 30 if bad is None else [*[1] * 29, bad]
     with pytest.raises(DataError, match=r"'w'|no row remains"):
         task_of(
@@ -160,7 +165,9 @@ def test_weights_that_cannot_apply_are_refused(tmp_path: Path) -> None:
 def test_an_array_of_weights_lines_up_with_a_query_or_is_refused(
     tmp_path: Path, rng: np.random.Generator, query: str, lines_up: bool
 ) -> None:
-    w, x, y = rng.uniform(0.1, 5, 50), rng.normal(size=50), rng.normal(size=50)
+    w = rng.uniform(0.1, 5, 50)
+    x = rng.normal(size=50)
+    y = rng.normal(size=50)
     model, _ = fit(path := write_rows(tmp_path / "rows.csv", {"x": x, "y": y}), 1)
     np.savez(arrays := tmp_path / "rows.npz", x=x[:, None], y=y, sample_weight=w)
     expected = np.average(np.abs(model.predict(path)[:, 0] - y), weights=w)

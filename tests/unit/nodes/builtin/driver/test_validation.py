@@ -72,7 +72,8 @@ def csv(path: Path, x: np.ndarray, y: np.ndarray) -> None:
 def test_validation_rows_from_a_separate_file(tmp_path: Path, write: object) -> None:
     assert callable(write)
     paths = [tmp_path / f"{name}.{write.__name__}" for name in ("train", "validation")]
-    x, y = np.arange(40.0).reshape(20, 2), np.arange(20) % 3
+    x = np.arange(40.0).reshape(20, 2)
+    y = np.arange(20) % 3
     write(paths[0], x, y)
     write(paths[1], x[:3], y[:3])
     config = DataConfig(path=paths[0], validation_path=paths[1], test=0.0)

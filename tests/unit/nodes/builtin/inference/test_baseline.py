@@ -37,7 +37,8 @@ def test_a_weighted_model_is_judged_by_its_balanced_accuracy() -> None:
 
 
 def test_a_regression_is_compared_with_the_mean(rng: np.random.Generator) -> None:
-    schema, targets = Schema("regression", (1,), 1), rng.normal(5, 3, (100, 1))
+    schema = Schema("regression", (1,), 1)
+    targets = rng.normal(5, 3, (100, 1))
     constant = measure(schema, np.full((100, 1), 5.0), targets)
     assert constant["baseline"]["mse"] == pytest.approx(targets.var())
     assert "predicting the mean" in find_warnings(schema, constant, weighted=False)[0]

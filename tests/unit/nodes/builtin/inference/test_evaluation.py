@@ -29,7 +29,8 @@ def iris_model(tmp_path: Path) -> Path:
     iris = load_dataset(recipe.data)
     fitted = LogisticRegression().fit(iris.train.features(), iris.train.labels())
     weights = np.append(fitted.coef_.T, fitted.intercept_).astype(np.float32)
-    path, model = tmp_path / "iris.safetensors", Model.for_dataset(recipe.model, iris)
+    path = tmp_path / "iris.safetensors"
+    model = Model.for_dataset(recipe.model, iris)
     write_model(path, weights, model, iris.schema, json.dumps(recipe.dump_for_model()))
     return path
 

@@ -179,7 +179,8 @@ def test_roc_auc_is_skipped_above_max_scores(
 ) -> None:
     monkeypatch.setattr(metric_state, "MAX_SCORES", 300)
     schema = Schema("classification", (1,), 3)
-    outputs, labels = rng.normal(size=(101, 3)), rng.integers(0, 3, 101).astype(np.int32)
+    outputs = rng.normal(size=(101, 3))
+    labels = rng.integers(0, 3, 101).astype(np.int32)
     whole = measure(schema, outputs, labels)
     assert whole["roc_auc"] is None
     assert measure(schema, outputs[:100], labels[:100])["roc_auc"] is not None
@@ -191,7 +192,8 @@ def test_roc_auc_is_skipped_above_max_scores(
 
 
 def test_each_sequence_position_counts_as_a_row(rng: np.random.Generator) -> None:
-    outputs, labels = rng.normal(size=(6, 4 * 3)), rng.integers(0, 3, (6, 4)).astype(np.int32)
+    outputs = rng.normal(size=(6, 4 * 3))
+    labels = rng.integers(0, 3, (6, 4)).astype(np.int32)
     result = measure(Schema("classification", (4,), 3, positions=4), outputs, labels)
     flat = measure(Schema("classification", (4,), 3), outputs.reshape(24, 3), labels.reshape(24))
     assert result == flat

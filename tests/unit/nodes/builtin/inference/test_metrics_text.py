@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
+from nodes.builtin.api.notebook import result_as_html
 from nodes.builtin.data import Schema
-from nodes.builtin.driver.notebook import result_as_html
 from nodes.builtin.driver.task import without_long_lists
 from nodes.builtin.inference.metrics_text import format_report, format_test_summary
 from paramserver.training.result import Result
@@ -72,7 +72,8 @@ def test_baseline_and_warnings_are_shown() -> None:
 
 
 def test_balanced_accuracy_is_shown_if_accuracy_is_below_the_baseline() -> None:
-    labels, predicted = np.array([0, 0, 0, 0, 1], np.int32), [0, 0, 1, 1, 1]
+    labels = np.array([0, 0, 0, 0, 1], np.int32)
+    predicted = [0, 0, 1, 1, 1]
     metrics = measure(Schema("classification", (1,), 2), np.eye(2)[predicted], labels)
     _, summary, baseline, *_ = format_report({"rows": 5, **metrics}).splitlines()
     assert summary.startswith("balanced accuracy 0.7500")

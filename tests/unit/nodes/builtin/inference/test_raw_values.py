@@ -151,7 +151,8 @@ def test_unknown_categories_are_reported_beside_rare_ones(
 
 
 def test_raw_values_are_not_taken_for_the_result_of_a_query(tmp_path: Path) -> None:
-    query, table = "SELECT temp * 1.8 + 32 AS temp, y FROM data", {"temp": np.arange(40), "y": Y}
+    query = "SELECT temp * 1.8 + 32 AS temp, y FROM data"
+    table = {"temp": np.arange(40), "y": Y}
     model = build_model(tmp_path, csv_text(table), sql=query, **REGRESSION)
     for use in (
         lambda: model.predict(table),
@@ -165,7 +166,8 @@ def test_raw_values_are_not_taken_for_the_result_of_a_query(tmp_path: Path) -> N
             use()
     derived = model.predict({"temp": table["temp"] * 1.8 + 32}, sql="FROM data")
     np.testing.assert_allclose(model.predict(table, sql=query), derived, atol=1e-6)
-    base, new = Pretrained(model.schema), tmp_path / "new.csv"
+    base = Pretrained(model.schema)
+    new = tmp_path / "new.csv"
     with pytest.raises(DataError, match="query that changes 'temp': set data.sql"):
         load_text(new, csv_text(table), base, **REGRESSION)
     tuned = load_text(new, csv_text(table), base, sql="FROM data", **REGRESSION)
@@ -203,9 +205,11 @@ def test_named_inputs_are_matched_by_name(tmp_path: Path, rng: np.random.Generat
     layers = [{"type": "concatenate", "inputs": ["item", "user"]}, {}]
     network = {"inputs": {"item": [1], "user": [2]}, "layers": layers, "loss": "mean_squared_error"}
     config = ModelConfig.model_validate(network)
-    net, schema = Model(config, (3,), 1), Schema("regression", (3,), 1)
+    net = Model(config, (3,), 1)
+    schema = Schema("regression", (3,), 1)
     write_model(tmp_path / "model.safetensors", net.initial_weights(0), net, schema, "{}")
-    model, x = paramserver.load(tmp_path), rng.integers(0, 9, (40, 3))
+    model = paramserver.load(tmp_path)
+    x = rng.integers(0, 9, (40, 3))
     expected = model.predict(x)
     table = {"user_1": x[:, 2], "user_0": x[:, 1], "item": x[:, 0], "y": expected[:, 0]}
     (path := tmp_path / "new.csv").write_text(csv_text(table))
@@ -264,7 +268,8 @@ def test_another_time_zone_is_reported_if_only_a_query_reads_it(
     for local in (times, list(map(datetime.fromisoformat, times))):
         model.predict({"time": local, "y": Y}, sql=query)
         assert "(no offset means UTC) in 'time' (40 rows" in capsys.readouterr().err
-    later, base = csv_text({"time": times, "y": Y}), Pretrained(model.schema)
+    later = csv_text({"time": times, "y": Y})
+    base = Pretrained(model.schema)
     load_text(tmp_path / "later.csv", later, base, sql=query, **REGRESSION)
     assert "another time zone" in capsys.readouterr().err
 
@@ -317,7 +322,8 @@ def test_a_query_that_drops_and_repeats_equally_many_rows_does_not_line_up(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], query: str
 ) -> None:
     model = build_model(tmp_path, csv_text({"x": np.arange(40) / 3, "y": Y}), **REGRESSION)
-    rows, options = {"x": [0, 1, 2], "y": [1, 2, 3]}, dict[str, Any](sql=query, device="numpy")
+    rows = {"x": [0, 1, 2], "y": [1, 2, 3]}
+    options = dict[str, Any](sql=query, device="numpy")
     model.predict(rows, sql=query)
     assert "some rows in place of others" in capsys.readouterr().err
     with pytest.raises(DataError, match="sample_weight"):

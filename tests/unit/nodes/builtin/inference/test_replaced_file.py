@@ -50,7 +50,8 @@ def versions(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Versions:
     monkeypatch.setattr(tensor_files, "MAX_RESIDENT_BYTES", request.param)
-    model, other = save(tmp_path, "shop,city,y\na,x,p\nb,z,q\n", deepfm(2)), tmp_path / "other"
+    model = save(tmp_path, "shop,city,y\na,x,p\nb,z,q\n", deepfm(2))
+    other = tmp_path / "other"
     write_model(other, model.weights + 1, model.model, model.schema, "")
     arrays = {name: rows.arrays for name, rows in model.rows.items()}
     add_rows(other, {name: RowBlock(keys, -values) for name, (keys, values) in arrays.items()})
@@ -58,7 +59,8 @@ def versions(
 
 
 def test_a_loaded_model_outlives_its_file(versions: Versions, tmp_path: Path) -> None:
-    model, path = versions.model, versions.model.path
+    model = versions.model
+    path = versions.model.path
     _, rows = warm_start(model.model, path, model.weights.copy(), model.schema)
     expected = model.predict(INPUTS)
     changes: list[Callable[[], object]] = [
@@ -78,7 +80,9 @@ def test_a_loaded_model_outlives_its_file(versions: Versions, tmp_path: Path) ->
 def test_a_change_before_any_read_of_a_load_gives_one_model_or_an_error(
     versions: Versions, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, expected, read = versions.model.path, versions.model.predict(INPUTS), os.preadv
+    path = versions.model.path
+    expected = versions.model.predict(INPUTS)
+    read = os.preadv
 
     def read_and_disturb(*args: Any) -> int:
         if next(reads) == moment:
@@ -92,7 +96,8 @@ def test_a_change_before_any_read_of_a_load_gives_one_model_or_an_error(
         return read(*args)
 
     monkeypatch.setattr(os, "preadv", read_and_disturb)
-    reads, moment = count(), -1
+    reads = count()
+    moment = -1
     paramserver.load(path)
     for moment in range(next(reads)):  # noqa: B007
         path.write_bytes(versions.old)

@@ -33,7 +33,8 @@ def save(directory: Path, text: str, layers: list[dict[str, Any]], **data: Any) 
     (path := directory / "train.csv").write_text(text)
     document = {"data": {"path": str(path), "test": 0.0, **data}, "model": {"layers": layers}}
     recipe = load_recipe(document, environ={}).config
-    dataset, file = load_dataset(recipe.data), directory / "model.safetensors"
+    dataset = load_dataset(recipe.data)
+    file = directory / "model.safetensors"
     model = Model.for_dataset(recipe.model, dataset)
     write_model(file, model.initial_weights(0), model, dataset.schema, "")
     batch = dataset.batch(np.arange(dataset.examples), *dataset.buffers(dataset.examples))
@@ -51,7 +52,8 @@ def save(directory: Path, text: str, layers: list[dict[str, Any]], **data: Any) 
 def test_an_id_that_became_a_float_is_refused_however_training_stored_it(
     tmp_path: Path, other: object
 ) -> None:
-    user, steps = 2**62 + 1, [{"type": "ids", "columns": "user"}]
+    user = 2**62 + 1
+    steps = [{"type": "ids", "columns": "user"}]
     model = save(tmp_path, f"user,y\n{user},0\n{other},1\n", LINEAR, pipeline=steps)
     weights = model.rows["linear"].lookup(np.array([expected_id("user", user)]))
     expected = [1 / (1 + np.exp(-weights[0, 0])), 0.5]

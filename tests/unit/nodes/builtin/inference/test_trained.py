@@ -107,7 +107,8 @@ def test_arrays_are_preprocessed_as_in_training(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("kind", [int, str, "S1"])
 def test_predicted_classes_keep_the_label_type(tmp_path: Path, kind: Any) -> None:
-    x, y = np.random.default_rng(1).random((40, 3)), (np.arange(40) % 2).astype(kind)
+    x = np.random.default_rng(1).random((40, 3))
+    y = (np.arange(40) % 2).astype(kind)
     keys = write_arrays((x, y), tmp_path / "mine.npz")
     data = load_dataset(DataConfig(path=Path(str(keys["data.path"]))))
     actual = nodes.load(save_model(tmp_path, data.schema)).predict_classes(x)

@@ -72,10 +72,12 @@ def test_keras_2_models_match_also_in_onnx(name: str, tmp_path: Path) -> None:
         assert corpus.error(trained, outputs[name]) < 1e-5
     paramserver.export_onnx(trained, tmp_path / "model.onnx")
     x = corpus.example_for(trained).reshape(-1, *trained.schema.shape)
-    feed, start = {}, 0
+    feed = {}
+    start = 0
     for key, shape in (trained.model.config.inputs or {"input": x.shape[1:]}).items():
         stop = start + int(np.prod(shape))
-        feed[key], start = x.reshape(len(x), -1)[:, start:stop].reshape(-1, *shape), stop
+        feed[key] = x.reshape(len(x), -1)[:, start:stop].reshape(-1, *shape)
+        start = stop
     exported = onnxruntime.InferenceSession(tmp_path / "model.onnx").run(None, feed)[0]
     np.testing.assert_allclose(exported, trained.predict(x), atol=1e-4)
 
@@ -241,7 +243,8 @@ def import_regression(directory: Path) -> Any:
 def test_prediction_names_the_columns_of_the_table(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    trained, table = import_regression(tmp_path), tmp_path / "rows.csv"
+    trained = import_regression(tmp_path)
+    table = tmp_path / "rows.csv"
     table.write_text("id,a,b,c\n1,2,3,4\n")
     trained.predict(table)
     assert "taking 'id', 'a', 'b' as its features and 'c' as the label" in capsys.readouterr().err
@@ -279,7 +282,8 @@ def test_typical_mistakes_get_advice(tmp_path: Path) -> None:
 
 
 def test_training_data_reaches_the_model_unchanged(tmp_path: Path) -> None:
-    path, names = write_h5(tmp_path / "model.h5", classifier()), ("owl", "cat", "dog")
+    path = write_h5(tmp_path / "model.h5", classifier())
+    names = ("owl", "cat", "dog")
     trained = paramserver.import_keras(path, tmp_path / "out", class_names=names)
     assert trained.class_names == names
     x = np.random.default_rng(0).integers(0, 256, (6, 4, 5, 3)).astype(np.uint8)
@@ -314,7 +318,8 @@ def test_training_data_reaches_the_model_unchanged(tmp_path: Path) -> None:
 def test_unsafe_hdf5_is_refused(kind: str, tmp_path: Path) -> None:
     other = str(write_h5(tmp_path / "other.h5", classifier()))
     with h5py.File(write_h5(tmp_path / "model.h5", classifier()), "r+") as file:
-        group, target = file["model_weights/dense"], "/model_weights/dense/w1"
+        group = file["model_weights/dense"]
+        target = "/model_weights/dense/w1"
         del group["w1"]
         if kind in ("external", "soft"):
             group["w1"] = (
@@ -360,8 +365,10 @@ def corrupt(content: bytes, rng: np.random.Generator) -> bytes:
 @pytest.mark.parametrize("count", [4, pytest.param(500, marks=pytest.mark.long)])
 def test_corrupt_files_give_one_line_or_a_model(count: int, tmp_path: Path) -> None:
     for index in range(count):
-        rng, source = np.random.default_rng(index), SAVED / FILES[index % len(FILES)]
-        path, content = tmp_path / f"{index}{source.suffix}", corrupt(source.read_bytes(), rng)
+        rng = np.random.default_rng(index)
+        source = SAVED / FILES[index % len(FILES)]
+        path = tmp_path / f"{index}{source.suffix}"
+        content = corrupt(source.read_bytes(), rng)
         if source.suffix == ".keras" and rng.random() < 0.7:  # with valid checksums
             with zipfile.ZipFile(source) as old, zipfile.ZipFile(path, "w") as new:
                 for name in old.namelist():
@@ -382,7 +389,8 @@ def test_corrupt_configurations_give_an_error_or_a_model(count: int) -> None:
     files = [read(SAVED / name) for name in FILES]
     values = ["null", "0", "-1", "7", "1e400", "99999999999", '"x"', "[]", "[2, 2]", "{}", "true"]
     for index in range(count):
-        rng, file = np.random.default_rng(index), files[index % len(files)]
+        rng = np.random.default_rng(index)
+        file = files[index % len(files)]
         text = json.dumps(file.model)
         scalars = list(re.finditer(r'("[^"]*"|[\w.-]+)(?=[,\]}])', text))
         start, stop = scalars[rng.integers(len(scalars))].span()

@@ -38,7 +38,8 @@ def rng() -> np.random.Generator:
 
 def save(directory: Path, model: Model, schema: Schema) -> TrainedModel:
     """Save and load a model whose biases and running statistics are random too."""
-    weights, rng = model.initial_weights(1), np.random.default_rng(2)
+    weights = model.initial_weights(1)
+    rng = np.random.default_rng(2)
     for tensor in model.layout:
         if len(tensor.shape) == 1 or tensor.name.endswith("running"):
             weights[tensor.span] += rng.uniform(-0.3, 0.3, tensor.size)
@@ -69,8 +70,11 @@ def regression(directory: Path, layers: list[dict[str, Any]]) -> TrainedModel:
 
 @pytest.mark.parametrize("name", test_graph.MODELS)
 def test_every_layer_type(name: str, tmp_path: Path, rng: np.random.Generator) -> None:
-    trained, (x, _) = regression(tmp_path, test_graph.MODELS[name]), test_graph.minibatch(rng)
-    x[1, :6], x[2, :6] = [0, 0, 0, 0, 0, 0], [2, 0, 1, 1, 0, 3]  # other masks
+    trained = regression(tmp_path, test_graph.MODELS[name])
+    x, _ = test_graph.minibatch(rng)
+    # other masks
+    x[1, :6] = [0, 0, 0, 0, 0, 0]
+    x[2, :6] = [2, 0, 1, 1, 0, 3]
     np.testing.assert_allclose(run(trained, x)[0], trained.predict(x), rtol=1e-4, atol=1e-5)
 
 
@@ -172,7 +176,8 @@ def test_list_column(tmp_path: Path, rng: np.random.Generator) -> None:
     )
     dataset = load_dataset(recipe.config.data)
     trained = save(tmp_path, Model.for_dataset(recipe.config.model, dataset), dataset.schema)
-    vectors[0, 0], vectors[1, 1] = np.nan, 1e3
+    vectors[0, 0] = np.nan
+    vectors[1, 1] = 1e3
     expected = trained.predict({"v": vectors.tolist()})
     np.testing.assert_allclose(run(trained, vectors)[0], expected, atol=1e-5)
 
@@ -186,7 +191,8 @@ def test_inexpressible_steps_are_all_named(
         {"type": "tfidf", "columns": "note"},
         {"type": "hash", "columns": "id", "features": 4},
     ]
-    trained, path = build_model(tmp_path, csv_text(table), pipeline=steps), tmp_path / "out.onnx"
+    trained = build_model(tmp_path, csv_text(table), pipeline=steps)
+    path = tmp_path / "out.onnx"
     with pytest.raises(ModelError, match="tokenize, tfidf of column 'note'; hash of column 'id'"):
         export(tmp_path, path)
     assert not path.exists()
@@ -266,11 +272,14 @@ def sparse_model(path: Path, layers: list[dict[str, Any]], **data: Any) -> Train
     if path.suffix == ".libsvm":
         del keys["label"]
     recipe = load_recipe({"data": keys, "model": {"layers": layers}}, environ={}).config
-    dataset, file = load_dataset(recipe.data), path.with_name("model.safetensors")
-    model, count = Model.for_dataset(recipe.model, dataset), dataset.examples
+    dataset = load_dataset(recipe.data)
+    file = path.with_name("model.safetensors")
+    model = Model.for_dataset(recipe.model, dataset)
+    count = dataset.examples
     batch = dataset.batch(np.arange(count), *dataset.buffers(count))
     assert batch is not None
-    rng, ids = np.random.default_rng(4), batch.ids
+    rng = np.random.default_rng(4)
+    ids = batch.ids
     write_model(file, model.initial_weights(1) + 0.01, model, dataset.schema, "{}")
     rows = {
         name: coalesce(ids, rng.normal(0, 0.3, (len(ids), spec.dim)).astype(np.float32))
@@ -337,7 +346,8 @@ def test_sparse_model(name: str, tmp_path: Path, rng: np.random.Generator) -> No
 
 
 def test_sparse_rows(tmp_path: Path) -> None:
-    path, far = tmp_path / "rows.libsvm", 2**50
+    path = tmp_path / "rows.libsvm"
+    far = 2**50
     path.write_text("".join(f"{i % 2} {i % 5}:{i} 9:-2 {far}:0.5\n" for i in range(60)))
     trained = sparse_model(path, SPARSE_MODELS["factorization machine"])
     path.write_text(f"0 1:30 9:-1 {far}:2\n0 77:1\n0 2:0.5 8:1\n")
@@ -350,7 +360,9 @@ def test_sparse_rows(tmp_path: Path) -> None:
 def test_sparse_model_that_cannot_be_exported_exactly(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, moved, out = tmp_path / "rows.csv", tmp_path / "moved.csv", tmp_path / "out.onnx"
+    path = tmp_path / "rows.csv"
+    moved = tmp_path / "moved.csv"
+    out = tmp_path / "out.onnx"
     moved.write_text(csv_text({"city": "abcd" * 10, "y": "pq" * 20}))
     path.write_text(moved.read_text())
     trained = sparse_model(path, SPARSE_MODELS["linear"])

@@ -25,7 +25,8 @@ LAYERS: list[dict[str, Any]] = [
     {"units": 5, "activation": "tanh"},
     {},
 ]
-SHAPE, ROWS = (2, 9, 10), 5
+SHAPE = (2, 9, 10)
+ROWS = 5
 
 
 def build_model(layers: list[dict[str, Any]] = LAYERS, **keys: object) -> Model:
@@ -100,7 +101,8 @@ def test_every_device_matches_float64(engine: Engine, rng: np.random.Generator) 
     model = build_model()
     x, y = minibatch(rng)
     weights = random_weights(model, rng)
-    reference, actual = np.empty(model.size), np.empty(model.size, np.float32)
+    reference = np.empty(model.size)
+    actual = np.empty(model.size, np.float32)
     expected = float64_learner(model, ROWS).gradient(weights.astype(np.float64), x, y, reference)
     learner = Learner(engine, model, ROWS)
     result = learner.gradient(weights, x, y, actual)
@@ -113,7 +115,8 @@ def test_every_device_matches_float64(engine: Engine, rng: np.random.Generator) 
 
 def test_device_inference_matches_host(engine: Engine, rng: np.random.Generator) -> None:
     model = build_model()
-    weights, (x, _) = random_weights(model, rng), minibatch(rng)
+    weights = random_weights(model, rng)
+    x, _ = minibatch(rng)
     on_host = HostForward(model, weights)(x)
     np.testing.assert_allclose(EngineForward(engine, model, weights)(x), on_host, atol=1e-5)
 

@@ -94,7 +94,8 @@ def test_absent_columns_are_refused_unless_dropped(base: TrainedModel) -> None:
     with pytest.raises(DataError, match=r"lacks columns .* 'heat'.* data.drop=heat"):
         start(base, later)
     tuned, data, _ = start(base, later, drop=["heat"])
-    path, own = base.path.with_name("later.csv"), Pretrained(tuned.schema)
+    path = base.path.with_name("later.csv")
+    own = Pretrained(tuned.schema)
     assert load_text(path, csv_text(later), own, drop=["heat"]).fingerprint() == data.fingerprint()
 
 
@@ -138,7 +139,8 @@ def test_new_data_may_lack_the_column_to_split_by(
 
 
 def test_the_query_of_a_model_must_be_repeated(tmp_path: Path) -> None:
-    table, sql = pumps(0, ["west"], ["b", "c"]), "SELECT 2 * heat AS heat, state FROM data"
+    table = pumps(0, ["west"], ["b", "c"])
+    sql = "SELECT 2 * heat AS heat, state FROM data"
     base = build_model(tmp_path, csv_text(table), sql=sql)
     with pytest.raises(ConfigurationError, match=re.escape(f"--set 'data.sql={sql}'")):
         start(base, table)
@@ -149,7 +151,8 @@ def test_a_model_of_arrays_reads_columns_by_position(tmp_path: Path) -> None:
     table = pumps(0, ["west"], ["b", "c"])
     x = np.stack([table["heat"], table["load"]], axis=1)
     np.savez(tmp_path / "old.npz", x=x, y=table["state"])
-    data, file = load_dataset(DataConfig(path=tmp_path / "old.npz")), tmp_path / "old.safetensors"
+    data = load_dataset(DataConfig(path=tmp_path / "old.npz"))
+    file = tmp_path / "old.safetensors"
     model = Model.for_dataset(ModelConfig.model_validate(NETWORK), data)
     write_model(file, model.initial_weights(0), model, data.schema, "{}")
     base = nodes.load(file)
@@ -159,11 +162,13 @@ def test_a_model_of_arrays_reads_columns_by_position(tmp_path: Path) -> None:
 
 def test_named_inputs_get_the_columns_of_their_names(tmp_path: Path) -> None:
     layers = [{"type": "concatenate", "inputs": ["user", "item"]}, {}]
-    network, file = {"inputs": {"user": [1], "item": [1]}, "layers": layers}, tmp_path / "old"
+    network = {"inputs": {"user": [1], "item": [1]}, "layers": layers}
+    file = tmp_path / "old"
     model = Model(ModelConfig.model_validate(network), (2,), 2)
     recipe = json.dumps({"data": {"example_shape": [2], **DataConfig.UNSCALED}})
     write_model(file, model.initial_weights(0), model, Schema("classification", (2,), 2), recipe)
-    base, table = nodes.load(file), {"item": range(20), "user": range(20, 40), "y": [0, 1] * 10}
+    base = nodes.load(file)
+    table = {"item": range(20), "user": range(20, 40), "y": [0, 1] * 10}
     tuned, _, _ = start(base, table, network)
     rows = {"item": [1.0], "user": [2.0]}
     np.testing.assert_allclose(tuned.predict(rows), base.predict(rows), atol=1e-6)

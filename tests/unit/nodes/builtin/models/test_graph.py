@@ -288,7 +288,8 @@ def test_gradient_matches_finite_differences(
     learner = float64_learner(model, ROWS)
     x, y = minibatch(rng)
     weights = random_weights(model, rng).astype(np.float64)
-    gradient, other = np.empty(model.size), np.empty(model.size)
+    gradient = np.empty(model.size)
+    other = np.empty(model.size)
     learner.gradient(weights, x, y, gradient, PLACE)
     trainable = model.size - model.state
     for index in rng.choice(trainable, min(trainable, samples), replace=False):
@@ -313,7 +314,8 @@ def test_every_device_matches_float64(name: str, engine: Engine, rng: np.random.
     model = build_model(MODELS[name])
     x, y = minibatch(rng)
     weights = random_weights(model, rng)
-    reference, actual = np.empty(model.size), np.empty(model.size, np.float32)
+    reference = np.empty(model.size)
+    actual = np.empty(model.size, np.float32)
     exact = float64_learner(model, ROWS)
     expected = exact.gradient(weights.astype(np.float64), x, y, reference, PLACE)
     learner = Learner(engine, model, ROWS)
@@ -358,7 +360,8 @@ def test_embedding_gradient(rng: np.random.Generator) -> None:
     model = Model(ModelConfig.model_validate(config), (6,), 7, positions=6)
     assert [layer.outputs for layer in model.layers] == [(6, 4), (6, 5), (6, 7)]
     x = rng.integers(0, 7, (ROWS, 6))
-    weights, gradient = model.initial_weights(1).astype(np.float64), np.empty(model.size)
+    weights = model.initial_weights(1).astype(np.float64)
+    gradient = np.empty(model.size)
     learner = float64_learner(model, ROWS)
     labels = rng.integers(0, 7, (ROWS, 6)).astype(np.int32)
     labels[0, 3:] = -1  # padding after the end of a short text
@@ -393,7 +396,8 @@ def test_batch_norm_updates_running_statistics(rng: np.random.Generator) -> None
     model = build_model(
         [{"units": 5, "activation": "identity"}, {"type": "batch_norm", "decay": 0.75}]
     )
-    weights, gradient = model.initial_weights(1).astype(np.float64), np.empty(model.size)
+    weights = model.initial_weights(1).astype(np.float64)
+    gradient = np.empty(model.size)
     x, y = minibatch(rng)
     float64_learner(model, ROWS).gradient(weights, x, y, gradient)
     inputs = x @ weights[: 24 * 5].reshape(24, 5)
@@ -421,7 +425,8 @@ def test_multiple_inputs_and_outputs() -> None:
     )
     model = Model(config, (10,), 3)
     weights = model.initial_weights(1).astype(np.float64)
-    learner, gradient = float64_learner(model, 2), np.empty(model.size)
+    learner = float64_learner(model, 2)
+    gradient = np.empty(model.size)
     x = np.arange(20, dtype=np.float32).reshape(2, 10) / 10
     targets = np.array([[0.5, 1, 0], [2, 0, 0]], np.float32)
     result = learner.gradient(weights, x, targets, gradient)
@@ -522,7 +527,8 @@ def test_outputs_must_be_distinct_existing_layers() -> None:
 
 
 def test_binary_cross_entropy_requires_unscaled_targets(rng: np.random.Generator) -> None:
-    x, y = rng.standard_normal((40, 3)).astype(np.float32), np.arange(40, dtype=np.float32) % 2
+    x = rng.standard_normal((40, 3)).astype(np.float32)
+    y = np.arange(40, dtype=np.float32) % 2
     schema = Schema("regression", (3,), 1, target=TargetScale((0.5,), (0.5,)))
     config = ModelConfig.model_validate({"layers": [{}], "loss": "binary_cross_entropy"})
 
@@ -541,7 +547,8 @@ def test_binary_cross_entropy_requires_unscaled_targets(rng: np.random.Generator
 def test_embedding_ids_must_be_in_vocabulary(rng: np.random.Generator) -> None:
     layers = [{"type": "embedding", "units": 2, "vocab_size": 5}, {}]
     config = ModelConfig.model_validate({"layers": layers})
-    x, y = rng.integers(0, 6, (40, 3)).astype(np.float32), np.zeros(40, np.int32)
+    x = rng.integers(0, 6, (40, 3)).astype(np.float32)
+    y = np.zeros(40, np.int32)
     x[0] = 5
     data = from_arrays("rows", Schema("classification", (3,), 2), train=(x, y))
     with pytest.raises(ModelError, match=r"0 to 4.*data\.standardize"):
@@ -549,7 +556,8 @@ def test_embedding_ids_must_be_in_vocabulary(rng: np.random.Generator) -> None:
 
 
 def test_standardized_masks_and_ids_are_rejected(rng: np.random.Generator) -> None:
-    x, y = rng.integers(0, 2, (40, 9)).astype(np.float32), np.zeros(40, np.int32)
+    x = rng.integers(0, 2, (40, 9)).astype(np.float32)
+    y = np.zeros(40, np.int32)
     x[:, 3] = 1  # standardizing would turn this constant mask column into 0
     layers = [
         {"type": "embedding", "units": 2, "vocab_size": 2, "inputs": ["words"]},

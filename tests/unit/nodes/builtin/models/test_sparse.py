@@ -87,7 +87,8 @@ def test_models_cover_every_sparse_layer() -> None:
 @pytest.mark.parametrize("name", MODELS)
 def test_gradients_match_finite_differences(name: str) -> None:
     model = build(*MODELS[name])
-    learner, weights = Learner(Float64Engine(), model, 5), model.initial_weights(1).astype(float)
+    learner = Learner(Float64Engine(), model, 5)
+    weights = model.initial_weights(1).astype(float)
     x, y, sparse = minibatch(model, np.random.default_rng(1), 5)
     dense = np.empty_like(weights)
     result = learner.gradient(weights, x, y, dense, sparse=sparse)
@@ -96,12 +97,14 @@ def test_gradients_match_finite_differences(name: str) -> None:
     for values, gradient in pairs:
         expected = np.empty(values.shape)
         for index in np.ndindex(values.shape):
-            original, points = values[index], []
+            original = values[index]
+            points = []
             for step in (1e-4, -1e-4):
                 values[index] = original + step  # rounded, in a row
                 loss = learner.evaluate(weights, x, y, sparse=sparse).sums["loss"]
                 points.append((loss, float(values[index])))
-            values[index], (rise, run) = original, np.subtract(*points)
+            values[index] = original
+            rise, run = np.subtract(*points)
             expected[index] = rise / run
         assert expected.any()
         np.testing.assert_allclose(gradient, expected, rtol=1e-5, atol=1e-6)
@@ -111,10 +114,13 @@ def test_gradients_match_finite_differences(name: str) -> None:
 def test_device_matches_float64_while_minibatches_grow_and_shrink(
     name: str, device: Engine
 ) -> None:
-    model, rng = build(*MODELS[name]), np.random.default_rng(2)
-    ours, exact = Learner(device, model, 8), Learner(Float64Engine(), model, 8)
+    model = build(*MODELS[name])
+    rng = np.random.default_rng(2)
+    ours = Learner(device, model, 8)
+    exact = Learner(Float64Engine(), model, 8)
     weights = model.initial_weights(1)
-    actual, expected = np.empty_like(weights), np.empty(model.size)
+    actual = np.empty_like(weights)
+    expected = np.empty(model.size)
     for examples, most in ((8, 1), (8, 3), (8, 20), (8, 4), (30, 9), (8, 1)):
         x, y, sparse = minibatch(model, rng, examples, most)
         result = ours.gradient(weights, x, y, actual, sparse=sparse)
@@ -133,8 +139,10 @@ def test_overflow_in_only_a_row_gradient_is_reported() -> None:
     )
     model = Model(config, (0,), 1, ids=IdSchema())
     batch = IdBatch.of(np.array([0, 1]), np.array([7]), np.array([1e38]))
-    sparse, out = SparseInput(batch, {"0": np.zeros((1, 1), np.float32)}), np.empty(1, np.float32)
-    x, y = np.zeros((1, 0), np.float32), np.full((1, 1), 100, np.float32)
+    sparse = SparseInput(batch, {"0": np.zeros((1, 1), np.float32)})
+    out = np.empty(1, np.float32)
+    x = np.zeros((1, 0), np.float32)
+    y = np.full((1, 1), 100, np.float32)
     learner = Learner(open_engine("numpy"), model, 1)
     with np.errstate(over="ignore"):
         result = learner.gradient(model.initial_weights(0), x, y, out, sparse=sparse)
@@ -158,7 +166,8 @@ def test_frozen_layer_gets_no_gradient_and_no_new_values(rng: np.random.Generato
     model = build([BAG | {"frozen": True, "expire_after": 2}, {}])
     assert (model.sparse_tables["0"].init_scale, model.sparse_tables["0"].expire_after) == (0, None)
     x, y, sparse = minibatch(model, rng, 4)
-    weights, learner = model.initial_weights(0), Learner(open_engine("numpy"), model, 4)
+    weights = model.initial_weights(0)
+    learner = Learner(open_engine("numpy"), model, 4)
     assert not learner.gradient(weights, x, y, np.empty_like(weights), sparse=sparse).rows
 
 
@@ -166,7 +175,8 @@ class InitialRows:
     """A `RowReader` of tables that were never updated."""
 
     def __init__(self, model: Model) -> None:
-        self.specs, self.requests = model.row_specs(0), list[Ids]()
+        self.specs = model.row_specs(0)
+        self.requests = list[Ids]()
 
     def read(self, table: str, ids: Ids) -> Floats:
         self.requests.append(ids)
@@ -174,13 +184,16 @@ class InitialRows:
 
 
 def test_accumulation_reads_the_announced_rows_once_and_keeps_the_gradient() -> None:
-    dataset, results = planted_dataset(100, 10), []
+    dataset = planted_dataset(100, 10)
+    results = []
     model = Model.for_dataset(ModelConfig.model_validate({"layers": [FM]}), dataset)
     for steps in (1, 3):
         compute = SparseModelCompute(
             open_engine("numpy"), model, dataset, seed=1, max_batch=50, gradient_chunks=steps
         )
-        reader, weights, out = InitialRows(model), model.initial_weights(0), np.empty(1, np.float32)
+        reader = InitialRows(model)
+        weights = model.initial_weights(0)
+        out = np.empty(1, np.float32)
         compute.use_rows(reader)
         announced = compute.row_ids("train", 2, 30, 80)["0"]
         results.append(coalesce(*compute.gradient(weights, 2, 30, 80, out).rows["0"]))
@@ -195,9 +208,11 @@ def test_accumulation_reads_the_announced_rows_once_and_keeps_the_gradient() -> 
 def test_saved_model_maps_its_rows(
     tmp_path: Path, device: Engine, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    model, file = build(deepfm(2)), tmp_path / "model.safetensors"
+    model = build(deepfm(2))
+    file = tmp_path / "model.safetensors"
     x, y, sparse = minibatch(model, np.random.default_rng(3), 1100)  # more than one batch
-    weights, known = model.initial_weights(0), sparse.batch.ids[1:]
+    weights = model.initial_weights(0)
+    known = sparse.batch.ids[1:]
     write_model(file, weights, model, Schema("classification", (0,), 2, ids=IdSchema(3)), "")
     with pytest.raises(ModelError, match=r"widths \{\}"):
         paramserver.load(file)

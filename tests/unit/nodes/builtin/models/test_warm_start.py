@@ -23,12 +23,15 @@ from tests.harness.sparse_models import deepfm
 @pytest.mark.parametrize("same", [True, False])
 def test_another_scale_is_reported(tmp_path: Path, rng: np.random.Generator, same: bool) -> None:
     config = ModelConfig.model_validate({"layers": [{}], "loss": "mean_squared_error"})
-    model, rows, path = Model(config, (4,), 1), rng.normal(size=(50, 4)), tmp_path / "old"
+    model = Model(config, (4,), 1)
+    rows = rng.normal(size=(50, 4))
+    path = tmp_path / "old"
     schema = Schema(
         "regression", (4,), 1, (), Transform.fit(rows), target=TargetScale((3.0,), (2.0,))
     )
     write_model(path, model.initial_weights(1), model, schema, "{}")
-    other, weights = replace(schema, transform=Transform(), target=None), model.initial_weights(2)
+    other = replace(schema, transform=Transform(), target=None)
+    weights = model.initial_weights(2)
     line, _ = warm_start(model, path, weights, schema if same else other)
     assert ("the features and the targets are scaled differently" in line) != same
     np.testing.assert_array_equal(weights, model.initial_weights(1))
@@ -38,8 +41,10 @@ def test_another_scale_is_reported(tmp_path: Path, rng: np.random.Generator, sam
 def test_characters_are_matched_by_name(tmp_path: Path, vocabulary: str) -> None:
     layers = [{"type": "embedding", "units": 4}, {"type": "lstm", "units": 4}]
     config = ModelConfig.model_validate({"layers": [*layers, {"time_distributed": True}]})
-    old, new = Model(config, (3,), 4, 3), Model(config, (3,), len(vocabulary), 3)
-    trained, weights = old.initial_weights(1) + np.float32(0.1), new.initial_weights(2)
+    old = Model(config, (3,), 4, 3)
+    new = Model(config, (3,), len(vocabulary), 3)
+    trained = old.initial_weights(1) + np.float32(0.1)
+    weights = new.initial_weights(2)
     schema = Schema("classification", (3,), 4, tuple("abcd"), positions=3)
     write_model(tmp_path / "old.safetensors", trained, old, schema, "{}")
     message, _ = warm_start(
@@ -60,7 +65,9 @@ def test_characters_are_matched_by_name(tmp_path: Path, vocabulary: str) -> None
 def test_reordered_classes_are_matched_or_reported(tmp_path: Path, is_dense: bool) -> None:
     layers = [{"bias": False}] if is_dense else [{"units": 2}, {"type": "scale", "factor": 1.0}]
     model = Model(ModelConfig.model_validate({"layers": layers}), (3,), 2)
-    path, saved, weights = tmp_path / "old", model.initial_weights(1), model.initial_weights(2)
+    path = tmp_path / "old"
+    saved = model.initial_weights(1)
+    weights = model.initial_weights(2)
     write_model(path, saved, model, Schema("classification", (3,), 2, ("a", "b")), "{}")
     line, _ = warm_start(model, path, weights, Schema("classification", (3,), 2, ("b", "a")))
     assert ("matched by position" in line) != is_dense
@@ -68,7 +75,8 @@ def test_reordered_classes_are_matched_or_reported(tmp_path: Path, is_dense: boo
 
 
 def test_sparse_tables_are_matched_by_name_and_dimension(tmp_path: Path) -> None:
-    path, schema = tmp_path / "old.safetensors", Schema("regression", (0,), 1, ids=IdSchema(3))
+    path = tmp_path / "old.safetensors"
+    schema = Schema("regression", (0,), 1, ids=IdSchema(3))
     config = ModelConfig.model_validate({"layers": deepfm(1)})
     model = Model(config, (0,), 1, ids=schema.ids)
     write_safetensors(path, {}, {})

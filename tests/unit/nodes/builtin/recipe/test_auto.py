@@ -139,7 +139,8 @@ def test_image_directory_path_expands_home(tmp_path: Path, monkeypatch: pytest.M
 def test_paths_under_data_root_stay_relative(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    root, other = tmp_path / "root", tmp_path / "other"
+    root = tmp_path / "root"
+    other = tmp_path / "other"
     write_shapes(root / "photos", 2)
     (root / "people.csv").write_text(PEOPLE)
     other.mkdir()
@@ -201,7 +202,9 @@ def test_defaults_scale_with_the_data() -> None:
         size = DataSize(rows, features, 2, norm, "classification")
         return default_model(size) | default_training(size, TrainConfig(), own_model=False)
 
-    tiny, huge, wide = choose(20, 4, 3), choose(50_000_000, 30, 24), choose(9000, 1 << 17, 4)
+    tiny = choose(20, 4, 3)
+    huge = choose(50_000_000, 30, 24)
+    wide = choose(9000, 1 << 17, 4)
     assert tiny["learning_rate"]["steps"] >= 400
     assert (huge["epochs"], huge["batch_size"]) == (2, 1024)
     assert huge["l1"] < wide["l1"] < tiny["l1"]

@@ -31,7 +31,8 @@ def accuracy_after_training(task: RecipeTask, epochs: int) -> float:
     batches = [(e, start) for e in range(epochs) for start in range(0, data.examples - 15, 16)]
     for step, (epoch, start) in enumerate(batches, 1):
         compute.gradient(weights, epoch, start, start + 16, gradient)
-        first, second = 0.9 * first + 0.1 * gradient, 0.999 * second + 0.001 * gradient**2
+        first = 0.9 * first + 0.1 * gradient
+        second = 0.999 * second + 0.001 * gradient**2
         weights -= 0.002 * first / (1 - 0.9**step) / (np.sqrt(second / (1 - 0.999**step)) + 1e-8)
     x, y = data.buffers(len(data.test))
     data.test.read(0, len(x), x, y)
@@ -57,7 +58,8 @@ def test_fine_tuning_keeps_the_size_the_normalization_and_the_classes(tmp_path: 
     write_shapes(tmp_path / "first", 3)
     write_shapes(tmp_path / "later", 3, paper=100, side=24)
     shutil.rmtree(tmp_path / "later" / min(SHAPES))
-    first, file = default_task(tmp_path / "first"), tmp_path / "model.safetensors"
+    first = default_task(tmp_path / "first")
+    file = tmp_path / "model.safetensors"
     first.save(file, first.model.initial_weights(0), {})
     later = default_task(tmp_path / "later", f"model.weights={file}")
     assert later.dataset.schema == first.dataset.schema

@@ -155,7 +155,8 @@ def test_missing_model_is_inferred_from_data(
     (tmp_path / "rows.csv").write_text(f"id,name,day,size,age,y\n{rows}")
     path = tmp_path / "min.toml"
     path.write_text('[data]\npath = "rows.csv"\ndrop = "day"\ntest = 0.5\n[train]\nepochs = 3\n')
-    recipe, bare = load(path), load("rows.csv")
+    recipe = load(path)
+    bare = load("rows.csv")
     assert recipe.name == "min"
     assert recipe.model == bare.model
     assert recipe.data == bare.data.model_copy(update={"test": 0.5, "drop": ("day",)})
@@ -249,7 +250,8 @@ def test_conflicting_keys_are_rejected(sets: list[str], line: str) -> None:
 def test_errors_name_the_overridden_key() -> None:
     keys = [key for key, _, _ in list_values(load_recipe("iris", environ={}))]
     assert len(keys) > 60
-    valid, errors = 0, []
+    valid = 0
+    errors = []
     for key in keys:
         for value in ("1", "2", "1000", "0.001", "30.5", "true", "asp", "file.csv"):
             try:
@@ -337,7 +339,8 @@ def test_learning_rate_schedules_are_shown_and_validated(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("key", ["setup", "options"])
 def test_recipe_file_cannot_run_commands_on_slurm(tmp_path: Path, key: str) -> None:
-    path, value = tmp_path / "untrusted.toml", '["--export=BASH_ENV=x"]'
+    path = tmp_path / "untrusted.toml"
+    value = '["--export=BASH_ENV=x"]'
     path.write_text(f"{RECIPE_TOML}[launch.slurm]\n{key} = {value}\n")
     (line,) = error_lines(path)
     assert f"launch.slurm.{key}: for security, a recipe file cannot" in line
@@ -345,7 +348,8 @@ def test_recipe_file_cannot_run_commands_on_slurm(tmp_path: Path, key: str) -> N
 
 
 def test_recipe_file_cannot_set_spark_properties(tmp_path: Path) -> None:
-    path, conf = tmp_path / "untrusted.toml", '{"spark.pyspark.python" = "evil"}'
+    path = tmp_path / "untrusted.toml"
+    conf = '{"spark.pyspark.python" = "evil"}'
     path.write_text(f"{RECIPE_TOML}[launch.spark]\nconf = {conf}\n")
     assert "a recipe file cannot set what runs commands" in error_lines(path)[0]
     path.write_text(RECIPE_TOML)
@@ -363,7 +367,8 @@ def test_recipe_file_cannot_select_code_or_a_server(tmp_path: Path, key: str) ->
 
 
 def test_recipe_file_cannot_set_zookeeper_credentials(tmp_path: Path) -> None:
-    path, option = tmp_path / "untrusted.toml", "cluster.zookeeper.auth_file"
+    path = tmp_path / "untrusted.toml"
+    option = "cluster.zookeeper.auth_file"
     path.write_text(
         f'{RECIPE_TOML}[cluster.zookeeper]\naddress = "zoo:2181"\nauth_file = "~/.netrc"\n'
     )
@@ -417,7 +422,8 @@ def train_accuracy(recipe: Recipe) -> float:
     optimizer = recipe.train.build_optimizer()
     assert optimizer.name == "momentum"
     weights = model.initial_weights(recipe.seed)
-    velocity, gradient = np.zeros_like(weights), np.empty_like(weights)
+    velocity = np.zeros_like(weights)
+    gradient = np.empty_like(weights)
     x, y = data.buffers(512)
     step = 0
     for epoch in range(recipe.train.epochs):

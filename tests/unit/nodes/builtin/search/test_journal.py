@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.builtin.search.journal import Journal
+from nodes.builtin.search.journal import SearchJournal
 from nodes.builtin.search.records import Settings, Trial, is_compared, ranked
 from nodes.builtin.search.space import Range
 from paramserver.errors import UserError
@@ -20,7 +20,7 @@ DONE = replace(FIRST, status="done", score=0.1 + 0.2, loss=0.3, curve={1: 0.5})
 
 
 def test_a_crash_at_any_byte_leaves_each_trial_once(tmp_path: Path) -> None:
-    journal = Journal(tmp_path)
+    journal = SearchJournal(tmp_path)
     journal.append(SETTINGS)
     journal.append(FIRST)
     started = journal.path.stat().st_size
@@ -28,12 +28,12 @@ def test_a_crash_at_any_byte_leaves_each_trial_once(tmp_path: Path) -> None:
     whole = journal.path.read_bytes()
     for size in (started, started + 1, len(whole) - 1):
         journal.path.write_bytes(whole[:size])
-        resumed = Journal(tmp_path)
+        resumed = SearchJournal(tmp_path)
         assert resumed.read() == SETTINGS
         assert resumed.trials == {1: FIRST}
         resumed.append(DONE)
         assert journal.path.read_bytes() == whole
-    final = Journal(tmp_path)
+    final = SearchJournal(tmp_path)
     space = final.read().space
     assert final.trials == {1: DONE}
     assert (space["a"].is_integer, space["b"].is_integer) == (True, False)
@@ -49,11 +49,11 @@ def test_a_crash_at_any_byte_leaves_each_trial_once(tmp_path: Path) -> None:
     ],
 )
 def test_a_trial_that_does_not_belong_is_corrupt(tmp_path: Path, trial: Trial) -> None:
-    journal = Journal(tmp_path)
+    journal = SearchJournal(tmp_path)
     journal.append(SETTINGS)
     journal.append(trial)
     with pytest.raises(UserError, match="line 2: corrupt"):
-        Journal(tmp_path).read()
+        SearchJournal(tmp_path).read()
 
 
 def test_ranking_uses_only_the_validation_scores_of_trials_that_are_done() -> None:

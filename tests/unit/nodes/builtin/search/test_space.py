@@ -82,7 +82,8 @@ def test_rounding_stays_in_the_range() -> None:
 
 
 def test_default_sampler_and_number_of_trials() -> None:
-    lists, ranges = space_of("seed=1,2,3"), space_of("train.l1=0:0.1")
+    lists = space_of("seed=1,2,3")
+    ranges = space_of("train.l1=0:0.1")
     assert choose_sampler(lists, None, None) == ("grid", 3)
     assert choose_sampler(lists, None, 2) == ("tpe", 2)
     assert choose_sampler(lists, "random", None) == ("random", 3)

@@ -24,7 +24,8 @@ def study_of(
 @pytest.mark.parametrize("sampler", ["grid", "random", "tpe"])
 def test_no_point_is_repeated_also_after_a_resume(sampler: Sampler) -> None:
     space: Space = {"a": [[1], {"b": 2}], "n": Range(1, 3)}
-    study, trials = study_of(space, sampler, 6), []
+    study = study_of(space, sampler, 6)
+    trials = []
     for _ in range(3):
         trials.append(replace(study.ask(), status="done", score=1.0))
         study.tell(trials[-1])
@@ -43,7 +44,8 @@ def test_a_resumed_random_search_draws_the_same_points() -> None:
 
 def late_points(sampler: Sampler) -> list[float]:
     """Return the second half of a search for the minimum at 0.2, which diverges from 0.5 on."""
-    study, points = study_of(LINE, sampler, 40), []
+    study = study_of(LINE, sampler, 40)
+    points = []
     for _ in range(40):
         trial = study.ask()
         points.append(x := trial.params["x"])

@@ -21,7 +21,7 @@ from nodes.builtin.search.variants import (
     with_validation,
 )
 from nodes.errors import InvalidPoint
-from nodes.run.peers import plan_peers
+from nodes.run.driver.peers import plan_peers
 from paramserver.errors import NotReady, UserError
 from paramserver.training.driver.directory import RunDirectory
 from tests.harness.process import ROOT
@@ -155,7 +155,7 @@ def test_simultaneous_trials_take_the_gpus_in_turn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gpus = [SimpleNamespace(index=index, type="gpu") for index in range(4)]
-    monkeypatch.setattr("nodes.run.peers.select_gpus", lambda *_: gpus)
+    monkeypatch.setattr("nodes.run.driver.peers.select_gpus", lambda *_: gpus)
 
     def devices(peers: int, slot: int) -> list[str]:
         job = plan_peers(iris(f"cluster.peers={peers}"), "run", tmp_path, slot).job

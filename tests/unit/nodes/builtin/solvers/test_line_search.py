@@ -24,7 +24,8 @@ INITIAL_STEP = st.floats(-4, 4).map(lambda exponent: 10.0**exponent)
 
 def run_search(function: Function, first: float, c2: float) -> tuple[LineSearch, int]:
     value, slope = function(0.0)
-    search, trials = LineSearch(value, slope, first, c2), 0
+    search = LineSearch(value, slope, first, c2)
+    trials = 0
     while search.status is SearchStatus.CONTINUE:
         assert search.step > 0
         search.update(*function(search.step))
@@ -41,13 +42,15 @@ def wavy_functions(draw: st.DrawFn) -> Function:
             st.tuples(st.floats(0.1, 3), st.floats(0.1, 5), st.floats(0, 2 * math.pi)), max_size=4
         )
     )
-    curvature, descent = draw(st.floats(0.01, 10)), draw(st.floats(0.1, 10))
+    curvature = draw(st.floats(0.01, 10))
+    descent = draw(st.floats(0.1, 10))
     tilt = -descent - sum(
         amplitude * frequency * math.cos(shift) for amplitude, frequency, shift in waves
     )
 
     def function(x: float) -> tuple[float, float]:
-        value, slope = curvature * x * x / 2 + tilt * x, curvature * x + tilt
+        value = curvature * x * x / 2 + tilt * x
+        slope = curvature * x + tilt
         for amplitude, frequency, shift in waves:
             value += amplitude * math.sin(frequency * x + shift)
             slope += amplitude * frequency * math.cos(frequency * x + shift)
@@ -61,7 +64,8 @@ def test_accepted_step_satisfies_wolfe_conditions(
     function: Function, first: float, c2: float
 ) -> None:
     search, trials = run_search(function, first, c2)
-    (before, slope), (after, slope_after) = function(0.0), function(search.step)
+    before, slope = function(0.0)
+    after, slope_after = function(search.step)
     assert search.status is SearchStatus.ACCEPTED
     assert after <= before
     if trials < MAX_TRIALS:

@@ -75,7 +75,8 @@ async def test_rosenbrock_minimizer_matches_scipy(
 async def test_ill_conditioned_quadratic_minimizer_matches_scipy(
     name: str, condition: float
 ) -> None:
-    function, start = quadratic(condition), np.zeros(10)
+    function = quadratic(condition)
+    start = np.zeros(10)
     solver, vectors, _ = await solve(function, METHODS[name], start)
     scipy_result = minimize(function, start, jac=True, method="BFGS", options={"gtol": 1e-9})
     np.testing.assert_allclose(vectors.arrays[solver.point.position], scipy_result.x, atol=1e-6)

@@ -51,7 +51,8 @@ class Function:
     def __init__(
         self, vectors: MemoryVectors, function: Callable[[Array], tuple[float, Array]]
     ) -> None:
-        self.vectors, self.function = vectors, function
+        self.vectors = vectors
+        self.function = function
         self.passes = 0
 
     async def evaluate(self, point: str, gradient: str) -> float:

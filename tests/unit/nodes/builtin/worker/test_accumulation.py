@@ -42,7 +42,8 @@ def add_up(
     compute: ModelCompute, spans: list[Span], weights: Floats, network: Network
 ) -> list[StepResult]:
     """Compute ``spans`` as one subtree into ``network.out``, which only the last call may write."""
-    results, subtree = [], Span(FIRST, FIRST + len(spans))
+    results = []
+    subtree = Span(FIRST, FIRST + len(spans))
     for index, span in enumerate(spans, FIRST):
         info = network.begin(weights)._replace(microbatch=index, subtree=subtree)
         given = network.weights if index == FIRST else None
@@ -64,14 +65,17 @@ def test_the_sum_has_the_hosts_bits_and_is_downloaded_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("nodes.builtin.worker.learner.SEGMENT_SIZE", 8)
-    size, weights = task.model.size, task.model.initial_weights(0)
+    size = task.model.size
+    weights = task.model.initial_weights(0)
     spans = [*Span(0, examples).split(microbatches)][:: 1 if microbatches % 2 else -1]
-    in_place, leaves = compute_of(task, open_engine("numpy"), **keys), np.empty((8, size), "f4")
+    in_place = compute_of(task, open_engine("numpy"), **keys)
+    leaves = np.empty((8, size), "f4")
     expected = [
         in_place.gradient(weights, 0, span.start, span.stop, leaf)
         for span, leaf in zip(spans, leaves, strict=False)
     ]
-    engine, network = copying(), Network(size)
+    engine = copying()
+    network = Network(size)
     compute = compute_of(task, engine, **keys)
     abandoned = MicrobatchInfo(subtree=Span(0, 4))
     compute.gradient(2 * weights, 0, 40, 44, network.out, abandoned)
@@ -89,8 +93,10 @@ def test_the_sum_has_the_hosts_bits_and_is_downloaded_once(
 
 @pytest.mark.parametrize("last", [Span(8, 12), Span(8, 8)])
 def test_the_last_call_finds_an_earlier_gradient_that_is_not_finite(task: Any, last: Span) -> None:
-    compute, out = compute_of(task, copying()), np.zeros(task.model.size, np.float32)
-    weights, info = task.model.initial_weights(0), MicrobatchInfo(subtree=Span(0, 2))
+    compute = compute_of(task, copying())
+    out = np.zeros(task.model.size, np.float32)
+    weights = task.model.initial_weights(0)
+    info = MicrobatchInfo(subtree=Span(0, 2))
     assert compute.gradient(weights, 0, 0, 8, out, info).finite
     compute._learner._host.stack_vector(0).flat.data[3] = np.inf  # type: ignore[attr-defined]
     result = compute.gradient(None, 0, last.start, last.stop, out, info._replace(microbatch=1))
@@ -100,7 +106,8 @@ def test_the_last_call_finds_an_earlier_gradient_that_is_not_finite(task: Any, l
 @pytest.mark.parametrize("select", ENGINES)
 def test_signed_zeros_and_denormals_are_added_as_on_the_host(task: Any, select: str) -> None:
     engine = copying(select)
-    host, values = HostVectors(engine, task.model), np.float32([0.0, -0.0, 1e-45, -1e-39, 1.2e-38])
+    host = HostVectors(engine, task.model)
+    values = np.float32([0.0, -0.0, 1e-45, -1e-39, 1.2e-38])
     assert host.spare_vectors()
     pairs = [np.resize(one, task.model.size) for one in np.meshgrid(values, values)]
     for level, one in enumerate(pairs):
@@ -117,7 +124,8 @@ def test_signed_zeros_and_denormals_are_added_as_on_the_host(task: Any, select: 
 def test_sums_take_at_most_half_of_the_free_memory(
     task: Any, vectors: int, chunks: int, expected: int
 ) -> None:
-    engine, size = copying(), task.model.size
+    engine = copying()
+    size = task.model.size
     with mock.patch.object(engine, "free_memory", return_value=4 * size * vectors):
         compute = compute_of(task, engine, gradient_chunks=chunks)
     assert compute.max_subtree == expected

@@ -25,7 +25,8 @@ def compute_of(task: RecipeTask, **keys: Any) -> ModelCompute:
 
 
 def test_weights_have_mean_one_over_the_training_rows() -> None:
-    balanced, named = task_of("balanced"), task_of({3: 20})
+    balanced = task_of("balanced")
+    named = task_of({3: 20})
     counts = balanced.dataset.class_counts()
     assert balanced.class_weights is not None
     assert named.class_weights is not None
@@ -58,7 +59,8 @@ def test_a_weighted_gradient_does_not_depend_on_the_split() -> None:
 def test_validation_is_weighted_and_testing_is_not() -> None:
     task = task_of({"3": 20}, data__validation=0.1)
     weights = task.model.initial_weights(0)
-    weighted, plain = compute_of(task, class_weights=task.class_weights), compute_of(task)
+    weighted = compute_of(task, class_weights=task.class_weights)
+    plain = compute_of(task)
     validations = [one.evaluate(weights, 0, 100, "validation") for one in (weighted, plain)]
     assert validations[0].sums["loss"] != pytest.approx(validations[1].sums["loss"])
     assert weighted.evaluate(weights, 0, 100) == plain.evaluate(weights, 0, 100)
@@ -68,14 +70,16 @@ def test_batch_norm_gets_no_single_example_of_a_short_minibatch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     task = task_of(None, model__layers=[{"units": 4}, {"type": "batch_norm"}, {}])
-    sizes, gradient = [], Learner.gradient
+    sizes = []
+    gradient = Learner.gradient
 
     def record(learner: Learner, weights: Any, x: Any, *others: Any, **keys: Any) -> Any:
         sizes.append(len(x))
         return gradient(learner, weights, x, *others, **keys)
 
     monkeypatch.setattr(Learner, "gradient", record)
-    weights, compute = task.model.initial_weights(0), compute_of(task, gradient_chunks=4)
+    weights = task.model.initial_weights(0)
+    compute = compute_of(task, gradient_chunks=4)
     for rows in (10, 5):
         compute.gradient(weights, 0, 0, rows, np.empty_like(weights))
     assert sizes == [2, 3, 2, 3, 2, 3]

@@ -23,7 +23,8 @@ from tests.harness.devices import ENGINES
 from tests.harness.float64_engine import float64_learner
 
 STEP = 1e-6
-INPUTS, ROWS = 5, 7
+INPUTS = 5
+ROWS = 7
 
 
 class Counting(NumpyEngine):
@@ -103,7 +104,8 @@ def test_every_device_matches_float64(engine: Engine, loss: str, rng: np.random.
     which = model(loss, "relu", "tanh")
     x, y = minibatch(which, rng)
     weights = weights_of(which, rng)
-    precise, found = np.empty(which.size), np.empty(which.size, np.float32)
+    precise = np.empty(which.size)
+    found = np.empty(which.size, np.float32)
     expected = float64_learner(which, ROWS).gradient(weights.astype(np.float64), x, y, precise)
     result = Learner(engine, which, 32).gradient(weights, x, y, found)
     np.testing.assert_allclose(found, precise, atol=2e-6 * np.abs(precise).max())
@@ -133,9 +135,12 @@ def test_a_minibatch_is_the_sum_of_its_rows(engine: Engine, rng: np.random.Gener
     which = model("cross_entropy", "tanh")
     learner = Learner(engine, which, ROWS)
     x, y = minibatch(which, rng)
-    whole, microbatch = np.empty(which.size, np.float32), np.empty(which.size, np.float32)
+    whole = np.empty(which.size, np.float32)
+    microbatch = np.empty(which.size, np.float32)
     result = learner.gradient(weights_of(which, rng), x, y, whole)
-    total, loss, correct = np.zeros(which.size), 0.0, 0
+    total = np.zeros(which.size)
+    loss = 0.0
+    correct = 0
     for start, stop in ((0, 1), (1, 5), (5, ROWS)):
         one = learner.gradient(None, x[start:stop], y[start:stop], microbatch)
         total += microbatch
@@ -170,8 +175,10 @@ def test_device_checks_a_large_gradient(
     monkeypatch.setattr(engine, "info", replace(engine.info, compute_units=2))
     which = model("cross_entropy")
     learner = Learner(engine, which, ROWS)
-    weights, out = np.zeros(which.size, np.float32), np.empty(which.size, np.float32)
-    x, y = np.ones((ROWS, INPUTS), np.float32), np.zeros(ROWS, np.int32)
+    weights = np.zeros(which.size, np.float32)
+    out = np.empty(which.size, np.float32)
+    x = np.ones((ROWS, INPUTS), np.float32)
+    y = np.zeros(ROWS, np.int32)
     assert learner.gradient(weights, x, y, out).finite
     with np.errstate(over="ignore"):
         result = learner.gradient(weights, x * np.float32(size), y, out)
@@ -186,7 +193,8 @@ def test_first_layer_skips_the_input_gradient(rng: np.random.Generator) -> None:
     engine.done.clear()
     x, y = minibatch(which, rng)
     learner.gradient(weights_of(which, rng), x, y, np.empty(which.size, np.float32))
-    forward, backward = ["matmul nn"] * 3, ["matmul tn", "matmul nt"] * 2 + ["matmul tn"]
+    forward = ["matmul nn"] * 3
+    backward = ["matmul tn", "matmul nt"] * 2 + ["matmul tn"]
     assert engine.done == forward + backward
 
 
@@ -194,7 +202,8 @@ def test_vectors_of_the_wrong_size_are_rejected(engine: Engine, rng: np.random.G
     which = model("cross_entropy", "relu")
     learner = Learner(engine, which, ROWS)
     x, y = minibatch(which, rng)
-    right, wrong = np.empty(which.size, np.float32), np.empty(which.size + 1, np.float32)
+    right = np.empty(which.size, np.float32)
+    wrong = np.empty(which.size + 1, np.float32)
     with pytest.raises(ModelError, match=rf"expected shape \({which.size},\)"):
         learner.gradient(wrong, x, y, right)
     with pytest.raises(ModelError, match=rf"expected shape \({which.size},\)"):
@@ -247,7 +256,8 @@ def test_larger_minibatch_grows_the_buffers(engine: Engine, rng: np.random.Gener
     which = model("mean_squared_error", "tanh")
     x, y = minibatch(which, rng, 40)
     weights = weights_of(which, rng)
-    small, large = np.empty(which.size, np.float32), np.empty(which.size, np.float32)
+    small = np.empty(which.size, np.float32)
+    large = np.empty(which.size, np.float32)
     learner = Learner(engine, which, ROWS)
     learner.gradient(weights, x[:ROWS], y[:ROWS], small)
     grown = learner.gradient(None, x, y, small)

@@ -64,7 +64,9 @@ def normalized(digits: Dataset) -> Model:
 
 
 def minibatches(digits: Dataset) -> list[tuple[Any, Any, BatchPosition]]:
-    order, start, found = permutation(1, 0, len(digits.train.features())), 0, []
+    order = permutation(1, 0, len(digits.train.features()))
+    start = 0
+    found = []
     for rows in SIZES:
         x, y = digits.buffers(rows)
         digits.batch(order[start : start + rows], x, y)
@@ -82,14 +84,14 @@ def by_hand(
 ) -> tuple[np.ndarray, float, int]:
     """Run the steps on the host; return the weights, total loss and correct predictions."""
     count = model.size - model.state
-    learner, reference, host = (
-        Learner(engine, model, 32),
-        ReferenceOptimizer(spec),
-        NumpyEngine(numpy_device()),
-    )
-    weights, gradient = model.initial_weights(1), np.empty(model.size, np.float32)
+    learner = Learner(engine, model, 32)
+    reference = ReferenceOptimizer(spec)
+    host = NumpyEngine(numpy_device())
+    weights = model.initial_weights(1)
+    gradient = np.empty(model.size, np.float32)
     state = tuple(np.zeros(count, np.float32) for _ in range(state_count(spec.name)))
-    loss, correct = 0.0, 0
+    loss = 0.0
+    correct = 0
     for step, (x, y, _) in enumerate(pairs, 1):
         result = learner.gradient(weights, x, y, gradient)
         if clip.value is not None:
@@ -122,7 +124,8 @@ def test_local_steps_match_the_reference(
     spec = OptimizerSpec(name, weight_decay=0.05)
     pairs = minibatches(digits)
     weights, loss, correct = by_hand(engine, model, pairs, spec, clip)
-    pulled, out = model.initial_weights(1), np.empty(model.size, np.float32)
+    pulled = model.initial_weights(1)
+    out = np.empty(model.size, np.float32)
     results = {}
     for key, mode, weighted in (
         ("w", "average", False),
@@ -156,9 +159,13 @@ def test_accumulated_gradients_sum_over_local_steps(
     engine: Engine, digits: Dataset, model: Model, clip: GradientClip
 ) -> None:
     local = LocalTraining(OptimizerSpec("sgd"), local_steps=3, mode="downpour")
-    learner, plain = Learner(engine, model, 32, clip=clip, local=local), Learner(engine, model, 32)
-    pairs, pulled = minibatches(digits), model.initial_weights(1)
-    weights, sums, gradient = pulled.copy(), [], np.empty(model.size, np.float32)
+    learner = Learner(engine, model, 32, clip=clip, local=local)
+    plain = Learner(engine, model, 32)
+    pairs = minibatches(digits)
+    pulled = model.initial_weights(1)
+    weights = pulled.copy()
+    sums = []
+    gradient = np.empty(model.size, np.float32)
     for x, y, _ in pairs * 2:
         plain.gradient(weights, x, y, gradient)
         mean = gradient.astype(float) / len(x)
@@ -185,7 +192,8 @@ def test_the_mean_gradient_is_clipped(
     engine: Engine, digits: Dataset, model: Model, clip: GradientClip
 ) -> None:
     (x, y, _), *_ = minibatches(digits)
-    plain, found = np.empty(model.size, np.float32), np.empty(model.size, np.float32)
+    plain = np.empty(model.size, np.float32)
+    found = np.empty(model.size, np.float32)
     Learner(engine, model, 32).gradient(model.initial_weights(1), x, y, plain)
     learner = Learner(engine, model, 32, clip=clip)
     before = engine.waits
@@ -207,7 +215,8 @@ def test_local_steps_report_overflow_and_too_many_minibatches(
     digits: Dataset, model: Model
 ) -> None:
     pairs = minibatches(digits)
-    weights, out = model.initial_weights(1), np.empty(model.size, np.float32)
+    weights = model.initial_weights(1)
+    out = np.empty(model.size, np.float32)
     learner = Learner(
         NumpyEngine(numpy_device()), model, 32, local=LocalTraining(OptimizerSpec("sgd"), 3)
     )
@@ -224,13 +233,15 @@ def test_staging_limits_do_not_change_the_result(
     engine = open_engine("auto")
     local = LocalTraining(OptimizerSpec("momentum"), local_steps=40)
     pieces = [Span(at, at + 30) for at in range(0, 1200, 30)] + [Span(1200, 1200)]
-    seen, waits = [], []
+    seen = []
+    waits = []
     monkeypatch.setattr(computes, "EVAL_BATCH_SIZE", 20)
     for held, ahead, largest in ((16 << 20, 64, 30), (1, 64, 30), (16 << 20, 7, 30), (1, 64, 3)):
         monkeypatch.setattr(computes, "MAX_STAGED_BYTES", held)
         monkeypatch.setattr(computes, "MAX_ENQUEUED_STEPS", ahead)
         one = ModelCompute(engine, model, digits, seed=1, max_batch=largest, local=local)
-        before, out = engine.waits, np.empty(model.size, np.float32)
+        before = engine.waits
+        out = np.empty(model.size, np.float32)
         result = one.train_locally(one.initial_weights(1), LocalSteps(0, pieces, RATE), out)
         assert (result.examples, result.finite) == (1200, True)
         seen.append((result, out.tobytes()))
@@ -245,8 +256,10 @@ def test_weights_passed_with_an_empty_batch_are_used_by_later_calls(
 ) -> None:
     engine = NumpyEngine(numpy_device())
     local = LocalTraining(OptimizerSpec("sgd"), local_steps=2)
-    first, second = model.initial_weights(1), model.initial_weights(2)
-    out, wanted = np.empty(model.size, np.float32), np.empty(model.size, np.float32)
+    first = model.initial_weights(1)
+    second = model.initial_weights(2)
+    out = np.empty(model.size, np.float32)
+    wanted = np.empty(model.size, np.float32)
     one = ModelCompute(engine, model, digits, seed=1, max_batch=32, local=local)
     one.gradient(second, 0, 0, 32, wanted)
     for empty in (

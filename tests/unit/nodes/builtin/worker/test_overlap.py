@@ -86,7 +86,9 @@ class Network:
 
 def check_graph(name: str, engine: Engine, rng: np.random.Generator) -> Network:
     model = build_model(GRAPHS[name])
-    learner, network, (x, y) = Learner(engine, model, ROWS), Network(model.size), minibatch(rng)
+    learner = Learner(engine, model, ROWS)
+    network = Network(model.size)
+    x, y = minibatch(rng)
 
     def gradient(weights: Floats | None, out: Floats, info: MicrobatchInfo) -> StepResult:
         return learner.gradient(weights, x, y, out, PLACE._replace(microbatch=info))
@@ -151,7 +153,8 @@ def test_a_compute_overlaps_or_waits_for_all(
     compute = ModelCompute(
         open_engine("numpy"), task.model, task.dataset, seed=0, max_batch=6, **keys
     )
-    network, size = Network(task.model.size), task.model.size
+    network = Network(task.model.size)
+    size = task.model.size
 
     def gradient(weights: Floats | None, out: Floats, info: MicrobatchInfo) -> StepResult:
         return compute.gradient(weights, 0, 0, rows, out, info)

@@ -14,18 +14,21 @@ from nodes.builtin.worker.read_ahead import ReadAhead
 from nodes.errors import DataError
 from paramserver.base import Span
 
-ROWS, SEED = 500, 3
+ROWS = 500
+SEED = 3
 
 
 class Reader:
     """Checks each read of augmented rows, and counts those that were gathered on demand."""
 
     def __init__(self) -> None:
-        x, y = np.arange(2 * ROWS, dtype=np.float32).reshape(ROWS, 2), np.arange(ROWS) % 4
+        x = np.arange(2 * ROWS, dtype=np.float32).reshape(ROWS, 2)
+        y = np.arange(ROWS) % 4
         schema = Schema("classification", (2,), 4)
         self._plain: Dataset = from_arrays("rows", schema, train=(x, y), test=(x, y))
         self._reader = ReadAhead(replace(self._plain, augment=self._augment), SEED)
-        self.on_demand, self.damaged_epoch = 0, -1
+        self.on_demand = 0
+        self.damaged_epoch = -1
 
     def _augment(self, x: Any, seed: int, epoch: int, rows: Any) -> None:
         if epoch == self.damaged_epoch:

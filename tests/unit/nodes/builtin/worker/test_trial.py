@@ -54,11 +54,13 @@ class Trials(Machine):
 
     def _run_child(self, _: str, subject: str, arguments: Sequence[str], *__: Any) -> ProbeResult:
         self.tried.append(name := arguments[-2])
-        ok, now = name in self.seconds, time.time()
+        ok = name in self.seconds
+        now = time.time()
         return ProbeResult(ok, "" if ok else "it hangs", 1, now, self.seconds.get(name, 0.0))
 
     def choose(self, select: str = "auto", units: int = 4, **sections: Any) -> DeviceInfo:
-        recipe, config = recipe_with({"units": units}, **sections), DeviceConfig(select=select)
+        recipe = recipe_with({"units": units}, **sections)
+        config = DeviceConfig(select=select)
         return trial.choose_device(config, recipe, load_dataset(recipe.data), self.messages.append)
 
 
@@ -90,7 +92,8 @@ def test_a_result_is_cached_for_its_driver_kernels_and_model(
 def test_data_that_needs_other_kernels_does_not_inherit_a_result(
     machine: Trials, tmp_path: Path
 ) -> None:
-    x, labels = np.arange(40, dtype=np.float32).reshape(20, 2), np.arange(20) % 3
+    x = np.arange(40, dtype=np.float32).reshape(20, 2)
+    labels = np.arange(20) % 3
     cases: list[tuple[str, dict[str, Any]]] = [
         ("classification", {"y": labels}),
         ("classification", {"y": labels, "sample_weight": 1 + x[:, 0]}),
@@ -122,7 +125,8 @@ def test_auto_tries_each_kind_of_gpu_once(machine: Trials) -> None:
 
 
 def test_numpy_takes_the_place_of_a_missing_cpu_device(machine: Trials) -> None:
-    machine.devices, machine.seconds = [GPU], {}
+    machine.devices = [GPU]
+    machine.seconds = {}
     assert machine.choose().type == "numpy"
 
 
@@ -142,7 +146,7 @@ def test_local_peers_are_replaced_if_their_gpu_is_skipped(
     monkeypatch.setattr(selection, "icd_files", lambda: ["a driver"])
     result = Result("run", "iris")
     with (
-        mock.patch("nodes.run.session.create_launcher") as create,
+        mock.patch("nodes.run.driver.session.create_launcher") as create,
         TrainingSession(result, output=tmp_path / "run") as session,
     ):
         session.prepare(with_peers(recipe_with(), 2))
@@ -210,7 +214,9 @@ def test_a_trial_checks_every_kernel_that_training_uses(sections: dict[str, Any]
 
     data = {"source": "iris", "standardize": "min_max"}
     recipe = recipe_with({"units": 4, "activation": "sigmoid"}, data=data, **sections)
-    dataset, tried, trained = load_dataset(recipe.data), Spy(), Spy()
+    dataset = load_dataset(recipe.data)
+    tried = Spy()
+    trained = Spy()
     trial._Step(tried, recipe, dataset)()
     trial._check_kernels(tried, recipe)
 

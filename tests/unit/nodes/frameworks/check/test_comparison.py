@@ -10,23 +10,23 @@ import pytest
 from nodes.frameworks.check import scenarios
 from nodes.frameworks.check.comparison import Comparison, Content, Observation
 from nodes.frameworks.check.contents import read_content
-from nodes.frameworks.check.journal import JournalEntry
+from nodes.frameworks.check.journal import CheckEvent
 from nodes.frameworks.check.noise import TensorSummary
 from nodes.frameworks.check.text import TextLine
 
-FAULT = JournalEntry("fault", step=6, epoch=1)
-JOINED = (FAULT, JournalEntry("started", pid=2), JournalEntry("step", pid=2, step=7, epoch=1))
+FAULT = CheckEvent("fault", step=6, epoch=1)
+JOINED = (FAULT, CheckEvent("started", pid=2), CheckEvent("step", pid=2, step=7, epoch=1))
 
 
-def run(*records: JournalEntry, weight: float = 1.0, **files: Content) -> Observation:
+def run(*records: CheckEvent, weight: float = 1.0, **files: Content) -> Observation:
     """Return a run of three epochs of four steps."""
-    steps = [JournalEntry("step", step=step + 1, epoch=step // 4) for step in range(12)]
+    steps = [CheckEvent("step", step=step + 1, epoch=step // 4) for step in range(12)]
     weights = {"w": TensorSummary(repr(weight), np.array([weight]))}
     return Observation([*records, *steps], weights, files)
 
 
-def line(text: str, step: int = 12) -> JournalEntry:
-    return JournalEntry("line", step=step, text=text)
+def line(text: str, step: int = 12) -> CheckEvent:
+    return CheckEvent("line", step=step, text=text)
 
 
 def log(*lines: str) -> Content:
@@ -69,16 +69,16 @@ def test_weights_may_differ_only_as_undisturbed_runs_do(
     [
         ((), "inconclusive"),
         (JOINED[:2], "inconclusive"),
-        ((*JOINED, JournalEntry("deferred", pid=2, text="data")), "inconclusive"),
-        ((*JOINED, JournalEntry("deferred", pid=2, text="data"), *JOINED[1:]), "passed"),
-        ((*JOINED, JournalEntry("turned_away", pid=2, text="data")), "failed"),
-        ((*JOINED, JournalEntry("failed", text="NameError")), "failed"),
-        ((*JOINED, JournalEntry("undecided", text="cannot tell")), "inconclusive"),
-        ((*JOINED, JournalEntry("inexact", text="resynchronized")), "failed"),
+        ((*JOINED, CheckEvent("deferred", pid=2, text="data")), "inconclusive"),
+        ((*JOINED, CheckEvent("deferred", pid=2, text="data"), *JOINED[1:]), "passed"),
+        ((*JOINED, CheckEvent("turned_away", pid=2, text="data")), "failed"),
+        ((*JOINED, CheckEvent("failed", text="NameError")), "failed"),
+        ((*JOINED, CheckEvent("undecided", text="cannot tell")), "inconclusive"),
+        ((*JOINED, CheckEvent("inexact", text="resynchronized")), "failed"),
     ],
 )
 def test_equal_results_pass_only_if_a_worker_has_joined(
-    records: tuple[JournalEntry, ...], status: str
+    records: tuple[CheckEvent, ...], status: str
 ) -> None:
     assert (
         scenarios.judge(scenarios.JOIN, run(*records), Comparison(run(), run()), run()).status
@@ -104,13 +104,15 @@ def test_a_timer_that_was_equal_twice_is_ignored_but_its_line_is_not(text: str) 
 
 
 def test_a_column_that_differs_once_is_ignored_in_all_lines() -> None:
-    baseline, repeat = run(line("dt 1", 4), line("dt 1")), run(line("dt 2", 4), line("dt 1"))
+    baseline = run(line("dt 1", 4), line("dt 1"))
+    repeat = run(line("dt 2", 4), line("dt 1"))
     assert not severities(baseline, run(line("dt 1", 4), line("dt  30")), repeat)
 
 
 def test_a_printed_average_may_be_wrong_only_for_a_while_after_a_fault() -> None:
     baseline = run(line("mean 2", 8), line("mean 1"))
-    recovers, stays = (line("mean 9", 8), line("mean 1")), (line("mean 2", 8), line("mean 9"))
+    recovers = (line("mean 9", 8), line("mean 1"))
+    stays = (line("mean 2", 8), line("mean 9"))
     assert severities(baseline, run(*recovers)) == ["failure"]
     assert severities(baseline, run(FAULT, *recovers)) == ["remark"]
     assert severities(baseline, run(FAULT, *stays)) == ["failure"]
@@ -120,7 +122,7 @@ def test_a_printed_average_may_be_wrong_only_for_a_while_after_a_fault() -> None
 def test_only_repeatable_metrics_are_compared() -> None:
     def logged(score: float, rate: float) -> Observation:
         return run(
-            JournalEntry("metrics", values={"score": score, "rate": rate, "empty": float("nan")})
+            CheckEvent("metrics", values={"score": score, "rate": rate, "empty": float("nan")})
         )
 
     assert not severities(logged(1, 5), logged(1, 7), logged(1, 6))
@@ -144,7 +146,8 @@ def test_a_log_may_repeat_its_set_up_but_must_end_right(
 
 
 def test_files_are_matched_despite_the_time_in_their_names_and_contents() -> None:
-    baseline, repeat = run(last_1200=binary("w=1", "at=1")), run(last_1201=binary("w=1", "at=2"))
+    baseline = run(last_1200=binary("w=1", "at=1"))
+    repeat = run(last_1201=binary("w=1", "at=2"))
     stale = binary("w=0", "at=3")
     assert not severities(baseline, run(last_1202=stale, last_1203=binary("w=1", "at=4")), repeat)
     assert severities(baseline, run(last_1202=stale), repeat) == ["failure"]
@@ -152,8 +155,8 @@ def test_files_are_matched_despite_the_time_in_their_names_and_contents() -> Non
 
 
 def test_a_lost_counter_is_named_although_it_has_had_no_effect_yet() -> None:
-    def variables(step: int, count: int, total: int) -> JournalEntry:
-        return JournalEntry("variables", step=step, values={"count": count, "total": total})
+    def variables(step: int, count: int, total: int) -> CheckEvent:
+        return CheckEvent("variables", step=step, values={"count": count, "total": total})
 
     baseline = run(variables(7, count=7, total=3), variables(11, count=11, total=3))
     joined = run(*JOINED, variables(7, count=1, total=1), variables(11, count=5, total=3))
@@ -164,15 +167,15 @@ def test_a_lost_counter_is_named_although_it_has_had_no_effect_yet() -> None:
 
 def test_a_microbatchs_loss_in_the_output_gets_a_remedy() -> None:
     baseline = run(line("loss 4.16"))
-    actual = run(line("loss 4.17"), JournalEntry("step", pid=2, step=1))
+    actual = run(line("loss 4.17"), CheckEvent("step", pid=2, step=1))
     result = scenarios.judge(scenarios.TWO_WORKERS, actual, Comparison(baseline, baseline), None)
     assert result.status == "failed"
     assert "batch.loss" in result.findings[-1].text
 
 
 def test_suspects_are_neither_noise_nor_a_workers_own_microbatch() -> None:
-    def variables(x: int, count: int, noise: int) -> JournalEntry:
-        return JournalEntry("variables", step=7, values={"x": x, "count": count, "noise": noise})
+    def variables(x: int, count: int, noise: int) -> CheckEvent:
+        return CheckEvent("variables", step=7, values={"x": x, "count": count, "noise": noise})
 
     comparison = Comparison(run(variables(2, 7, 0)), run(variables(2, 7, 1)))
     healthy = run(variables(1, 7, 2), variables(2, 7, 3))
@@ -189,7 +192,7 @@ def test_faults_strike_within_a_later_epoch_of_the_last_phase(
 ) -> None:
     records = []
     for index in range(phases * epochs * steps):
-        step = JournalEntry(
+        step = CheckEvent(
             "step", step=index + 1, epoch=index // steps, phase=index // steps // epochs
         )
         place = "step" if step.step % steps else "loop_end"
@@ -198,8 +201,8 @@ def test_faults_strike_within_a_later_epoch_of_the_last_phase(
 
 
 def test_faults_do_not_strike_between_two_loops_of_an_epoch() -> None:
-    records = [JournalEntry("boundary", step=step, text="step") for step in range(1, 8)]
-    records += [JournalEntry("loop", step=4), JournalEntry("step", step=8)]
+    records = [CheckEvent("boundary", step=step, text="step") for step in range(1, 8)]
+    records += [CheckEvent("loop", step=4), CheckEvent("step", step=8)]
     assert scenarios.choose_fault_step(Observation(records)) == 5
 
 
@@ -223,7 +226,7 @@ def test_each_value_is_judged_by_its_own_noise(
 ) -> None:
     def observe(weight: float, value: float) -> Observation:
         if where == "metric":
-            return run(JournalEntry("metrics", values={"score": value}), weight=weight)
+            return run(CheckEvent("metrics", values={"score": value}), weight=weight)
         if where == "output":
             return run(line(f"score {value:.10f}"), weight=weight)
         if where == "tensor":
@@ -260,13 +263,13 @@ def test_an_unreadable_file_that_follows_noisy_weights_is_undecided() -> None:
 
 
 def test_a_lack_of_memory_excuses_only_later_errors() -> None:
-    def status(*records: JournalEntry) -> str:
+    def status(*records: CheckEvent) -> str:
         ended = Observation(records, error="ended")
         return scenarios.judge(scenarios.JOIN, ended, Comparison(run(), run()), None).status
 
-    turned_away = JournalEntry("turned_away", text="data")
-    assert status(JournalEntry("out_of_memory"), turned_away) == "inconclusive"
-    assert status(turned_away, JournalEntry("out_of_memory")) == "failed"
+    turned_away = CheckEvent("turned_away", text="data")
+    assert status(CheckEvent("out_of_memory"), turned_away) == "inconclusive"
+    assert status(turned_away, CheckEvent("out_of_memory")) == "failed"
 
 
 def test_a_steady_number_that_jumps_is_not_dismissed_as_a_timer() -> None:

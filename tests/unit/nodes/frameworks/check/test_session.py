@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from nodes.frameworks.check.comparison import Observation
-from nodes.frameworks.check.journal import Instructions, JournalEntry, RehearsalJournal
+from nodes.frameworks.check.journal import CheckEvent, Instructions, RehearsalJournal
 from nodes.frameworks.check.scenarios import KILL, REPEAT, Scenario
 from nodes.frameworks.check.session import CheckSession, _awaited
 from tests.harness.command import run_in_process
@@ -17,8 +17,8 @@ from tests.harness.command import run_in_process
 def test_a_pause_does_not_wait_for_a_new_worker(tmp_path: Path) -> None:
     journal = RehearsalJournal(tmp_path / "journal")
     journal.create(Instructions(epochs=3, steps=6, timeout=600.0))
-    journal.append(JournalEntry("step", step=9))
-    journal.append(JournalEntry("fault", step=9))
+    journal.append(CheckEvent("step", step=9))
+    journal.append(CheckEvent("fault", step=9))
     assert _awaited(REPEAT, journal) == "the code after step 9"
     assert _awaited(KILL, journal) == "a new worker"
 
@@ -33,11 +33,11 @@ def test_unlike_gpus_that_hold_one_copy_each_leave_three_scenarios_undecided(
         assert variables["CUBLAS_WORKSPACE_CONFIG"] == ":4096:8"
         if scenario.workers == "1":
             kinds = ("boundary", "fault", "started")
-            records = [JournalEntry(kind, step=1) for kind in kinds]
-            return Observation([*records, JournalEntry("step", step=2)])
+            records = [CheckEvent(kind, step=1) for kind in kinds]
+            return Observation([*records, CheckEvent("step", step=2)])
         if variables["CUDA_VISIBLE_DEVICES"] == "3":
-            return Observation([JournalEntry("out_of_memory")], error="ended")
-        return Observation([JournalEntry("device", text=name) for name in ("large", "small")])
+            return Observation([CheckEvent("out_of_memory")], error="ended")
+        return Observation([CheckEvent("device", text=name) for name in ("large", "small")])
 
     monkeypatch.setattr(CheckSession, "_observe", observe)
     (tmp_path / "fit.py").touch()

@@ -55,7 +55,8 @@ def test_a_batch_that_cannot_be_split_is_refused_unless_it_is_loaded_whole(other
 
 
 def test_a_summary_tolerates_rounding_and_nothing_else(rng):
-    images, targets = 255 * rng.random((8, 32, 32)), rng.random(8)
+    images = 255 * rng.random((8, 32, 32))
+    targets = rng.random(8)
     probe = summarize((images, targets, [1, 2]), NUMPY)
     assert probe.matches(summarize((images * (1 + 1e-6), targets, [1, 2]), NUMPY))
     for other in [

@@ -34,10 +34,12 @@ def take(source, count):
 
 def assert_resumes(source, fresh, after):
     take(source, after)
-    state, shared = encode(source.state(), NUMPY), GENERATORS.get()
+    state = encode(source.state(), NUMPY)
+    shared = GENERATORS.get()
     expected = take(source, 20)
     GENERATORS.seed(99)
-    before, restored = GENERATORS.new_seeds(), opened(fresh)
+    before = GENERATORS.new_seeds()
+    restored = opened(fresh)
     list(restored.seek(decode(state, NUMPY)))
     assert GENERATORS.new_seeds() == before
     GENERATORS.set(shared)
@@ -61,12 +63,15 @@ class Stream:
     """A stream that continues where it stopped, also in the next pass."""
 
     def __init__(self, buffer=0):
-        self.position, self.reads, self._buffer = 0, 0, buffer
+        self.position = 0
+        self.reads = 0
+        self._buffer = buffer
 
     def __iter__(self):
         buffer = []
         while True:
-            self.position, self.reads = self.position + 1, self.reads + 1
+            self.position = self.position + 1
+            self.reads = self.reads + 1
             buffer.append(np.array([self.position, random.random()]))
             if len(buffer) > self._buffer:
                 yield buffer.pop(0)
@@ -79,7 +84,8 @@ class Stream:
 
 
 def test_the_batches_do_not_depend_on_what_the_script_draws_between_them():
-    quiet, busy = opened(Shuffled()), opened(Shuffled())
+    quiet = opened(Shuffled())
+    busy = opened(Shuffled())
     assert [quiet.next().load(Part(0, 2, 0)) for _ in range(30)] == take(busy, 30)
     assert take(opened(Shuffled()), 30) != take(opened(Shuffled()), 30)
 
@@ -96,7 +102,8 @@ def test_the_datas_own_generator_is_carried_over_from_skipped_passes():
 
 
 def test_a_state_dict_saves_reading_the_stream_again():
-    data, fresh = Stream(), Stream()
+    data = Stream()
+    fresh = Stream()
     take(opened(data), 9)
     assert_resumes(opened(data), fresh, 100)
     assert fresh.reads < 60

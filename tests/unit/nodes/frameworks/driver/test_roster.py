@@ -9,12 +9,12 @@ from typing import Any, cast
 
 import pytest
 
-from nodes.frameworks.description import Description, Digest, Identity
+from nodes.frameworks.description import Description, Digest, ScriptIdentity
 from nodes.frameworks.driver.roster import HEALTHY_AFTER, MAX_FAILURES, Roster
 from nodes.frameworks.messages import Line, ReportScript, ScriptEnd
 from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.worker.output import Output, OwnLineFormatter
-from nodes.run.peers import plan_peers
+from nodes.run.driver.peers import plan_peers
 from paramserver.errors import UserError
 from paramserver.scheduler.run_document import RunDocument
 
@@ -55,7 +55,8 @@ def test_a_worker_started_by_hand_neither_defines_nor_fails_the_run() -> None:
 
 def test_lines_are_shown_once_despite_workers_and_repeated_reports() -> None:
     roster = Roster("r", ["a", "b"])
-    same, own = Line("stdout", "loading"), Line("stderr", "no such file", number=1)
+    same = Line("stdout", "loading")
+    own = Line("stderr", "no such file", number=1)
     for name in "aab":
         roster.record(report(name, lines=[same]), None, 0)
     roster.record(report("b", lines=[own], end=ScriptEnd(1, "failed")), None, 0)
@@ -70,7 +71,8 @@ def test_only_long_progress_forgives_exceptions(
     seconds: int, advances: int, given_up: bool
 ) -> None:
     assert 60 < HEALTHY_AFTER < 700
-    roster, verdicts = training("a"), []
+    roster = training("a")
+    verdicts = []
     for attempt in range(1, MAX_FAILURES + 1):
         roster.record(report("a", attempt), SCRIPT, (attempt - 1) * seconds)
         roster.observe(progress(attempt * advances, a=attempt))
@@ -111,14 +113,16 @@ def test_an_exception_that_restarts_cannot_fix_fails_the_run(failures: str, fail
 
 def test_a_new_main_worker_continues_the_output_without_repeating_it() -> None:
     roster = training("a", "b")
-    setup, first, second = Line("stdout", "x"), Line("stdout", "1", 40), Line("stdout", "2", 40, 1)
-    roster.record(report("a", speaks=True, lines=[setup, first], status="10%"), None, 0)
+    setup = Line("stdout", "x")
+    first = Line("stdout", "1", 40)
+    second = Line("stdout", "2", 40, 1)
+    roster.record(report("a", shows_output=True, lines=[setup, first], status="10%"), None, 0)
     roster.record(report("a", 2, lines=[setup]), None, 0)
     assert roster.status == ""
-    roster.record(report("b", speaks=True, lines=[first, second], status="20%"), None, 0)
+    roster.record(report("b", shows_output=True, lines=[first, second], status="20%"), None, 0)
     assert (roster.messages, roster.status) == ([setup, first, second], "20%")
     roster.begin_attempt()
-    roster.record(report("a", 2, speaks=True, lines=[first]), None, 0)
+    roster.record(report("a", 2, shows_output=True, lines=[first]), None, 0)
     assert roster.messages == [setup, first, second, first]
 
 
@@ -191,7 +195,7 @@ def said(roster: Roster) -> str:
 def test_a_replacement_with_other_code_is_turned_away_and_another_version_is_a_warning() -> None:
     def script(content: str, version: str) -> Description:
         modules = {"net": Digest(label="net.py", hash=content)}
-        identity = Identity(modules=modules, versions={"torch": version})
+        identity = ScriptIdentity(modules=modules, versions={"torch": version})
         return SCRIPT.model_copy(update={"identity": identity})
 
     roster = Roster("r", ["a", "b"])

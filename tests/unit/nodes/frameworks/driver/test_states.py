@@ -1,4 +1,4 @@
-"""The folders of a script's states, and the chain of joiners. See also ``test_state_transfer.py``."""
+"""The folders of a script's states, and the chain of newcomers. See also ``test_state_transfer.py``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from nodes.frameworks.driver.states import StateService, choose_holders
-from nodes.frameworks.messages import Holder, ScriptSetup
+from nodes.frameworks.messages import ScriptSetup, StateHolder
 from nodes.frameworks.worker.states import WorkerFiles
 from nodes.run import Cache
 
@@ -32,8 +32,8 @@ def files_of(worker: str, folder: Path | str = "/elsewhere") -> WorkerFiles:
     ],
 )
 def test_a_state_enters_and_leaves_each_host_once(workers: str, expected: str) -> None:
-    *earlier, joiner = (Holder(name, ":".join(name)) for name in workers.split())
-    assert [holder.name for holder in choose_holders(earlier, joiner)] == expected.split()
+    *earlier, newcomer = (StateHolder(name, ":".join(name)) for name in workers.split())
+    assert [holder.name for holder in choose_holders(earlier, newcomer)] == expected.split()
 
 
 async def test_other_users_cannot_read_states_or_cached_data(tmp_path: Path) -> None:

@@ -9,8 +9,9 @@ import pytest
 from nodes.frameworks.description import Description
 from nodes.frameworks.settings import ScriptConfig, keeps_worker_count, load_script_config
 from nodes.frameworks.task import ScriptTask
-from nodes.run import count_script_workers, inputs_for_hosts, peers
-from paramserver_kernels import operating_system
+from nodes.run import count_script_workers, inputs_for_hosts
+from nodes.run.driver import peers
+from paramserver import operating_system
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,10 @@ def test_trainer_in_site_packages(three: Threads, monkeypatch: pytest.MonkeyPatc
 
     class Trainer:
         def __init__(self, host: str) -> None:
-            self.host, self.iteration, self.meter, self.lines = host, 0, Meter(), iter([])
+            self.host = host
+            self.iteration = 0
+            self.meter = Meter()
+            self.lines = iter([])
 
         def fit(self) -> Any:
             self.run = run = NumpyRun(model := Model(1), self)
@@ -136,10 +139,11 @@ def test_random_numbers_depend_on_neither_a_branch_nor_a_join(three: Threads) ->
 # The main worker decides
 
 
-def test_the_main_workers_state_reaches_its_successor(three: Threads) -> None:
+def test_the_main_workers_state_reaches_its_replacement(three: Threads) -> None:
     def script(name: str) -> Any:
         run = NumpyRun(Model(1))
-        run.state.best, run.state.history = None, []
+        run.state.best = None
+        run.state.history = []
         for number in run.epochs(3):
             assert (name, number) != ("a", 2), "killed"
             run.state.noisy = epoch(run) + ord(name) * 1e-12
@@ -155,7 +159,8 @@ def test_the_main_workers_state_reaches_its_successor(three: Threads) -> None:
 
 def test_early_stop_in_main(three: Threads) -> None:
     def script(name: str) -> float:
-        run, stop = NumpyRun(Model(1)), False
+        run = NumpyRun(Model(1))
+        stop = False
         for _ in run.epochs(6):
             weight = epoch(run)
             if run.is_main:
@@ -170,7 +175,8 @@ def test_early_stop_in_main(three: Threads) -> None:
 @pytest.mark.parametrize(("dies", "steps"), [(False, 8), (True, 10)])
 def test_time_budget(dies: bool, steps: int, three: Threads) -> None:
     def script(name: str) -> int:
-        run, deadline = NumpyRun(Model(1)), {"a": 7, "b": 9, "c": 0}[name]
+        run = NumpyRun(Model(1))
+        deadline = {"a": 7, "b": 9, "c": 0}[name]
         for now in run.steps(10**6):
             step(run, run.split(BATCHES[0]))
             assert not (dies and name == "a" and now == 6), "killed"
@@ -263,7 +269,9 @@ def test_the_run_rolls_back_if_nobody_has_run_the_main_workers_code(
         Threads(tmp_path, b=("prepare", 1)).run(script)["b"].result()
 
 
-def test_a_successor_has_the_variables_of_the_last_step_and_their_files(three: Threads) -> None:
+def test_a_new_main_worker_has_the_variables_of_the_last_step_and_their_files(
+    three: Threads,
+) -> None:
     def script(name: str) -> Any:
         run = NumpyRun(Model(1))
         run.state.best = None
@@ -299,7 +307,7 @@ def test_a_large_variable_counts_as_shared_only_once_it_is(has_time: bool, three
 
     with (
         mock.patch.object(three.workers["b"], "note_variables_shared") as note,
-        mock.patch("nodes.frameworks.loop.budget.Budget.allows", side_effect=allows),
+        mock.patch("nodes.frameworks.loop.checks.budget.Budget.allows", side_effect=allows),
     ):
         values(three.run(script))
 
@@ -344,7 +352,7 @@ def test_only_a_script_that_reads_is_main_pays_for_it(
     with mock.patch.object(threads.workers["b"], "note_main_code") as note:
         values(threads.run(script))
     assert note.call_count == noted
-    assert threads.workers["b"].meets == (reads_in == "step")
+    assert threads.workers["b"].has_step_barriers == (reads_in == "step")
 
 
 # Admission
@@ -364,7 +372,8 @@ class Shuffled:
 
 
 def frozen_target_per_epoch(name: str) -> float:
-    run, data = NumpyRun(model := Model(1)), Shuffled()
+    run = NumpyRun(model := Model(1))
+    data = Shuffled()
     for _ in run.epochs(3):
         target = model.weights[0] + 1
         weight = epoch(run, target, data)
@@ -391,7 +400,8 @@ def test_an_epoch_that_opens_with_a_large_model_admits_workers_only_at_its_start
 
 
 def counting(name: str) -> float:
-    run, iteration = NumpyRun(model := Model(1)), 0
+    run = NumpyRun(model := Model(1))
+    iteration = 0
     for iteration, batch in enumerate(run.steps(BATCHES * 2), 1):
         step(run, batch, iteration)
     return float(model.weights[0])
@@ -446,7 +456,7 @@ def test_members_repeat_the_comparison(
         for count, batch in enumerate(run.steps(BATCHES * 2)):
             step(run, batch, 1 + (count > 6))
 
-    monkeypatch.setattr("nodes.frameworks.loop.budget.FREE_SECONDS", 1000)
+    monkeypatch.setattr("nodes.frameworks.loop.checks.budget.FREE_SECONDS", 1000)
     results = Threads(tmp_path, b=("step", 3)).run(script)
     assert isinstance(results["b"].exception(), NotAdmitted)
     assert results["a"].exception() is None
@@ -455,7 +465,8 @@ def test_members_repeat_the_comparison(
 
 def test_noise_that_no_worker_can_repeat_turns_nobody_away(tmp_path: Path) -> None:
     def script(name: str) -> None:
-        run, noise = NumpyRun(Model(64)), np.random.default_rng(ord(name))
+        run = NumpyRun(Model(64))
+        noise = np.random.default_rng(ord(name))
         for batch in run.steps(BATCHES):
             for _ in batch:
                 # In the first step, the repeat check would refuse the script.

@@ -31,8 +31,11 @@ class Cluster:
     """Runs one script at a time. A script's turn ends only while it waits in a collective."""
 
     def __init__(self, directory: Path, *, start: Path | None = None) -> None:
-        self.directory, self.start, self.saved = directory, start, list[Path]()
-        self.turn, self.live = threading.Condition(), list(SHARES)
+        self.directory = directory
+        self.start = start
+        self.saved = list[Path]()
+        self.turn = threading.Condition()
+        self.live = list(SHARES)
         self.arrived: dict[int, dict[str, Worker]] = {}
         self.totals: dict[int, Total | None] = {}
         self.dies_in_sum: str | None = None
@@ -62,11 +65,16 @@ class Cluster:
 class Worker(LocalGroup):
     """A worker's `Group`, and its open collective. It takes over nothing from a dead worker."""
 
-    microbatches, settings, members = 3, SETTINGS, tuple(SHARES)
+    microbatches = 3
+    settings = SETTINGS
+    members = tuple(SHARES)
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         super().__init__()
-        self.cluster, self.name, self.number, self.is_main = cluster, name, 0, name == "a"
+        self.cluster = cluster
+        self.name = name
+        self.number = 0
+        self.is_main = name == "a"
 
     def share(self, parts: int) -> Sequence[int]:
         return SHARES[self.name]
@@ -91,8 +99,11 @@ class Worker(LocalGroup):
         dtypes: Sequence[FloatType] = (),
         exact: int = 0,
     ) -> Worker:
-        self.label, self.note, self.number = label, note, self.number + 1
-        self.arrays, self.parts = [np.zeros(size, np.float32) for size in sizes], list[bytes]()
+        self.label = label
+        self.note = note
+        self.number = self.number + 1
+        self.arrays = [np.zeros(size, np.float32) for size in sizes]
+        self.parts = list[bytes]()
         self.is_done = not (sizes and SHARES[self.name])
         return self
 
@@ -103,10 +114,12 @@ class Worker(LocalGroup):
         self.arrays[index] = array
 
     def finish(self, parts: Sequence[bytes], examples: int) -> None:
-        self.parts, self.is_done = [*parts], True
+        self.parts = [*parts]
+        self.is_done = True
 
     def next(self) -> Span | Total:
-        cluster, number = self.cluster, self.number
+        cluster = self.cluster
+        number = self.number
         if not self.is_done:
             return Span(0, 1)
         arrived = cluster.arrived.setdefault(number, {})
@@ -143,7 +156,9 @@ def train(after_step: Callable[[NumpyRun, Any], object] = lambda *_: False) -> A
 
 def reference(steps: int = 7, rows: Sequence[slice] = (slice(0, 4), slice(4, 6))) -> Any:
     """Return the result of two epochs of ``steps``, for workers that have these rows of each batch."""
-    weights, velocity, outer = np.zeros(2), np.zeros(2), SETTINGS.diloco.build_optimizer()
+    weights = np.zeros(2)
+    velocity = np.zeros(2)
+    outer = SETTINGS.diloco.build_optimizer()
     for number, first in enumerate([*range(0, steps, 3)] * 2):
         copies = [weights.copy() for _ in rows]
         for batch in BATCHES[first : min(first + 3, steps)]:

@@ -71,7 +71,8 @@ def test_secrets_and_links_that_leave_the_project_are_sent_only_by_name() -> Non
     for name, target in links.items():
         Path(name).symlink_to(target)
     os.mkfifo("pipe")
-    plain, named = {"train.py", "d", "tokenizer.json", "token/__init__.py"}, ["a", "account.json"]
+    plain = {"train.py", "d", "tokenizer.json", "token/__init__.py"}
+    named = ["a", "account.json"]
     assert names(take(include=[*named, "data"])) == {*plain, *named}
     assert names(take()) == plain
 
@@ -109,7 +110,8 @@ def test_a_package_behind_an_import_hook_comes_from_the_copy(
 
 def test_only_changed_files_are_read_again() -> None:
     create("rows", os.fsdecode(b"\xff"))
-    first, status = take(), os.stat("rows")
+    first = take()
+    status = os.stat("rows")
     create("rows", text="y")
     os.utime("rows", ns=(status.st_atime_ns, status.st_mtime_ns))
     with mock.patch.object(BlobStore, "add", autospec=True, side_effect=BlobStore.add) as add:
@@ -124,7 +126,8 @@ def test_only_changed_files_are_read_again() -> None:
 def test_absolute_arguments_lead_into_the_copy(project: Path, tmp_path: Path) -> None:
     (tmp_path / "alias").symlink_to(project)
     arguments = [f"--out={project}/new/", f"{tmp_path}/alias/a", f"{project}-2/a", "a=train.py"]
-    manifest, copy = take("train.py", *arguments).manifest, WorkingCopy(Cache.default(), "")
+    manifest = take("train.py", *arguments).manifest
+    copy = WorkingCopy(Cache.default(), "")
     there = copy.locate(str(project))
     translated = [copy.translate(argument, manifest) for argument in arguments]
     assert translated == [f"--out={there}/new/", f"{there}/a", *arguments[2:]]

@@ -41,7 +41,7 @@ from paramserver.training import (
     StoredRuns,
     StoredRunService,
 )
-from paramserver.training.detached.messages import Part
+from paramserver.training.detached.messages import FilePart
 
 SSH = {"launch.on": "ssh", "launch.ssh.hosts": ["box"]}
 
@@ -96,7 +96,7 @@ class Host:
         self.project.apply(versions, self.blobs)
 
     async def attach(self) -> FileReceiver:
-        async def read(part: Part) -> bytes:
+        async def read(part: FilePart) -> bytes:
             self.sent.append(part.size)
             return self.stored.read_part(part)
 

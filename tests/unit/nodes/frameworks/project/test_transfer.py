@@ -52,7 +52,8 @@ async def test_a_worker_accepts_only_the_snapshot_that_it_was_started_for(projec
 
 async def test_appended_renamed_and_deleted_files_follow(project: Path) -> None:
     write(project, {"mine": "kept"})
-    run, long = Run(project), BLOB_BYTES * "x"
+    run = Run(project)
+    long = BLOB_BYTES * "x"
     outputs, there = await run.main_worker("a")
     write(there, {"log": long, "step-1/model": "one", "old": "renamed"})
     await sweep(outputs)
@@ -80,7 +81,7 @@ async def test_an_open_file_stays_at_its_captured_version_and_is_named(project: 
 
 
 @pytest.mark.parametrize("host", ["a", "b"])
-async def test_a_successor_gets_the_returned_files_and_fences_its_predecessor(
+async def test_a_new_main_worker_gets_the_returned_files_and_fences_its_predecessor(
     host: str, project: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run = Run(project)
@@ -209,7 +210,7 @@ async def test_a_model_whose_writer_was_killed_is_neither_returned_nor_kept(proj
     assert read(project) == read(there) == {"best.pt": "complete"}
 
 
-async def test_a_barrier_reaches_each_host_once_and_late_joiners_too(project: Path) -> None:
+async def test_a_barrier_reaches_each_host_once_and_newcomers_too(project: Path) -> None:
     write(project, {"best.pt": "earlier run", "deleted": ""})
     run = Run(project)
     outputs, there = await run.main_worker("a")
@@ -298,7 +299,7 @@ async def test_the_remedy_for_a_script_that_asks_git_works(project: Path) -> Non
     assert not explain_git(error, run.snapshot.manifest)
 
 
-async def test_a_successors_setup_erases_nothing(project: Path) -> None:
+async def test_a_new_main_workers_setup_erases_nothing(project: Path) -> None:
     run = Run(project)
     first, here = await run.main_worker("a")
     files = {"results/best": "model", "loss.csv": "loss\n0.9\n", "starts": "a"}

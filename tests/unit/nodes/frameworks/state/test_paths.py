@@ -24,7 +24,8 @@ def state(root: str) -> list[object]:
 def test_paths_lead_into_the_receivers_copy_and_compare_equal(root: str) -> None:
     packer = Packer(NUMPY, mock.Mock())
     with working_in("/first"):
-        data, leaves = encode(state("/first"), NUMPY), list(packer.leaves(state("/first"), ""))
+        data = encode(state("/first"), NUMPY)
+        leaves = list(packer.leaves(state("/first"), ""))
         probe = summarize(state("/first"), NUMPY)
     with working_in(root):
         assert decode(data, NUMPY) == state(root)

@@ -22,8 +22,8 @@ from nodes.frameworks.state import (
     NUMPY,
     Attributes,
     Generators,
+    OpenState,
     ScriptState,
-    Snapshot,
     decode,
     encode,
     export_model,
@@ -87,7 +87,8 @@ def test_generators_continue_their_sequences() -> None:
 
 def test_a_seeded_block_leaves_the_global_generators_alone() -> None:
     generators = Generators(NUMPY)
-    before, drawn = generators.new_seeds(), []
+    before = generators.new_seeds()
+    drawn = []
     for _ in range(2):
         with generators.seeded(2**62):
             drawn.append((random.random(), np.random.random()))
@@ -105,25 +106,28 @@ def test_what_cannot_be_saved_is_refused_at_once_and_by_name() -> None:
 
 def test_objects_and_variables_are_loaded_in_place(tmp_path: Path) -> None:
     models = [Model(), Model()]
-    donor, joiner = map(registered, models)
+    source, newcomer = map(registered, models)
     models[0].weight += 1
-    donor.variables.best, donor.variables["same"] = 0.5, models[0].weight
-    donor.save(tmp_path / "state", {"position": (1, 2)})
-    expected, weight = random.random(), models[1].weight
-    snapshot = Snapshot(tmp_path / "state", NUMPY)
-    joiner.load(snapshot, final=True)
+    source.variables.best = 0.5
+    source.variables["same"] = models[0].weight
+    source.save(tmp_path / "state", {"position": (1, 2)})
+    expected = random.random()
+    weight = models[1].weight
+    snapshot = OpenState(tmp_path / "state", NUMPY)
+    newcomer.load(snapshot, final=True)
     assert snapshot.loop == {"position": (1, 2)}
-    assert joiner.variables.same is models[1].weight is weight
-    assert joiner.checksums() == donor.checksums()
-    assert list(donor.checksums()) == ["Model.weight"]
-    assert joiner.variables.best == 0.5
+    assert newcomer.variables.same is models[1].weight is weight
+    assert newcomer.checksums() == source.checksums()
+    assert list(source.checksums()) == ["Model.weight"]
+    assert newcomer.variables.best == 0.5
     assert random.random() == expected
 
 
 @pytest.mark.parametrize(("other", "named"), [(Model(4), "Model does not match"), ([], "list")])
 def test_other_objects_are_refused(tmp_path: Path, other: object, named: str) -> None:
     registered(Model()).save(tmp_path / "state", None)
-    state, snapshot = registered(other), Snapshot(tmp_path / "state", NUMPY)
+    state = registered(other)
+    snapshot = OpenState(tmp_path / "state", NUMPY)
     state.load(snapshot, final=False)
     with pytest.raises(UserError, match=named):
         state.load(snapshot, final=True)
@@ -143,12 +147,13 @@ def test_a_model_file_is_no_state_file(tmp_path: Path) -> None:
     export_model(tmp_path / "state", tmp_path / "model")
     assert load_file(tmp_path / "model") == {}
     with pytest.raises(BadCheckpoint, match="not a script's state"):
-        Snapshot(tmp_path / "model", NUMPY)
+        OpenState(tmp_path / "model", NUMPY)
 
 
 def test_the_objects_of_earlier_phases_are_not_kept_alive() -> None:
     model = Model()
-    state, reference = registered(model), weakref.ref(model)
+    state = registered(model)
+    reference = weakref.ref(model)
     state.register([model := Model()])
     gc.collect()
     assert reference() is None
@@ -156,15 +161,24 @@ def test_the_objects_of_earlier_phases_are_not_kept_alive() -> None:
 
 class Trainer:
     def __init__(self, host: str) -> None:
-        self.model, self.teacher, self.data = Model(), Model(), np.arange(4.0)
-        self.host, self.count, self.is_first, self.history = host, 0, False, [0]
-        self.batch, self.average, self.lines = self.data[:2], self.model.state_dict(), iter([])
+        self.model = Model()
+        self.teacher = Model()
+        self.data = np.arange(4.0)
+        self.host = host
+        self.count = 0
+        self.is_first = False
+        self.history = [0]
+        self.batch = self.data[:2]
+        self.average = self.model.state_dict()
+        self.lines = iter([])
         self.best: object = None
         self.state = registered(self.model, self)
         self.state.end_setup()
 
     def train(self) -> None:
-        self.count, self.best, self.batch = 1, Meter(2.0), self.data[2:]
+        self.count = 1
+        self.best = Meter(2.0)
+        self.batch = self.data[2:]
         self.teacher.weight += 2
         self.average["weight"] = self.model.weight + 0.5
         self.history.append(1)
@@ -180,26 +194,31 @@ class Trainer:
         return self.count, self.is_first, self.history, self.best, [one.tolist() for one in arrays]
 
 
-def test_changed_attributes_reach_a_joiner_and_the_others_stay_its_own(tmp_path: Path) -> None:
-    donor, joiner = Trainer("a"), Trainer("b")
-    donor.train()
-    donor.state.save(tmp_path / "state", None)
-    joiner.is_first, history = True, joiner.history  # as if by code that opens the epoch
-    joiner.state.load(Snapshot(tmp_path / "state", NUMPY), final=True)
-    assert (joiner.values(), joiner.host) == (donor.values(), "b")
-    assert joiner.history is history
-    assert joiner.state.variable_checksums() == donor.state.variable_checksums()
+def test_changed_attributes_reach_a_newcomer_and_the_others_stay_its_own(tmp_path: Path) -> None:
+    source = Trainer("a")
+    newcomer = Trainer("b")
+    source.train()
+    source.state.save(tmp_path / "state", None)
+    # as if by code that opens the epoch
+    newcomer.is_first = True
+    history = newcomer.history
+    newcomer.state.load(OpenState(tmp_path / "state", NUMPY), final=True)
+    assert (newcomer.values(), newcomer.host) == (source.values(), "b")
+    assert newcomer.history is history
+    assert newcomer.state.variable_checksums() == source.state.variable_checksums()
 
 
 def test_shared_variables_overwrite_neither_the_model_nor_the_data() -> None:
-    main, other = Trainer("a"), Trainer("b")
+    main = Trainer("a")
+    other = Trainer("b")
     main.train()
     other.state.load_values(main.state.pack_values(main.state.named_variables()))
     assert other.values() == main.values()
 
 
 def test_a_large_attribute_is_state_if_its_own_floats_change() -> None:
-    trainer, model = Trainer("a"), Model()
+    trainer = Trainer("a")
+    model = Model()
     vars(trainer).update(models=[model], sampler={"rows": np.ones(4), "order": np.arange(4)})
     state = registered(model, Attributes(trainer, max_bytes=0))
     state.end_setup()
@@ -217,32 +236,41 @@ def test_a_tensor_with_two_names_counts_once_toward_a_marks_size() -> None:
 
 
 def test_a_view_that_reuses_the_first_ones_id_does_not_overwrite_the_data(tmp_path: Path) -> None:
-    donor, joiner = Trainer("a"), Trainer("b")
-    del donor.batch
-    donor.batch = donor.data[2:]
-    donor.state.save(tmp_path / "state", None)
-    joiner.state.load(Snapshot(tmp_path / "state", NUMPY), final=True)
-    assert joiner.values() == donor.values()
+    source = Trainer("a")
+    newcomer = Trainer("b")
+    del source.batch
+    source.batch = source.data[2:]
+    source.state.save(tmp_path / "state", None)
+    newcomer.state.load(OpenState(tmp_path / "state", NUMPY), final=True)
+    assert newcomer.values() == source.values()
 
 
 def test_a_method_in_an_attribute_stays_bound() -> None:
-    donor, joiner = Trainer("a"), Trainer("b")
-    assert decode(encode(donor.values, NUMPY), NUMPY, joiner.train) == joiner.values
+    source = Trainer("a")
+    newcomer = Trainer("b")
+    assert decode(encode(source.values, NUMPY), NUMPY, newcomer.train) == newcomer.values
 
 
 def test_an_object_that_only_the_loop_creates_is_refused(tmp_path: Path) -> None:
-    (donor := Trainer("a")).best = Model()
-    donor.state.save(tmp_path / "state", None)
+    (source := Trainer("a")).best = Model()
+    source.state.save(tmp_path / "state", None)
     with pytest.raises(UserError, match=r"Trainer.best is a Model .* create it before the loop"):
-        Trainer("b").state.load(Snapshot(tmp_path / "state", NUMPY), final=True)
+        Trainer("b").state.load(OpenState(tmp_path / "state", NUMPY), final=True)
 
 
 def test_the_variables_that_have_changed_and_are_not_registered_are_suspects() -> None:
-    model, meter, large = Model(), Meter(), np.zeros((3000, 1000)).T
-    count, history, began = 0, collections.defaultdict(list, loss=[1]), time.time()
-    state, weight = registered(model), model.weight
+    model = Model()
+    meter = Meter()
+    large = np.zeros((3000, 1000)).T
+    count = 0
+    history = collections.defaultdict(list, loss=[1])
+    began = time.time()
+    state = registered(model)
+    weight = model.weight
     before = suspects.fingerprints(state)
-    count, began, meter.total = count + 1, began + 1, 1.0
+    count = count + 1
+    began = began + 1
+    meter.total = 1.0
     history["loss"].append(2)
     weight += 1
     large += 1

@@ -58,7 +58,8 @@ def torch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setitem(sys.modules, "torch", None)  # so that the test restores this entry
     del sys.modules["torch"]
     module = importlib.import_module("torch")
-    module.group, (module.step,) = group, hooks
+    module.group = group
+    (module.step,) = hooks
     return module
 
 

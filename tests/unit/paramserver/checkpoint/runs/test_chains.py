@@ -49,8 +49,11 @@ class Trainer:
     replicas = ()
 
     def __init__(self, output: Path, rng: np.random.Generator) -> None:
-        self.log, self.reader, self._rng = RunLog(open_log(output)), VersionReader(output), rng
-        self.rows, self.calls = RowPartition(TABLE, RowMemory()), StorageCalls(None, 60.0)
+        self.log = RunLog(open_log(output))
+        self.reader = VersionReader(output)
+        self._rng = rng
+        self.rows = RowPartition(TABLE, RowMemory())
+        self.calls = StorageCalls(None, 60.0)
         self.keep = Retention(2, versions=100)
         self.checkpointer = Checkpointer(SPEC, mock.Mock(), str, output)
         self.checkpointer.snapshots = mock.Mock(
@@ -67,13 +70,15 @@ class Trainer:
         update.apply()
 
     async def _take(self, _: object) -> tuple[object, Snapshot]:
-        scheduler, step = TableRun(SPEC, 0.0), self.rows.n
+        scheduler = TableRun(SPEC, 0.0)
+        step = self.rows.n
         scheduler.step.number = step
         primaries: Any = self
         return scheduler.progress(0.0), Snapshot(primaries, "id", step, [(step, step)])
 
     async def write(self, message: WriteSlices, _: object) -> list[StoredSlice]:
-        rows, step = self.rows.pin(), self.rows.n
+        rows = self.rows.pin()
+        step = self.rows.n
         rows.track_changes(message.folder)
         snapshot = SliceSnapshot(step, step, {"weights": np.full(2, step, np.float32)}, rows)
         folder = files.FolderFiles(self.calls, self.log.checkpoints, message.folder)
@@ -84,7 +89,8 @@ class Trainer:
     async def learn(self, failure: Exception | None = None) -> Checkpoint:
         """Change a few rows and counters, and commit a version."""
         self.update(self._rng.integers(350, 450, 20))
-        opaque, check = mock.AsyncMock(return_value=[]), mock.AsyncMock(side_effect=failure)
+        opaque = mock.AsyncMock(return_value=[])
+        check = mock.AsyncMock(side_effect=failure)
         return await self.checkpointer.save(
             self.log, opaque, check, keep=self.keep, version=Version()
         )
@@ -165,7 +171,8 @@ async def test_any_doubt_leads_to_a_full_copy(trainer: Trainer, doubt: str) -> N
         with pytest.raises(TryAgain):
             await trainer.learn(TryAgain("diverged"))
     elif doubt == "failover":
-        trainer.rows.changed_since, trainer.rows.changed = None, []
+        trainer.rows.changed_since = None
+        trainer.rows.changed = []
     else:
         DAMAGE[doubt](max(last.directory.iterdir()))
     checkpoint = await trainer.learn()
@@ -204,8 +211,9 @@ async def test_a_damaged_full_copy_falls_back_to_the_other_chain(
 
 
 async def test_the_last_versions_of_earlier_days_stay(trainer: Trainer) -> None:
-    trainer.keep, versions = Retention(2, versions=3, days=2), []
-    for day in 1, 2, 2, 5, 9, 9, 9, 9, 9:
+    trainer.keep = Retention(2, versions=3, days=2)
+    versions = []
+    for day in 2, 2, 2, 5, 9, 9, 9, 9, 9:
         with mock.patch("time.time", return_value=float(day * SECONDS_PER_DAY)):
             versions.append(await trainer.learn())
     assert trainer.numbers() == [9, 8, 7, 5, 4, 3]

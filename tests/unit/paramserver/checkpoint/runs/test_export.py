@@ -46,8 +46,10 @@ async def test_files_in_any_order_give_the_model_that_they_were_made_from(
 ) -> None:
     monkeypatch.setattr(exports, "MAX_IN_MEMORY", limit)
     monkeypatch.setattr(files, "FILE_BYTES", 500)
-    source, model = tmp_path / "source", tmp_path / "model"
-    ids, values = np.arange(100), rng.normal(size=(100, 3)).astype(np.float32)
+    source = tmp_path / "source"
+    model = tmp_path / "model"
+    ids = np.arange(100)
+    values = rng.normal(size=(100, 3)).astype(np.float32)
     write_safetensors(source, {}, {})
     add_rows(source, {"a": coalesce(ids, values)})
     spec = TableSpec(size=SIZE, min_slice_bytes=MIN_SLICE_BYTES, rows=ROWS, row_slices=3)
@@ -58,7 +60,8 @@ async def test_files_in_any_order_give_the_model_that_they_were_made_from(
         for index, number in rng.permutation(names).tolist():
             content = start.read(index, number, start.slices[index].files[number])
             await export.write(index, number, [content[:5], content[5:]])
-        export.slices, weights = start.slices, export.weights()
+        export.slices = start.slices
+        weights = export.weights()
         assert isinstance(weights.base, np.memmap) == (limit < 4 * SIZE)
         assert export._spool._rolled == (limit < 2 * 4 * SIZE)
         export.save(model, lambda path: write_safetensors(path, {"dense": weights}, {}))

@@ -21,7 +21,8 @@ def log() -> CheckpointLog:
 
 
 def test_later_driver_fences_the_earlier_one(log: CheckpointLog) -> None:
-    old, new = RunLog(log), RunLog(log)
+    old = RunLog(log)
+    new = RunLog(log)
     old.commit(*prepare(old, 1))
     stale = prepare(old, 2)
     new.take_over()
@@ -41,7 +42,8 @@ def test_checkpoints_of_an_earlier_run_of_the_same_name_are_ignored(log: Checkpo
 def test_copy_is_made_once_and_needs_all_files_but_the_best_model(
     log: CheckpointLog, tmp_path: Path
 ) -> None:
-    folder, target = save(tmp_path, 7, opaque={BEST_FILE: b"best"}), RunLog(log)
+    folder = save(tmp_path, 7, opaque={BEST_FILE: b"best"})
+    target = RunLog(log)
     manifest = load_latest(tmp_path).manifest
     DAMAGE["flipped"](folder / BEST_FILE)
     assert target.add_copy(manifest, folder) == target.add_copy(manifest, folder)

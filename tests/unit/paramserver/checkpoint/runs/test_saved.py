@@ -235,7 +235,9 @@ def test_driver_that_takes_a_new_manifest_for_a_seal_still_wins(
 ) -> None:
     """Without hard links, a manifest is empty between its creation and its renaming."""
     act_like_a_fuse_mount(monkeypatch, errno.ENOSYS)
-    old, new, replace = RunLog(open_log(tmp_path)), RunLog(open_log(tmp_path)), Path.replace
+    old = RunLog(open_log(tmp_path))
+    new = RunLog(open_log(tmp_path))
+    replace = Path.replace
     old.commit(*prepare(old, 1))
     prepared = prepare(old, 2)
 

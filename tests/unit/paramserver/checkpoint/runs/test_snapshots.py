@@ -12,7 +12,7 @@ from paramserver.checkpoint.messages import EndCheckpoint, PinSlices, PinSlicesR
 from paramserver.checkpoint.runs.snapshots import RunSnapshots
 from paramserver.client.routing import Router
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Block, Member, TableEntry
+from paramserver.cluster.map_entries import Member, SliceBlock, TableEntry
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.errors import NotReady
@@ -26,7 +26,8 @@ RUN = spec("bsp", microbatches=1)
 
 def router_of(pool: Any, run: TableRunSpec) -> Router:
     """Return a router for a run whose slices are all on one shard, which ``pool`` stands in for."""
-    view, blocks = MapView(), (Block(run.table.slices, (0,), 1),)
+    view = MapView()
+    blocks = (SliceBlock(run.table.slices, (0,), 1),)
     entry = TableEntry(spec=run.table, attempt=1, blocks=blocks)
     shard = Member(name="shard", incarnation=1, address="shard:1")
     view.map = ClusterMap(revision=1, members=(shard,), tables={run.table_name: entry})

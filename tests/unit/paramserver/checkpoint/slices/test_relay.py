@@ -51,7 +51,8 @@ class Shard:
     """A pool with one shard behind it, which moves two files of every slice at the same time."""
 
     def __init__(self) -> None:
-        self.relay, self.received = FileRelay(TIMEOUT), dict[tuple[int, int], bytes]()
+        self.relay = FileRelay(TIMEOUT)
+        self.received = dict[tuple[int, int], bytes]()
         self.tasks: list[asyncio.Task[None]] = []
         self.checkpointer = Checkpointer(RUN, router_of(self, RUN), str, Path())
 
@@ -65,7 +66,8 @@ class Shard:
             if into:
                 into[0][:] = content
             return None
-        transfer, slices = (message.table, message.checkpoint), range(TABLE.slices)
+        transfer = (message.table, message.checkpoint)
+        slices = range(TABLE.slices)
         if not self.tasks:
             self.tasks = [asyncio.create_task(self._exchange(message, index)) for index in slices]
         pending = await self.relay.poll(transfer, slices, message.known, self._has_ended)
@@ -121,7 +123,8 @@ async def test_driver_writes_only_a_few_files_at_a_time() -> None:
 
 @in_virtual_time
 async def test_driver_reads_only_a_few_files_at_a_time() -> None:
-    shard, directory = Shard(), SlowDirectory()
+    shard = Shard()
+    directory = SlowDirectory()
     await shard.checkpointer._load(STORED, "folder", None, directory.read)
     assert shard.received == FILES
     assert directory.most_in_flight == THREADS

@@ -69,7 +69,8 @@ def test_every_operation_fails_until_the_mount_is_back(
         init_storage(tmp_path / name)
     (tmp_path / "bare").mkdir()
     (mount := tmp_path / "mount").symlink_to("right")
-    storage, before = opened(mount).sub("folder"), {*tmp_path.rglob("*")}
+    storage = opened(mount).sub("folder")
+    before = {*tmp_path.rglob("*")}
     for name in ("absent", "bare", "other", "right"):
         mount.unlink()
         mount.symlink_to(name)

@@ -96,7 +96,8 @@ class RestoringShard:
         self._table.restoring = True
 
     async def load(self) -> None:
-        calls, applier = StorageCalls(self._storage, 60.0), SimpleNamespace(published=Notifier())
+        calls = StorageCalls(self._storage, 60.0)
+        applier = SimpleNamespace(published=Notifier())
         parts: Any = self._store, applier, None, calls, None
         try:
             await SliceLoader(*parts, 60.0)._load(self._table, self._stored)

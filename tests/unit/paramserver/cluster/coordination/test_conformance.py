@@ -33,7 +33,8 @@ async def test_members_that_joined_are_seen(cluster: Cluster) -> None:
 
 @on_every_backend
 async def test_graceful_leave_is_seen_immediately(cluster: Cluster) -> None:
-    a, b = await cluster.peer("a"), await cluster.peer("b")
+    a = await cluster.peer("a")
+    b = await cluster.peer("b")
     assert await a.sees("a", "b")
     began = cluster.clock()
     await b.coordinator.close()
@@ -44,7 +45,8 @@ async def test_graceful_leave_is_seen_immediately(cluster: Cluster) -> None:
 
 @on_every_backend
 async def test_crash_is_seen_on_session_expiry(cluster: Cluster) -> None:
-    a, b = await cluster.peer("a"), await cluster.peer("b")
+    a = await cluster.peer("a")
+    b = await cluster.peer("b")
     assert await a.sees("a", "b")
     began = cluster.clock()
     await b.crash()
@@ -54,7 +56,8 @@ async def test_crash_is_seen_on_session_expiry(cluster: Cluster) -> None:
 
 @on_every_backend
 async def test_a_peer_registers_again_in_a_new_session(cluster: Cluster) -> None:
-    a, b = await cluster.peer("a"), await cluster.peer("b")
+    a = await cluster.peer("a")
+    b = await cluster.peer("b")
     assert await a.sees("a", "b")
     cluster.expire(b.store)
     assert await a.sees("a")
@@ -70,7 +73,8 @@ async def test_members_are_read_in_the_order_of_their_registration(cluster: Clus
 
 @on_every_backend
 async def test_reading_members_survives_connection_loss(cluster: Cluster) -> None:
-    a, b = await cluster.peer("a"), await cluster.peer("b", register=False)
+    a = await cluster.peer("a")
+    b = await cluster.peer("b", register=False)
     assert await b.sees("a")
     b.faults.cut(refuse=True)
     looking = asyncio.create_task(b.members.read())
@@ -81,7 +85,8 @@ async def test_reading_members_survives_connection_loss(cluster: Cluster) -> Non
 
 @on_every_backend
 async def test_a_restarted_peer_replaces_its_earlier_incarnation(cluster: Cluster) -> None:
-    a, b = await cluster.peer("a"), await cluster.peer("b", incarnation=1)
+    a = await cluster.peer("a")
+    b = await cluster.peer("b", incarnation=1)
     assert await a.sees("a", "b")
     await b.crash()
     reborn = await cluster.peer("b", incarnation=2)
@@ -329,7 +334,8 @@ async def test_leader_is_reelected_after_the_election_znode_is_deleted(cluster: 
 
 def test_peer_reregisters_after_the_members_znode_is_deleted() -> None:
     async def scenario(cluster: Cluster) -> None:
-        a, other = await cluster.peer("a"), await cluster.store()
+        a = await cluster.peer("a")
+        other = await cluster.store()
         for turns in range(40):
             cluster.delete("/test/1/members/a")
             for _ in range(turns):
@@ -362,7 +368,8 @@ async def test_eviction_deletes_znodes_and_a_live_peer_reregisters(
     cluster: Cluster,
 ) -> None:
     a, b = await leader_and_other(cluster)
-    leader, other = a.info.name, b.info.name
+    leader = a.info.name
+    other = b.info.name
     assert await a.sees("a", "b")
     with pytest.raises(Fenced):
         await b.coordinator.removals.remove(leader, a.info.incarnation)
@@ -525,7 +532,8 @@ async def test_watch_converges_after_bursts_deletions_and_reconnects(
 
 @on_every_backend
 async def test_closing_during_an_outage_is_quick(cluster: Cluster) -> None:
-    refused, frozen = await cluster.peer("a"), await cluster.peer("b")
+    refused = await cluster.peer("a")
+    frozen = await cluster.peer("b")
     assert await refused.sees("a", "b")
     assert await frozen.sees("a", "b")
     refused.faults.cut(refuse=True)

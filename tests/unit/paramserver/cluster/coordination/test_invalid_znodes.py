@@ -7,7 +7,8 @@ from paramserver.cluster.coordination.store.interface import SEQUENCE_DIGITS
 from tests.harness.coordination_clusters import Cluster, Peer, T
 from tests.harness.every_backend import on_every_backend, within
 
-MEMBERS, ELECTION = "/test/1/members", "/test/1/election"
+MEMBERS = "/test/1/members"
+ELECTION = "/test/1/election"
 
 
 def document(**keys: object) -> bytes:
@@ -68,7 +69,8 @@ async def test_invalid_znodes_are_not_members(
 async def test_member_restores_its_overwritten_znode(
     cluster: Cluster,
 ) -> None:
-    a, b = await cluster.peer("a"), await cluster.peer("b")
+    a = await cluster.peer("a")
+    b = await cluster.peer("b")
     assert await b.sees("a", "b")
     seen = []
     b.members.changes.subscribe(lambda: seen.append(sorted(b.members.current)))

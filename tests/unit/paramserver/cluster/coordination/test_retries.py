@@ -17,7 +17,8 @@ TIMEOUT = 4.0
 
 async def ask(asleep: float) -> int:
     """Return the attempt count of an operation that fails once, after a suspend of ``asleep`` s."""
-    loop, attempts = virtual_loop(), 0
+    loop = virtual_loop()
+    attempts = 0
     session = StoreSession(TIMEOUT, loop.time)
 
     async def work() -> int:
@@ -35,7 +36,8 @@ async def ask(asleep: float) -> int:
 async def time_until_failure() -> float:
     """Return how long an operation that always fails is retried."""
     loop = virtual_loop()
-    session, began = StoreSession(TIMEOUT, loop.time), loop.time()
+    session = StoreSession(TIMEOUT, loop.time)
+    began = loop.time()
 
     async def work() -> None:
         raise Unavailable("it is gone")

@@ -118,10 +118,8 @@ def test_run_that_could_not_start_alone_holds_up_no_other() -> None:
 
 
 def test_views_and_rounds_need_memory() -> None:
-    cluster, rounds = (
-        Cluster(1, memory=MIB),
-        {"diloco": DilocoSpec(), "local_optimizer": Optimizer()},
-    )
+    cluster = Cluster(1, memory=MIB)
+    rounds = {"diloco": DilocoSpec(), "local_optimizer": Optimizer()}
     plain = TableSpec(size=MIB // 4)
     compressed = TableSpec(size=MIB // 4, compression=Compression(codec="int8"))
     for name, table, more in ("a", plain, {}), ("b", compressed, {}), ("c", plain, rounds):
@@ -220,7 +218,8 @@ def test_active_and_queued_runs_are_bounded() -> None:
 def test_queued_run_waits_for_its_driver_only_for_the_recovery_timeout() -> None:
     cluster = Cluster(1)
     cluster.submit("orphan", driver=("gone", 1), recovery_timeout=3.0)
-    timer, view = RecoveryTimer(0.0, 60.0), LeaderView(cluster.present, cluster.map, cluster.runs)
+    timer = RecoveryTimer(0.0, 60.0)
+    view = LeaderView(cluster.present, cluster.map, cluster.runs)
     assert [timer.awaited_peers(view, now) for now in (0, 2, 4)] == [{("gone", 1)}] * 2 + [set()]
 
 
@@ -235,7 +234,8 @@ def test_run_without_its_driver_gives_up_its_workers_until_the_pause_timeout() -
     assert (cluster.shares, cluster.map.runs["paused"].waits_for) == ({"paused": []}, PAUSED)
     cluster.submit("other", min_workers=2)
     assert cluster.shares == {"paused": [], "other": ["w0", "w1"]}
-    timer, view = RecoveryTimer(0.0, 60.0), LeaderView(cluster.present, cluster.map, cluster.runs)
+    timer = RecoveryTimer(0.0, 60.0)
+    view = LeaderView(cluster.present, cluster.map, cluster.runs)
     assert [len(timer.awaited_peers(view, now)) for now in (0, 2, 4)] == [1, 1, 0]
     cluster.withdraw("other")
     cluster.join("successor", "none")

@@ -42,7 +42,8 @@ def test_only_the_necessary_workers_move() -> None:
 
     def moves(runs: str, workers: Sequence[str]) -> int:
         nonlocal shares
-        old, shares = shares, allocate({r: Demand(workers, held=shares.get(r, ())) for r in runs})
+        old = shares
+        shares = allocate({r: Demand(workers, held=shares.get(r, ())) for r in runs})
         assert max(counts(shares)) - min(counts(shares)) <= 1
         return sum(w in workers and w not in shares[r] for r in runs for w in old.get(r, ()))
 
@@ -64,7 +65,8 @@ def test_a_worker_makes_way_for_one_that_has_no_other_run() -> None:
 
 
 def test_allocation_is_stable_and_as_fair_as_exhaustive_search(seed: int) -> None:
-    rng, workers = Random(seed), WORKERS[:4]
+    rng = Random(seed)
+    workers = WORKERS[:4]
 
     def fairness(sizes: Sequence[int]) -> list[tuple[bool, bool, int]]:
         """List the ranks of the granted claims; more of the urgent ones is fairer."""

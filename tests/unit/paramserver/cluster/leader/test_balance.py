@@ -38,7 +38,8 @@ def settle(layout: Layout, hosts: Sequence[str], limit: int) -> tuple[Layout, in
         assert len(set(move.target)) == len(chain)
         assert len(new) <= 1
         assert len({hosts[s] for s in move.target}) >= len({hosts[s] for s in chain})
-        before, layout = layout, after_move(layout, move)
+        before = layout
+        layout = after_move(layout, move)
         assert unevenness(layout) < unevenness(before)
         copied += len(new) * (move.stop - move.start)
     return layout, copied

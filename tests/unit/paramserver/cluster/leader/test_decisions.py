@@ -109,7 +109,8 @@ def test_finished_run_is_preempted_only_by_a_queued_run() -> None:
 def test_silent_replica_is_removed_only_after_another_responds() -> None:
     cluster_map = ClusterMap().with_run(RUN, [member("a"), member("b")], replicas=2)
     here = present(a="shard worker", b="shard worker")
-    silent, unconfirmed = frozenset({member("a").id}), frozenset({member("b").id})
+    silent = frozenset({member("a").id})
+    unconfirmed = frozenset({member("b").id})
     view = LeaderView(
         here,
         cluster_map,
@@ -255,7 +256,8 @@ def test_add_table_names_the_settings_of_rows_that_differ() -> None:
     def sparse(dim: int, **keys: Any) -> TableSpec:
         return TableSpec(size=0, rows={"rows": RowsSpec(dim=dim, **keys)})
 
-    here, sgd = present(a="shard"), SparseOptimizer(name="sgd")
+    here = present(a="shard")
+    sgd = SparseOptimizer(name="sgd")
     for existing, requested, difference in (
         (sparse(3), sparse(4), "dim of rows 3, not 4"),
         (sparse(3), sparse(3, optimizer=sgd), "optimizer.name of rows adagrad, not sgd"),
@@ -268,7 +270,8 @@ def test_add_table_names_the_settings_of_rows_that_differ() -> None:
 
 
 def test_add_table_is_idempotent_and_rejects_conflicts() -> None:
-    here, spec = present(a="shard", b="shard worker"), TableSpec(size=3)
+    here = present(a="shard", b="shard worker")
+    spec = TableSpec(size=3)
     cluster_map = add_table(LeaderView(here, ClusterMap(), {}), "t", spec, MAX_BYTES)
     assert [one.name for one in cluster_map.members] == ["a", "b"]
     view = LeaderView(here, cluster_map, {})
@@ -291,7 +294,8 @@ def test_add_table_is_idempotent_and_rejects_conflicts() -> None:
 
 
 def test_table_beyond_the_map_size_limit_is_rejected() -> None:
-    here, spec = present(a="shard"), TableSpec(size=3)
+    here = present(a="shard")
+    spec = TableSpec(size=3)
     one = add_table(LeaderView(here, ClusterMap(), {}), "t", spec, 400)
     with pytest.raises(Rejected, match=r"the limit is 400; `paramserver tables` lists"):
         add_table(LeaderView(here, one, {}), "u", spec, 400)

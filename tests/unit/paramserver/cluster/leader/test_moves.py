@@ -88,7 +88,9 @@ def test_a_lost_table_does_not_block_the_moves_of_others() -> None:
 
 
 def test_a_link_that_keeps_failing_is_tried_ever_less_often() -> None:
-    links, peers, now = BrokenLinks(), {A.id, B.id}, 0.0
+    links = BrokenLinks()
+    peers = {A.id, B.id}
+    now = 0.0
     for factor in (1, 2, 4):
         links.record(A.id, B.id, now)
         links.record(A.id, B.id, now + 1)  # the same failure, reported for another table

@@ -78,7 +78,8 @@ def test_chains_end_on_the_other_hosts_if_those_suffice(
     view = settled(LeaderView(registered(*shards), ClusterMap(), {"r": RUN}, replicas=replicas))
     for _ in range(2):
         avoided = data.draw(st.frozensets(st.sampled_from(hosts)))
-        view, others = settled(labeled(view, avoided)), {*hosts} - avoided
+        view = settled(labeled(view, avoided))
+        others = {*hosts} - avoided
         if len(others) > 1 or replicas > 1:
             assert used(view) == (others if len(others) >= replicas else {*hosts})
         else:  # every group has one host

@@ -51,7 +51,8 @@ def test_leader_pause_does_not_count_toward_the_timeout() -> None:
 
 
 def test_lost_run_waits_for_its_driver_to_resubmit_it() -> None:
-    timer, wiped = RecoveryTimer(0.0, 60.0), replace(HEALTHY, runs={}, map_lost=True)
+    timer = RecoveryTimer(0.0, 60.0)
+    wiped = replace(HEALTHY, runs={}, map_lost=True)
     assert not timer.abandoned_runs(wiped, 0.0)
     for now in range(60):
         assert not timer.abandoned_runs(wiped, float(now))

@@ -102,7 +102,8 @@ def after(view: LeaderView, words: list[str]) -> LeaderView:
         case ["the", "members", "are", "quiesced"]:
             return replace(view, quiesced=True)
         case [name, "cannot", "reach", other]:
-            one, successor = here[name].member.id, here[other].member.id
+            one = here[name].member.id
+            successor = here[other].member.id
             tables = {chain.owner for chain in view.map.chains}
             cluster_map = remove_unreachable(view, one, successor, view.map.revision, tables)
             return replace(view, map=cluster_map, broken_links=frozenset({(one, successor)}))

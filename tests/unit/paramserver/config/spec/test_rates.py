@@ -66,7 +66,8 @@ def test_decay_schedules_match_their_closed_forms(update: int) -> None:
     ],
 )
 def test_warmup_applies_to_every_schedule(rate: object) -> None:
-    plain, warm = Optimizer(learning_rate=rate), Optimizer(learning_rate=rate, warmup=10)
+    plain = Optimizer(learning_rate=rate)
+    warm = Optimizer(learning_rate=rate, warmup=10)
     for update in range(30):
         share = min((update + 1) / 10, 1)
         assert warm.rate_at(update) == pytest.approx(plain.rate_at(update) * share, rel=1e-14)

@@ -19,7 +19,8 @@ def test_subtrees_and_parents(microbatches: int, rng: np.random.Generator) -> No
     for node in nodes:
         nodes += children(node) if len(node) > 1 else ()
     for _ in range(20):
-        tree, arrived = SumTree[str](), set[int]()
+        tree = SumTree[str]()
+        arrived = set[int]()
         for index in [*rng.permutation(range(1, len(nodes))), 0]:
             node = nodes[index]
             assert tree.covers(node) == arrived.issuperset(range(node.start, node.stop))

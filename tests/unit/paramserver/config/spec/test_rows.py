@@ -36,7 +36,8 @@ def test_keys_match_splitmix64() -> None:
 
 
 def test_initial_rows_are_uniform_and_depend_only_on_seed_and_id() -> None:
-    spec, keys = RowsSpec(dim=5, init_scale=0.5, seed=3), keys_of(np.arange(20_000))
+    spec = RowsSpec(dim=5, init_scale=0.5, seed=3)
+    keys = keys_of(np.arange(20_000))
     rows = initial_rows(spec, keys)
     assert np.abs(rows).max() <= 0.5
     np.testing.assert_allclose(np.cov(rows.T), np.eye(5) / 12, atol=0.003)
@@ -46,7 +47,8 @@ def test_initial_rows_are_uniform_and_depend_only_on_seed_and_id() -> None:
 
 
 def test_repeated_ids_are_summed(rng: np.random.Generator) -> None:
-    ids, values = rng.integers(-20, 20, 300), rng.integers(-9, 9, (300, 3)).astype(np.float32)
+    ids = rng.integers(-20, 20, 300)
+    values = rng.integers(-9, 9, (300, 3)).astype(np.float32)
     expected = np.zeros((40, 3), np.float32)
     np.add.at(expected, ids, values)
     keys, positions = distinct_keys(ids)

@@ -20,7 +20,8 @@ def test_only_the_last_step_is_short() -> None:
 def test_microbatches_partition_the_window(
     first: int, start: int, size: int, stride: int, count: int
 ) -> None:
-    window, positions = Window(first, 0, start, start + size, stride, count), list[int]()
+    window = Window(first, 0, start, start + size, stride, count)
+    positions = list[int]()
     for step in range(first, window.end):
         spans = [window.microbatch(step, index) for index in range(count)]
         assert max(map(len, spans)) - min(map(len, spans)) <= 1

@@ -211,7 +211,8 @@ def test_foreign_node_command_is_only_a_note(
 def test_own_node_script_is_recognized(tools: Path, tmp_path: Path) -> None:
     second = tmp_path / "second"
     second.mkdir()
-    ours, other = tool(tools, "node", "from paramserver.__main__ import node"), tool(second, "node")
+    ours = tool(tools, "node", "from paramserver.__main__ import node")
+    other = tool(second, "node")
     assert names.node_commands(f"{tools}:{second}:{tools}") == [ours, other]
     assert names.is_our_script(ours)
     assert not names.is_our_script(other)

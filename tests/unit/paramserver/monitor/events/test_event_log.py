@@ -18,7 +18,8 @@ def read(path: Path) -> list[dict[str, Any]]:
 
 
 def test_lines_have_the_event_time_and_the_run_status(tmp_path: Path) -> None:
-    path, clock = tmp_path / "events.jsonl", FakeClock(1000.0)
+    path = tmp_path / "events.jsonl"
+    clock = FakeClock(1000.0)
     journal = [notice("phase", "", phase="initialize")]
     with EventLog(path, clock=clock) as log:
         stream = EventStream(log)
@@ -80,7 +81,9 @@ def test_resumed_run_appends_after_a_truncated_line(tmp_path: Path) -> None:
 
 
 def test_full_disk_warns_once_and_leaves_no_partial_line(tmp_path: Path) -> None:
-    path, warnings, clock = tmp_path / "events.jsonl", list[str](), FakeClock(1000.0)
+    path = tmp_path / "events.jsonl"
+    warnings = list[str]()
+    clock = FakeClock(1000.0)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     with EventLog(path, warnings.append, clock) as log:
         stream = EventStream(log)

@@ -36,7 +36,8 @@ def test_retrained_epochs_replace_the_earlier_ones() -> None:
 
 
 def test_resumed_run_loads_earlier_epochs(tmp_path: Path) -> None:
-    path, history = tmp_path / EVENTS_FILE, History()
+    path = tmp_path / EVENTS_FILE
+    history = History()
     history.load(path, 3)
     assert history.columns()["epoch"] == []
     with EventLog(path) as log:
@@ -53,8 +54,10 @@ def test_resumed_run_loads_earlier_epochs(tmp_path: Path) -> None:
 
 
 def test_pretraining_epochs_name_their_layer(tmp_path: Path) -> None:
-    layer, metrics = "layer 1 of 1 (rbm 4-3)", {"loss": 1.0, "pseudo_likelihood": -2.5}
-    live, loaded = History(), History()
+    layer = "layer 1 of 1 (rbm 4-3)"
+    metrics = {"loss": 1.0, "pseudo_likelihood": -2.5}
+    live = History()
+    loaded = History()
     with EventLog(tmp_path / EVENTS_FILE) as log:
         EventStream(log, live)(
             state(epoch_end(1, pretraining=layer, metrics=metrics), epoch_end(2))

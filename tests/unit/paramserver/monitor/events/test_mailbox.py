@@ -9,7 +9,8 @@ from tests.harness.run_states import epoch_end, state
 
 
 def test_slow_reader_gets_a_gap_the_latest_progress_and_the_end() -> None:
-    mailbox, result = Mailbox(limit=2), Result("run", "recipe")
+    mailbox = Mailbox(limit=2)
+    result = Result("run", "recipe")
     stream = EventStream(mailbox)
     for epochs in range(1, 6):
         stream(state(*map(epoch_end, range(1, epochs + 1)), epochs=epochs))

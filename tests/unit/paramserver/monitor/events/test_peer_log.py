@@ -84,7 +84,8 @@ def test_coordinator_outage_is_logged_once() -> None:
     assert reader.read(20) == [], "a brief outage is not logged"
     reader.connected = False
     assert reader.read(100) == ["the coordinator at 10.0.0.5:7000 is unreachable: waiting for it"]
-    reader.connected, reader.members = True, members("shard-0")
+    reader.connected = True
+    reader.members = members("shard-0")
     assert reader.read(3) == ["the coordinator at 10.0.0.5:7000 is reachable again"]
     reader.members = members("shard-0", "worker-1")
     assert reader.read(20) == ["worker-2 disconnected (2 peers)"], "worker-1 reconnected in time"
@@ -100,7 +101,8 @@ def epoch(number: int) -> dict[str, Any]:
 
 
 def test_run_is_logged_from_start_to_end() -> None:
-    lines, clock = list[str](), FakeClock()
+    lines = list[str]()
+    clock = FakeClock()
     log = AttemptLog(lines.append, lines.append, clock)
 
     def read(document: Any) -> list[str]:

@@ -26,7 +26,8 @@ from tests.harness.run_states import FakeClock, epoch_end, notice, state, valida
 
 def printer() -> tuple[EventStream, list[str], FakeClock]:
     """Return a stream into `ProgressLines`, the lines that it prints, and its clock."""
-    lines, clock = list[str](), FakeClock()
+    lines = list[str]()
+    clock = FakeClock()
     return EventStream(ProgressLines(lines.append, clock)), lines, clock
 
 
@@ -101,7 +102,8 @@ def test_epochs_that_ended_during_an_outage_are_printed() -> None:
 
 
 def test_row_progress_estimates_the_remaining_time(capsys: pytest.CaptureFixture[str]) -> None:
-    batches, times = [10_000] * 4, iter([100.0, 104.0, 108.0, 112.0, 116.0])
+    batches = [10_000] * 4
+    times = iter([100.0, 104.0, 108.0, 112.0, 116.0])
     assert [*with_row_progress(batches, 40_000, int, times.__next__)] == batches
     assert capsys.readouterr().err == "20,000 of 40,000 rows done, about 8 s left\n"
 
@@ -148,7 +150,8 @@ def test_bar_fits_and_fills_the_width() -> None:
         evicted={"worker-2": "gone", "drained": "shutdown"},
         eviction_causes={"worker-2": "failed", "drained": "left"},
     )
-    narrow, wide = render(content, 80), render(content, 120)
+    narrow = render(content, 80)
+    wide = render(content, 120)
     assert narrow[0].startswith("  epoch 3/30  ━━")
     assert narrow[0].rstrip().endswith("  6%  step 1,234  0:56 left")
     assert narrow[1:] == [

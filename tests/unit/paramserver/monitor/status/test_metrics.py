@@ -62,7 +62,8 @@ def run_document() -> dict[str, Any]:
         ),
         0.0,
     )
-    one, two = PeerId("peer-0", 1), PeerId("peer-1", 1)
+    one = PeerId("peer-0", 1)
+    two = PeerId("peer-1", 1)
     for who in (one, two):
         TABLE_MACHINE.handle(
             run, Report("mnist", who.name, who.incarnation, "numpy", "", True, 1), 0.0
@@ -172,7 +173,8 @@ def test_tables() -> None:
 def test_run_metrics() -> None:
     status = run_document()
     values = samples(document(run=status))
-    run, attempt = labeled(run="mnist"), labeled(run="mnist", attempt="1")
+    run = labeled(run="mnist")
+    attempt = labeled(run="mnist", attempt="1")
     assert values["paramserver_run_examples_total", attempt] == 32
     assert values["paramserver_run_target_examples", run] == 128
     assert values["paramserver_run_steps_total", attempt] == 1
@@ -198,7 +200,8 @@ def test_run_metrics() -> None:
 
 
 def test_time_is_a_counter_by_worker_and_kind() -> None:
-    status, seconds = run_document(), {"compute": 3.0, "network": 2.0, "waiting": 0.5}
+    status = run_document()
+    seconds = {"compute": 3.0, "network": 2.0, "waiting": 0.5}
     status["time_breakdown"]["workers"]["peer-1"] = seconds
     values = samples(document(run=status))
     for kind, expected in seconds.items():

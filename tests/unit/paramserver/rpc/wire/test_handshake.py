@@ -30,7 +30,8 @@ def server(identity: Identity = SHARD, secret: bytes = SECRET, nonce: int = 2) -
 
 
 def test_both_learn_the_others_identity() -> None:
-    one, other = client(), server()
+    one = client()
+    other = server()
     challenge = other.receive(one.hello)
     proof = one.receive(challenge)
     assert (one.done, other.done) == (False, False)
@@ -44,7 +45,9 @@ def test_both_learn_the_others_identity() -> None:
 
 @pytest.mark.parametrize(("certificate", "unix"), [(b"a relay's", False), (b"shard-2's", True)])
 def test_proofs_cannot_be_relayed_into_another_tls_session(certificate: bytes, unix: bool) -> None:
-    one, other, relay = client(), server(), server()
+    one = client()
+    other = server()
+    relay = server()
     one.binding = relay.binding = channel_binding(certificate, unix=unix)
     other.binding = channel_binding(b"shard-2's", unix=False)
     challenge = other.receive(one.hello)
@@ -69,14 +72,16 @@ DIFFERENT = "^worker-1 and shard-2 of cluster north hold different secrets: give
 
 
 def test_a_server_with_another_secret_is_named() -> None:
-    one, other = client(), server(secret=b"another")
+    one = client()
+    other = server(secret=b"another")
     with pytest.raises(AuthenticationFailed, match=DIFFERENT):
         one.receive(other.receive(one.hello))
     assert one.remote is None
 
 
 def test_a_client_with_another_secret_is_named() -> None:
-    one, other = client(secret=b"another"), server()
+    one = client(secret=b"another")
+    other = server()
     other.receive(one.hello)
     proof = one.receive(server(secret=b"another").receive(one.hello))
     with pytest.raises(AuthenticationFailed, match=DIFFERENT):
@@ -119,7 +124,8 @@ def test_replayed_challenge_is_rejected() -> None:
 
 
 def test_replayed_proof_is_rejected() -> None:
-    one, first = client(), server(nonce=2)
+    one = client()
+    first = server(nonce=2)
     proof = one.receive(first.receive(one.hello))
     second = server(nonce=4)
     second.receive(one.hello)
@@ -128,7 +134,8 @@ def test_replayed_proof_is_rejected() -> None:
 
 
 def test_reflected_proof_is_rejected() -> None:
-    one, other = client(), server()
+    one = client()
+    other = server()
     challenge = other.receive(one.hello)
     assert isinstance(challenge, Challenge)
     with pytest.raises(AuthenticationFailed):
@@ -158,7 +165,8 @@ def test_a_server_cannot_be_made_to_prove_for_a_client() -> None:
     ids=str,
 )
 def test_proof_covers_every_hello_field(change: dict[str, object]) -> None:
-    one, other = client(), server()
+    one = client()
+    other = server()
     said = dataclasses.replace(one.hello, **change)  # type: ignore[arg-type]
     challenge = other.receive(said)
     if said == one.hello:
@@ -229,7 +237,8 @@ def test_messages_out_of_order_are_rejected() -> None:
 
 
 def test_messages_after_handshake_are_rejected() -> None:
-    one, other = client(), server()
+    one = client()
+    other = server()
     proof = one.receive(other.receive(one.hello))
     other.receive(proof)
     for message in (proof, one.hello):

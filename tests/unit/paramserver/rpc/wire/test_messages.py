@@ -70,7 +70,8 @@ def test_an_unknown_error_becomes_its_nearest_known_base() -> None:
 
 
 def test_a_default_is_not_shared() -> None:
-    first, second = Sample("a", [], None), Sample("a", [], None)
+    first = Sample("a", [], None)
+    second = Sample("a", [], None)
     assert first.words == []
     assert first.words is not second.words
 

@@ -23,7 +23,8 @@ def started(**other: Any) -> tuple[TableRun, TrainRange, TrainRange]:
     """Return a run in which `A` holds an assignment and a reservation."""
     run = TableRun(spec("ssp", microbatches=1, **other), 0.0)
     start_run(run, A, B)
-    first, second = request_work(run, A, 0.0), reserve(run, A)
+    first = request_work(run, A, 0.0)
+    second = reserve(run, A)
     assert isinstance(first, TrainRange)
     assert isinstance(second, TrainRange)
     return run, first, second

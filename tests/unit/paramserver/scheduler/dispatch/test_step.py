@@ -79,7 +79,8 @@ def notices(run: TableRun) -> list[str]:
 def test_late_worker_shares_the_windows_that_nobody_has_reached(slow: bool) -> None:
     run = started(A, epochs=99)
     train(run)
-    current, following = run.step.number, run.step.horizon
+    current = run.step.number
+    following = run.step.horizon
     apply_event(run, report(A, **waits_at(plan_of(run, A), following - 1)), 0.0)
     assert current < following < run.step.horizon
     before = plan_of(run, A).revision
@@ -105,7 +106,8 @@ def test_late_worker_starts_as_an_equal_unless_it_is_clearly_slower(
 
 
 def test_windows_span_epochs_and_end_with_the_last() -> None:
-    run, horizons = started(A, epochs=3), []
+    run = started(A, epochs=3)
+    horizons = []
     while not run.finished:
         horizons.append(run.step.horizon)
         train(run)
@@ -237,7 +239,8 @@ def test_solver_waits_until_lost_metrics_are_recomputed() -> None:
 @pytest.mark.parametrize("lost", [{0}, {1}, {2}, {0, 1, 2}])
 def test_epoch_without_any_metrics_is_counted_and_displayed(lost: set[int]) -> None:
     run = started(A, examples=32, epochs=3, untrained_loss=2.3)
-    lines, history = list[str](), History()
+    lines = list[str]()
+    history = History()
     streams = EventStream(ProgressLines(lines.append, lambda: run.time)), EventStream(history)
     for epoch in range(3):
         fields = waits_at(plan_of(run, A), 2 * epoch + 1, 2 * epoch + 2)

@@ -91,7 +91,7 @@ def test_assignment_size_follows_worker_speed(seconds: float, pushes: int) -> No
 
 
 @pytest.mark.parametrize("combine", ["solver", "update"])
-def test_late_joiner_is_measured_before_it_gets_work(combine: Combine) -> None:
+def test_late_worker_is_measured_before_it_gets_work(combine: Combine) -> None:
     table = TableSpec(size=10, consistency="bsp", microbatches=4, combine=combine)
     run = TableRun(spec(table=table), 0.0)
     start_run(run, A)
@@ -163,7 +163,8 @@ def test_calibrations_of_a_worker_that_is_left_out_back_off() -> None:
     run = TableRun(spec(microbatches=1, timeout=1e6), 0.0)
     start_run(run, A, B)
     assert isinstance(request_work(run, B, 0.0), Calibrate)
-    times, due = [0], True
+    times = [0]
+    due = True
     for now in range(1, 250):
         if due:
             apply_event(run, report(B, wants_work=True, speed=Speed(1.0)), now - 1)
@@ -287,7 +288,9 @@ def test_tasks_longer_than_the_timeout_eventually_finish() -> None:
     run = TableRun(
         spec("asp", microbatches=1, timeout=TIMEOUT, epochs=1, examples=16, test_examples=0), 0.0
     )
-    names, incarnation, now = ("a", "b"), 1, 0.0
+    names = ("a", "b")
+    incarnation = 1
+    now = 0.0
     alive = {name: PeerId(name, 1) for name in names}
     start_run(run, *alive.values())
     begun: dict[PeerId, tuple[float, TrainRange]] = {}

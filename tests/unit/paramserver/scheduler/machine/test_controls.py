@@ -41,7 +41,8 @@ from tests.harness.runs import (
     tick,
 )
 
-DISABLE_B, ENABLE_B = SetWorkerEnabled("run", "b", False), SetWorkerEnabled("run", "b", True)
+DISABLE_B = SetWorkerEnabled("run", "b", False)
+ENABLE_B = SetWorkerEnabled("run", "b", True)
 
 
 def started(consistency: str = "bsp", **other: Any) -> TableRun:

@@ -12,27 +12,27 @@ from paramserver.scheduler import messages
 from paramserver.scheduler.machine.events import Event, Query, Tick
 from paramserver.scheduler.machine.kinds import machine_for, new_run, read_progress
 from paramserver.scheduler.machine.report import describe
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.machine.table.run import TableRun
-from paramserver.scheduler.messages import ReplicaProgress, ScriptRecord
+from paramserver.scheduler.messages import MemberProgress, ScriptRecord
 from paramserver.scheduler.state.serialization import dumps, loads
 from tests.harness.runs import A, B, apply_event, report, request_work, spec, start_run, tick
 
 TABLE = spec()
 SCRIPT = ScriptRunSpec(name="run", microbatches=2)
-STARTING = ReplicaProgress(0, 0, 0, 0, "script", 0.0, 0.0, 0.0, False, None, [])
+STARTING = MemberProgress(0, 0, 0, 0, "script", 0.0, 0.0, 0.0, False, None, [])
 
 
 @pytest.mark.parametrize(
     ("kind", "event"),
     [
-        (TABLE, report(A, replica=STARTING)),
+        (TABLE, report(A, member=STARTING)),
         (SCRIPT, report(A, wants_work=True)),
         (SCRIPT, messages.RequestPull("run", *A, 0)),
         (SCRIPT, messages.BestModelSaved("run", 1)),
         (SCRIPT, messages.SolverStepDone("run", 0, False, False)),
-        (SCRIPT, messages.FeedStatus("run", 1, None, 0, None, None)),
+        (SCRIPT, messages.FeedStatus("run", 1, None, 0, None, None, {}, 0)),
     ],
 )
 def test_event_for_the_other_kind_is_rejected_and_changes_nothing(
@@ -76,8 +76,8 @@ def test_resumed_script_shows_what_it_had_reported() -> None:
         ScriptRecord("validation", 1, metrics={"f1": 0.25}),
     ]
     run = ScriptRun(SCRIPT, 0.0)
-    apply_event(run, report(A, replica=STARTING), 0.0)
-    apply_event(run, report(A, replica=STARTING._replace(records=records, length=(3, 3))), 1.0)
+    apply_event(run, report(A, member=STARTING), 0.0)
+    apply_event(run, report(A, member=STARTING._replace(records=records, length=(3, 3))), 1.0)
     resumed = ScriptRun(SCRIPT.model_copy(update={"resumed": True}), 0.0)
     apply_event(resumed, messages.ResumeRun("run", run.progress(1.0), 1), 1.0)
     expected = {
@@ -98,7 +98,7 @@ def test_resumed_script_shows_what_it_had_reported() -> None:
         assert {key: document[key] for key in expected} == expected
 
 
-def assert_evicted_only_if_the_shards_respond(run: Run, now: float) -> None:
+def assert_evicted_only_if_the_shards_respond(run: BaseRun, now: float) -> None:
     apply_event(run, Tick(shards_in_doubt=True), now)
     assert set(run.workers.active) == {A, B}
     assert run.has_stalled_worker
@@ -115,14 +115,14 @@ def test_straggler_is_spared_while_the_shards_are_in_doubt() -> None:
     assert_evicted_only_if_the_shards_respond(run, 20.0)
 
 
-def test_failing_replica_is_spared_while_the_shards_are_in_doubt() -> None:
+def test_failing_member_is_spared_while_the_shards_are_in_doubt() -> None:
     run = ScriptRun(SCRIPT, 0.0)
     for who in (A, B):
-        apply_event(run, report(who, replica=STARTING), 0.0)
-    plan = run.replicas.plan
+        apply_event(run, report(who, member=STARTING), 0.0)
+    plan = run.group.plan
     assert plan is not None
     waiting = STARTING._replace(generation=plan.generation, activity="waiting", seconds=20.0)
     published = waiting._replace(published=plan, published_at="prepare")
-    apply_event(run, report(A, replica=published), 20.0)
-    apply_event(run, report(B, replica=waiting._replace(failing=20.0)), 20.0)
+    apply_event(run, report(A, member=published), 20.0)
+    apply_event(run, report(B, member=waiting._replace(failing=20.0)), 20.0)
     assert_evicted_only_if_the_shards_respond(run, 20.0)

@@ -45,7 +45,8 @@ def test_status_covers_the_whole_run() -> None:
         if run.evaluations.pending_best is not None:
             run.best_model_saved(run.evaluations.pending_best, now)
     state = describe(run, now + 100.0)
-    training, validation = state["curves"]["training"], state["curves"]["validation"]
+    training = state["curves"]["training"]
+    validation = state["curves"]["validation"]
     assert len(training["examples"]) == run.statistics.steps
     assert training["examples"][-1] == 300
     assert validation["examples"] == [100, 200, 300]

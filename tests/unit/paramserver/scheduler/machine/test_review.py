@@ -45,7 +45,9 @@ def train(run: TableRun, *alone: float | Speed, step: float, seconds: float) -> 
         step: The seconds of a step.
         seconds: For how long to train.
     """
-    speeds, now, end = speeds_of(*alone), run.time, run.time + seconds
+    speeds = speeds_of(*alone)
+    now = run.time
+    end = run.time + seconds
     while now < end:
         number = run.step.number
         now += step
@@ -91,7 +93,8 @@ def shares_over(run: TableRun, steps: list[list[Speed]]) -> list[list[int]]:
 
 
 def test_equal_workers_keep_equal_shares_after_slow_first_steps() -> None:
-    usual, cold = Speed(0.1 / BATCH, 0.01), Speed(1.3 / BATCH, 0.2)
+    usual = Speed(0.1 / BATCH, 0.01)
+    cold = Speed(1.3 / BATCH, 0.2)
     steps = [[usual, cold, cold]] * 3 + [[usual] * 3] * 5  # two cold steps spoil three medians
     assert shares_over(started(3, "host", elastic_microbatches=True), steps) == [[1, 1, 1]] * 8
 

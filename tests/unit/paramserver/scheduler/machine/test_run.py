@@ -63,7 +63,8 @@ def test_weight_initialization_is_reassigned_after_eviction() -> None:
 @pytest.mark.parametrize("incarnation", [0, 2])
 def test_worker_that_joins_later_replaces_its_namesake_without_a_ban(incarnation: int) -> None:
     """The later report may be a delayed one of a dead process, so the other must be able to rejoin."""
-    run, other = TableRun(spec(), 0.0), PeerId(A.name, incarnation)
+    run = TableRun(spec(), 0.0)
+    other = PeerId(A.name, incarnation)
     apply_event(run, report(A), 0.0)
     apply_event(run, report(other), 0.0)
     with pytest.raises(Evicted, match="replaced") as caught:
@@ -75,7 +76,8 @@ def test_microbatches_are_shared_and_reassigned_after_eviction() -> None:
     run = TableRun(spec(), 0.0)
     start_run(run, A, B)
     window = Window(step=0, epoch=0, start=0, stop=32, stride=16, microbatches=4)
-    first, second = request_work(run, A, 0.0), request_work(run, B, 0.0)
+    first = request_work(run, A, 0.0)
+    second = request_work(run, B, 0.0)
     assert isinstance(first, StepPlan)
     assert isinstance(second, StepPlan)
     assert (first.windows, second.windows) == ([(window, [(0, 2)])], [(window, [(2, 4)])])
@@ -199,7 +201,8 @@ def test_time_in_which_other_runs_have_all_workers_does_not_count() -> None:
 
 
 def test_worker_that_hangs_while_preparing_does_not_hold_the_run_forever() -> None:
-    run, now = TableRun(spec(recovery_timeout=60.0), 0.0), 0.0
+    run = TableRun(spec(recovery_timeout=60.0), 0.0)
+    now = 0.0
     while not run.finished:
         now += 5.0
         assert now < 4000
@@ -313,7 +316,9 @@ def test_every_example_is_counted_once_despite_failures(
             if state is not None:  # everything crashes; resume from the last snapshot
                 run = TableRun(run.spec, 0.0)
                 run.restore(json.loads(json.dumps(state)), state["steps"], 0.0)
-                alive, held, pushed = [], {}, set()
+                alive = []
+                held = {}
+                pushed = set()
                 continue
         if run.evaluations.pending_best is not None and rng.random() < 0.5:
             run.best_model_saved(run.evaluations.pending_best, 0.0)
@@ -402,7 +407,8 @@ def test_pull_permit_carries_the_newest_chain_version() -> None:
 
 def test_epoch_ends_by_position_even_without_results() -> None:
     run = TableRun(spec(), 0.0)  # 100 examples in minibatches of 16
-    step, statistics = run.step, run.statistics
+    step = run.step
+    statistics = run.statistics
     for _ in range(7):
         step.extend(16, run.workers, 1.0)
         step.close(statistics, run.journal, 1.0)
@@ -419,7 +425,8 @@ def test_steps_that_are_reported_together_count_as_they_do_one_by_one() -> None:
             end = min(plan.first + steps_per_report, run.step.horizon)
             steps = range(plan.first, end)
             done = [one for step in steps for one in metrics_of(plan, step, {"loss": step % 7})]
-            progress, speed = StepProgress(end, end, None), SPEED._replace(step=0.001)
+            progress = StepProgress(end, end, None)
+            speed = SPEED._replace(step=0.001)
             apply_event(run, report(A, microbatches=done, progress=progress, speed=speed), 0.0)
         return run.snapshot
 

@@ -66,7 +66,9 @@ STATES = 31, "e6a8f4b134e918bff365715fdc37fcfbb14cfe92d53895d88595785eda92ba4f"
 
 def play(text: str) -> tuple[str, TableRun]:
     """Replay a scenario's events; return the text with the actual instructions, and the run."""
-    lines, run, held = [], None, dict[PeerId, Work | None]()
+    lines = []
+    run = None
+    held = dict[PeerId, Work | None]()
     for line in text.splitlines():
         if line.startswith("run "):
             _, consistency, *fields = line.split()
@@ -105,10 +107,8 @@ def event(run: TableRun, held: dict[PeerId, Work | None], words: list[str]) -> E
         case ["the", "driver", "saves", "the", "best", "model"]:
             return BestModelSaved("run", run.evaluations.pending_best or 0)
         case ["the", "solver", *words]:
-            over, next_minibatch = (
-                words == ["ends", "the", "run"],
-                words == ["advances", "the", "minibatch"],
-            )
+            over = words == ["ends", "the", "run"]
+            next_minibatch = words == ["advances", "the", "minibatch"]
             return SolverStepDone("run", run.step.number, next_minibatch, over)
         case ["the", "run", "is", "stopped"]:
             return StopRun("run", "Ctrl-C")

@@ -12,10 +12,10 @@ from paramserver.config import METRIC_LIMIT, ScriptRunSpec
 from paramserver.rpc.wire.registry import decode, encode
 from paramserver.scheduler.machine.report import describe
 from paramserver.scheduler.machine.script.run import ScriptRun
-from paramserver.scheduler.messages import ReplicaProgress, ResumeRun, RunStatus, ScriptRecord
+from paramserver.scheduler.messages import MemberProgress, ResumeRun, RunStatus, ScriptRecord
 from paramserver.scheduler.state.journal import MAX_METRIC_WARNINGS, Journal
 from paramserver.scheduler.state.records import MAX_POINTS, MetricSums
-from paramserver.training.replica.session import pop_records
+from paramserver.training.member.session import pop_records
 from tests.harness.runs import A, apply_event, report
 
 
@@ -30,12 +30,12 @@ def step(number: int, metrics: dict[str, float]) -> ScriptRecord:
 
 def run_with(*records: ScriptRecord) -> ScriptRun:
     run = ScriptRun(ScriptRunSpec(name="run"), 0.0)
-    progress = ReplicaProgress(0, 0, 0, 0, "script", 0.0, 0.0, 0.0, True, None, [])
-    apply_event(run, report(A, replica=progress), 0.0)
+    progress = MemberProgress(0, 0, 0, 0, "script", 0.0, 0.0, 0.0, True, None, [])
+    apply_event(run, report(A, member=progress), 0.0)
     waiting = deque(records)
     while waiting:
         progress = progress._replace(generation=1, records=pop_records(waiting))
-        apply_event(run, sent(report(A, replica=progress)), 0.0)
+        apply_event(run, sent(report(A, member=progress)), 0.0)
     return run
 
 

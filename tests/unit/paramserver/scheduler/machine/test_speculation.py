@@ -15,7 +15,8 @@ from paramserver.config.spec.table import Combine, TableSpec
 from tests.harness.paced_run import PacedRun
 from tests.harness.runs import spec
 
-EXAMPLES, PASSES = 960, 8
+EXAMPLES = 960
+PASSES = 8
 
 
 def play(

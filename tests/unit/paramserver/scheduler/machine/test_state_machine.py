@@ -52,7 +52,10 @@ from paramserver.scheduler.replicated.replicated_run import LogEntry
 from paramserver.scheduler.state.serialization import dumps, loads
 from tests.harness.runs import metrics_of, spec
 
-EXAMPLES, VALIDATION, EPOCHS, STALENESS = 100, 1500, 2, 1
+EXAMPLES = 100
+VALIDATION = 1500
+EPOCHS = 2
+STALENESS = 1
 names = st.sampled_from(["a", "b", "c", "d"])
 
 
@@ -121,7 +124,8 @@ class Cluster(RuleBasedStateMachine):
                     continue  # it is dead, which the run may not know yet
                 if isinstance(one, Assign):
                     assert member.waiting, f"{one} is for a worker that does not wait"
-                    member.waiting, member.work = False, one.work
+                    member.waiting = False
+                    member.work = one.work
                     if isinstance(one.work, TrainRange):
                         member.step = one.work.step
                     elif isinstance(one.work, Evaluate) and one.work.step is not None:
@@ -129,7 +133,8 @@ class Cluster(RuleBasedStateMachine):
                 elif isinstance(one, PermitPull):
                     assert member.pulls is not None, f"{one} is for a worker that does not wait"
                     self.check_bound(member.pulls)
-                    member.may_pull, member.pulls = member.pulls, None
+                    member.may_pull = member.pulls
+                    member.pulls = None
                 else:
                     del self.members[one.worker.name]
         return instructions
@@ -146,7 +151,8 @@ class Cluster(RuleBasedStateMachine):
         self, member: SimulatedWorker, *, wants_work: bool = True, **done: object
     ) -> list[Instruction]:
         member.reports += 1
-        member.waiting, member.work = wants_work, None if wants_work else member.work
+        member.waiting = wants_work
+        member.work = None if wants_work else member.work
         values = {"run": "run", "device": "", "data": "", "number": member.reports, **done}
         worker = {"worker": member.who.name, "incarnation": member.who.incarnation}
         return self.handle(Report(wants_work=wants_work, **worker, **values))  # type: ignore[arg-type]
@@ -187,7 +193,9 @@ class Cluster(RuleBasedStateMachine):
 
     def do_step(self, member: SimulatedWorker, plan: StepPlan, *, complete: bool) -> None:
         """Push microbatches of the shards' step, and report them at once, so that none are lost."""
-        step, done, remaining = self.committed, [], None
+        step = self.committed
+        done = []
+        remaining = None
         for window, _ in plan.windows:
             if not window.step <= step < window.end:
                 continue
@@ -244,7 +252,8 @@ class Cluster(RuleBasedStateMachine):
         """A worker's long poll times out."""
         if (member := self.members.get(name)) is not None and (member.waiting or member.pulls):
             self.handle(RequestExpired(*member.who, pulls=not member.waiting))
-            member.waiting, member.pulls = False, None
+            member.waiting = False
+            member.pulls = None
 
     @rule(seconds=st.sampled_from([0.1, 3.0]), times=st.integers(1, 4))
     def wait(self, seconds: float, times: int) -> None:
@@ -289,7 +298,8 @@ class Cluster(RuleBasedStateMachine):
     def open_steps_are_contiguous_and_each_microbatch_has_one_worker(self) -> None:
         if not hasattr(self, "run"):
             return
-        steps, active = self.run.step, self.run.workers.active
+        steps = self.run.step
+        active = self.run.workers.active
         for before, after in pairwise(item.window for item in steps.assignments):
             assert before.end == after.step
         for item in steps.assignments:
@@ -350,7 +360,8 @@ class Cluster(RuleBasedStateMachine):
         for command, instructions in self.history:
             number, at, event = LogEntry.decode(command.encode())
             if number % 7 == 0:
-                before, again = again, loads(TableRun, dumps(again), self.spec)
+                before = again
+                again = loads(TableRun, dumps(again), self.spec)
                 assert again == before
             assert number == again.commands + 1
             assert comparable(TABLE_MACHINE.handle(again, event, at)) == comparable(instructions)

@@ -65,7 +65,8 @@ def position(chain_version: int, *chain: str, me: str, joining: bool = False) ->
 @asynccontextmanager
 async def chain(*names: str, joining: bool = False) -> AsyncIterator[Links]:
     """Run a chain of the named replicas; with `joining`, the last one is still catching up."""
-    links, view = Links(), MapView()
+    links = Links()
+    view = MapView()
     members = tuple(Member(name=name, incarnation=1, address=f"{name}:1") for name in NAMES)
     view.update(ClusterMap(revision=1, members=members))
     loop = asyncio.get_running_loop()

@@ -14,7 +14,8 @@ from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from tests.harness.runs import A, B, report, spec, waits_at
 
 SPEC = spec("bsp", microbatches=2, timeout=10.0)
-SECOND, THIRD = PeerId("second", 1), PeerId("third", 1)
+SECOND = PeerId("second", 1)
+THIRD = PeerId("third", 1)
 
 
 def ignore() -> None:
@@ -57,7 +58,8 @@ def start_training(member: ReplicatedRun, now: float) -> None:
 
 
 def test_instructions_wait_for_commit() -> None:
-    first, second = primary(), backup()
+    first = primary()
+    second = backup()
     start_training(first, 1001.0)
     assert not committed_instructions(first)
     replicate(first, second)
@@ -69,7 +71,8 @@ def test_instructions_wait_for_commit() -> None:
 
 
 def test_new_primary_keeps_assignments_and_deduplicates_reports() -> None:
-    first, second = primary(), backup()
+    first = primary()
+    second = backup()
     start_training(first, 1001.0)
     replicate(first, second)
     mine = work_of(A, committed_instructions(first))
@@ -91,7 +94,8 @@ def test_new_primary_keeps_assignments_and_deduplicates_reports() -> None:
 
 
 def test_failover_time_does_not_count_against_heartbeats() -> None:
-    first, second = primary(), backup()
+    first = primary()
+    second = backup()
     start_training(first, 1003.0)
     replicate(first, second)
     second.reconfigure(Position(2, ReplicaRole.PRIMARY), 500.0)
@@ -103,7 +107,8 @@ def test_failover_time_does_not_count_against_heartbeats() -> None:
 
 
 def test_joining_replica_catches_up_from_a_snapshot() -> None:
-    first, joining = primary(joining=True), backup(ReplicaRole.JOINING)
+    first = primary(joining=True)
+    joining = backup(ReplicaRole.JOINING)
     start_training(first, 1001.0)
     assert committed_instructions(first), "commits do not wait for a joining replica"
     batch = first.replica.next_batch(0.0)

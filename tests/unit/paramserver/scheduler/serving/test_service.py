@@ -46,7 +46,8 @@ TIMEOUT = 10.0
 
 
 def scheduler(run: TableRunSpec, successor: PeerId | None = None) -> SchedulerService:
-    pool, view = ConnectionPool(TcpNetwork(ME, b"secret")), MapView()
+    pool = ConnectionPool(TcpNetwork(ME, b"secret"))
+    view = MapView()
     clock = virtual_loop().time
     replicated = ReplicatedRun(
         run, Position(1, ReplicaRole.PRIMARY, successor), clock(), lambda: None
@@ -123,7 +124,8 @@ async def long_poll_for_work() -> None:
         return asyncio.create_task(channel.request(asked, timeout=TIMEOUT, attempt=1))
 
     start_run(service.run, A, B)
-    first, second = await ask(A), await ask(B)
+    first = await ask(A)
+    second = await ask(B)
     assert isinstance(first, StepPlan)
     assert isinstance(second, StepPlan)
     waiting = ask(A, **waits_at(first, 1, committed=2))
@@ -133,7 +135,8 @@ async def long_poll_for_work() -> None:
     assert await waiting == Ack(), "the long poll timed out"
     assert not service.run.idle
 
-    before, waiting = ask(A), ask(A)
+    before = ask(A)
+    waiting = ask(A)
     assert await before == Ack(), "a newer request replaces it"
     last = ask(B, **waits_at(second, 1, committed=2))
     assert (await last).step == (await waiting).step == 2, "both validate"
@@ -183,7 +186,8 @@ def test_status_has_only_committed_events() -> None:
 
 async def close_a_step_during_replication(query: Any, still_open: object) -> None:
     service = scheduler(spec(timeout=TIMEOUT), successor=B)
-    run, replica = service.run, service._replicated.replica
+    run = service.run
+    replica = service._replicated.replica
     start_run(run, A)
     step = run.request_snapshot(0)
     service.handle(report(A))
@@ -226,7 +230,9 @@ async def test_long_poll_ignores_results_of_earlier_commands() -> None:
 @in_virtual_time
 async def test_driver_hears_of_progress_rarely_and_of_news_at_once() -> None:
     service = scheduler(spec(timeout=TIMEOUT, examples=10**6))
-    run, channel, loop = service.run, channel_to(service), virtual_loop()
+    run = service.run
+    channel = channel_to(service)
+    loop = virtual_loop()
     start_run(run, A)
     watching = asyncio.create_task(service.monitor_workers())
 

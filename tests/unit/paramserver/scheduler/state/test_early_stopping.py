@@ -23,7 +23,8 @@ ME = PeerId("me", 1)
 
 def validated(limits: EarlyStoppingSpec, losses: list[float]) -> tuple[EarlyStopping, str | None]:
     spec = create_run().spec.model_copy(update={"early_stopping": limits})
-    stopping, why = EarlyStopping(spec), None
+    stopping = EarlyStopping(spec)
+    why = None
     for epoch, loss in enumerate(losses, 1):
         why = stopping.record(
             epoch, epoch * 10, MetricSums(10, {"loss": loss * 10, "accuracy": 5, "bleu": loss})

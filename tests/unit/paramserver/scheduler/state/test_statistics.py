@@ -26,7 +26,8 @@ def test_time_is_counted_once_and_outlasts_its_worker() -> None:
 
 
 def test_departed_workers_are_forgotten_by_name_but_stay_in_the_total() -> None:
-    usage, names = TimeUsage(), ["stays", *map(str, range(100))]
+    usage = TimeUsage()
+    names = ["stays", *map(str, range(100))]
     for name in names:
         usage.add(name, TimeBreakdown(compute=1.0), {"stays", name})
     assert [*usage.workers] == ["stays", *names[-MAX_DEPARTED - 1 :]]

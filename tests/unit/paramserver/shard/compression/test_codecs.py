@@ -60,8 +60,10 @@ def test_top_k_keeps_the_largest_of_each_chunk(rng: np.random.Generator) -> None
 @pytest.mark.parametrize("name", CODECS)
 def test_state_is_exact_and_feedback_loses_nothing(name: str, rng: np.random.Generator) -> None:
     codec = codec_of(name, 5000, state=1100, min_slice_bytes=4096)
-    feedback, indices = ErrorFeedback(codec), range(len(codec.sizes))
-    gradient, total = rng.uniform(0.5, 1, 5000).astype(np.float32), np.zeros(5000)
+    feedback = ErrorFeedback(codec)
+    indices = range(len(codec.sizes))
+    gradient = rng.uniform(0.5, 1, 5000).astype(np.float32)
+    total = np.zeros(5000)
     for _ in range(400):
         sent = codec.decode(indices, np.asarray(feedback.encode(gradient).of(indices)))
         assert (sent[-1100:] == gradient[-1100:]).all()
@@ -71,7 +73,8 @@ def test_state_is_exact_and_feedback_loses_nothing(name: str, rng: np.random.Gen
 
 def test_feedback_keeps_its_residual_through_a_push_without_feedback() -> None:
     codec = codec_of("top_k", 200)
-    feedback, values = ErrorFeedback(codec), np.arange(200, dtype=np.float32)
+    feedback = ErrorFeedback(codec)
+    values = np.arange(200, dtype=np.float32)
 
     def send(values: Any, **options: Any) -> Any:
         return codec.decode([0], np.asarray(feedback.encode(values, **options).of([0])))
@@ -109,25 +112,28 @@ class Holder:
     """A worker's side of its shadow."""
 
     def __init__(self, name: str, codec: SliceCodec, shard: SliceShadows) -> None:
-        self.name, self.codec, self.shard = name, codec, shard
-        self.shadow, self.weights = NO_SHADOW, np.zeros(300, np.float32)
+        self.name = name
+        self.codec = codec
+        self.shard = shard
+        self.shadow = NO_SHADOW
+        self.weights = np.zeros(300, np.float32)
 
     def pull(self, weights: Any, n: int, *, lost: bool = False, spare: float = 99) -> None:
         shadow, payload = self.shard.pull(self.name, self.shadow, weights, n, spare=spare)
         if not lost and self.shadow == NO_SHADOW:
-            self.shadow, self.weights = shadow, np.frombuffer(payload, np.float32)
+            self.shadow = shadow
+            self.weights = np.frombuffer(payload, np.float32)
         elif not lost:
-            self.shadow, self.weights = (
-                shadow,
-                self.codec.advance(0, self.weights, np.asarray(payload)),
-            )
+            self.shadow = shadow
+            self.weights = self.codec.advance(0, self.weights, np.asarray(payload))
 
 
 @pytest.mark.parametrize("name", CODECS)
 def test_shadows_do_not_drift_when_replies_are_lost(name: str, rng: np.random.Generator) -> None:
     codec = codec_of(name, 300)
     shard = SliceShadows(codec, 0)
-    holders, weights = [Holder(name, codec, shard) for name in "abc"], np.ones(300, np.float32)
+    holders = [Holder(name, codec, shard) for name in "abc"]
+    weights = np.ones(300, np.float32)
     for n in range(400):
         weights = weights + rng.standard_normal(300, np.float32) * np.float32(n < 200)
         holders[rng.integers(3)].pull(weights, n, lost=rng.random() < 0.1)
@@ -143,10 +149,8 @@ def test_workers_in_step_share_a_shadow_and_others_are_bounded(
     monkeypatch.setattr(shadows, "MAX_SHADOWS", 2)
     codec = codec_of("int4", 300)
     shard = SliceShadows(codec, 0)
-    holders, weights = (
-        [Holder(str(at), codec, shard) for at in range(9)],
-        np.arange(300, dtype="f4"),
-    )
+    holders = [Holder(str(at), codec, shard) for at in range(9)]
+    weights = np.arange(300, dtype="f4")
     for n in range(9):
         for holder in holders[: n + 1]:
             holder.pull(weights * n, n)
@@ -206,11 +210,10 @@ def test_shadow_has_the_exact_state_and_is_lost_if_a_difference_overflows() -> N
 def test_rejected_gradient_leaves_the_error_feedback_unchanged(
     name: str, bad: float, rng: np.random.Generator
 ) -> None:
-    codec, gradient = (
-        codec_of(name, 4096, min_slice_bytes=4096),
-        rng.standard_normal(4096, np.float32),
-    )
-    disturbed, reference = ErrorFeedback(codec), ErrorFeedback(codec)
+    codec = codec_of(name, 4096, min_slice_bytes=4096)
+    gradient = rng.standard_normal(4096, np.float32)
+    disturbed = ErrorFeedback(codec)
+    reference = ErrorFeedback(codec)
     disturbed.encode(gradient)
     reference.encode(gradient)
     with pytest.raises(NonFinite):

@@ -21,7 +21,8 @@ def decoded(name: CodecName, payload: np.ndarray, size: int) -> Floats:
 def test_the_residual_is_what_was_not_sent(
     name: CodecName, size: int, rng: np.random.Generator
 ) -> None:
-    codec, residual = Codec(name, 0.1), np.zeros(size, np.float32)
+    codec = Codec(name, 0.1)
+    residual = np.zeros(size, np.float32)
     gradients = rng.standard_normal((5, size), np.float32)
     payloads = [compress(codec, gradient, residual) for gradient in gradients]
     assert {len(payload) for payload in payloads} == {payload_size(codec, size)}

@@ -29,7 +29,8 @@ REFS = [SliceRef(0, 1)]
 
 @pytest.mark.usefixtures("pooled")
 async def test_pull_keeps_its_weights_until_the_thread_is_done() -> None:
-    table, released = SliceStore().assign("t", SPEC, 0, REFS), threading.Event()
+    table = SliceStore().assign("t", SPEC, 0, REFS)
+    released = threading.Event()
     slice_ = table.slices[0]
     ones = np.ones(slice_.size, np.float32)
     slice_.restore([table.buffers.copy(ones)], 0, 0)
@@ -48,16 +49,20 @@ async def test_pull_keeps_its_weights_until_the_thread_is_done() -> None:
 async def test_a_burst_of_pushes_is_not_held_decoded(
     monkeypatch: pytest.MonkeyPatch, consistency: Consistency
 ) -> None:
-    size, workers = MAX_INLINE_NORM_SIZE + 1, 16
+    size = MAX_INLINE_NORM_SIZE + 1
+    workers = 16
     microbatches = workers if consistency == "bsp" else 1
     settings = {"size": size, "optimizer": ADD, "consistency": consistency}
-    spec, store = SPEC.model_copy(update={**settings, "microbatches": microbatches}), SliceStore()
+    spec = SPEC.model_copy(update={**settings, "microbatches": microbatches})
+    store = SliceStore()
     refs = [SliceRef(index, 1) for index in range(spec.slices)]
     table = store.assign("t", spec, 0, refs)
     for slice_ in table.slices.values():
         slice_.restore([np.zeros(slice_.size, np.float32)], 0, 0)
     body = ErrorFeedback(SliceCodec(spec)).encode(np.ones(size, np.float32)).payloads.data
-    decode, alive, counts = SliceCodec.decode, list[weakref.ref[Any]](), list[int]()
+    decode = SliceCodec.decode
+    alive = list[weakref.ref[Any]]()
+    counts = list[int]()
 
     def watched(*arguments: Any) -> Floats:
         values = decode(*arguments)
@@ -73,9 +78,11 @@ async def test_a_burst_of_pushes_is_not_held_decoded(
     if consistency == "asp":
         table.replication = Mock(transferred=0, commit_condition=lambda _: is_committed)
     async with running_applier() as applier:
-        handlers, replies = Shard(A, applier, store, wait=60.0).handlers, []
+        handlers = Shard(A, applier, store, wait=60.0).handlers
+        replies = []
         for at in range(workers):
-            pushed, sums = [PushedSlice(*ref, 0) for ref in refs], [Subtree(at, at + 1, 1)]
+            pushed = [PushedSlice(*ref, 0) for ref in refs]
+            sums = [Subtree(at, at + 1, 1)]
             message = (
                 Push("t", f"w{at}", 1, 0, 0, 1.0, pushed, encoded=True)
                 if consistency == "asp"

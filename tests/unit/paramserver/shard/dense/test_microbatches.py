@@ -120,7 +120,8 @@ def test_result_does_not_depend_on_how_microbatches_are_grouped(
     ends = st.sets(st.integers(0, count), min_size=2, max_size=2).map(sorted)
     edges = sorted({0, count} | data.draw(st.sets(st.integers(0, count))))
     ranges = data.draw(st.permutations([*pairwise(edges), *data.draw(st.lists(ends, max_size=4))]))
-    shard, queue = FakeShard(steps=1), []
+    shard = FakeShard(steps=1)
+    queue = []
     if not may_hold:
         shard.bodies.limit = 0
     for start, stop in ranges:

@@ -17,12 +17,14 @@ ONES = np.ones(SIZE, np.float32)
 
 
 def empty_staging() -> Staging:
-    shard, spec = Member(name="s", incarnation=1, address="s:1"), TableSpec(size=SIZE)
+    shard = Member(name="s", incarnation=1, address="s:1")
+    spec = TableSpec(size=SIZE)
     return Staging(ClusterMap().with_table("t", spec, [shard], replicas=1).tables["t"])
 
 
 def test_copy_is_returned_once_and_only_under_its_own_key() -> None:
-    staging, body = empty_staging(), ONES.copy()
+    staging = empty_staging()
+    body = ONES.copy()
     assert staging.put(0, A, 7, 1, body)
     body.fill(np.nan)  # the receive buffer is reused
     for other in ((1, A, 7, 1), (0, B, 7, 1), (0, A._replace(incarnation=2), 7, 1), (0, A, 6, 1)):

@@ -39,7 +39,8 @@ def train(shard: FakeShard, updates: range, examples: int = 1) -> Floats:
 def test_non_trainable_state_is_updated_by_plain_subtraction(steps: int, name: Any) -> None:
     optimizer = Optimizer(name=name, learning_rate=0.01, weight_decay=0.1, l1=0.1)
     shard, plain = (FakeShard(steps, optimizer, state=state) for state in (STATE, 0))
-    found, weights = train(shard, range(5), 4), train(plain, range(5), 4)
+    found = train(shard, range(5), 4)
+    weights = train(plain, range(5), 4)
     np.testing.assert_array_equal(found[:-STATE], weights[:-STATE])
     scale = np.float32(1 / 8 if steps else 1)
     exact = -scale * sum(gradient_of(update) for update in range(5))
@@ -75,7 +76,8 @@ def test_non_finite_state_update_changes_no_weights() -> None:
 
 def momentum_by_hand(numbers: list[tuple[float, float, bool]]) -> Floats:
     """Reference momentum SGD; each update is (rate, momentum, reset the velocity first)."""
-    weights, velocity = np.zeros(SIZE), np.zeros(SIZE)
+    weights = np.zeros(SIZE)
+    velocity = np.zeros(SIZE)
     for update, (rate, momentum, begins) in enumerate(numbers):
         velocity = (0 if begins else momentum * velocity) + gradient_of(update)
         weights -= rate * velocity
@@ -102,7 +104,8 @@ def test_phase_has_its_own_schedule_and_resets_optimizer_state() -> None:
 
 def test_resume_within_a_phase_is_bit_identical() -> None:
     optimizer = Optimizer(name="adam", phases=[{"first": 3, "warmup": 4, "learning_rate": 0.01}])
-    shard, other = FakeShard(2, optimizer, state=STATE), FakeShard(2, optimizer, state=STATE)
+    shard = FakeShard(2, optimizer, state=STATE)
+    other = FakeShard(2, optimizer, state=STATE)
     train(shard, range(5))
     values, _ = shard.snapshot()
     other.load_table(shard.table.spec, attempt=2)
@@ -120,7 +123,8 @@ def test_momentum_schedule() -> None:
 
 def test_adagrad_resets_its_accumulator_periodically() -> None:
     shard = FakeShard(0, Optimizer(name="adagrad", reset_every=3))
-    weights, squares = np.zeros(SIZE), np.zeros(SIZE)
+    weights = np.zeros(SIZE)
+    squares = np.zeros(SIZE)
     for update in range(7):
         gradient = gradient_of(update).astype(float)
         squares = gradient**2 + (squares if update % 3 else 0)
@@ -137,7 +141,8 @@ def test_phase_updates_only_its_trainable_spans(steps: int) -> None:
     for shard in (some, every):
         for slice_ in shard.slices:
             slice_.weights.array[:] = 1
-    found, wanted = train(some, range(3)), train(every, range(3))
+    found = train(some, range(3))
+    wanted = train(every, range(3))
     learns = np.zeros(SIZE, bool)
     for start, stop in spans:
         learns[start:stop] = True

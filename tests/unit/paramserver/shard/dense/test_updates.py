@@ -34,7 +34,8 @@ def test_retried_push_is_applied_once() -> None:
 
 def test_staleness_counts_the_updates_since_the_pull() -> None:
     shard = FakeShard()
-    first, second = shard.push(A, 0, 1.0), shard.push(B, 0, 1.0)
+    first = shard.push(A, 0, 1.0)
+    second = shard.push(B, 0, 1.0)
     shard.finish(first, second)
     assert (first.staleness, second.staleness) == ([0, 0, 0], [1, 1, 1])
     assert shard.table.staleness.max == 1
@@ -106,8 +107,11 @@ def test_integer_pushes_sum_exactly_under_retries_and_any_batching(seed: int) ->
 @pytest.mark.parametrize("name", ["sgd", "momentum", "adam"])
 def test_direct_update_equals_a_planned_one(name: Any, rng: np.random.Generator) -> None:
     optimizer = Optimizer(name=name, learning_rate=0.1, warmup=3, reset_every=4)
-    planned, direct = FakeShard(optimizer=optimizer), FakeShard(optimizer=optimizer)
-    slice_, runner, applied = direct.slices[1], direct.runners[direct.table.optimizer], 0
+    planned = FakeShard(optimizer=optimizer)
+    direct = FakeShard(optimizer=optimizer)
+    slice_ = direct.slices[1]
+    runner = direct.runners[direct.table.optimizer]
+    applied = 0
     for sequence in range(8):
         gradient = rng.standard_normal(slice_.size, np.float32)
         planned.finish(planned.push(A, sequence, gradient, 0, 0.5, planned.slices[1:2]))

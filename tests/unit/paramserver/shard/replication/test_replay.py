@@ -37,7 +37,8 @@ from tests.unit.paramserver.shard.replication.test_replicated_table import FIRST
 
 NESTEROV = Optimizer(name="nesterov", learning_rate=0.7, momentum=0.9)
 ADAM = Optimizer(name="adam")
-STATE, MICROBATCHES = 10, 7
+STATE = 10
+MICROBATCHES = 7
 PUSHES = [Span(6, 7)], [Span(0, 2), Span(2, 3)], [Span(3, 4), Span(4, 6)]
 """The subtrees in each push of a step."""
 
@@ -49,7 +50,8 @@ class Chain:
         self, codec: CodecName | None, optimizer: Optimizer = NESTEROV, microbatches: int = 0
     ) -> None:
         compression = Compression(codec=codec, density=1e-3) if codec else None
-        self.primary, backup = Peer(FIRST), Peer(SECOND)
+        self.primary = Peer(FIRST)
+        backup = Peer(SECOND)
         self.shard = self.primary.shard = FakeShard(
             microbatches, optimizer, "update", STATE, compression
         )
@@ -76,21 +78,23 @@ class Chain:
 
         Each partial sum has the given ``weight``.
         """
-        shard, step, codec = self.shard, self.shard.slices[0].step, self.shard.table.codec
+        shard = self.shard
+        step = self.shard.slices[0].step
+        codec = self.shard.table.codec
         rng = np.random.default_rng(step)
         for slice_ in shard.slices:
             for number, spans in enumerate(PUSHES):
-                values, token, body = (
-                    [*rng.standard_normal((len(spans), slice_.size), "f4")],
-                    0,
-                    None,
-                )
+                values = [*rng.standard_normal((len(spans), slice_.size), "f4")]
+                token = 0
+                body = None
                 if codec is not None:
                     payloads = [codec.encode(slice_.index, own) for own in values]
                     values = [codec.decode([slice_.index], payload) for payload in payloads]
-                    body, token = np.concatenate(payloads).data, 1 + number
+                    body = np.concatenate(payloads).data
+                    token = 1 + number
                 if body is not None and number in handed:
-                    worker, words = PeerId("a", number), np.frombuffer(body, np.float32)
+                    worker = PeerId("a", number)
+                    words = np.frombuffer(body, np.float32)
                     assert self.staging.put(slice_.index, worker, step, token, words)
                 sums = [PartialSum(s, 3, own, weight) for s, own in zip(spans, values, strict=True)]
                 fields |= {"handed": token * (number in handed), "worker": PeerId("a", number)}
@@ -185,7 +189,8 @@ def test_repeated_batch_applies_its_round_once() -> None:
 def test_backup_that_disagrees_changes_nothing_and_gets_the_state(array: int, element: int) -> None:
     chain = Chain("int4")
     chain.merge(2)
-    local, outgoing = chain.backup.slices[2], chain.primary.pack()
+    local = chain.backup.slices[2]
+    outgoing = chain.primary.pack()
     arrays_of(local.backup)[array][element] = 1
     with pytest.raises(Rejected, match="needs the result of its update"):
         chain.receive(*message_of(outgoing))
@@ -267,7 +272,8 @@ def test_step_omits_the_pushes_that_the_backup_has(handed: Any, included: int | 
     chain.step(handed)
     batches, body = message_of(chain.primary.pack()[:1])
     assert chain.shard.table.codec is not None
-    push, whole = chain.shard.table.codec.sizes[0], 4 * chain.shard.slices[0].size
+    push = chain.shard.table.codec.sizes[0]
+    whole = 4 * chain.shard.slices[0].size
     assert body.nbytes == (whole if included is None else included * push)
     chain.receive(batches, body)
 
@@ -278,7 +284,8 @@ def test_step_that_cannot_be_replayed_changes_nothing(fault: str) -> None:
     chain.step()  # the first step ignores the moments
     chain.send()
     chain.step(handed=[1])
-    outgoing, local = chain.primary.pack(), chain.backup.slices[0]
+    outgoing = chain.primary.pack()
+    local = chain.backup.slices[0]
     if fault == "lost push":
         assert chain.staging.take(0, PeerId("a", 1), 1, 2) is not None
     else:
@@ -337,7 +344,8 @@ def test_malformed_step_is_refused_cheaply(update: dict[str, Any]) -> None:
 
 
 def test_step_and_round_are_refused_by_the_other_kind_of_table() -> None:
-    steps, rounds = Chain(None, NESTEROV, MICROBATCHES), Chain(None)
+    steps = Chain(None, NESTEROV, MICROBATCHES)
+    rounds = Chain(None)
     steps.step()
     rounds.merge(1)
     for sender, receiver in ((steps, rounds), (rounds, steps)):

@@ -103,7 +103,9 @@ def committed(slices: list[Slice]) -> Floats:
 
 
 def test_promoted_backup_has_weights_state_and_dedup_log() -> None:
-    first, second, both = Peer(FIRST), Peer(SECOND), chains(FIRST, SECOND)
+    first = Peer(FIRST)
+    second = Peer(SECOND)
+    both = chains(FIRST, SECOND)
     first.reconfigure(both)
     second.reconfigure(both)
     first.shard.finish(first.shard.push(A, 0, 1.0))
@@ -126,7 +128,9 @@ def test_promoted_backup_has_weights_state_and_dedup_log() -> None:
 
 
 def test_pending_pushes_share_a_batch_and_evictions_carry_no_weights() -> None:
-    first, second, both = Peer(FIRST), Peer(SECOND), chains(FIRST, SECOND)
+    first = Peer(FIRST)
+    second = Peer(SECOND)
+    both = chains(FIRST, SECOND)
     first.reconfigure(both)
     second.reconfigure(both)
     for sequence in range(5):
@@ -144,11 +148,14 @@ def test_pending_pushes_share_a_batch_and_evictions_carry_no_weights() -> None:
 
 def test_changes_that_fit_in_no_message_are_replaced_by_a_snapshot() -> None:
     """The snapshot of a slice with many rows can take long enough for that many pushes."""
-    first, second, worker = Peer(FIRST), Peer(SECOND), PeerId("w" * 60, 1 << 60)
+    first = Peer(FIRST)
+    second = Peer(SECOND)
+    worker = PeerId("w" * 60, 1 << 60)
     joining = chains(FIRST).with_chains(lambda chain: chain._replace(joining=SECOND))
     first.reconfigure(joining)
     second.reconfigure(joining)
-    snapshots, slices = first.pack(), first.shard.slices
+    snapshots = first.pack()
+    slices = first.shard.slices
     assert first.replicas is not None
     first.shard.finish(first.shard.push(A, 0, 1.0))
     for sequence in range(15_000):
@@ -165,7 +172,8 @@ def test_changes_that_fit_in_no_message_are_replaced_by_a_snapshot() -> None:
 
 
 def test_snapshot_includes_the_two_previous_steps() -> None:
-    first, second = Peer(FIRST, steps=1), Peer(SECOND, steps=1)
+    first = Peer(FIRST, steps=1)
+    second = Peer(SECOND, steps=1)
     first.reconfigure(chains(FIRST))
     for step in range(3):
         first.shard.finish(first.shard.push_microbatch(step, 0, np.ones(SIZE, np.float32)))
@@ -191,7 +199,8 @@ def test_snapshot_includes_the_two_previous_steps() -> None:
 
 @pytest.mark.parametrize("gap", [1, 2, 3, 4])
 def test_backup_retains_two_steps_however_many_a_batch_spans(gap: int) -> None:
-    first, second = Peer(FIRST, steps=1), Peer(SECOND, steps=1)
+    first = Peer(FIRST, steps=1)
+    second = Peer(SECOND, steps=1)
     joining = chains(FIRST).with_chains(lambda chain: chain._replace(joining=SECOND))
     first.reconfigure(joining)
     second.reconfigure(joining)
@@ -204,7 +213,8 @@ def test_backup_retains_two_steps_however_many_a_batch_spans(gap: int) -> None:
     for step in range(gap, gap + 3):
         send(first, second)
         assert second.replicas is not None
-        backup, slice_ = second.replicas.slices[0].backup, first.shard.slices[0]
+        backup = second.replicas.slices[0].backup
+        slice_ = first.shard.slices[0]
         expected = [
             slice_.version(old, uncommitted=False).array[0]
             for old in (step - 1, step - 2)
@@ -216,11 +226,15 @@ def test_backup_retains_two_steps_however_many_a_batch_spans(gap: int) -> None:
 
 @pytest.mark.usefixtures("pooled")
 def test_steady_state_reuses_three_weight_buffers_and_never_copies_the_state() -> None:
-    first, second, both = Peer(FIRST, steps=1), Peer(SECOND, steps=1), chains(FIRST, SECOND)
+    first = Peer(FIRST, steps=1)
+    second = Peer(SECOND, steps=1)
+    both = chains(FIRST, SECOND)
     first.reconfigure(both)
     second.reconfigure(both)
     slice_ = first.shard.slices[-1]
-    state, buffers, in_flight = slice_.state, [], first.pack()
+    state = slice_.state
+    buffers = []
+    in_flight = first.pack()
     for step in range(8):
         first.shard.finish(first.shard.push_microbatch(step, 0, np.ones(SIZE, np.float32)))
         assert slice_.step == max(step, 1), "the previous step is not committed yet"
@@ -237,7 +251,9 @@ def test_steady_state_reuses_three_weight_buffers_and_never_copies_the_state() -
 
 def test_new_primary_serves_once_a_batch_without_weights_is_committed() -> None:
     third = Member(name="c", incarnation=1, address="c:1")
-    first, second, three = Peer(FIRST), Peer(SECOND), chains(FIRST, SECOND, third)
+    first = Peer(FIRST)
+    second = Peer(SECOND)
+    three = chains(FIRST, SECOND, third)
     first.reconfigure(three)
     second.reconfigure(three)
     assert first.replicas is not None
@@ -259,7 +275,9 @@ def test_new_primary_serves_once_a_batch_without_weights_is_committed() -> None:
 
 
 def test_snapshots_with_long_dedup_logs_are_split_into_several_messages() -> None:
-    first, second, alone = Peer(FIRST), Peer(SECOND), chains(FIRST)
+    first = Peer(FIRST)
+    second = Peer(SECOND)
+    alone = chains(FIRST)
     first.reconfigure(alone)
     for number in range(MAX_WORKERS):
         first.shard.finish(first.shard.push(PeerId(f"program-{number}", 1), 0, 1.0, ticket=1))
@@ -281,11 +299,14 @@ def test_snapshots_with_long_dedup_logs_are_split_into_several_messages() -> Non
 
 @pytest.mark.usefixtures("pooled")
 def test_promoted_backup_does_not_write_to_shared_memory() -> None:
-    first, second, both = Peer(FIRST, steps=1), Peer(SECOND, steps=1), chains(FIRST, SECOND)
+    first = Peer(FIRST, steps=1)
+    second = Peer(SECOND, steps=1)
+    both = chains(FIRST, SECOND)
     first.reconfigure(both)
     second.reconfigure(both)
     assert second.replicas is not None
-    shared, ones = list[Floats](), np.ones(SIZE, np.float32)
+    shared = list[Floats]()
+    ones = np.ones(SIZE, np.float32)
     for step in range(2):
         first.shard.finish(first.shard.push_microbatch(step, 0, ones))
         for outgoing in first.pack():
@@ -302,7 +323,8 @@ def test_promoted_backup_does_not_write_to_shared_memory() -> None:
 
 
 def test_readers_do_not_see_uncommitted_steps() -> None:
-    first, both = Peer(FIRST, steps=1), chains(FIRST, SECOND)
+    first = Peer(FIRST, steps=1)
+    both = chains(FIRST, SECOND)
     first.reconfigure(both)
     before = committed(first.shard.slices).copy()
     for step in range(2):  # the second one has to wait
@@ -312,7 +334,9 @@ def test_readers_do_not_see_uncommitted_steps() -> None:
 
 
 def test_deposed_primary_raises_moved_and_wrong_body_size_is_rejected() -> None:
-    first, second, both = Peer(FIRST), Peer(SECOND), chains(FIRST, SECOND)
+    first = Peer(FIRST)
+    second = Peer(SECOND)
+    both = chains(FIRST, SECOND)
     first.reconfigure(both)
     second.reconfigure(both)
     first.shard.finish(first.shard.push(A, 0, 1.0))
@@ -354,7 +378,9 @@ def compute(
 
 
 def test_vectors_are_sent_once_and_survive_failover() -> None:
-    first, second, both = Peer(FIRST), Peer(SECOND), chains(FIRST, SECOND)
+    first = Peer(FIRST)
+    second = Peer(SECOND)
+    both = chains(FIRST, SECOND)
     first.reconfigure(both)
     second.reconfigure(both)
     first.shard.finish(first.shard.push(A, 0, -2.0))
@@ -390,10 +416,12 @@ def test_vectors_are_sent_once_and_survive_failover() -> None:
 async def test_batch_overtakes_only_waiting_pushes_to_other_slices(
     queued: tuple[int, ...], order: list[object]
 ) -> None:
-    first, both = Peer(FIRST), chains(FIRST, SECOND)
+    first = Peer(FIRST)
+    both = chains(FIRST, SECOND)
     first.reconfigure(both)
     assert first.replicas is not None
-    shard, ended = first.shard, list[object]()
+    shard = first.shard
+    ended = list[object]()
     shard.finish(shard.push(A, 0, 1.0, slices=shard.slices[:1]))
     work = BuildBatchesWork(first.table, [first.replicas.slices[0]], lambda: 0.0)
     async with running_applier() as applier:  # it has no kernels yet, so nothing runs inline

@@ -26,7 +26,8 @@ def stepped(step: OuterStep, total: Floats, trainable: int, old: Floats) -> Floa
 
 def test_whole_step_is_nesterov_and_state_takes_the_mean(rng: np.random.Generator) -> None:
     values = rng.standard_normal((3, 2 * CHUNK_SIZE + 5), np.float32)
-    (total, weights, velocity), cut = values.astype(float), CHUNK_SIZE + 3
+    total, weights, velocity = values.astype(float)
+    cut = CHUNK_SIZE + 3
     new = stepped(OuterStep(7.0, 1.0, 0.7, 0.9), values[0], cut, values[1:])
     velocity[:cut] = 0.9 * velocity[:cut] + total[:cut] / 7
     weights[:cut] -= 0.7 * (total[:cut] / 7 + 0.9 * velocity[:cut])
@@ -49,7 +50,8 @@ def test_late_push_keeps_a_variance_positive_and_constants_exact() -> None:
 
 
 def test_shares_of_a_steady_change_add_up_to_one_step() -> None:
-    ones, arrays = np.ones(1, np.float32), np.array([[0], [10]], np.float32)
+    ones = np.ones(1, np.float32)
+    arrays = np.array([[0], [10]], np.float32)
     whole = stepped(OuterStep(1.0, 1.0, 0.7, 0.9), ones, 1, arrays)
     for share in (0.6, 0.3, 0.1):
         arrays = stepped(OuterStep(1.0, share, 0.7, 0.9), ones, 1, arrays)
@@ -87,7 +89,8 @@ def test_late_push_to_a_new_primary_takes_a_partial_step() -> None:
 
 
 def test_late_push_does_not_apply_the_whole_momentum_again() -> None:
-    together, apart = FakeShard(optimizer=NESTEROV), FakeShard(optimizer=NESTEROV)
+    together = FakeShard(optimizer=NESTEROV)
+    apart = FakeShard(optimizer=NESTEROV)
     for sequence in range(30):
         together.run(together.round({A: (1.0, 99), B: (1.0, 1)}, sequence))
         apart.run(apart.round({A: (1.0, 99)}, sequence, workers=2, missed=min(sequence, 1)))

@@ -19,7 +19,8 @@ from tests.unit.paramserver.shard.rows.test_partition import partition_of, pinne
 async def test_snapshots_keep_their_versions_whichever_is_released(
     rng: np.random.Generator,
 ) -> None:
-    partition, snapshots = partition_of(expire_after=9), dict[RowSnapshot, dict[int, float]]()
+    partition = partition_of(expire_after=9)
+    snapshots = dict[RowSnapshot, dict[int, float]]()
     for _ in range(150):
         update(partition, rng.integers(200, size=rng.integers(30)))
         partition.trim(0, 0)
@@ -46,9 +47,11 @@ def test_a_slice_is_restored_only_with_its_own_finite_rows() -> None:
     rows = RowsSpec(dim=1, optimizer=SparseOptimizer(name="sgd"))
     table = ShardTable("t", TableSpec(size=0, rows={"a": rows}, row_slices=2), 0)
     table.add_slice(0, 1)
-    slice_, ones = table.slices[0], np.ones((2, 1), np.float32)
+    slice_ = table.slices[0]
+    ones = np.ones((2, 1), np.float32)
     assert slice_.rows is not None
-    keys, others = np.array([1, 2], np.uint64), np.array([1, 1 << 63], np.uint64)
+    keys = np.array([1, 2], np.uint64)
+    others = np.array([1, 1 << 63], np.uint64)
     with pytest.raises(BadMessage, match="another slice"):
         load_rows(table, 0, slice_.rows, 0, RowBlock(others, ones))
     with pytest.raises(NonFinite):
@@ -59,7 +62,8 @@ def test_a_slice_is_restored_only_with_its_own_finite_rows() -> None:
 
 def test_ftrl_keeps_the_weights_of_a_warm_start() -> None:
     optimizer = SparseOptimizer(name="ftrl", l1=0.5, l2=2.0, initial_accumulator=0.1)
-    spec, weights = RowsSpec(dim=3, optimizer=optimizer), np.array([[1.5, 0, -0.01]], np.float32)
+    spec = RowsSpec(dim=3, optimizer=optimizer)
+    weights = np.array([[1.5, 0, -0.01]], np.float32)
     records = warm_records(spec, RowBlock(np.ones(1, np.uint64), weights))
     optimize(spec, records, np.zeros((1, 3), np.float32), 0.1, 1)
     np.testing.assert_allclose(records[:, :3], weights, rtol=1e-5)

@@ -35,7 +35,8 @@ def assert_pages_have(partition: RowPartition, n: int, ids: range) -> None:
 
 
 def test_pages_have_each_row_of_their_version_once() -> None:
-    partition, updates = new_partition(RowsSpec(dim=2, expire_after=1)), [range(50), range(40, 70)]
+    partition = new_partition(RowsSpec(dim=2, expire_after=1))
+    updates = [range(50), range(40, 70)]
     for ids in updates:
         apply(partition, RowUpdate, ids, 1.0)
     for n, ids in enumerate(updates, 1):

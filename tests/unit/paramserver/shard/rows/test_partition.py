@@ -54,7 +54,8 @@ def test_store_matches_a_dict_while_it_grows_and_reuses_slots(
     monkeypatch.setattr(store, "MIN_MAPPED_BYTES", 4096)
     monkeypatch.setattr(store, "MIN_HUGE_PAGES_BYTES", 12_000)
     monkeypatch.setattr(store, "HUGE_PAGE_BYTES", 4100)  # no multiple of a row's size
-    rows, expected = RowStore(2), dict[int, float]()
+    rows = RowStore(2)
+    expected = dict[int, float]()
     for step in range(600):
         low = 15 * max(step - 200, 0)  # later, a window of keys moves on
         keys = np.unique(rng.integers(low, low + 2000, 3000 if step == 90 else 20)).astype(
@@ -76,7 +77,8 @@ def test_store_matches_a_dict_while_it_grows_and_reuses_slots(
 
 
 def test_a_repeated_lookup_sees_added_rows_and_reused_slots() -> None:
-    rows, ones = RowStore(1), np.ones((50, 1), np.float32)
+    rows = RowStore(1)
+    ones = np.ones((50, 1), np.float32)
     first, second = np.arange(100, dtype=np.uint64).reshape(2, 50)
     rows.write(RowBlock(first, ones), rows.find(first))
     assert (rows.take(rows.find(first)) == 1).all()
@@ -89,7 +91,8 @@ def test_a_repeated_lookup_sees_added_rows_and_reused_slots() -> None:
 
 
 def test_growing_never_rehashes_the_whole_index_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    insert, sizes = index._Table.insert, []
+    insert = index._Table.insert
+    sizes = []
 
     def counting(table: Any, keys: Any, slots: Any) -> None:
         sizes.append(len(keys))
@@ -118,8 +121,12 @@ async def test_versions_snapshots_and_backups_match_a_dict(
     primary, backup = (
         partition_of(admit_after=admit_after, expire_after=expire_after) for _ in "ab"
     )
-    values, seen, last = dict[int, float](), dict[int, int](), dict[int, int]()
-    versions, snapshots, every = [dict(values)], list[RowSnapshot](), np.arange(500)
+    values = dict[int, float]()
+    seen = dict[int, int]()
+    last = dict[int, int]()
+    versions = [dict(values)]
+    snapshots = list[RowSnapshot]()
+    every = np.arange(500)
     for n in range(1, 120):
         ids = np.unique(rng.integers(2 * n, 2 * n + 90, 25)).tolist()
         update(primary, ids)
@@ -130,7 +137,9 @@ async def test_versions_snapshots_and_backups_match_a_dict(
         for id_ in ids:
             seen[id_] = seen.get(id_, 0) + (id_ not in values)
             if id_ in values or seen[id_] == admit_after:
-                values[id_], seen[id_], last[id_] = values.get(id_, 0) + 1, 0, n
+                values[id_] = values.get(id_, 0) + 1
+                seen[id_] = 0
+                last[id_] = n
         values = {
             i: v for i, v in values.items() if expire_after is None or n - last[i] < expire_after
         }
@@ -152,7 +161,8 @@ def test_a_snapshot_has_the_rows_that_expired_in_the_retained_steps() -> None:
         update(primary, [id_])
     sent = export_rows(primary, None, has_steps=True)
     spec = TableSpec(size=0, rows={"a": primary.tables[0]}, row_slices=1)
-    incoming, backup = IncomingRows(spec, RowMemory(), None), partition_of(expire_after=3)
+    incoming = IncomingRows(spec, RowMemory(), None)
+    backup = partition_of(expire_after=3)
     for piece in sent.inline:
         incoming.add(*piece)
     incoming.prepare(sent.describe(), 6, backup)
@@ -226,7 +236,9 @@ def reference_step(o: SparseOptimizer, row: dict[str, Any], g: Any, t: int) -> N
         row["w"] = row["w"] - size * row["m"] / (np.sqrt(row["n"]) + o.epsilon)
     elif o.name == "ftrl":
         sigma = (np.sqrt(row["n"] + g**2) - np.sqrt(row["n"])) / rate
-        z, n = row["m"], row["n"] = row["m"] + g - sigma * row["w"], row["n"] + g**2
+        z = row["m"] + g - sigma * row["w"]
+        n = row["n"] + g**2
+        row.update(m=z, n=n)
         row["w"] = (abs(z) > o.l1) * (np.sign(z) * o.l1 - z) / ((o.beta + np.sqrt(n)) / rate + o.l2)
     else:
         row["n"] = row["n"] + (g**2 if o.name == "adagrad" else np.mean(g**2))
@@ -253,7 +265,8 @@ def test_optimizers_match_float64(
     initial = zip(ids_of(keys), initial_rows(partition.tables[0], keys).astype(float), strict=True)
     rows = {id_: {"w": w, "m": 0.0, "n": optimizer.initial_accumulator} for id_, w in initial}
     for step in range(1, 51):
-        ids, gradients = rng.permutation(12)[:5], rng.standard_normal((5, dim), np.float32)
+        ids = rng.permutation(12)[:5]
+        gradients = rng.standard_normal((5, dim), np.float32)
         update(partition, ids, gradients)
         for id_, gradient in zip(ids, gradients.astype(float), strict=True):
             reference_step(optimizer, rows[id_], gradient, step)

@@ -128,7 +128,8 @@ def test_out_of_memory_request_changes_nothing(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_dot_product_is_reproducible(rng: np.random.Generator) -> None:
-    shard, other = FakeShard(), FakeShard()
+    shard = FakeShard()
+    other = FakeShard()
     a, b = (rng.normal(size=SIZE).astype(np.float32) for _ in range(2))
     found = []
     for one in (shard, other):
@@ -143,7 +144,8 @@ def test_dot_product_is_reproducible(rng: np.random.Generator) -> None:
 
 
 def test_microbatches_resent_after_failover_do_not_count_for_the_next_step() -> None:
-    first, second = FakeShard(steps=2, combine="solver"), FakeShard(steps=2, combine="solver")
+    first = FakeShard(steps=2, combine="solver")
+    second = FakeShard(steps=2, combine="solver")
     first.finish(*(first.push_microbatch(0, microbatch, ONES) for microbatch in range(2)))
     for old, new in zip(first.slices, second.slices, strict=True):
         new.vectors = old.vectors  # like a promoted backup

@@ -131,7 +131,8 @@ def test_flipped_bit_in_the_directory_is_repaired_from_the_checkpoint(
     tmp_path: Path, output: str
 ) -> None:
     best = write(path := tmp_path / "run" / BEST_FILE, 2)
-    saved, intact = checkpoint(path.parent, best, path), path.read_bytes()
+    saved = checkpoint(path.parent, best, path)
+    intact = path.read_bytes()
     path.write_bytes(intact[:-1] + bytes([intact[-1] ^ 1]))
     (tmp_path / output).mkdir(exist_ok=True)
     restore_best(saved, tmp_path / output)

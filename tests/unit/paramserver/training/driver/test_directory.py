@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.run.resume import latest
+from nodes.run.driver.resume import latest
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadCheckpoint, UserError
@@ -70,7 +70,8 @@ def test_second_run_is_rejected_and_removes_nothing(tmp_path: Path) -> None:
 def test_lock_is_retried_if_the_directory_was_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lock, real = tmp_path / "one" / ".lock", fcntl.flock
+    lock = tmp_path / "one" / ".lock"
+    real = fcntl.flock
     released: list[int] = []
 
     def flock(descriptor: int, how: int) -> None:

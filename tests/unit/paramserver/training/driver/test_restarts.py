@@ -20,7 +20,9 @@ class FailingDriver(Driver):
     """A driver whose next ``left`` attempts fail with `SlicesLost`."""
 
     def __init__(self, plan: Plan, output: Path, left: int) -> None:
-        self.plan, self.output, self.left = plan, output, left
+        self.plan = plan
+        self.output = output
+        self.left = left
         self._stop_reason = None
 
     async def run(self, result: Result) -> Result:
@@ -62,7 +64,8 @@ async def test_exhausted_restarts_explain_how_to_continue(
 
 
 async def test_stopping_run_does_not_restart(plan: Plan, tmp_path: Path) -> None:
-    driver, result = FailingDriver(plan, tmp_path, 1), Result("r", "iris")
+    driver = FailingDriver(plan, tmp_path, 1)
+    result = Result("r", "iris")
     driver._stop_reason = "SIGTERM"
     with pytest.raises(SlicesLost, match="start it again"):
         await drive(driver, result, lambda _: None, restarts=3)
@@ -72,7 +75,8 @@ async def test_stopping_run_does_not_restart(plan: Plan, tmp_path: Path) -> None
 async def test_stop_during_checkpoint_read_prevents_restart(
     plan: Plan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    driver, result = FailingDriver(plan, tmp_path, 1), Result("r", "iris")
+    driver = FailingDriver(plan, tmp_path, 1)
+    result = Result("r", "iris")
     monkeypatch.setattr(
         Plan, "latest_resume", lambda *_: setattr(driver, "_stop_reason", "SIGTERM")
     )
@@ -85,7 +89,8 @@ async def test_stop_during_checkpoint_read_prevents_restart(
 async def test_script_counts_only_the_attempts_since_its_last_progress(
     tmp_path: Path, saves_every: int, survives: bool
 ) -> None:
-    plan, result = mock.Mock(renews_restarts=True), Result("r", "iris")
+    plan = mock.Mock(renews_restarts=True)
+    result = Result("r", "iris")
     plan.latest_resume.return_value = None
     fail = FailingDriver.run
 

@@ -27,11 +27,14 @@ class FakePrefetcher:
         self.front = SimpleNamespace(versions=np.zeros(2))
 
     async def next(self, iteration: int) -> None:
-        self.iteration, self.count, self._fresh = iteration, self.count + 1, True
+        self.iteration = iteration
+        self.count = self.count + 1
+        self._fresh = True
         self.front.versions = self.front.versions + 10
 
     def weights(self) -> Floats | None:
-        fresh, self._fresh = self._fresh, False
+        fresh = self._fresh
+        self._fresh = False
         return np.full(1, self.count, np.float32) if fresh else None
 
 

@@ -129,7 +129,8 @@ class CsvFile:
         The first method parses the columns ``floats`` as numbers. The second reads every column as
         strings. The third parses a temporary copy of the file without its malformed rows.
         """
-        done, is_wide = 0, len(self.names) > database.WIDE_COLUMNS
+        done = 0
+        is_wide = len(self.names) > database.WIDE_COLUMNS
         if self._regular and not is_wide:
             with self._as_utf8() as path:
                 # If parsing some columns as floats fails, the next attempt reads all as text.
@@ -184,7 +185,10 @@ class CsvFile:
                 skip_rows = max(skip_rows - batch.num_rows, 0)
 
     def _parse_wide(self, rows: Iterator[str], floats: Collection[str]) -> Iterator[pa.RecordBatch]:
-        """Split the result of `_rewrite` into columns, with ``floats`` as numbers until one is not."""
+        """Parse the rows from `_rewrite` into Arrow batches, for a file with many columns.
+
+        The columns ``floats`` are parsed as numbers. Once that fails, they are read as strings.
+        """
         limit = database.BATCH_BYTES * database.width_factor(len(self.names)) // 4
         for first in rows:
             text = bytearray(first.encode())

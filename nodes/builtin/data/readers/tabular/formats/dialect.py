@@ -71,7 +71,9 @@ def sniff_dialect(
     lines = _without_lone_quotes(lines, delimiters)
     skip_lines = 0
     if lines and lines[0].lower().startswith("sep=") and len(lines[0].rstrip()) == 5:
-        delimiter, skip_lines = lines[0][4], 1  # Excel's delimiter declaration
+        # Excel's delimiter declaration
+        delimiter = lines[0][4]
+        skip_lines = 1
     else:
         delimiter = _find_delimiter(lines, delimiters)
     width, _ = _common_width(lines, delimiter)
@@ -92,7 +94,8 @@ def sniff_dialect(
     trailing_delimiter = bool(below) and not any(row[-1].strip() for row in below)
     if len(first) == width - 1 and below:
         first = [*first, ""] if trailing_delimiter else ["", *first]  # else: R's row names
-    named, ambiguous_row = config.header is True, False
+    named = config.header is True
+    ambiguous_row = False
     if config.header == "auto":
         named, ambiguous_row = detect_header(first, below, names)
     columns = len(first)
@@ -139,7 +142,9 @@ def _common_width(lines: Sequence[str], delimiter: str) -> tuple[int, int]:
     A row is weighted by the lines it spans, because the lines of a multiline field can look like
     rows under another delimiter.
     """
-    reader, widths, before = read_rows(lines, delimiter, strict=False), Counter[int](), 0
+    reader = read_rows(lines, delimiter, strict=False)
+    widths = Counter[int]()
+    before = 0
     try:
         for row in reader:
             widths[len(row)] += reader.line_num - before

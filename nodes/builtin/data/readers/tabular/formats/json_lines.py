@@ -35,7 +35,8 @@ class JsonLinesFile:
 
     def __init__(self, path: Path, options: ReadOptions) -> None:
         self.name = str(path)
-        self._path, self._options = path, options
+        self._path = path
+        self._options = options
         structure: dict[str, Any] = {}
         if _is_array(path):
             raise DataError(
@@ -73,7 +74,8 @@ class JsonLinesFile:
         values = [_typed(f"v[{i}]", leaf.type) for i, leaf in enumerate(leaves, 1)]
         for index, (name, leaf) in enumerate(zip(names, leaves, strict=True)):
             if leaf.type in ("DOUBLE", "JSON") and self._options.has_decimal_comma(name):
-                is_float, text = f"json_type(line, {pointers[index]}) = 'DOUBLE'", values[index]
+                is_float = f"json_type(line, {pointers[index]}) = 'DOUBLE'"
+                text = values[index]
                 values[index] = f"if({is_float}, replace({text}, '.', ','), {text})"
         query = (
             f"SELECT {', '.join(values)} FROM "

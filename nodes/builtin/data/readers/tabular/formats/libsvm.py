@@ -48,7 +48,8 @@ class LibsvmFile:
         for numbers, lines in read_lines(self._path, "latin-1", "#"):  # comments in any encoding
             if cells.contains(lines, "q"):
                 lines = pc.replace_substring_regex(lines, r"^(\S+)\s+qid:\S*", r"\1")
-            if (batch := _parse(lines)) is None:
+            batch = _parse(lines)
+            if batch is None:
                 problems = [_find_problem(line) for line in lines.to_pylist()]
                 for number, problem in zip(numbers, problems, strict=True):
                     if problem:
@@ -56,7 +57,8 @@ class LibsvmFile:
                 valid = np.array([not problem for problem in problems])
                 if not valid.any():
                     continue
-                numbers, batch = numbers[valid], _parse(lines.filter(valid))
+                numbers = numbers[valid]
+                batch = _parse(lines.filter(valid))
             yield numbers, batch
 
 
@@ -67,7 +69,8 @@ def _parse(lines: pa.Array) -> pa.RecordBatch | None:
     pairs = pc.split_pattern(entries.flatten(), ":")
     if pc.any(pc.not_equal(pc.list_value_length(pairs), 2)).as_py():
         return None
-    flat, even = pairs.flatten(), np.arange(0, 2 * len(pairs), 2)
+    flat = pairs.flatten()
+    even = np.arange(0, 2 * len(pairs), 2)
     keys = flat.take(even)  # several times as fast as `list_element`
     if pc.any(pc.invert(pc.ascii_is_decimal(keys))).as_py():
         return None

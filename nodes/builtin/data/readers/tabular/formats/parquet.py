@@ -15,7 +15,7 @@ import pyarrow.parquet as pq
 from nodes.builtin.data.error_messages import translate_file_errors
 from nodes.builtin.data.readers.decompression import max_decompressed_size
 from nodes.builtin.data.readers.tabular import database
-from nodes.builtin.data.readers.tabular.nested import Leaf, find_leaves, is_categorical
+from nodes.builtin.data.readers.tabular.nested import LeafColumn, find_leaves, is_categorical
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique_names
 from nodes.errors import DataError
 from paramserver.base import open_file, regular_file_size
@@ -46,7 +46,8 @@ class ParquetFile:
                 reader = pq.ParquetFile(file)
                 schema = reader.schema_arrow
                 self._declared = _declared_sizes(reader.metadata, schema)
-                metadata, written = schema.pandas_metadata, _written_schema(reader)
+                metadata = schema.pandas_metadata
+                written = _written_schema(reader)
             except (pa.ArrowException, ValueError, RecursionError) as error:
                 raise self._unreadable(error) from None
         # Values of a fixed size need no measuring, which would take seconds in a wide file.
@@ -107,7 +108,8 @@ class ParquetFile:
             try:
                 with database.connect_limited(self._limit) as connection:
                     relation = connection.sql(f"FROM {scan}")
-                    names, types = relation.columns, relation.types
+                    names = relation.columns
+                    types = relation.types
                     sizes = [_length(database.identifier(names[root]), types[root]) for root in new]
                     sums = ", ".join(f"coalesce(sum({size}), 0)" for size in sizes)
                     self._measured |= zip(new, relation.aggregate(sums).fetchall()[0], strict=True)
@@ -183,12 +185,13 @@ def _length(value: str, kind: Any) -> str:
 
 def _list_length(value: str, element: Any) -> str:
     total = f"{MIN_VALUE_BYTES} * len({value})"
-    if (size := _length("x", element)) == "0":
+    size = _length("x", element)
+    if size == "0":
         return total
     return f"{total} + coalesce(list_sum(list_transform({value}, lambda x: {size})), 0)"
 
 
-def _read(leaf: Leaf, column: pa.Array) -> pa.Array:
+def _read(leaf: LeafColumn, column: pa.Array) -> pa.Array:
     values = leaf.read(column)
     # DuckDB reads durations as integers without a unit.
     return values.cast(leaf.type) if pa.types.is_duration(leaf.type) else values

@@ -43,10 +43,12 @@ def split_lines(chunks: Iterable[str]) -> Iterator[str]:
 
 def read_records(chunks: Iterable[str], dialect: CsvDialect) -> Iterator[Record]:
     """Yield the rows after the header, except blank lines."""
-    delimiter, columns = dialect.delimiter, dialect.columns
+    delimiter = dialect.delimiter
+    columns = dialect.columns
     lines = islice(split_lines(chunks), dialect.skip_lines, None)
     ahead: deque[str] = deque()
-    blank, number = f"{delimiter} \t\n", dialect.skip_lines
+    blank = f"{delimiter} \t\n"
+    number = dialect.skip_lines
     while line := (ahead.popleft() if ahead else next(lines, "")):
         number += 1
         if not line.strip(blank):

@@ -24,7 +24,8 @@ def distinct(images: Any) -> set[bytes]:
 
 
 def test_flips() -> None:
-    horizontal, vertical = IMAGE[:, :, ::-1], IMAGE[:, ::-1]
+    horizontal = IMAGE[:, :, ::-1]
+    vertical = IMAGE[:, ::-1]
     assert distinct(augmented(flip="horizontal")) == distinct([IMAGE, horizontal])
     assert distinct(augmented(flip="vertical")) == distinct([IMAGE, vertical])
     assert len(distinct(augmented(flip="both"))) == 4
@@ -38,7 +39,8 @@ def test_shifts_repeat_the_edge() -> None:
 
 def test_crops_zoom_in_and_keep_the_aspect_ratio() -> None:
     images = augmented(crop=0.25)
-    across, down = images[:, 0, 2, 4] - images[:, 0, 2, 3], images[:, 0, 3, 3] - images[:, 0, 2, 3]
+    across = images[:, 0, 2, 4] - images[:, 0, 2, 3]
+    down = images[:, 0, 3, 3] - images[:, 0, 2, 3]
     np.testing.assert_allclose(down, 8 * across, rtol=1e-4)
     assert 0.5 <= across.min() < 0.55
     assert 0.95 < across.max() <= 1

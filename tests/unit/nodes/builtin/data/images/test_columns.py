@@ -119,7 +119,8 @@ def test_images_that_arrive_later_are_used(tmp_path: Path) -> None:
 def test_images_in_another_current_directory_are_used(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, found = tmp_path / "rows.csv", set()
+    path = tmp_path / "rows.csv"
+    found = set()
     shutil.copy(write_table(tmp_path / "a"), path)
     write_table(tmp_path / "b", first=7)
     for name in "ab":

@@ -110,13 +110,15 @@ def test_several_identifiers_share_one_remark():
 
 
 def test_a_missing_date_is_reported_once_by_its_column():
-    pipeline, report = fit({"t": np.datetime64("2020-01-01") + 9 * np.arange(100)}), ValueCounts()
+    pipeline = fit({"t": np.datetime64("2020-01-01") + 9 * np.arange(100)})
+    report = ValueCounts()
     features(pipeline, {"t": ["2021-01-01", None]}, report)
     assert report.lines() == ["imputed missing values in 't' (1 row)"]
 
 
 def test_an_outlier_is_bounded_and_reported_but_a_trend_is_extrapolated():
-    pipeline, report = fit({"x": np.linspace(0, 1, 100)}), ValueCounts()
+    pipeline = fit({"x": np.linspace(0, 1, 100)})
+    report = ValueCounts()
     at_limit, beyond, far = features(pipeline, {"x": [1, 1.2, 1e9]}, report)["x"]
     assert at_limit < beyond < far < 5
     assert "far outside the training range in 'x' (1 row, such as 1e+09)" in report.lines()[0]
@@ -130,7 +132,8 @@ def test_flags_stay_flags():
 
 def test_a_ratio_of_long_tailed_columns_becomes_linear(rng):
     columns = dict(zip("ab", rng.lognormal(5, 3, (2, 600)), strict=True))
-    x, y = matrix(fit(columns), columns), columns["a"] > columns["b"]
+    x = matrix(fit(columns), columns)
+    y = columns["a"] > columns["b"]
     assert LogisticRegression().fit(x, y).score(x, y) > 0.95
 
 
@@ -140,7 +143,8 @@ def test_rush_hours_become_linear(as_date):
     columns = {
         "t": hours.astype("datetime64[h]").astype("datetime64[s]") if as_date else hours % 24
     }
-    x, y = matrix(fit(columns), columns), np.isin(hours % 24, [8, 17])
+    x = matrix(fit(columns), columns)
+    y = np.isin(hours % 24, [8, 17])
     assert Ridge().fit(x, y).score(x, y) > 0.99
 
 

@@ -7,8 +7,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from nodes.builtin.api.in_process import train_in_process
 from nodes.builtin.data import Schema
-from nodes.builtin.driver.in_process import train_in_process
 from nodes.errors import DataError
 from tests.harness.tables import csv_text, feature_names, load_text, read_inputs
 
@@ -63,7 +63,8 @@ def test_unix_times_are_dates(tmp_path: Path, name: str, values: Any, steps: lis
 
 
 def test_the_format_reads_times_around_1970(tmp_path: Path) -> None:
-    seconds, steps = 30_000_001 * np.arange(-20, 20), [CAST | {"format": "%s"}]
+    seconds = 30_000_001 * np.arange(-20, 20)
+    steps = [CAST | {"format": "%s"}]
     expected = features(fit(tmp_path, "t", iso(seconds)), "t", iso(seconds))
     schema = fit(tmp_path, "t", 1000 * seconds, pipeline=steps)
     assert features(schema, "t", 1000 * seconds) == expected

@@ -32,8 +32,10 @@ def test_increments_deletions_expiry_and_rollbacks(rng: np.random.Generator) -> 
             changes = diff.changes()
             assert len(changes[1].keys) == len(history[-1].items() - held.items())
         else:
-            step, (gone, *touched) = len(history), rng.choice(IDS, 12, replace=False).tolist()
-            written, deletion = dict.fromkeys(touched, step), records({gone: step})
+            step = len(history)
+            gone, *touched = rng.choice(IDS, 12, replace=False).tolist()
+            written = dict.fromkeys(touched, step)
+            deletion = records({gone: step})
             deletion.values[:, 0] = np.nan
             kept = {id_: at for id_, at in held.items() if id_ != gone and step - at < 3}
             history.append(kept | written)

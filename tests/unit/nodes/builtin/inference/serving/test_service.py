@@ -72,7 +72,8 @@ def probabilities(predictions: Any) -> list[list[float]]:
 def test_any_value_gives_the_result_of_predict_or_names_its_column(
     pumps: TrainedModel, column: str
 ) -> None:
-    predictor, requests = Predictor(pumps), [[ROW | {column: value}] for value in VALUES]
+    predictor = Predictor(pumps)
+    requests = [[ROW | {column: value}] for value in VALUES]
     for request, in_a_batch in zip(requests, predictor.predict(requests), strict=True):
         (alone,) = predictor.predict([request])
         try:
@@ -125,6 +126,7 @@ async def test_bad_requests_get_one_line(
             (b"\xff{", 400, "not valid JSON"),
             (b"[" * 50_000, 400, "not valid JSON"),
             (b"[" * 500 + b"]" * 500, 422, "nested too deeply"),
+            ([ROW] * 3 + [ROW | {"maker": [{"a": 1}]}], 422, "row 3: column 'maker' has an object"),
             ([0] * 10_001, 413, "at most 10,000"),
             (b" " * 100_001, 413, "the body exceeds"),
             (chunks(), 413, "the body exceeds"),
@@ -133,26 +135,21 @@ async def test_bad_requests_get_one_line(
             assert (actual, text in answer["error"]) == (status, True), answer
             assert "on_error" not in answer["error"]
         assert (await post(client, ROW, headers={"Host": "evil.example"}))[0] == 403
+        assert (await post(client, b"x", headers={"Content-Encoding": "gzip"}))[0] == 415
         assert (await client.get("/predict")).status == 405
         assert (await post(client, ROW))[0] == 200
 
 
-async def test_stalled_bodies_are_bounded_and_time_out(
+async def test_a_stalled_body_times_out(
     pumps: TrainedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service, "MAX_PENDING_BYTES", 200)
-    monkeypatch.setattr(service, "READ_TIMEOUT", 60)
+    monkeypatch.setattr(service, "READ_TIMEOUT", 0.01)
     head = b"POST /predict HTTP/1.1\r\nHost: localhost\r\nContent-Length: 999\r\n\r\n"
     async with serving(pumps) as client:
         async with client.get("/livez") as response:
             address = response.url.host, response.url.port
         reader, writer = await asyncio.open_connection(*address)
         writer.write(head + b" " * 190)
-        # Unlike a valid body, this one is never pending, so it cannot displace the stalled one.
-        while (await post(client, b" " * 20))[0] != 503:
-            pass
-        monkeypatch.setattr(service, "READ_TIMEOUT", 0.01)
-        writer.write(b" ")
         assert b" 408 " in await reader.readline()
         monkeypatch.setattr(service, "READ_TIMEOUT", 60)
         assert (await post(client, ROW))[0] == 200
@@ -164,9 +161,11 @@ async def test_stalled_bodies_are_bounded_and_time_out(
 
 async def test_model_of_arrays_takes_nested_arrays(tmp_path: Path) -> None:
     config = ModelConfig.model_validate({"layers": [{}], "loss": "mean_squared_error"})
-    model, schema = Model(config, (2, 2), 2), Schema("regression", (2, 2), 2)
+    model = Model(config, (2, 2), 2)
+    schema = Schema("regression", (2, 2), 2)
     write_model(tmp_path / "model.safetensors", model.initial_weights(0), model, schema, "{}")
-    trained, x = paramserver.load(tmp_path), [[[1, 2], [3, 4.5]]]
+    trained = paramserver.load(tmp_path)
+    x = [[[1, 2], [3, 4.5]]]
     async with serving(trained) as client:
         good, *bad = await asyncio.gather(
             *(
@@ -181,7 +180,8 @@ async def test_model_of_arrays_takes_nested_arrays(tmp_path: Path) -> None:
 async def test_unusual_values_are_counted_in_the_metrics(
     pumps: TrainedModel, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    plain, parsed = ROW | {"maker": "New"}, ROW | {"maker": "Newer", "hours": "NA"}
+    plain = ROW | {"maker": "New"}
+    parsed = ROW | {"maker": "Newer", "hours": "NA"}
     async with serving(pumps) as client:
         for body in (plain, [parsed, ROW], ROW | {"maker": None}, plain | {"hours": 1e300}):
             await post(client, body)

@@ -46,7 +46,8 @@ class StageStep:
     """One step of the second pretraining stage, with its tensors."""
 
     def __init__(self, pretraining: Pretraining, rng: np.random.Generator) -> None:
-        self.pretraining, self.stage = pretraining, pretraining.stages[1]
+        self.pretraining = pretraining
+        self.stage = pretraining.stages[1]
         self.weights = rng.standard_normal(pretraining.model.size) * 0.5
         if self.stage.chains is not None:
             self._view(self.weights, self.stage.chains)[:] = rng.random((8, 5)).round()
@@ -96,17 +97,20 @@ def test_rbm_gradient_is_contrastive_divergence(
     """Hinton 2002, equation 5, and Tieleman 2008: the negative phase minus the positive phase."""
     extra = {"persistent": True, "chains": 8} if persistent else {}
     case = StageStep(plan(k=k, **extra), rng)
-    w, b, c, v0 = case.w, case.b, case.c, case.v
+    w = case.w
+    b = case.b
+    c = case.c
+    v0 = case.v
     rows = rng_state(3, 1, 12)
     h0 = sigmoid(v0 @ w + b)
-    state, chain_rng = bits(rows, 0)(h0), rows
+    state = bits(rows, 0)(h0)
+    chain_rng = rows
     if persistent:
         assert case.stage.chains is not None
         stored = case.get(case.stage.chains)
-        state, chain_rng = (
-            stored[4:],
-            rng_state(3, 5, 4),
-        )  # the second microbatch's half of the chains
+        # the second microbatch's half of the chains
+        state = stored[4:]
+        chain_rng = rng_state(3, 5, 4)
     for i in range(k):
         vk = bits(chain_rng, 1 + 2 * i)(sigmoid(state @ w.T + c))
         hk = sigmoid(vk @ w + b)
@@ -152,7 +156,10 @@ def test_autoencoder_gradient_matches_finite_differences(
     input.
     """
     case = StageStep(plan(method="autoencoder", visible=visible, corruption=0.4), rng)
-    w, b, c, v = case.w, case.b, case.c, case.v
+    w = case.w
+    b = case.b
+    c = case.c
+    v = case.v
     corrupted = np.where(
         uniforms(rng_state(3, 1, 12), ROWS, 7, FIRST_STREAM_ID) < np.float32(0.4), 0, v
     )
@@ -163,7 +170,8 @@ def test_autoencoder_gradient_matches_finite_differences(
         loss = np.square(actual - v).sum()
     assert case.result.sums["loss"] == pytest.approx(loss)
 
-    stage, other = case.stage, np.empty_like(case.gradient)
+    stage = case.stage
+    other = np.empty_like(case.gradient)
     for tensor in (stage.weight, stage.bias, stage.visible_bias):
         for index in range(tensor.offset, tensor.offset + tensor.size):
             losses = []

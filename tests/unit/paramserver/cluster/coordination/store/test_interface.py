@@ -81,7 +81,8 @@ async def test_a_multi_does_all_or_nothing(cluster: Cluster) -> None:
 
 @on_every_backend
 async def test_session_expiry_deletes_ephemerals_and_opens_a_new_session(cluster: Cluster) -> None:
-    one, two = await cluster.store(), await cluster.store()
+    one = await cluster.store()
+    two = await cluster.store()
     _, stat = await one.create("/a", b"", ephemeral=True)
     assert stat.owner == one.session.id
     await two.sync("/a")
@@ -103,8 +104,10 @@ async def test_session_expiry_deletes_ephemerals_and_opens_a_new_session(cluster
 
 @on_every_backend
 async def test_a_watch_fires_after_each_kind_of_change(cluster: Cluster) -> None:
-    one, two = await cluster.store(), await cluster.store()
-    data, children = one.watch("/a", "data"), one.watch("/", "children")
+    one = await cluster.store()
+    two = await cluster.store()
+    data = one.watch("/a", "data")
+    children = one.watch("/", "children")
     with pytest.raises(NoNode):
         await one.get("/a")
     await two.create("/a", b"")
@@ -122,10 +125,12 @@ async def test_a_watch_fires_after_each_kind_of_change(cluster: Cluster) -> None
 
 @on_every_backend
 async def test_a_waiter_survives_a_harmless_reconnect(cluster: Cluster) -> None:
-    one, two = await cluster.store(), await cluster.store()
+    one = await cluster.store()
+    two = await cluster.store()
     await two.create("/a", b"")
     await one.sync("/a")
-    changed, cancelled = one.watch("/a", "data"), one.watch("/a", "data")
+    changed = one.watch("/a", "data")
+    cancelled = one.watch("/a", "data")
     await one.get("/a")
     cancelled.cancel()
     session = one.session.id

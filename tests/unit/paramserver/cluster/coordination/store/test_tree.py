@@ -22,7 +22,8 @@ from paramserver.errors import (
     ValueTooLarge,
 )
 
-A, B = 11, 22
+A = 11
+B = 22
 T = 6.0
 
 

@@ -128,10 +128,8 @@ def test_skipped_rows_are_counted_and_the_others_keep_their_lines(
     report = capsys.readouterr().err
     assert "skipped 3 of 9,000 rows (data.on_error), such as" in report
     assert f"left out 3 of 8,997 rows as invalid (data.on_error), such as {path}: line 12" in report
-    table, kept = (
-        source(path, on_error="skip"),
-        [n for n in range(9000) if n not in (5000, 5001, 8000)],
-    )
+    table = source(path, on_error="skip")
+    kept = [n for n in range(9000) if n not in (5000, 5001, 8000)]
     for row in (0, 9, 10, 4999, 5000, 8996):
         assert table.parse().locate(row).endswith(f"line {kept[row] + 2}")
 

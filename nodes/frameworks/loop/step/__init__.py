@@ -1,0 +1,9 @@
+"""Computes one step of a script from its microbatches.
+
+- `batch` has the loop over a step's microbatches. Start reading there.
+- `body` executes that loop's body, either for the step or as a probe.
+- `context` tracks where the script is within a step.
+- `splitting` divides a step into microbatches that fit in memory.
+- `sums` adds their gradients and metrics, and `metrics` collects what the script logs.
+- `scaling` makes the workers agree on a loss scale.
+"""

@@ -1,0 +1,503 @@
+"""The loop over a step's microbatches, which is the only code that differs between the workers.
+
+The loop yields the microbatches that this worker must compute, and then waits for the step's total. If
+another worker fails meanwhile, it yields that worker's microbatches too. A microbatch's examples and
+random numbers depend only on its place in the step, and its body leaves no trace in the model, so the
+total does not depend on who computed what.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from nodes.errors import FaultyWorker
+from nodes.frameworks.data import Part, StepExamples
+from nodes.frameworks.group import Collective, LocalGroup, Total
+from nodes.frameworks.loop.checks.admission import compare_examples, compare_if_due, note_examples
+from nodes.frameworks.loop.checks.microbatches import LoopChecks
+from nodes.frameworks.loop.phase import LoopHistory
+from nodes.frameworks.loop.rounds import LocalRounds
+from nodes.frameworks.loop.step.body import Body
+from nodes.frameworks.loop.step.context import StepContext
+from nodes.frameworks.loop.step.sums import (
+    Gradients,
+    Microbatch,
+    SubtreeAccumulator,
+    SubtreeSender,
+    checked_weight,
+    weighted_means,
+)
+from nodes.frameworks.loop.workers import next_work
+from nodes.frameworks.state import decode, encode
+from paramserver.base import Span, to_scalar
+from paramserver.errors import NotReady, UserError
+from paramserver.shard import all_finite, factor_of
+from paramserver.shard.reducer.messages import Weighting
+
+Count = Callable[[Any], Sequence[float]]
+"""Maps a collated microbatch to some numbers, such as that of its tokens."""
+
+MAX_TRIES = 4
+"""How often a step is computed if its gradient is not finite, although each worker's own is."""
+_PARTLY_NAN = (
+    "only some microbatches of step {} have a loss of NaN: if they have no targets, pass the number of "
+    "targets as weight="
+)
+
+
+class _Record(NamedTuple):
+    """The results of a `Microbatch` that all workers receive. ``tree`` is from `Gradients.stop`."""
+
+    weight: float
+    means: float
+    sums: float
+    is_sum: bool
+    metrics: dict[str, tuple[float, float]]
+    calls: int
+    is_invalid: bool
+    needs_repeats: bool
+    normalizes: bool
+    tree: Any
+    output: bytes
+
+
+class Batch:
+    """The examples of one step. Iterate over it to compute this worker's microbatches.
+
+    A worker may get any number of microbatches, also none. Once the loop has ended, every worker has
+    the gradient, `loss` and `metrics` of the whole step. A script with several losses, such as a GAN,
+    may iterate once for each.
+
+    Attributes:
+        index: The step's index in its loop, also in a worker that has joined in the middle of it.
+        size: The number of examples in the whole step.
+        sizes: The number of examples in each of the step's batches, of which there are several with
+            ``run.steps(loader, accumulate=N)``.
+        outputs: After a loop, what each of the step's microbatches has passed to ``run.output``.
+        counts: For each of the step's batches, the totals of the ``count`` function that was passed
+            to `microbatches`.
+    """
+
+    def __init__(
+        self,
+        context: StepContext,
+        examples: StepExamples,
+        rounds: LocalRounds | None,
+        *,
+        compares_content: bool,
+    ) -> None:
+        self.index = context.script.loops[-1].index
+        self.size = examples.count
+        self._body = Body(context, examples)
+        self.sizes = self._body.sizes
+        self.outputs: list[Any] = []
+        self.counts: list[list[float]] = []
+        self._context = context
+        self._script = context.script
+        self._examples = examples
+        self._compares_content = compares_content
+        self._rounds = rounds
+        self._step = context.step
+        self._to_repeat: list[Part] = []
+        self._metrics: dict[str, float] | None = None
+
+    @property
+    def loss(self) -> Any:
+        """The whole step's loss in the latest loop over this batch, as a scalar of the framework.
+
+        In DiLoCo, it and `metrics` are the means of all workers over the last round.
+        """
+        return self._context.backend.scalar(self.metrics["loss"])
+
+    @property
+    def metrics(self) -> Mapping[str, float]:
+        """The step's "loss" and the values of ``run.log``, averaged over all workers' microbatches.
+
+        They are available once a loop over this batch has ended, and describe the latest such loop.
+        """
+        if self._metrics is None:
+            raise UserError("a batch has its loss and metrics only after the loop over it")
+        return self._metrics
+
+    def __iter__(self) -> Iterator[Any]:
+        frame = sys._getframe(1)
+        if frame.f_code.co_qualname == "tqdm.__iter__" and frame.f_back:
+            frame = frame.f_back
+        return self.microbatches(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}")
+
+    def map(self, function: Callable[[Any], Any]) -> None:
+        """Pass each microbatch through a function, as an adapter does to move it to its device."""
+        collate = self._body.collate
+        self._body.collate = lambda part: function(collate(part))
+
+    def microbatches(self, place: str, count: Count | None = None) -> Generator[Any]:
+        """Yield this worker's microbatches, and then add up the gradients of all workers.
+
+        A ``for`` loop over the batch calls this method. An adapter calls it directly, to name the loop
+        or to pass ``count``. If a check such as the split check is due, its probes are yielded first.
+        They are extra microbatches whose results do not count toward the step.
+
+        Args:
+            place: Names the loop, such as "train.py:31".
+            count: Counts something in a microbatch, such as its tokens. The totals over all workers
+                are stored in `counts` after the probes, and before the first real microbatch.
+        """
+        context = self._context
+        self._metrics = None
+        context.begin_microbatches(self._step, place)
+        yield from context.backend.rehearse((place, context.passes), self._body.probes())
+        yield from compare_if_due(self._body, self._examples, place)
+        history = context.phase.loops.setdefault(place, LoopHistory())
+        checks = LoopChecks(self._body, place, history)
+        yield from checks.run_if_due()
+        is_done = False
+        while not is_done:
+            is_done = yield from self._try_loop(place, count, history, checks)
+
+    def _try_loop(
+        self, place: str, count: Count | None, history: LoopHistory, checks: LoopChecks
+    ) -> Generator[Any, None, bool]:
+        """Execute the loop after its checks; return False if it needs larger microbatches.
+
+        That happens when a script turns batch statistics on, and leaves no trace in the model.
+        """
+        context = self._context
+        self._spans = context.splitter.spans(self.sizes)
+        if count is not None:  # only now, because the checks may change the parts and the workers
+            self.counts = self._add_up(count)
+        parts = len(self._spans)
+        scaling = context.backend.scaling
+        scaling.agree(self._script.workers, self._step, steps_alone=context.steps_alone)
+        gradients = context.new_gradients()
+        self._gradient_arrays = len(gradients.sizes) - gradients.statistics
+        rounds = self._rounds
+        own = rounds.begin_microbatches(parts) if rounds else range(parts)
+        examples = sum(len(self._spans[i]) for i in own)
+        # This factor scales a local step's sums up to the step's.
+        whole = self.size / examples if rounds else 1.0
+        self._sum_factor = whole
+        try:
+            total, records = yield from self._reduce(place, history, parts, own, gradients)
+            while self._needs_repeats(records) or self._backs_off(total, records):
+                gradients.close()
+                while self._to_repeat:
+                    yield from self._body.repeat(self._to_repeat.pop(0))
+                gradients = context.new_gradients()
+                total, records = yield from self._reduce(place, history, parts, own, gradients)
+            normalizes = any(record.normalizes for record in records)
+            context.splitter.note_statistics(are_used=normalizes)
+            if normalizes and context.splitter.spans(self.sizes) != self._spans:
+                return False
+            counted = _with_losses(records)
+            unit = 0.0 if any(record.is_sum for record in records) else self.size * history.unit
+            scale = factor_of([Weighting(unit, [record.weight for record in counted])], whole)
+            has_overflow = self._has_mixed_overflow(total, records)
+            gradients.apply(total, scale, scaling.factor, [one.tree for one in records])
+            if has_overflow:
+                scaling.discard(self._step)
+        finally:
+            gradients.close()
+            self._to_repeat.clear()
+        self._store_results(place, records, examples, history, checks)
+        return True
+
+    def _store_results(
+        self,
+        place: str,
+        records: Sequence[_Record],
+        examples: int,
+        history: LoopHistory,
+        checks: LoopChecks,
+    ) -> None:
+        """Set `outputs` and `metrics` from a finished loop's records, and update its history.
+
+        ``examples`` is the number of examples in those records. In DiLoCo, they are only this worker's.
+        """
+        context = self._context
+        rounds = self._rounds
+        whole = self._sum_factor
+        counted = _with_losses(records)
+        weight = sum(record.weight for record in counted)
+        self.outputs = [context.outputs.decode(record.output) for record in records]
+        loss = weighted_means(({"loss": r.means}, r.weight) for r in counted).get("loss", 0.0)
+        if math.isnan(loss) and any(math.isfinite(record.means) for record in counted):
+            checks.warn_once({"nan": _PARTLY_NAN.format(self._step)})
+        logged = [item for record in records for item in record.metrics.items()]
+        self._metrics = weighted_means(({name: mean}, terms) for name, (mean, terms) in logged)
+        self._metrics["loss"] = loss + whole * sum(r.sums for r in records)
+        if weight:  # a power of two, so that scaling by it is exact
+            history.unit = 2.0 ** max(round(math.log2(weight / examples)), 0)
+        history.calls = max(history.calls, *(record.calls for record in records))
+        weights = {"loss": float(examples)}
+        for name, (_, terms) in logged:
+            weights[name] = weights.get(name, 0.0) + terms
+        # In DiLoCo, this worker's examples stand for those of the whole step.
+        step_weights = {name: whole * terms for name, terms in weights.items()}
+        context.end_microbatches(self.sizes, self._metrics, step_weights)
+        if rounds:
+            self._metrics = rounds.end_microbatches(
+                place,
+                self._examples,
+                examples,
+                self._metrics,
+                weights,
+                probes=self._compares_content,
+            )
+        else:
+            for name, _ in logged:
+                self._metrics.setdefault(name, math.nan)  # all its weights were zero
+
+    def _needs_repeats(self, records: Sequence[_Record]) -> bool:
+        """Return True if the step must be computed again, after the probes of `Body.repeat`.
+
+        Probes usually find a changing buffer before the step. But a counter may start after a warm-up,
+        and a resumed worker has had no probe. Its changes have then been neither undone nor passed
+        on. That happens at most once for each buffer and worker, and does no harm if one worker has
+        computed the step in one piece.
+        """
+        if len(records) == 1 and self._context.steps_alone and not records[0].is_invalid:
+            return False
+        return any(record.needs_repeats for record in records)
+
+    def _is_finite(self, total: Total) -> bool:
+        arrays = total.arrays[: self._gradient_arrays]
+        return all(array is None or all_finite(array) for array in arrays)
+
+    def _has_mixed_overflow(self, total: Total, records: Sequence[_Record]) -> bool:
+        """Return True if the gradient is not finite, and only some of the workers would skip it."""
+        backend = self._context.backend
+        if not backend.scaling.is_mixed:
+            return False
+        tables = [one for record in records for one in backend.row_gradients(record.tree).values()]
+        return not (self._is_finite(total) and all(all_finite(rows.ravel()) for _, rows in tables))
+
+    def _backs_off(self, total: Total, records: Sequence[_Record]) -> bool:
+        """Halve the loss scale if that may cure an overflow, and return True if it was halved.
+
+        This applies only if some workers have no loss scaler; see `_has_mixed_overflow`.
+        """
+        return (
+            self._has_mixed_overflow(total, records)
+            and all(math.isfinite(record.means + record.sums) for record in records)
+            and self._context.backend.scaling.back_off()
+        )
+
+    def _reduce(
+        self,
+        place: str,
+        history: LoopHistory,
+        parts: int,
+        own: Sequence[int],
+        gradients: Gradients,
+    ) -> Generator[Any, None, tuple[Total, list[_Record]]]:
+        """Compute the step together with the other workers, until it is valid or `_needs_repeats`."""
+        script = self._script
+        context = self._context
+        label = f"step {self._step} at {place}, on the batch {self._examples.checksum % 16**8:08x}"
+        stream = f"{len(script.progress.phases)} {place} {context.passes}"
+        for _ in range(MAX_TRIES):
+            collective = self._begin_sum(label, stream, parts, own, gradients)
+            total = yield from self._compute(collective, history, parts, own, gradients)
+            if len(set(total.workers.values())) > 1:
+                notes = {name: decode(one, script.framework) for name, one in total.workers.items()}
+                if not compare_examples(context, notes):
+                    continue  # a worker with other data has left, and its gradient must not count
+            records = [
+                _Record(*one) for part in total.parts for one in decode(part, script.framework)
+            ]
+            if self._needs_repeats(records):
+                return total, records
+            if not gradients.can_apply([record.tree for record in records]):
+                history.sums_statistics = False
+            elif any(record.is_invalid for record in records):
+                history.sends_early = False
+            elif context.steps_alone or gradients.expects_overflow or self._is_finite(total):
+                return total, records
+            else:
+                alone = yield from self._diagnose(label, history, parts, gradients)
+                if alone is not None:
+                    return alone, records
+        raise NotReady(f"the gradient of step {self._step} is not finite in {MAX_TRIES} tries")
+
+    def _begin_sum(
+        self, label: str, stream: str, parts: int, own: Sequence[int], gradients: Gradients
+    ) -> Collective:
+        """Begin the collective that adds up the gradients. In DiLoCo, it is local to this worker."""
+        script = self._script
+        if self._rounds:
+            return LocalGroup().begin(label, len(own), gradients.sizes)
+        if self._context.steps_alone:
+            return _OnDevice(script.group.begin(label, parts, ()), len(gradients.sizes))
+        compared = self._examples if self._compares_content else None
+        note = encode(note_examples(self._context, compared), script.framework)
+        return script.group.begin(
+            label, parts, gradients.sizes, note, stream, gradients.dtypes, gradients.statistics
+        )
+
+    def _diagnose(
+        self, label: str, history: LoopHistory, parts: int, gradients: Gradients
+    ) -> Generator[Any, None, Total | None]:
+        """Find out whether the script or a device has made a gradient NaN or infinite.
+
+        Each worker computes the whole step alone. If all get NaN or infinity, so would one process, and
+        that total is returned. Otherwise the workers that do get it leave the run.
+        """
+        collective = LocalGroup().begin(label, parts, gradients.sizes)
+        total = yield from self._compute(
+            collective, replace(history, sends_early=False), parts, range(parts), gradients
+        )
+        is_finite_here = self._is_finite(total)
+        healthy = self._script.exchange(f"the check of {label}", is_finite_here)
+        if not is_finite_here and any(healthy.values()):
+            raise FaultyWorker(
+                f"quarantined: this worker's gradient of step {self._step} is not finite, but that "
+                f"of {max(healthy, key=healthy.__getitem__)} is: check this worker's hardware"
+            )
+        return None if is_finite_here else total
+
+    def _compute(
+        self,
+        collective: Collective,
+        history: LoopHistory,
+        parts: int,
+        indices: Sequence[int],
+        gradients: Gradients,
+    ) -> Generator[Any, None, Total]:
+        """Compute the parts of a collective that are assigned to this worker, and return the total.
+
+        The collective's parts are the microbatches ``indices`` of the step's ``parts``.
+        """
+        context = self._context
+        framework = self._script.framework
+        expected_calls = history.calls if history.sends_early else 0
+        work = next_work(collective)
+        while not isinstance(work, Total):
+            pieces = [
+                context.splitter.pieces_to_compute(self._step, self._spans[i], self.sizes)
+                for i in indices[work.start : work.stop]
+            ]
+            sender = SubtreeSender(
+                collective,
+                gradients,
+                is_only=len(work) == len(indices),
+                sum_factor=self._sum_factor,
+                may_round=context.splitter.follows_workers,
+            )
+            sums = SubtreeAccumulator(sum(map(len, pieces)), gradients, sender.send)
+            following = None
+            if gradients.statistics and history.sums_statistics and len(indices) > 1:
+                later = [self._spans[i] for i in indices[work.stop :]]
+                following = sum(map(len, pieces))
+                following += sum(
+                    len(context.splitter.pieces(self._step, one, self.sizes)) for one in later
+                )
+            notes = []
+            for own in pieces:
+                records = []
+                for part in own:
+                    done = self._body.microbatch(
+                        part, unit=self.size * history.unit, expected_calls=expected_calls
+                    )
+                    if following is not None:
+                        following -= 1
+                        done.following = following
+                    sender.microbatches.append(done)
+                    tree = yield from self._body.execute(
+                        self._body.load(part), done, sums, gradients
+                    )
+                    with context.splitter.allocating(done.examples):  # JAX fails only on reading
+                        output = encode(done.output, framework, "the value of run.output()")
+                        records.append(_record(done, tree, output))
+                    if done.needs_repeats:
+                        self._to_repeat.append(part)
+                notes.append(encode(records, framework))
+            collective.finish(notes, pieces[-1][-1].stop - pieces[0][0].start)
+            work = next_work(collective)
+        return work
+
+    def load(self, part: Part) -> Any:
+        """Return some of the step's examples, collated. The script may change them in place."""
+        return self._body.collate(part)
+
+    def _add_up(self, count: Count) -> list[list[float]]:
+        """Return the sums of a count over each batch. A worker loads only its own microbatches."""
+        context = self._context
+        framework = self._script.framework
+        group = LocalGroup() if self._rounds else self._script.group
+        collective = group.begin(f"the count of step {self._step}", len(self._spans), ())
+        work = next_work(collective)
+        while not isinstance(work, Total):
+            notes = []
+            for span in self._spans[work.start : work.stop]:
+                pieces = context.splitter.pieces(self._step, span, self.sizes)
+                own = [
+                    (self._body.microbatch(one).batch, count(self._body.load(one)))
+                    for one in pieces
+                ]
+                notes.append(encode(own, framework))
+            collective.finish(notes, 0)
+            work = next_work(collective)
+        rows: list[list[Sequence[float]]] = [[] for _ in self.sizes]
+        for note in work.parts:
+            for batch, numbers in decode(note, framework):
+                rows[batch].append(numbers)
+        return [[math.fsum(column) for column in zip(*own, strict=True)] for own in rows]
+
+
+class _OnDevice:
+    """A `Collective` for a worker that trains alone, which keeps the gradients on their device.
+
+    The wrapped collective still assigns the work and learns of its completion, but gets no arrays.
+    """
+
+    def __init__(self, collective: Collective, arrays: int) -> None:
+        self._collective = collective
+        self._arrays: list[Any] = [None] * arrays
+
+    def next(self) -> Span | Total:
+        work = self._collective.next()
+        if isinstance(work, Total):
+            return work._replace(arrays=self._arrays, is_borrowed=False)
+        return work
+
+    def weigh(self, weighting: Weighting) -> None:
+        self._collective.weigh(weighting)
+
+    def send(self, index: int, array: Any) -> None:
+        self._arrays[index] = array
+
+    def finish(self, parts: Sequence[bytes], examples: int) -> None:
+        self._collective.finish(parts, examples)
+
+
+def _with_losses(records: Sequence[_Record]) -> Sequence[_Record]:
+    """Return the records of the microbatches that had a loss, or all records if none had one."""
+    return [record for record in records if record.calls] or records
+
+
+def _record(done: Microbatch, tree: Any, output: bytes) -> tuple[Any, ...]:
+    metrics = {
+        name: (float(to_scalar(mean)), checked_weight(terms))
+        for name, (mean, terms) in done.metrics.items()
+    }
+    weight = done.weight if done.weight is not None else done.examples
+    # If this worker has taken over from one that died, that one may have sent an array too early.
+    is_invalid = done.is_invalid or done.calls > done.expected_calls > 0
+    losses = float(done.means), float(done.sums)
+    return (
+        weight,
+        *losses,
+        done.is_sum,
+        metrics,
+        done.calls,
+        is_invalid,
+        done.needs_repeats,
+        done.normalizes,
+        tree,
+        output,
+    )

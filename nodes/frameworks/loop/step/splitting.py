@@ -1,0 +1,332 @@
+"""Decides how the examples of a step are divided into microbatches."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+from nodes.frameworks.data import Part
+from nodes.frameworks.loop.backend import FrameworkBackend
+from nodes.frameworks.loop.phase import PhaseState
+from nodes.frameworks.loop.script import Script
+from nodes.frameworks.memory import SAVE_MEMORY, Shortage
+from nodes.frameworks.messages import SizeLimit
+from paramserver.base import Span, pluralize
+from paramserver.config import BATCH_NORM_EXAMPLES
+
+CAUTIOUS_PIECES = 8
+"""The factor by which pieces shrink for the rest of a step after another worker ran out of memory."""
+MAX_MEMORY_USE = 0.7
+"""Pieces grow only as far as they are expected to leave the use of memory below this fraction."""
+STATISTICS_STEPS = 32
+"""A model counts as using batch statistics for this many steps after it has last done so."""
+
+
+class StepSplitter:
+    """Divides each step into parts, which the workers share, and a part into pieces that fit in memory.
+
+    Args:
+        script: The script, whose group proposes a number of microbatches.
+        phase: Has what the split check has decided.
+        backend: Has what the script has asked for, and knows its use of memory.
+        max_examples: The script's ``max_microbatch_size``. It replaces the limits in a checkpoint.
+        splits_batches: See `AdapterOptions`.
+
+    Attributes:
+        is_fixed: True if the user has chosen the number of microbatches, in the script or for the run.
+        min_examples: The fewest examples with which the model can compute at all.
+        accumulate: The number of batches in a step of the current loop.
+    """
+
+    def __init__(
+        self,
+        script: Script,
+        phase: PhaseState,
+        backend: FrameworkBackend,
+        max_examples: int | None,
+        *,
+        splits_batches: bool,
+    ) -> None:
+        description = backend.description
+        self._backend = backend
+        self._script = script
+        self._phase = phase
+        self._requested = description.microbatches
+        self._splits_batches = splits_batches
+        settings = script.settings
+        self.is_fixed = bool(self._requested or (settings and settings.train.microbatches))
+        self.min_examples = 1 + description.uses_batch_statistics
+        self.accumulate = 1
+        self._uses_batch_statistics = description.uses_batch_statistics
+        self._requested_size = max_examples
+        self._has_reported_limit = False
+        self._largest_step = 0
+        self._largest_piece = 0
+        self._first_step: int | None = None  # in which this worker has computed a piece
+        self._measured_piece = 0
+        self._roomy_size = 0
+        if max_examples is not None:
+            script.memory.saved = ()
+
+    @property
+    def max_examples(self) -> int | None:
+        """The most examples that this worker computes at a time, if that is limited."""
+        found = self._found_size if self._may_use_found_size else None
+        return min(filter(None, [self._requested_size, found]), default=None)
+
+    @property
+    def keeps_batches_whole(self) -> bool:
+        """True if each batch is one microbatch."""
+        return not self._splits_batches or self._phase.whole_batches
+
+    @property
+    def _checked_microbatches(self) -> int | None:
+        """The number at which a split check has fixed the microbatches, unless the user has."""
+        return None if self.is_fixed else self._phase.microbatches
+
+    @property
+    def follows_workers(self) -> bool:
+        """True if the microbatches depend on the workers, so that the total's last bits do too."""
+        is_rehearsal = self._script.rehearsal is not None
+        return not (
+            self.is_fixed or self._checked_microbatches or self.keeps_batches_whole or is_rehearsal
+        )
+
+    @property
+    def _normalizes(self) -> bool:
+        """True if the model uses batch statistics at present. A layer in evaluation mode does not."""
+        until = self._phase.statistics_until
+        return self._uses_batch_statistics and (until is None or self._phase.step < until)
+
+    @property
+    def _enough_examples(self) -> int:
+        """The preferred minimum size of a microbatch, which is larger with batch normalization."""
+        if self._normalizes and not self.is_fixed and self._script.rehearsal is None:
+            return BATCH_NORM_EXAMPLES
+        return self.min_examples
+
+    def note_statistics(self, *, are_used: bool) -> None:
+        """Record whether any worker has used batch statistics in a loop over microbatches.
+
+        The modules' own modes cannot decide how a step is split. They may differ between the workers,
+        as when the loop's body calls ``model.train()`` and one worker gets no microbatch.
+        """
+        phase = self._phase
+        if are_used:
+            phase.statistics_until = phase.step + STATISTICS_STEPS
+        elif phase.statistics_until is None:
+            phase.statistics_until = 0
+
+    def max_parts(self, counts: Sequence[int]) -> int:
+        """Return the most workers that could share a step whose batches have these sizes."""
+        if not self.follows_workers:
+            return len(self.spans(counts))
+        return sum(max(count // self._enough_examples, 1) for count in counts)
+
+    def advice(self, counts: Sequence[int]) -> dict[str, str]:
+        """Return warnings about batch normalization with batches of these sizes, keyed by topic."""
+        self._largest_step = max(self._largest_step, sum(counts))
+        is_short = sum(counts) < self._largest_step
+        if not self._normalizes or is_short or self._script.rehearsal is not None:
+            return {}
+        advice = {}
+        size = self.pieces(0, self.spans(counts)[0], counts)[0].stop
+        if size < min(BATCH_NORM_EXAMPLES, counts[0]):
+            advice["few examples"] = (
+                f"{_few_examples(size)}: use larger microbatches, or GroupNorm or LayerNorm"
+            )
+        workers = len(self._script.group.members)
+        used = sum(max(count // BATCH_NORM_EXAMPLES, 1) for count in counts)
+        if used < workers and not (self.is_fixed or self.keeps_batches_whole):
+            batch = BATCH_NORM_EXAMPLES * -(-workers // len(counts))
+            advice["idle workers"] = (
+                f"BatchNorm needs {BATCH_NORM_EXAMPLES} examples in a microbatch, so only {used} of "
+                f"{workers} workers can get examples: to use all, raise the batch size to {batch}, use "
+                f"GroupNorm or LayerNorm, or risk accuracy with --microbatches {workers}"
+            )
+        return advice
+
+    def freeze(self) -> int:
+        """Keep the number of microbatches from following that of the workers, and return it."""
+        if self._phase.microbatches is None:
+            group = self._script.group
+            if group.merged:
+                self._phase.microbatches = max(len(group.merged), group.initial_microbatches)
+            else:
+                self._phase.microbatches = group.microbatches
+        return self._phase.microbatches
+
+    def spans(self, counts: Sequence[int]) -> list[Span]:
+        """Return the parts of a step whose batches have these sizes. A short one has fewer.
+
+        A part is a microbatch, or all of one worker's microbatches; see `Group.merged`.
+        """
+        group = self._script.group
+        examples = sum(counts)
+        if self._checked_microbatches or self.keeps_batches_whole:
+            return self._split(counts, self._checked_microbatches or 1)
+        wanted = self._requested or group.microbatches
+        # The end of a batch may cut a few examples off a merged part, which are too few to normalize.
+        may_merge = len(counts) == 1 or not self._normalizes
+        if may_merge and sum(group.merged) == wanted <= examples // self._enough_examples:
+            edges = (examples * end // wanted for end in itertools.accumulate([0, *group.merged]))
+            return [Span(*pair) for pair in itertools.pairwise(edges)]
+        return self._split(counts, wanted)
+
+    def _split(self, counts: Sequence[int], microbatches: int) -> list[Span]:
+        spans = list[Span]()
+        start = 0
+        for count in counts:
+            parts = min(-(-microbatches // self.accumulate), count // self._enough_examples)
+            spans += Span(start, start + count).split(
+                1 if self.keeps_batches_whole else max(parts, 1)
+            )
+            start += count
+        return spans
+
+    def pieces(self, step: int, span: Span, counts: Sequence[int]) -> list[Part]:
+        """Return the examples of a part, in pieces that lie in one batch each and fit in memory."""
+        group = self._script.group
+        pieces = list[Span]()
+        limit = self.max_examples or max(len(span), 1)
+        safe = max(len(span), 1)
+        if group.merged and not self._checked_microbatches:
+            first = self._split(counts, group.initial_microbatches)
+            safe = max(1, self._roomy_size, *map(len, first))
+        # Pieces exceed the safe size for BatchNorm's sake only if they may be halved afterward.
+        least = self._enough_examples if self._may_shrink else self.min_examples
+        cuts = [end for end in itertools.accumulate(counts) if span.start < end < span.stop]
+        for start, stop in itertools.pairwise([span.start, *dict.fromkeys(cuts), span.stop]):
+            size = stop - start
+            needed = min(-(-size // limit), size // self.min_examples)
+            advisable = min(-(-size // safe), size // least)
+            pieces += Span(start, stop).split(max(needed, advisable, 1))
+        return self._seeded(step, pieces)
+
+    def _seeded(self, step: int, pieces: Sequence[Span]) -> list[Part]:
+        return [
+            Part(one.start, one.stop, self._phase.derive_seed(step, one.start)) for one in pieces
+        ]
+
+    # Running out of memory; see `nodes.frameworks.memory`
+
+    @property
+    def _found_size(self) -> int | None:
+        script = self._script
+        return script.memory.max_examples(script.group.name, script.kind, script.progress.steps)
+
+    @property
+    def _may_use_found_size(self) -> bool:
+        """True if a size limit from running out of memory may apply without changing the result.
+
+        A loop's first check precedes its first microbatch, so only probes use a size on trust. For
+        example, a probe of 16 examples does not fit, and the next process checks the loop with 8. If
+        that check does not pass, the step has 16 examples at a time again, and the worker leaves.
+        """
+        if self.is_fixed or self.keeps_batches_whole:
+            return False
+        return not any(history.is_unverified for history in self._phase.loops.values())
+
+    @property
+    def _may_shrink(self) -> bool:
+        """True if the pieces may get smaller, which a split check that has fixed them rules out."""
+        return self._may_use_found_size and not self._checked_microbatches
+
+    def pieces_to_compute(self, step: int, span: Span, counts: Sequence[int]) -> list[Part]:
+        """Return the `pieces` of a part that was just assigned to this worker.
+
+        If the part may be the one that another worker had no memory for, they are much smaller. It
+        would otherwise pass from worker to worker, until none is left with the script's state.
+        """
+        group = self._script.group
+        pieces = self.pieces(step, span, counts)
+        is_cautious = group.out_of_memory_at == self._script.progress.steps and self._may_shrink
+        is_limited = is_cautious or self.max_examples != self._requested_size
+        if is_limited and not self._has_reported_limit:
+            self._has_reported_limit = True
+            group.report_inexact("a lack of memory has made microbatches smaller")
+        if not is_cautious:
+            self._grow(step, pieces)
+            return pieces
+        spans = [Span(piece.start, piece.stop) for piece in pieces]
+        smaller = list[Span]()
+        for one in spans:
+            smaller += one.split(min(len(one) // self.min_examples, CAUTIOUS_PIECES) or 1)
+        return self._seeded(step, smaller)
+
+    def _grow(self, step: int, pieces: Sequence[Part]) -> None:
+        """Allow larger pieces after these, as far as the memory certainly suffices.
+
+        Large pieces are faster. But if all remaining members ran out of memory, the run would lose
+        the steps since its checkpoint. So the whole peak, with the weights and the optimizer's state,
+        is assumed to grow with the examples. That peak is known once a worker has taken two steps.
+        """
+        if self._first_step is None:
+            self._first_step = step
+        is_news = step >= self._first_step + 2 and self._largest_piece > self._measured_piece
+        if is_news and len(pieces) > 1 and self._script.group.merged and self._may_shrink:
+            self._measured_piece = self._largest_piece
+            factor = MAX_MEMORY_USE / (self._backend.memory_use() or 1.0)
+            self._roomy_size = max(self._roomy_size, int(factor * self._largest_piece))
+        self._largest_piece = max(self._largest_piece, *(one.stop - one.start for one in pieces))
+
+    @contextlib.contextmanager
+    def allocating(self, examples: int) -> Iterator[None]:
+        """Attribute any out-of-memory error in the block to a microbatch of this size. Do not nest."""
+        memory = self._script.memory
+        memory.diagnose = partial(self._diagnose, examples, self._script.progress.steps)
+        yield
+        memory.diagnose = None  # not after an exception, for which the note is meant
+
+    def _diagnose(self, examples: int, step: int) -> Shortage:
+        """Describe a microbatch that has run out of memory.
+
+        If the worker may retry with half as many examples, the result has that limit. Otherwise its
+        message tells the user what to change.
+        """
+        script = self._script
+        problem = f"out of memory in step {step} with {pluralize(examples, 'example')} at a time"
+        if examples < 2 * self.min_examples:
+            return Shortage(
+                f"{problem}, which cannot be split: shorten the examples, turn on gradient "
+                f"checkpointing, or {SAVE_MEMORY}"
+            )
+        size = min(-(-examples // 2), self._found_size or examples)
+        setting = f"max_microbatch_size={size}"
+        if self._may_shrink and size != self._found_size and script.rehearsal is None:
+            warning = ""
+            if self._normalizes and size < BATCH_NORM_EXAMPLES:
+                warning = f"; warning: {_few_examples(size)}"
+            return Shortage(
+                f"{problem}, so it starts again with at most {size} "
+                f"({setting} in the script skips this restart){warning}",
+                SizeLimit(script.group.name, script.kind, size, step),
+            )
+        return Shortage(f"{problem}{self._advise(setting)}")
+
+    def _advise(self, setting: str) -> str:
+        """Return the end of an out-of-memory message: why there is no retry, and what to change."""
+        if self.keeps_batches_whole:
+            return ", and each batch must stay whole: lower the batch size, and accumulate more batches"
+        if self.is_fixed:
+            option = "microbatches=" if self._requested else "--microbatches "
+            count = 2 * max(self._requested or self._script.group.microbatches, self.accumulate)
+            return (
+                f", and with fixed microbatches, fewer would change the result: start a new run with "
+                f"{option}{count} or more, or accept the change with {setting}"
+            )
+        if self._may_shrink:
+            return f": pass {setting} or less"
+        return (
+            ", and the split check has not shown that fewer give the same gradient: lower the batch "
+            f"size, or accept gradient accumulation with {setting}"
+        )
+
+
+def _few_examples(size: int) -> str:
+    return (
+        f"BatchNorm sees only {size} examples at a time, and fewer than {BATCH_NORM_EXAMPLES} can "
+        "cost accuracy"
+    )

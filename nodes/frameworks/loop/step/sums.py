@@ -1,0 +1,335 @@
+"""Adds up the gradients and metrics of microbatches, in an order that does not depend on the worker."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from nodes.frameworks.group import Collective, Total
+from paramserver.errors import UserError
+from paramserver.shard import factor_of
+from paramserver.shard.reducer.messages import FloatType, Weighting
+
+
+class SubtreeAccumulator:
+    """Adds the gradients of consecutive microbatches as `paramserver.config.spec.reduction` prescribes.
+
+    Each array has a stack of partial sums, which merge like the carries of a binary counter. For
+    example, the gradients a, b and c of three microbatches leave the stacks [a], [a + b] and
+    [(a + b) + c]. Each array is passed on as soon as it is complete.
+
+    Only the top of a stack stays on the device, and the rest waits on the host. Together with the
+    current microbatch's gradient, the device thus holds two copies, for any number of microbatches.
+    A 16-bit array is widened to float32 only when another is added to it.
+
+    Args:
+        microbatches: The number of microbatches.
+        gradients: Widens and offloads the arrays.
+        send: Called with the index and the sum of each array.
+    """
+
+    def __init__(
+        self, microbatches: int, gradients: Gradients, send: Callable[[int, Any], None]
+    ) -> None:
+        self._microbatches = microbatches
+        self._gradients = gradients
+        self._send = send
+        self._stacks: list[list[Any]] = [[] for _ in gradients.sizes]
+        self._added = [0] * len(gradients.sizes)
+
+    def add(self, index: int, array: Any) -> None:
+        """Add the next microbatch's gradient array ``index``, and send the sum after the last one.
+
+        ``array`` is float32 or has its total's type, and may be overwritten. None stands for zeros.
+        """
+        stack = self._stacks[index]
+        added = self._added[index] + 1
+        self._added[index] = added
+        is_last = added == self._microbatches
+        carries = (added & -added).bit_length() - 1  # the number of trailing zero bits
+        merges = len(stack) if is_last else carries
+        for _ in range(merges):
+            if (left := stack.pop()) is not None:
+                if callable(left):
+                    left = left()
+                if array is not None:
+                    left = self._gradients.widen(left)
+                    left += array
+                array = left
+        if is_last:
+            self._send(index, array)
+            return
+        if stack and stack[-1] is not None and not callable(stack[-1]):
+            stack[-1] = self._gradients.offload(stack[-1])
+        stack.append(array)
+
+
+class SubtreeSender:
+    """Passes a subtree's sums to a collective, so that each 16-bit total is scaled and rounded once.
+
+    The reducers do that, with the weights of all subtrees. If this subtree is the only one, its sums
+    are the totals, and it happens here, on the device.
+
+    Args:
+        collective: Receives the sums.
+        gradients: Rounds them, and moves them to the host.
+        is_only: True if the subtree has all parts of the collective.
+        sum_factor: The step's factor if a loss is a sum.
+        may_round: True if bfloat16 sums may be rounded for their way to the reducers. Sums for
+            float16 never are, since they might overflow or vanish where the total does not.
+
+    Attributes:
+        microbatches: The subtree's microbatches. Append each before it is computed.
+    """
+
+    def __init__(
+        self,
+        collective: Collective,
+        gradients: Gradients,
+        *,
+        is_only: bool,
+        sum_factor: float,
+        may_round: bool,
+    ) -> None:
+        self._collective = collective
+        self._gradients = gradients
+        self._is_only = is_only
+        self._sum_factor = sum_factor
+        self._may_round = may_round
+        self._weighting: Weighting | None = None
+        self.microbatches: list[Microbatch] = []
+
+    def send(self, index: int, array: Any) -> None:
+        """Send the subtree's sum of array ``index``. None stands for zeros."""
+        gradients = self._gradients
+        dtype = gradients.dtypes[index]
+        if dtype != "float32":
+            weighting = self._weigh()
+            if array is not None and self._is_only:
+                array = gradients.round(index, array, factor_of([weighting], self._sum_factor))
+            elif array is not None and self._may_round and dtype == "bfloat16":
+                array = gradients.round(index, array, None)
+        gradients.send(self._collective, index, array)
+
+    def _weigh(self) -> Weighting:
+        """Return the subtree's weighting. The first call may have to read a weight from the device."""
+        if self._weighting is None:
+            last = self.microbatches[-1]
+            last.read_weights()
+            unit = 0.0 if any(one.is_sum for one in self.microbatches) else last.unit
+            self._weighting = Weighting(
+                unit, [one.weight for one in self.microbatches if one.weight]
+            )
+            if not self._is_only:
+                self._collective.weigh(self._weighting)
+        return self._weighting
+
+
+@dataclass(slots=True)
+class Microbatch:
+    """The settings of one microbatch, and the losses and metrics that the script reports for it.
+
+    Attributes:
+        examples: The number of its examples.
+        seed: The seed of its random numbers; 63 bits.
+        unit: The weight at which a mean loss is not scaled; see `record_loss`.
+        expected_calls: The number of losses that the body has had in earlier steps, or 0 if unknown.
+            During the last one's backward pass, finished arrays may already be added and sent.
+        is_probe: True if the body is executed for a check, and does not count for the step.
+        without_noise: True in a probe for which the framework makes its random numbers constant, and
+            avoids batch statistics, as far as it can.
+        is_precise: True in a probe for which the framework avoids TF32 and nondeterministic kernels.
+        perturbation: If not 0, the seed with which a precise probe gets other rounding errors.
+        following: The number of the step's later microbatches, if their changes to running statistics
+            travel as a sum. If it is None, those changes go into the tree of `Gradients.stop`.
+        batch: The index of its batch in `Batch.sizes`.
+        fraction: Its share of the examples of its batch, which is one of `Batch.sizes`.
+        output: A small tree that the body sets, and that every worker gets in `Batch.outputs`.
+        calls: The number of losses so far.
+        weights: For each loss, the number by which its sum was divided. It may be on the device.
+        weight: That number once the body has ended, or None without a loss.
+        means: The sum of the losses that are means over the microbatch.
+        sums: The sum of the losses that are sums over the microbatch.
+        metrics: Each logged mean, and its weight.
+        is_sum: True if a loss was declared to be a sum.
+        is_declared: True if a loss came with a weight, or is such a sum.
+        is_invalid: True if an array was sent, but got a further gradient afterward.
+        needs_repeats: True if the body has changed something that may be a cache or state. The
+            framework then tells which from `Body.repeat`.
+        is_last_repeat: True in the last probe of `Body.repeat`.
+        loss_scale: The factor that loss scaling has put on a probe's gradient.
+        rounding: See `ProbeSummary.rounding`.
+        has_batch_statistics: See `ProbeSummary.has_batch_statistics`.
+        normalizes: True if a layer that normalizes with batch statistics was in training mode.
+        error: See `ProbeSummary.error`.
+    """
+
+    examples: int
+    seed: int
+    unit: float = 1.0
+    expected_calls: int = 0
+    is_probe: bool = False
+    without_noise: bool = False
+    is_precise: bool = False
+    perturbation: int = 0
+    following: int | None = None
+    batch: int = 0
+    fraction: float = 1.0
+    output: Any = None
+    calls: int = 0
+    weights: list[Any] = field(default_factory=list)
+    weight: float | None = None
+    means: Any = 0.0
+    sums: Any = 0.0
+    metrics: dict[str, tuple[Any, Any]] = field(default_factory=dict)
+    is_sum: bool = False
+    is_declared: bool = False
+    is_invalid: bool = False
+    needs_repeats: bool = False
+    is_last_repeat: bool = False
+    loss_scale: float = 1.0
+    rounding: float = 0.0
+    has_batch_statistics: bool = False
+    normalizes: bool = False
+    error: str = ""
+
+    def record_loss(self, loss: Any, weight: Any, reduction: str) -> Any:
+        """Record a loss, and return the factor by which its gradient must be multiplied.
+
+        A mean is multiplied by ``weight / unit``, and the step's total later by ``unit`` over the sum
+        of all weights. The unit is close to that sum, so float16 gradients keep their usual range. A
+        weight that is a tensor is not read here, and gives a tensor. A probe always computes a mean.
+
+        Raises:
+            UserError: The reduction is invalid.
+        """
+        if reduction not in ("mean", "sum") or (reduction == "sum" and weight is not None):
+            raise UserError('reduction must be "mean", or "sum" without a weight')
+        self.is_declared |= weight is not None or reduction == "sum"
+        self.weights.append(self.examples if weight is None else weight)
+        self.calls += 1
+        if reduction == "sum":
+            self.is_sum = True
+            self.sums = self.sums + loss
+            return 1 / max(self.examples, 1) if self.is_probe else 1.0
+        self.means = self.means + loss
+        return float(self.weights[-1] > 0) if self.is_probe else self.weights[-1] / self.unit
+
+    def read_weights(self) -> None:
+        """Validate the weights that the script has passed with its losses, and set `weight`.
+
+        Call this after the loop's body, and earlier only if necessary. Reading a weight may wait for
+        the device, which delays the backward pass.
+
+        Raises:
+            UserError: A weight is invalid, or two losses have different weights.
+        """
+        for weight in map(checked_weight, self.weights):
+            if self.weight not in (None, weight):
+                raise UserError(
+                    f"the losses of one microbatch have the weights {self.weight:g} and {weight:g}: "
+                    "give each loss its own loop over the batch, or pass the same weight="
+                )
+            self.weight = weight
+        if not self.weight:
+            self.means = 0.0  # a mean over nothing is NaN
+
+
+def checked_weight(weight: Any) -> float:
+    """Return the weight of a loss or a metric as a number, or raise `UserError` if it is invalid."""
+    value = float(weight)
+    if not 0 <= value < math.inf:
+        raise UserError(f"weight= must be finite and at least 0, not {value}")
+    return value
+
+
+class Gradients(Protocol):
+    """The interface through which a loop over microbatches collects a framework's gradients.
+
+    The loop calls `start` and `stop` around each microbatch, `apply` with the sum over all workers,
+    and finally `close`.
+
+    Attributes:
+        sizes: The number of elements of each array, in about the order in which they are finished.
+        dtypes: The type of each array's total.
+        statistics: How many of the last arrays are changes to running statistics, and not gradients.
+        expects_overflow: True if the script handles gradients that are not finite, as GradScaler does.
+    """
+
+    sizes: Sequence[int]
+    dtypes: Sequence[FloatType]
+    statistics: int
+    expects_overflow: bool
+
+    def start(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> None:
+        """Begin to collect the gradient of a microbatch, just before the script computes it."""
+
+    def stop(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> Any:
+        """End a microbatch: add the rest of its gradient to ``sums``, and undo its side effects.
+
+        Side effects are changes to the model, such as to its batch statistics. `apply` merges those
+        of all microbatches.
+
+        Returns:
+            A small tree, which `apply` receives in every worker.
+
+        Raises:
+            UserError: The body did something that the other workers cannot reproduce.
+        """
+
+    def widen(self, array: Any) -> Any:
+        """Return an array as float32, without a copy if it has that type."""
+
+    def round(self, index: int, array: Any, factor: float | None) -> Any:
+        """Return a sum in its total's type, as `round_into` computes it. It may be overwritten."""
+
+    def offload(self, array: Any) -> Callable[[], Any]:
+        """Copy a partial sum to the host, and return a function that brings it back to its device."""
+
+    def send(self, collective: Collective, index: int, array: Any) -> None:
+        """Move a finished array to the host, and pass it to `Collective.send` before `stop` returns."""
+
+    def can_apply(self, trees: Sequence[Any]) -> bool:
+        """Return False if the running statistics do not follow from the sum of their changes."""
+
+    def apply(self, total: Total, scale: float, loss_scale: float, trees: Sequence[Any]) -> None:
+        """Give the script the step's gradient. Only the float32 totals still lack the factor ``scale``.
+
+        All totals must be divided by ``loss_scale``, which is `LossScaling.factor`.
+        ``trees`` has the result of `stop` for each of the step's microbatches, in order.
+        """
+
+    def close(self) -> None:
+        """Free the partial sums. This is called when the loop ends, also after an error."""
+
+
+def weighted_means(records: Iterable[tuple[dict[str, float], float]]) -> dict[str, float]:
+    """Return each metric's weighted mean, given pairs of a dict of metrics and its weight.
+
+    A record that lacks a metric does not count for that metric's mean.
+    """
+    sums: dict[str, tuple[float, float]] = {}
+    for metrics, weight in records:
+        add_metrics(sums, metrics, weight)
+    return means_of(sums)
+
+
+def add_metrics(
+    sums: dict[str, tuple[float, float]], means: dict[str, float], weight: float
+) -> None:
+    """Add the metrics ``means`` with ``weight`` to the running totals in ``sums``, in place.
+
+    ``sums`` maps each metric's name to its weighted sum and its total weight; see `means_of`.
+    """
+    if not weight:
+        return
+    for name, value in means.items():
+        total, weights = sums.get(name, (0.0, 0.0))
+        sums[name] = total + value * weight, weights + weight
+
+
+def means_of(sums: dict[str, tuple[float, float]]) -> dict[str, float]:
+    """Return the mean of each metric in the ``sums`` of `add_metrics`."""
+    return {name: total / weight for name, (total, weight) in sums.items()}

@@ -1,0 +1,185 @@
+"""What the user's machine remembers of a run that lives on SSH hosts.
+
+A record is a private folder in the user's state directory. It is not in the run's directory, because
+people copy and share that. A record has secrets, and its options of ``ssh`` can execute commands.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import secrets
+import shutil
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from nodes.run.detached.marker import MARKER_FILE, awaits_files, read_marker
+from paramserver.base import StoredFormat, echo, write_atomic
+from paramserver.checkpoint import sync_folder
+from paramserver.config import SshConfig
+from paramserver.daemon import DaemonSettings
+from paramserver.daemon.messages import Appointment
+from paramserver.errors import InvalidDocument, UnsupportedFormat
+from paramserver.launch import Packages, SurveyedHost
+from paramserver_kernels.device.cache import user_directory
+from paramserver_kernels.errors import NoWritableDirectory
+
+FORMAT = StoredFormat("paramserver-ssh-run", version=1, oldest=1)
+RECORD_FILE = "run.json"
+
+
+class SshRunInfo(BaseModel):
+    """The content of a record.
+
+    Attributes:
+        directory: The run's directory, whose lock decides which command may move the driver.
+        daemons: What a daemon needs to start, also after a reboot of its host.
+        config: How to log in.
+        packages: What the hosts must install.
+        module: The module that drives the run.
+        status_port: The local port of the status page; 0 for any.
+        hosts: The hosts that the run should have.
+        removed: The hosts that the user has removed, and that may still have files of the run.
+        appointment: The latest decision about the driver's host.
+        is_submitting: True until the driver's host has accepted the run.
+        is_closed: True once the run was downloaded or deleted. The record then only leads from its name
+            to its directory, and ``hosts`` are those that could not delete their files yet.
+    """
+
+    directory: Path
+    daemons: DaemonSettings
+    config: SshConfig
+    packages: Packages
+    module: str
+    status_port: int
+    hosts: dict[str, SurveyedHost]
+    removed: dict[str, SurveyedHost] = {}
+    appointment: Appointment | None = None
+    is_submitting: bool = False
+    is_closed: bool = False
+
+    @property
+    def short_directory(self) -> Path:
+        """The run's directory, relative to the working directory if it lies below that."""
+        if self.directory.is_relative_to(Path.cwd()):
+            return self.directory.relative_to(Path.cwd())
+        return self.directory
+
+
+class RunRecord:
+    """The record of one submission of a run, which several commands may use at once.
+
+    Attributes:
+        folder: Its folder.
+        project: The folder in which a script's run keeps track of the files that it has returned.
+    """
+
+    def __init__(self, submission: str) -> None:
+        self.folder = _root() / submission
+        self.project = self.folder / "project"
+        self._path = self.folder / RECORD_FILE
+        self._stamp: tuple[int, ...] = ()
+        self._info: SshRunInfo | None = None
+
+    @classmethod
+    def create(cls, run: str) -> RunRecord:
+        """Create the empty record of a new submission, and delete those that nothing needs."""
+        for old in find_records():
+            info = old.read()
+            is_obsolete = info.daemons.run == run or not info.directory.exists()
+            if info.is_closed and not info.hosts and is_obsolete:
+                old.delete()
+        record = cls(f"{run}-{secrets.token_hex(4)}")
+        record.folder.mkdir(mode=0o700)
+        return record
+
+    def read(self) -> SshRunInfo:
+        """Return the current content, or the last one if another command has deleted the record.
+
+        Raises:
+            InvalidDocument: The record is damaged, or has never been read.
+            UnsupportedFormat: A newer release has written it.
+        """
+        with contextlib.suppress(FileNotFoundError):
+            status = self._path.stat()
+            stamp = (status.st_ino, status.st_size, status.st_mtime_ns)
+            if stamp != self._stamp:
+                self._info = None
+                with contextlib.suppress(ValueError):
+                    values = FORMAT.decode(self._path.read_bytes(), self._path)
+                    self._info = SshRunInfo.model_validate_json(json.dumps(values))
+                self._stamp = stamp
+        if self._info is None:
+            raise InvalidDocument(f"{self._path}, the record of a run over SSH, is damaged")
+        return self._info
+
+    def write(self, info: SshRunInfo) -> None:
+        """Replace the content durably."""
+        write_atomic(self._path, FORMAT.encode(info.model_dump(mode="json")))
+        sync_folder(self.folder)
+
+    @contextlib.contextmanager
+    def editing(self) -> Iterator[SshRunInfo]:
+        """Yield the content, and write it after the block. No other command edits it meanwhile."""
+        with (self.folder / "lock").open("a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            self._stamp = ()
+            info = self.read().model_copy(deep=True)
+            yield info
+            self.write(info)
+
+    def relocate(self, directory: Path) -> None:
+        """Make ``directory`` the run's directory if the recorded one was moved, deleted or reused."""
+        info = self.read()
+        marker = read_marker(info.directory)
+        is_lost = marker is None or marker.run != info.daemons.run
+        submissions = [record.read() for record in find_records(info.daemons.run)]
+        taken = {one.directory for one in submissions if not one.is_closed}
+        if is_lost and not info.is_closed and directory.resolve() not in taken:
+            with self.editing() as edited:
+                edited.directory = directory.resolve()
+
+    def close(self, remaining: Mapping[str, SurveyedHost]) -> None:
+        """Mark the run as downloaded or deleted, and erase its environment variables from the record.
+
+        ``remaining`` are the hosts that could not delete the run's files yet.
+        """
+        with self.editing() as info:
+            if not info.is_closed and awaits_files(info.directory, info.daemons.run):
+                (info.directory / MARKER_FILE).unlink()  # which would keep every new run out
+            info.is_closed = True
+            info.hosts = dict(remaining)
+            info.removed = {}
+            info.daemons = info.daemons.model_copy(update={"variables": {}})
+            if not remaining:
+                info.packages = Packages((), {})
+        shutil.rmtree(self.project, ignore_errors=True)
+
+    def delete(self) -> None:
+        """Forget the run."""
+        self._path.unlink(missing_ok=True)
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+
+def find_records(run: str | None = None) -> list[RunRecord]:
+    """Return the records of the runs that have the name ``run``, or of all runs."""
+    records = []
+    with contextlib.suppress(NoWritableDirectory):
+        for path in sorted(_root().glob(f"*/{RECORD_FILE}")):
+            if run not in (None, path.parent.name.rpartition("-")[0]):
+                continue
+            record = RunRecord(path.parent.name)
+            try:
+                record.read()
+            except (InvalidDocument, UnsupportedFormat) as error:
+                echo(f"warning: {error}")
+            else:
+                records.append(record)
+    return records
+
+
+def _root() -> Path:
+    return user_directory("state", "ssh")

@@ -1,0 +1,23 @@
+"""The daemons that keep a run over SSH going on its hosts while the user's machine is away.
+
+Each host has one daemon for each run. The run is a detached run (`paramserver.training.detached`),
+whose storage is a private directory on its driver's host.
+
+- `failover` runs in the user's command, and appoints the driver's host. Start reading there.
+- `service` is the daemon. On the driver's host, `driving` runs drivers and `readers` serves the run.
+- `peers` runs the peers that the driver's `launcher` wants on a host; they exchange `peer_messages`.
+- `login` starts a daemon through SSH, with its `job`; `__main__` is that process.
+- `messages` defines what the user's command, the daemons and the driver say to each other.
+"""
+
+from typing import TYPE_CHECKING
+
+from paramserver.base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from paramserver.daemon.failover import Failover, Membership
+    from paramserver.daemon.job import TUNNEL_TIMEOUT, DaemonSettings, DriverSpec, Relays
+    from paramserver.daemon.launcher import DaemonLauncher
+    from paramserver.daemon.login import DaemonLogin, choose_port
+else:
+    __getattr__ = lazy_exports(__name__)

@@ -1,0 +1,165 @@
+"""The process of a daemon. It reads its `DaemonJob`, and keeps the run in its working directory."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+from paramserver.base import (
+    POLL_INTERVAL,
+    TERMINATION_SIGNALS,
+    new_identity,
+    reachable_address,
+    run_loop,
+)
+from paramserver.checkpoint import open_directory
+from paramserver.daemon.job import PORT_TAKEN, TUNNEL_TIMEOUT, DaemonJob, DriverSpec
+from paramserver.daemon.messages import Appointment, DriverEndpoint
+from paramserver.daemon.peers import run_peers
+from paramserver.daemon.service import Daemon
+from paramserver.errors import AddressInUse, NotReady, ParamserverError, Unsupported
+from paramserver.launch import LOCK_FILE, LOOPBACK, HostedJob, is_watched, run_hosted_driver
+from paramserver.operating_system import die_with_parent
+from paramserver.rpc import (
+    ConnectionPool,
+    Gateway,
+    HandlerResult,
+    Identity,
+    ReceiveBudget,
+    Request,
+    TcpNetwork,
+)
+from paramserver.training import InputCache, RunState
+from paramserver_kernels.device.cache import user_directory
+
+RECEIVE_BYTES = 256 << 20
+"""The memory for the bodies of requests."""
+
+
+class DaemonProcess:
+    """Gives a `Daemon` its sockets, its disk and its child processes. Create it on the event loop."""
+
+    def __init__(self, job: DaemonJob, directory: Path) -> None:
+        settings = job.settings
+        self._job = job
+        self._cluster = settings.cluster
+        self._secret = bytes.fromhex(settings.secret)
+        self._directory = directory
+        self._storage = directory / "storage"
+        self._scratch = directory / "scratch"
+        self._address = job.host.address or reachable_address()
+        self._budget = ReceiveBudget(RECEIVE_BYTES)
+        self._cleanup = contextlib.AsyncExitStack()
+        shutil.rmtree(self._scratch, ignore_errors=True)  # that of a daemon that was killed
+        for folder in (self._storage, self._scratch):
+            folder.mkdir(exist_ok=True)
+        identity = Identity(self._cluster.name, *new_identity(None, "daemon"))
+        gateway = Gateway(self._secret, self._locate_driver, self._cluster.timeout)
+        self._tunneled = TcpNetwork(
+            identity, self._secret, idle_timeout=TUNNEL_TIMEOUT, gateway=gateway
+        )
+        direct = TcpNetwork(identity, self._secret)
+        pool = ConnectionPool(direct if job.relays is None else self._tunneled)
+        self._cleanup.push_async_callback(pool.close)
+        self._daemon = Daemon(
+            settings.run,
+            job.host.name,
+            open_directory(self._storage),
+            self._scratch,
+            pool,
+            self._cluster,
+            lambda: self._listen(direct, self._address, 0),
+            self._run_driver,
+            self._run_peers,
+            self._route,
+            lambda: is_watched(directory),
+            InputCache(user_directory("cache", "inputs"), settings.cache_size),
+        )
+
+    async def run(self) -> None:
+        """Serve until the daemon is done, and delete its directory unless that holds the run."""
+        async with self._cleanup:
+            await self._listen(self._tunneled, LOOPBACK, self._job.port)
+            (self._directory / LOCK_FILE).write_text(str(self._job.port))
+            is_dismissed = await self._daemon.run()
+        if is_dismissed or not any(self._storage.iterdir()):
+            shutil.rmtree(self._directory, ignore_errors=True)
+
+    async def _listen(self, network: TcpNetwork, host: str, port: int) -> str:
+        address, server = await network.listen(host, port, self._handle, self._budget)
+        self._cleanup.push_async_callback(server.close, POLL_INTERVAL)
+        return address
+
+    def _handle(self, request: Request[Any]) -> HandlerResult:
+        handler = self._daemon.handlers.get(type(request.message))
+        if handler is None:
+            raise Unsupported(f"a daemon does not serve {type(request.message).__name__}")
+        return handler(request)
+
+    async def _locate_driver(self, address: str) -> str | None:
+        """Return ``address`` if the user's command may connect to it, and otherwise None.
+
+        Only the driver and its status page are allowed.
+        """
+        endpoint = self._daemon.endpoint
+        if endpoint is not None and address in (endpoint.address, endpoint.status_address):
+            return address
+        return None
+
+    def _route(self, appointment: Appointment) -> str:
+        relays = self._job.relays
+        return relays.daemon if relays is not None else appointment.address
+
+    async def _run_driver(self, state: RunState, appointment: Appointment) -> str | None:
+        spec = DriverSpec.model_validate_json(appointment.job)
+        own = self._job.host
+        job = HostedJob(
+            module=spec.module,
+            storage=self._storage,
+            directory=self._scratch,
+            state=state,
+            cluster=self._cluster,
+            hosts=(own, *(host for host in spec.hosts if host.name != own.name)),
+            host=own.name,
+            address=self._address,
+        )
+        daemon = f"{LOOPBACK}:{self._job.port}"
+        return await run_hosted_driver(job, self._secret, daemon, self._job.settings.variables)
+
+    async def _run_peers(self, endpoint: DriverEndpoint, leaving: asyncio.Event) -> None:
+        job = self._job
+        tunnel = job.relays.driver if job.relays is not None else None
+        await run_peers(endpoint, job.host, self._directory, self._cluster, tunnel, leaving)
+
+
+async def _serve(job: DaemonJob, directory: Path) -> None:
+    serving = asyncio.create_task(DaemonProcess(job, directory).run())
+    for number in TERMINATION_SIGNALS:
+        asyncio.get_running_loop().add_signal_handler(number, serving.cancel)
+    with contextlib.suppress(asyncio.CancelledError):
+        await serving
+
+
+def main() -> int:
+    """Run the daemon, and return the exit code. The last line of its output explains a failure."""
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
+    job = DaemonJob.model_validate_json(sys.stdin.buffer.read())
+    if job.relays is not None:
+        die_with_parent()
+    try:
+        run_loop(_serve(job, Path.cwd()))
+    except AddressInUse:
+        return PORT_TAKEN
+    except (ParamserverError, OSError) as error:
+        print(error, file=sys.stderr)
+        return NotReady.exit_code
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
