@@ -21,7 +21,11 @@ from nodes.frameworks.worker import host_first
 from paramserver.base.arrays import Floats
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 
-EXAMPLES, BATCH_SIZE, RATE, MOMENTUM, EPOCHS = 60, 12, 2.0**-10, 0.5, 40
+EXAMPLES = 60
+BATCH_SIZE = 12
+RATE = 2.0**-10
+MOMENTUM = 0.5
+EPOCHS = 40
 
 
 def make_data(width: int) -> tuple[Floats, Floats]:
