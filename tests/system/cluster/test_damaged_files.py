@@ -35,7 +35,9 @@ SIZE = 2048
 async def restarted(storage: str, timeout: float = 30.0) -> AsyncIterator[Client]:
     """Start a cluster that knows nothing but its storage."""
     settings = {"storage": storage, "restore_delay": 0.01, "checkpoint_interval": 3600}
-    async with row_cluster(1, 0, **settings) as cluster:
+    # A parallel test may listen on the previous shard's port by now. The restore then cannot tell that
+    # this shard has exited, and waits for the recovery timeout, which the client must outlast.
+    async with row_cluster(1, 0, recovery_timeout=10.0, **settings) as cluster:
         maps = RemoteMap(cluster.host.pool, [cluster.host.address])
         try:
             yield Client("local", cluster.host.pool, maps, new_identity("client"), timeout)
