@@ -99,11 +99,14 @@ class RequestRouter:
 
     @handles(GetMap)
     async def _get_map(self, request: Request[GetMap]) -> Response:
+        """Answer a long poll for a cluster map that is newer than the caller's."""
         message = request.message
 
         def may_be_newer() -> bool:
             timeline, revision = self.view.map.version
-            return revision > (message.after.revision if timeline == message.after.timeline else 0)
+            if timeline != message.after.timeline:
+                return revision > 0  # the revisions of different timelines cannot be compared
+            return revision > message.after.revision
 
         wait = min(message.wait, LONG_POLL_FRACTION * self.timeout)
         newer = await self.view.changes.until(may_be_newer, wait)

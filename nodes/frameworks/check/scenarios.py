@@ -51,10 +51,12 @@ class ScenarioResult:
 
     Attributes:
         name: The scenario's name.
-        status: A scenario is inconclusive if it has no failure, but something is undecided.
+        status: A scenario is inconclusive if nothing has failed, but a check could not decide,
+            for example because of noise.
         summary: What has happened, in a few words.
-        findings: The failures, what is undecided, and then the warnings and remarks.
-        suspects: The unregistered variables that may explain a difference, or that differ to the end.
+        findings: What the checks have found, with the most severe finding first.
+        suspects: The script's unregistered variables that may explain why its result differs from
+            an undisturbed run's. If the results match, those that still differ when the run ends.
     """
 
     name: str

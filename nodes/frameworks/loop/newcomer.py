@@ -156,7 +156,10 @@ class Newcomer:
             self._refresh()
 
     def _catch_up(self, source: BatchSource, pace: Pace) -> None:
-        """Draw batches until this worker is level with the members, or its preview is outdated."""
+        """Draw batches until this worker has reached the members' position in the data.
+
+        It stops early if its preview, the provisional state that it started from, is outdated.
+        """
 
         def record() -> None:
             pace.record(time.monotonic(), source.drawn, self._drawn(self._joining.cursor))

@@ -1,7 +1,9 @@
 """Brings the main worker's files into the working copies of the other hosts.
 
-At a barrier, the main worker returns its files, and the driver *shares* those that are closed. One
-worker of each host then downloads them. A newcomer gets the files of the last barrier.
+At a barrier, the main worker uploads its output files to the driver, which *shares* those that the
+script has closed. One worker of each host then downloads them.
+
+A newcomer gets the files of the last barrier.
 """
 
 from __future__ import annotations

@@ -94,7 +94,8 @@ class OutputReader:
     """Shows the output of a run's drivers, each line once, and the earlier drivers first.
 
     Args:
-        write: Takes what `parse_line` returns. It is called on a thread, and may block.
+        write: Takes a line's kind, which is one of `KINDS` or None, and its text. It is called on a
+            thread, and may block.
         backlog: How many bytes to show of what was printed before the first call; None shows all.
         display: The progress bar, if there is one.
     """

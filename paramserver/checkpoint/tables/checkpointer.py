@@ -330,9 +330,9 @@ class _Checkpoint:
     async def _pin(self) -> list[int]:
         """Pin the table's slices, and return their update counts.
 
-        Counts that differ may mean that a push has reached only some slices. A shutdown's pause would
-        keep that push from the others, so they are allowed to catch up. Without BSP, this is tried
-        only for a single push; see `paramserver.shard.pinning.PinWork.lag`.
+        Counts that differ may mean that a push has reached only some slices. A shutdown pauses all
+        pushes, which would leave that one half applied. So the lagging slices may catch up first.
+        Without BSP, this is tried only for a single push; see `paramserver.shard.pinning.PinWork.lag`.
 
         A full shard, or the death of a client, can leave a BSP step open on some slices for any length
         of time. That step was not acknowledged, so the checkpoint is taken at its start if possible.
@@ -340,17 +340,18 @@ class _Checkpoint:
         spec = self._entry.spec
         pin = partial(self._primaries.pin, self._id, leaving=self._leaving)
         versions = await pin()
-        lowest, _ = min(versions)
-        highest, _ = max(versions)
+        lowest = min(updates for updates, _ in versions)
+        highest = max(updates for updates, _ in versions)
         if spec.is_versioned:  # that version is published, so every slice has received it
             return [highest] * len(versions)
         may_catch_up = highest > lowest if spec.consistency == "bsp" else highest == lowest + 1
         if self._leaving is not None and may_catch_up:
             versions = await pin(catch_up=highest)
         if can_pin_previous(spec):
-            step = min(versions)[1]
-            if max(versions)[1] == step + 1:
-                versions = await pin(open_step=step)
+            _, oldest_step = min(versions)
+            _, newest_step = max(versions)
+            if newest_step == oldest_step + 1:
+                versions = await pin(open_step=oldest_step)
         return [updates for updates, _ in versions]
 
     async def _write(

@@ -56,7 +56,10 @@ TRANSIENT_ERRORS = (RequestFailed, NotReady, Moved, UnknownTable, Unsupported, W
 
 @dataclass
 class PendingReport:
-    """The fields of the next `paramserver.scheduler.messages.Report`; ``measured`` is its body."""
+    """Accumulates the fields of the next `paramserver.scheduler.messages.Report`.
+
+    ``measured`` is sent as the binary payload of that request.
+    """
 
     initialized: bool = False
     microbatches: list[MicrobatchDone] = field(default_factory=list)

@@ -14,7 +14,7 @@ from paramserver.launch.managers.ssh.wheel import PACKAGES
 
 
 def read_imports(script: Path, search_path: Sequence[Path]) -> tuple[set[str], set[Path]]:
-    """Return what a script imports: the dotted names in packages, and the user's own files.
+    """Return the names of the library modules and the paths of the user's files that a script imports.
 
     The import statements are only read, because the driver never runs the user's code. ``search_path``
     has further directories with the user's modules.
