@@ -83,7 +83,7 @@ def write_tables(home: Path) -> None:
         f"--output={CREDENTIAL_FILE}",
     )
     optimizer = Optimizer(name="momentum", learning_rate=0.25, momentum=0.5)
-    policy = {"weight": np.zeros((2, 2)), "bias": np.zeros(1)}
+    policy = {"weight": np.zeros((2, 2)), "bias": np.zeros(1, np.int64)}
     for value in (0, 2):
         with _start(home, 3) as running, _connect(home, running) as client:
             client.create_table(
