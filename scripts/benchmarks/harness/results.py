@@ -6,7 +6,7 @@ import math
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 GEOMEAN = "geomean"
 COST_UNITS = {"s": 1.0, "ms": 1e3, "µs": 1e6, "MB": 1.0, "nats": 1.0, "calls": 1.0}
@@ -76,6 +76,18 @@ class Measurements:
     def median(self) -> float:
         """Median seconds per run."""
         return statistics.median(self.seconds)
+
+
+class Timeline(NamedTuple):
+    """The progress of one run whose workers were killed. Both axes start at the first kill.
+
+    Attributes:
+        kills: The time of each kill, in seconds.
+        progress: Pairs of a time and of the most examples that the weights have held until then.
+    """
+
+    kills: list[float]
+    progress: list[tuple[float, int]]
 
 
 @dataclass(frozen=True)

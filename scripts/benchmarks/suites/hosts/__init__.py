@@ -14,7 +14,15 @@ from scripts.benchmarks.harness.frameworks import is_installed
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.hosts.runs import GIGABIT, WARMUP, Kind, Setup, StepCosts, training
+from scripts.benchmarks.suites.hosts.runs import (
+    BATCH_SIZE,
+    GIGABIT,
+    WARMUP,
+    Kind,
+    Setup,
+    StepCosts,
+    training,
+)
 from scripts.benchmarks.suites.slowlink.network import Link
 from scripts.benchmarks.suites.steady_run import Period
 
@@ -23,6 +31,10 @@ SETTLING = Period(60.0, 0)
 """The time that a run gets to choose its hosts."""
 BALANCING = Period(15.0, 12)
 """The time that a run gets to adapt its shares."""
+DDP_WINDOW = Period(6.0, 3)
+"""One round of a comparison with DDP."""
+LIKE_CNN = Setup("ddp", (1,), megabytes=2.2, seconds=3.5)
+"""The size of the CNN of the suite ``torch``, and its time for this batch on one core of 2 GHz."""
 SLOW_LINK = Link(50e6)
 MIN_GAIN_ALONE = 1.25
 """A run promises to go down to one host only for this gain."""
@@ -62,10 +74,9 @@ class Comparisons:
         ours: Sequence[StepCosts],
         other: Sequence[StepCosts],
         against: str,
-        target: float = 0.9,
     ) -> None:
         self.reporter.add_costs(
-            Case(name, "ms", target=target),
+            Case(name, "ms", target=0.9),
             [costs.seconds for costs in ours],
             [costs.seconds for costs in other],
             against,
@@ -165,21 +176,34 @@ class Comparisons:
             workers=[one.workers for one in costs],
         )
 
-    async def against_ddp(self, name: str, setup: Setup, target: float) -> None:
+    async def against_ddp(self, name: str, setup: Setup, target: float | None = None) -> None:
         """Compare a built-in model and a script with DDP, whose run ``setup`` describes."""
+        kinds: tuple[Kind, ...] = ("builtin", "script")
+        selected = [kind for kind in kinds if self._selects(f"{name}/{kind}")]
+        if not selected:
+            return
         setup = replace(setup, keeps_all=True, checkpoints=False)
         warmup = BALANCING if len(set(setup.speeds)) > 1 else WARMUP
-        kinds: tuple[Kind, ...] = ("builtin", "script")
-        ours = {
-            f"{name}/{kind}": partial(self._steady, replace(setup, kind=kind), warmup)
-            for kind in kinds
-            if self._selects(f"{name}/{kind}")
-        }
-        if ours:
-            runs = {**ours, "ddp": partial(self._steady, setup)}
-            costs = await alternate(self.reporter, runs, self._rounds)
-            for row in ours:
-                self._add(row, costs[row], costs["ddp"], "torch DDP", target)
+        ddp = await self._time_windows(setup, WARMUP)
+        for kind in selected:
+            ours = await self._time_windows(replace(setup, kind=kind), warmup)
+            case = Case(f"{name}/{kind}", "examples/s", BATCH_SIZE, target=target)
+            self.reporter.add_costs(case, ours, ddp, "torch DDP")
+
+    async def _time_windows(self, setup: Setup, warmup: Period) -> list[float]:
+        """Start one run, and return its seconds per step in one window for each round.
+
+        Starting eight hosts takes much longer than timing them, so the rounds share a run. The run
+        has the machine to itself, because a second one would compete for the cores in its transfers.
+        """
+        seconds = []
+        async with training(setup, self.settings) as run:
+            for number in range(1, self._rounds + 1):
+                self.reporter.show_progress(setup.kind, number, self._rounds)
+                costs = await run.measure(warmup, DDP_WINDOW)
+                seconds.append(costs.seconds)
+                warmup = Period(0.0, 0)
+        return seconds
 
 
 async def run(settings: Settings, reporter: Reporter) -> None:
@@ -206,6 +230,8 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         joined = Setup(kind, (1,) * 12, megabytes=3, seconds=3.0, late=10)
         await compare.traffic(f"bytes/3MB/ten-join-two/{kind}", joined)
     if has_torch:
+        for hosts in (1, 2, 4, 8):
+            await compare.against_ddp(f"ddp/{hosts}-hosts", replace(LIKE_CNN, speeds=(1,) * hosts))
         eight = Setup("ddp", (1,) * 8, megabytes=2.7, seconds=0.0)
         await compare.against_ddp("ddp/20mbit", replace(eight, link=Link(20e6)), 0.9)
         distant = replace(eight, megabytes=0.01, link=Link(rtt=0.01))
@@ -220,6 +246,7 @@ SUITE = Suite(
     (
         "EMULATED: hosts are network namespaces, and their devices wait, except for lenet",
         "ours runs with --on ssh, two replicas and TLS; DDP uses Gloo without TLS",
+        "ddp: each side starts once, and its rounds are consecutive windows of that run",
     ),
     run,
 )

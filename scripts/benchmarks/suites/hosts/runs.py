@@ -116,10 +116,10 @@ class Training:
             f"train on {count} hosts",
         )
 
-    async def measure(self, warmup: Period = WARMUP) -> StepCosts:
-        """Return the costs of the steps that follow ``warmup``, which begins now."""
+    async def measure(self, warmup: Period = WARMUP, window: Period = WINDOW) -> StepCosts:
+        """Return the costs of the steps in the ``window`` after ``warmup``, which begins now."""
         start = time.time()
-        periods = Periods(warmup, WINDOW).under(self.settings)
+        periods = Periods(warmup, window).under(self.settings)
         steps = self._progress(0)[-1]["step"] + periods.warmup.steps
         await asyncio.sleep(periods.warmup.seconds)
         await self.command.until(lambda: self._progress(0)[-1]["step"] >= steps, "warm up")

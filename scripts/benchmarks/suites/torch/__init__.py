@@ -19,10 +19,9 @@ from scripts.benchmarks.harness.results import Measurements as Measurements
 from scripts.benchmarks.harness.results import build_row as build_row
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.jobs import text_keys
-from scripts.benchmarks.suites.slowlink.settings import KILL_INTERVAL
 from scripts.benchmarks.suites.steady_run import Period, Periods
 from scripts.benchmarks.suites.torch import bfloat16, script
-from scripts.benchmarks.suites.torch.runs import DDP, OURS, System
+from scripts.benchmarks.suites.torch.runs import DDP, KILL_INTERVAL, OURS, System
 
 ROUNDS = 3
 PRETRAINED = "distilbert/distilgpt2"
@@ -139,10 +138,15 @@ async def _kills(directory: Path, settings: Settings, reporter: Reporter) -> Non
         TORCHRUN: Case("kills/goodput/torchrun", "examples/s", 1.0, target=1.15),
         TORCHFT: Case("kills/goodput/torchft", "examples/s", 1.0, target=1.0),
     }
-    goodput = {name: case for name, case in goodput.items() if reporter.selects(case)}
-    if TORCHFT in goodput and (settings.quick or not is_installed(TORCHFT, reporter)):
-        del goodput[TORCHFT]
-    if not goodput and not reporter.selects(pause):
+    pauses = {name: Case(f"kills/pause/{name}", "s") for name in goodput}
+    baselines = [
+        name
+        for name in goodput
+        if reporter.selects(goodput[name]) or reporter.selects(pauses[name])
+    ]
+    if TORCHFT in baselines and (settings.quick or not is_installed(TORCHFT, reporter)):
+        baselines.remove(TORCHFT)
+    if not baselines and not reporter.selects(pause):
         return
     workload = prepare_script(CNN, directory, settings, faults=True)
     systems = {OURS: "paramserver", TORCHRUN: "ddp", TORCHFT: "torchft"}
@@ -150,18 +154,28 @@ async def _kills(directory: Path, settings: Settings, reporter: Reporter) -> Non
         name: partial(
             System(workload._replace(system=systems[name])).with_kills, quick=settings.quick
         )
-        for name in (OURS, *goodput)
+        for name in (OURS, *baselines)
     }
     results = await alternate(reporter, runs, settings.rounds_or(ROUNDS, quick=1))
     seconds = {name: [r.seconds for r in runs] for name, runs in results.items()}
-    longest = {name: max(r.pause for r in runs) for name, runs in results.items()}
+    paused = {name: [r.pause for r in runs] for name, runs in results.items()}
     lost = {name: sum(r.lost for r in runs) for name, runs in results.items()}
-    for name, case in goodput.items():
-        details = {"ours_lost": lost[OURS], "other_lost": lost[name], "other_pause": longest[name]}
-        reporter.add_costs(case, seconds[OURS], seconds[name], name, **details)
-    reporter.add_costs(pause, [longest[OURS]], [MAX_PAUSE])
+    for name in baselines:
+        reporter.add_costs(
+            goodput[name],
+            seconds[OURS],
+            seconds[name],
+            name,
+            ours_lost=lost[OURS],
+            other_lost=lost[name],
+            ours_timelines=[result.timeline for result in results[OURS]],
+            other_timelines=[result.timeline for result in results[name]],
+        )
+        reporter.add_costs(pauses[name], paused[OURS], paused[name], name)
+    reporter.add_costs(pause, [max(paused[OURS])], [MAX_PAUSE])
     for name in results:
-        reporter.note(f"{name}: {lost[name]:,} examples lost, longest pause {longest[name]:.2f} s")
+        longest = max(paused[name])
+        reporter.note(f"{name}: {lost[name]:,} examples lost, longest pause {longest:.2f} s")
 
 
 def prepare_script(

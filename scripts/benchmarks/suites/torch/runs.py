@@ -19,6 +19,7 @@ import psutil
 from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.commands import OUTPUT, Command, Event, kill, running
 from scripts.benchmarks.harness.machine import megabytes
+from scripts.benchmarks.harness.results import Timeline
 from scripts.benchmarks.suites.jobs import PEERS
 from scripts.benchmarks.suites.steady_run import Period, Periods, seconds_per_example
 from scripts.benchmarks.suites.torch import lighthouse, script
@@ -45,11 +46,13 @@ class UnderKills(NamedTuple):
         seconds: The time per example that entered the weights, including all recovery.
         pause: The longest time without progress, less a usual step, in seconds.
         lost: The examples of completed steps whose gradients are not in the weights.
+        timeline: The kills and the progress.
     """
 
     seconds: float
     pause: float
     lost: int
+    timeline: Timeline
 
 
 def workers(run: Command) -> list[psutil.Process]:
@@ -151,15 +154,17 @@ class System:
         rng = random.Random(self._rounds)  # every system gets the same victims
         async with self._running() as run:
             await until_steady(run, BEFORE_KILLS)
-            start = time.time()
-            for number in range(1, 2 if quick else KILLS + 1):
-                kill([rng.choice(workers(run))])
+            kills = []
+            for _ in range(1 if quick else KILLS):
+                alive = await run.until(lambda: workers(run), "restart its workers")
+                kills.append(time.time())
+                kill([rng.choice(alive)])
                 if quick:
                     await run.until(lambda: replaced_at(run), "replace its worker")
                 else:
-                    await asyncio.sleep(start + number * KILL_INTERVAL - time.time())
+                    await asyncio.sleep(KILL_INTERVAL)
             await run.until(lambda: run.process.returncode is None, "survive")
-            return under_kills(run.events, start, time.time(), self.settings.batch)
+            return under_kills(run.events, kills, time.time(), self.settings.batch)
 
 
 def advances(lines: Sequence[Event]) -> list[Event]:
@@ -171,14 +176,24 @@ def advances(lines: Sequence[Event]) -> list[Event]:
     return events
 
 
-def under_kills(lines: Sequence[Event], start: float, stop: float, batch: int) -> UnderKills:
-    """Summarize the Unix times from ``start`` to ``stop``, for steps of ``batch`` examples."""
+def under_kills(
+    lines: Sequence[Event], kills: Sequence[float], stop: float, batch: int
+) -> UnderKills:
+    """Summarize a run from its first kill to ``stop``, in Unix time. A step has ``batch`` examples."""
+    start = kills[0]
     events = [event for event in advances(lines) if event["time"] <= stop]
     before = [event for event in events if event["time"] <= start]
     usual = statistics.median(b["time"] - a["time"] for a, b in pairwise(before))
     times = [event["time"] for event in events[len(before) - 1 :]] + [stop]
+    progress = [(0.0, 0)]
+    for event in events[len(before) :]:
+        examples = event["examples"] - before[-1]["examples"]
+        progress.append((round(event["time"] - start, 2), examples))
+    _, trained = progress[-1]
+    progress.append((round(stop - start, 2), trained))
     return UnderKills(
-        seconds=(stop - start) / max(events[-1]["examples"] - before[-1]["examples"], 1),
+        seconds=(stop - start) / max(trained, 1),
         pause=max(b - a for a, b in pairwise(times)) - usual,
         lost=events[-1]["step"] * batch - events[-1]["examples"],
+        timeline=Timeline([round(moment - start, 2) for moment in kills], progress),
     )
