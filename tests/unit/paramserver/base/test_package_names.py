@@ -26,7 +26,8 @@ def test_every_entry_point_names_the_users_module(tmp_path: Path, file: str, fir
     (tmp_path / file).parent.mkdir(exist_ok=True)
     (tmp_path / file).touch()
     (tmp_path / "train.py").write_text(TRY_EACH)
-    modules = {path.stem for path in INSTALL_ROOT.glob("paramserver/[a-z]*.py")} - {"errors"}
+    modules = {path.stem for path in INSTALL_ROOT.glob("paramserver/[a-z]*.py")}
+    modules -= {"errors", "operating_system"}  # these belong to the core, which needs no `nodes`
     failing = [f"import paramserver.{name}" for name in modules]
     failing += ["from paramserver import train", "from paramserver import search"]
     unaffected = [first, "from paramserver import Optimizer"]
