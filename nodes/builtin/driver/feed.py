@@ -337,7 +337,7 @@ class FileFeed:
             return {}
         verdict = judge_file(self._log, file.position, summary, holds=self._holds)
         if verdict.is_held:
-            echo(f"warning: quarantined {path} until `paramserver runs review`: {verdict.anomaly}")
+            echo(f"warning: held back {path} until `paramserver runs review`: {verdict.anomaly}")
             return None
         if verdict.anomaly is not None:
             echo(f"warning: learning the unusual file {path}: {verdict.anomaly}")

@@ -158,6 +158,13 @@ def test_held_files_are_reviewed_and_replayed(driver: Driver) -> None:
     assert driver.learn(fault="flipped") == ["8", "7/a-zero", "7/b-zero", "9-zero"]
 
 
+def test_the_log_calls_a_held_file_held(driver: Driver, capsys: pytest.CaptureFixture[str]) -> None:
+    assert not driver.learn("6-zero")
+    log = capsys.readouterr().err
+    assert f"held back {driver.home / 'events/6-zero.csv'} until" in log
+    assert "quarantined" not in log
+
+
 def test_files_that_a_spoiled_model_has_scored_are_judged_anew(driver: Driver) -> None:
     start = driver.position
     driver.feed._holds = False
