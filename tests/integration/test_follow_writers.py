@@ -116,6 +116,32 @@ def test_corrected_rows_are_learned_if_they_are_appended(events: Path) -> None:
     assert run.rows() == numbers(0, 1)
 
 
+@pytest.mark.parametrize(
+    ("deleted", "is_compacted", "warns"),
+    [
+        pytest.param("row >= 40", False, False, id="the excluded file"),
+        pytest.param("row >= 60", False, True, id="a part of it"),
+        pytest.param("row >= 0", False, True, id="a learned file too"),
+        pytest.param("row >= 0", True, True, id="a compaction of both"),
+    ],
+)
+def test_deleting_only_files_that_are_not_learned_is_ordinary(
+    events: Path, deleted: str, is_compacted: bool, warns: bool
+) -> None:
+    deltalake.write_deltalake(str(events), table_of(numbers(0)))
+    run = RowFollower(events, events.parent)
+    deltalake.write_deltalake(str(events), table_of(numbers(1)), mode="append")
+    file = run.feed.next_file(0)
+    assert file is not None
+    run.roll_back(file.name)
+    if is_compacted:
+        deltalake.DeltaTable(events).optimize.compact()
+    deltalake.DeltaTable(events).delete(deleted)
+    assert bool(run.warning()) == warns
+    run.restart()
+    assert bool(run.warning()) == warns
+
+
 def test_the_rows_that_a_merge_inserts_are_learned_or_counted(events: Path) -> None:
     deltalake.write_deltalake(str(events), table_of(numbers(0)))
     run = RowFollower(events, events.parent)

@@ -116,7 +116,13 @@ def rewrite_warnings(log: FileLog, watcher: CommitWatcher) -> Iterator[str]:
     def is_gone(name: str) -> bool:
         return is_learned(name) and log.current_name(name) not in watcher.files
 
-    yield from (commit.warning for commit in log.changes if commit.time > since)
+    def is_set_aside(name: str) -> bool:
+        # A file without a record is yet to be learned, or a compaction has put learned rows in it.
+        return name in log.positions and not is_learned(name)
+
+    for commit in log.changes:
+        if commit.time > since and (commit.added or not all(map(is_set_aside, commit.removed))):
+            yield commit.warning
     if not watcher.files:  # a resumed run has not listed the folder yet
         return
     for file in log.replacements:
