@@ -167,17 +167,16 @@ class Input(Section):
         """Parse strings that are numeric category codes, such as product numbers, without rounding.
 
         If any code has too many digits to be parsed exactly, all codes are returned as strings. Ids
-        have no vocabulary, so a word among them is one more id. It does not change the ids of the other
-        rows: "007" beside "u3" is still 7.
+        have no vocabulary, so a word among them is one more id. A code never depends on the other
+        rows: "007" is still 7 beside "u3" or a long code, and a long code loses its leading zeros too.
         """
         numbers = cells.exact_numbers(strings)
         if numbers is not None:
             return numbers
-        codes = cells.without_missing(strings)
         if self.kind != "id":
             self._read_numbers(strings, report)  # this rejects words
-            return codes
-        codes = codes.cast(pa.string())
+        codes = cells.without_missing(strings).cast(pa.string())
+        codes = pc.replace_substring_regex(codes, r"^(?:\+|(-))?0*(\d+)$", r"\1\2")
         parsed = cells.parse_numbers(codes)
         is_exact = np.abs(parsed) < cells.MAX_EXACT_INTEGER
         return pc.if_else(is_exact, cells.to_text(pa.array(parsed)), codes)

@@ -169,7 +169,7 @@ def exact_numbers(cells: pa.Array) -> pa.Array | None:
     if numbers is None or pa.types.is_integer(numbers.type):
         return numbers
     large = cells.filter(pc.greater_equal(pc.abs(numbers), float(MAX_EXACT_INTEGER)))
-    return None if any_match(large, r"^\s*-?\d{16,20}\s*$") else numbers
+    return None if any_match(large, r"^\s*[+-]?0*\d{16,20}\s*$") else numbers
 
 
 def to_native(cells: pa.Array, day: str | None = None) -> pa.Array | None:
