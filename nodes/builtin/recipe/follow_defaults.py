@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from nodes.builtin.data import DataConfig, Dataset
+from nodes.builtin.data.following.partitions import folder_columns
 from nodes.builtin.data.following.reading import (
     echo_plain_paths,
     file_path,
@@ -17,6 +18,7 @@ from nodes.builtin.data.paths import find_files, pattern_root
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.remote.mirror import local_sources
+from nodes.builtin.data.tabular.fine_tuning import inherit_columns
 from nodes.builtin.data.tabular.model_inputs import load_pipeline
 from nodes.builtin.data.tabular.opening import open_split
 from nodes.builtin.data.tabular.selection import choose_features, find_labels, list_names
@@ -24,7 +26,7 @@ from nodes.builtin.data.tabular.training import SAMPLE_ROWS
 from nodes.builtin.recipe.auto import infer_recipe, may_be_sparse
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.dense_defaults import UNKNOWN_MODEL_RATE
-from nodes.builtin.recipe.follow_steps import FEW_ROWS, binary_classes, default_steps
+from nodes.builtin.recipe.follow_steps import FEW_ROWS, Steps, binary_classes, default_steps
 from paramserver.base import pluralize, suppress_echo
 
 MIN_BATCH_SIZE = 32
@@ -80,7 +82,7 @@ def column_keys(recipe: Recipe, *, chooses_model: bool) -> dict[str, Any]:
     with_steps = not config.pipeline and (with_ids or not has_fixed_width)
     with suppress_echo(), local_sources(config) as local:
         assert local.path is not None
-        file = next(find_files(local.path)).relative_to(pattern_root(local.path))
+        file = _name_with_folders(local.path)
         source = open_split(local, local.path, ReadOptions(local))
         labels = find_labels(source, local.label)
         features = choose_features(source, labels, local) if with_steps else []
@@ -88,12 +90,36 @@ def column_keys(recipe: Recipe, *, chooses_model: bool) -> dict[str, Any]:
             sample = rows.sample(SAMPLE_ROWS)
     keys: dict[str, Any] = {}
     keys["pipeline"] = default_steps(
-        str(file), sample.select(features), config, rows.categorical, with_ids=with_ids
+        file, sample.select(features), config, rows.categorical, with_ids=with_ids
     )
     has_classes = config.task == "classification" and len(labels) == 1
     if has_classes and not (config.classes or config.class_names):
         keys["class_names"] = binary_classes(sample[labels[0]])
     return {key: value for key, value in keys.items() if value}
+
+
+def warm_start_steps(first_file: Path, config: DataConfig, base: Pretrained) -> Steps:
+    """Return the steps that keep folders such as dt=2026-03-01 from adding columns to ``base``.
+
+    `data.drop` would not do, because changing it brings back the columns that ``base`` left out.
+    """
+    known = base.schema.tabular
+    if known is None or config.columns is not None:
+        return []
+    config = config.model_copy(update={"path": first_file})
+    with suppress_echo(), local_sources(config) as local:
+        assert local.path is not None
+        _, ordering = folder_columns(_name_with_folders(local.path))
+        source = open_split(local, local.path, ReadOptions(local))
+        inherited = inherit_columns(source, local, base)
+        features = choose_features(source, find_labels(source, inherited.label), inherited)
+    new = ordering.intersection(features).difference(known.names)
+    return [{"type": "drop", "columns": [name]} for name in sorted(new)]
+
+
+def _name_with_folders(path: Path) -> str:
+    """Return the name of the file that a `file_path` selects, with its partition folders."""
+    return str(next(find_files(path)).relative_to(pattern_root(path)))
 
 
 def _endless(train: dict[str, Any]) -> dict[str, Any]:

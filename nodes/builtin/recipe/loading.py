@@ -157,8 +157,16 @@ def load_recipe(
     base = read_pretrained(weights)
     if base is not None:
         inherited = _inherited_keys(base, preliminary)
-        document["data"] = {**inherited, **document.get("data", {})}
+        own_data = document.get("data", {})
+        document["data"] = inherited | own_data
         preliminary = without_model()
+        if first_file is not None:
+            from nodes.builtin.recipe.follow_defaults import warm_start_steps
+
+            if steps := warm_start_steps(first_file, preliminary.config.data, base):
+                inherited["pipeline"] = steps + inherited.get("pipeline", [])
+                document["data"] = inherited | own_data
+                preliminary = without_model()
     if first_file is not None:
         data = preliminary.config.data.model_copy(update={"path": first_file})
         preliminary = preliminary._replace(

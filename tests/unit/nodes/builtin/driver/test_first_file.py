@@ -13,8 +13,11 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from nodes.builtin.data import Dataset
+from nodes.builtin.data import Dataset, load_dataset
 from nodes.builtin.data.following.partitions import partition_of
+from nodes.builtin.data.pipeline.inputs import Input
+from nodes.builtin.data.pipeline.values import InputKind, Ragged, Strings, ValueCounts
+from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.driver.feed import FileFeed
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.run import private_cache
@@ -106,6 +109,35 @@ def test_a_recipes_own_model_reads_the_same_columns(events: Path, layer: dict[st
     assert load_recipe(document, resumed=recipe).config.dump() == recipe.dump()
 
 
+@pytest.mark.parametrize(
+    ("history", "sets", "columns"),
+    [
+        ({}, (), {"x"}),
+        ({}, ("data.drop=dt",), {"x"}),
+        ({}, ('data.columns=["x", "dt"]',), {"x", "dt"}),
+        ({"dt": ["2026-02-01", "2026-02-02"]}, (), {"x", "dt"}),
+    ],
+)
+def test_a_date_folder_adds_no_column_to_a_trained_model(
+    events: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    history: dict[str, Any],
+    sets: tuple[str],
+    columns: set[str],
+) -> None:
+    path = events.parent / "history.csv"
+    write(path, x=[1, 2, 3], **history)
+    steps = 'data.pipeline=[{type="min_max", columns=["x"]}]'
+    data = load_recipe(path, sets=["data.label=clicked", steps]).config.data
+    base = Pretrained.of(load_dataset(data).schema, data.model_dump(mode="json"), None)
+    monkeypatch.setattr("nodes.builtin.recipe.loading.read_pretrained", lambda _: base)
+    write(events / "dt=2026-03-01/0.csv", x=[2, 3])
+    fitted = FileFeed(recipe_for(events, *sets), events.parent / "run").fit(base)
+    assert fitted.schema.tabular is not None
+    assert set(fitted.schema.tabular.columns) == columns
+    assert fitted.features == base.schema.features
+
+
 def test_the_first_fit_reads_no_namesake_of_its_file(events: Path) -> None:
     write(events / "area=DE/0.csv", x=[1, 2])
     write(events / "late/area=DE/0.csv", x=[2, 1])
@@ -120,6 +152,22 @@ def test_an_id_is_the_same_in_every_spelling(events: Path, suffix: str) -> None:
     floats, integers, strings, mixed, word = encodings(start(events))
     assert floats == integers == strings != word
     assert mixed == floats | word
+
+
+@pytest.mark.parametrize("kind", ["id", "category"])
+@pytest.mark.parametrize("code", [7, 2**53 + 1, -(2**53) - 1, 2**64 - 1])
+def test_a_padded_code_does_not_depend_on_the_other_rows(kind: InputKind, code: int) -> None:
+    def read_first(*cells: str) -> int | str:
+        source = Input(name="user_id", kind=kind, numeric=True)
+        value = source.read(pa.array(cells), ValueCounts(strict=False))
+        if isinstance(value, Ragged):
+            return int(value.indices[0])
+        assert isinstance(value, Strings)
+        return str(value.decode()[0])
+
+    for padded in (f"{code:018d}", f"{code:024d}", f"{code:+024d}"):
+        for other in ("1", "1.0", "u3", "NA", str(2**63)):
+            assert read_first(padded, other) == read_first(str(code))
 
 
 def test_a_word_among_the_first_ids_is_no_bad_row(events: Path) -> None:
