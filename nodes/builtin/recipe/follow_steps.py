@@ -13,11 +13,9 @@ import pyarrow.compute as pc
 
 from nodes.builtin.data import DataConfig
 from nodes.builtin.data.following.partitions import folder_columns
-from nodes.builtin.data.pipeline.defaults import Defaults, calendar_parts, span_in_days
-from nodes.builtin.data.pipeline.fitted import Column
+from nodes.builtin.data.pipeline.defaults import calendar_parts, span_in_days
 from nodes.builtin.data.pipeline.inference import FEW_VALUES, ID_NAME, InferredType, infer_column
 from nodes.builtin.data.pipeline.inputs import Input
-from nodes.builtin.data.pipeline.operations.lists import MAX_SCORE
 from nodes.builtin.data.pipeline.unix_times import TIME_NAME, infer_unix_time
 from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.data.readers.tabular import cells
@@ -74,8 +72,6 @@ def default_steps(
     with_ids = with_ids and all(one.input.kind != "image" for one in types.values())
     # Otherwise each number must remain one feature.
     may_expand = config.standardize is True and not (config.rescale_pixels or config.example_shape)
-    is_small = FEW_VALUES < len(sample) < FEW_ROWS
-    numbers = sum(one.input.kind == "number" for one in types.values())
     ids = []
     steps: Steps = []
     for name, inferred in types.items():
@@ -94,8 +90,6 @@ def default_steps(
             steps.append(_step("drop", name))  # the default steps would take it for a feature
         elif may_expand and is_constant and (is_category or inferred.input.kind == "category"):
             steps += [_step("cast", name, to="category"), _step("hash", name)]
-        elif may_expand and is_small and not is_constant and _is_quantity(inferred, column):
-            steps += _wide_range_steps(inferred.input, column, numbers)
         elif inferred.input.kind in ("number", "date") and inferred.unusable != "empty":
             lacks_range = is_constant or len(column) <= FEW_VALUES
             steps += _number_steps(inferred.input, column, bucketize=may_expand and lacks_range)
@@ -121,26 +115,6 @@ def _holds_ids(inferred: InferredType, column: pa.ChunkedArray) -> bool:
         return repeats or may_repeat or bool(_RECURRING.search(name))
     is_category = inferred.input.kind == "category" and inferred.unusable != "empty"
     return is_category and (repeats or present <= FEW_VALUES)
-
-
-def _is_quantity(inferred: InferredType, column: pa.ChunkedArray) -> bool:
-    """Return True for a usable column of numbers that cannot be ids or Unix times."""
-    source = inferred.input
-    if source.kind != "number" or inferred.unusable or ID_NAME.search(source.name):
-        return False
-    return not source.is_plain_number or infer_unix_time(source.name, column) is None
-
-
-def _wide_range_steps(source: Input, column: pa.ChunkedArray, numbers: int) -> Steps:
-    """Return the default steps for one of ``numbers`` numeric columns, with the widest clipping range.
-
-    A small file lacks the tails of a distribution, so the usual margin would clip ordinary values.
-    """
-    name = source.name
-    defaults = Defaults(len(column), numbers, categories=0, margin=MAX_SCORE)
-    values = source.read(column, ValueCounts(strict=False))
-    steps = defaults.steps(name, Column("number", name), values)
-    return [step.model_dump() | {"columns": [name]} for step in steps]
 
 
 def _number_steps(source: Input, column: pa.ChunkedArray, *, bucketize: bool) -> Steps:

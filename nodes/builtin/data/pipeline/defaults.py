@@ -72,7 +72,6 @@ class Defaults:
         scaling: `data.standardize`. Unless it is True, each number becomes exactly one feature.
         sparse: The value of `data.sparse`. If True, the steps make ids instead of building
             vocabularies.
-        margin: Replaces `MARGIN`. No number gets further than `MAX_SCORE` deviations from the mean.
     """
 
     rows: int
@@ -80,7 +79,6 @@ class Defaults:
     categories: int
     scaling: Scaling = True
     sparse: bool = False
-    margin: float = MARGIN
 
     def steps(self, name: str, column: Column, value: Value) -> list[Step]:
         """Return the default steps to apply next to the column ``name``, whose sample is ``value``.
@@ -167,8 +165,8 @@ class Defaults:
             if self.numbers > MANY_NUMBERS:
                 return [*steps, Step("quantile", name)]
             steps.append(Step("quantile", name, output="{}:quantile"))
-        low = max(low - self.margin * std, mean - MAX_SCORE * std)
-        high = min(high + self.margin * std, mean + MAX_SCORE * std)
+        low = max(low - MARGIN * std, mean - MAX_SCORE * std)
+        high = min(high + MARGIN * std, mean + MAX_SCORE * std)
         return [*steps, _clip(low, high), _STANDARDIZE]
 
     @property

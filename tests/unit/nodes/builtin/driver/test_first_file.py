@@ -195,13 +195,6 @@ def test_later_values_are_told_apart(
     assert len(encodings(start(events))[1]) == 3
 
 
-@pytest.mark.parametrize("suffix", ["csv", "parquet"])
-def test_a_small_first_file_leaves_room_for_larger_numbers(events: Path, suffix: str) -> None:
-    write(events / f"0.{suffix}", 30, x=[*range(10), None])
-    write(events / f"1.{suffix}", x=[5, 20, 30])
-    assert len(encodings(start(events))[1]) == 3
-
-
 @pytest.mark.parametrize("classes", [[0, 1], [True, False]])
 def test_one_row_can_be_the_first_file(events: Path, classes: list[int]) -> None:
     write(events / "0.parquet", 1, event_id=[0], site_id=[1], price=[2.5], clicked=classes)
