@@ -61,7 +61,7 @@ async def _lose_node(
         kill(next(node for node in nodes if pid in map(_innermost_pid, node)))
         replaced = await run.until(lambda: replaced_at(run), "replace its worker")
         return [
-            under_kills(run.events, killed_at, time.time(), MLP.batch).pause,
+            under_kills(run.events, [killed_at], time.time(), MLP.batch).pause,
             replaced - killed_at,
         ]
 
