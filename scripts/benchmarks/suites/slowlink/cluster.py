@@ -9,6 +9,7 @@ from secrets import token_hex
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.commands import Command
 from scripts.benchmarks.suites.jobs import Job, set_options
 from scripts.benchmarks.suites.slowlink.network import Network
@@ -43,7 +44,8 @@ class Cluster(AsyncExitStack):
         self.network = network
         self._roles = roles
         self._address = f"{network.hosts[0].address}:{COORDINATOR_PORT}"
-        secret = Path(self.enter_context(TemporaryDirectory(prefix="bench-")), "secret")
+        self._directory = self.enter_context(TemporaryDirectory(prefix="bench-"))
+        secret = Path(self._directory, "secret")
         secret.touch(0o600)
         secret.write_text(token_hex(32))
         self.join_options = f"--secret-file={secret}", f"--join={self._address}"
@@ -54,7 +56,10 @@ class Cluster(AsyncExitStack):
     async def start(self) -> None:
         """Start the processes, and wait until they have joined; raise `NotReady` if one fails."""
         options = "--embedded", "--roles=none", f"--listen={self._address}", self.join_options[0]
-        command = self.network.hosts[0].running("paramserver", "start", *options, *self._options)
+        host = self.network.hosts[0]
+        # In the user's state directory, the coordinator would find the last cluster at this address.
+        env = environments.for_ours(len(host.cores)) | {"XDG_STATE_HOME": self._directory}
+        command = host.running("paramserver", "start", *options, *self._options, env=env)
         await (await self.enter_async_context(command)).until_logged("listening on")
         for index in range(len(self._roles)):
             await self.start_peer(index)
