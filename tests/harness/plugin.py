@@ -226,11 +226,13 @@ def _run_with_timeout(item: pytest.Item, phase: str) -> Generator[None, object, 
             report.append(
                 f"{item.nodeid}: {phase} took longer than {seconds:g} s\n{_format_stacks(frame)}"
             )
+        # An event loop callback may swallow the exception, so it is raised again in a second. The timer
+        # starts only now, because formatting the stacks can take longer than that.
+        signal.setitimer(signal.ITIMER_REAL, 1.0)
         raise PhaseTimeout(report[0])
 
     before = signal.signal(signal.SIGALRM, interrupt)
-    # Repeat every second, because an event loop callback may swallow the exception.
-    signal.setitimer(signal.ITIMER_REAL, seconds, 1.0)
+    signal.setitimer(signal.ITIMER_REAL, seconds)
     faulthandler.dump_traceback_later(
         seconds + HARD_TIMEOUT_MARGIN, exit=True, file=item.config.stash[STDERR]
     )

@@ -19,7 +19,9 @@ ALL_SEEDS = 3000
     "seeds",
     [
         range(DEFAULT_SEEDS),
-        pytest.param(range(DEFAULT_SEEDS, CI_SEEDS), marks=pytest.mark.system),
+        pytest.param(
+            range(DEFAULT_SEEDS, CI_SEEDS), marks=[pytest.mark.system, pytest.mark.timeout(300)]
+        ),
         *(
             pytest.param(range(max(first, CI_SEEDS), first + 500), marks=pytest.mark.long)
             for first in range(0, ALL_SEEDS, 500)
