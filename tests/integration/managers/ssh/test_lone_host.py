@@ -69,6 +69,12 @@ def test_the_spare_finishes_the_run(verb: str, has_driver: bool, tmp_path: Path)
         command = start(lab, verb, spare)
         place = f"on {spare.name}" if has_driver else "on the driver's machine"
         assert wait_for_lone_host(lab, command) == (lone, place)
+        if verb == "run":
+            # A main worker keeps up with the steps until its role has moved. Before that, it could
+            # train on without a checkpoint.
+            command.wait_until(
+                lambda: bool(re.search(r"step \d{3} .* 1 spare", command.stderr)), START_TIMEOUT
+            )
         lone.power_off()
         release(spare)
         code, result = command.finish(START_TIMEOUT)
