@@ -44,6 +44,17 @@ def test_crash_of_the_simulator_is_neither_a_detection_nor_a_miss(tmp_path: Path
     assert (result.seed, result.problem) == (None, "the simulator crashed at seed 7")
 
 
+@pytest.mark.system
+def test_an_edit_with_a_stale_name_is_not_a_detection(tmp_path: Path) -> None:
+    (mutation := tmp_path / "stale.toml").write_text(
+        'bug = "A stale name."\n[[edits]]\nfile = "paramserver/scheduler/state/workers.py"\n'
+        'old = "interval = self.spec.heartbeat_interval"\nnew = "interval = self.renamed"\n'
+    )
+    result = detect(0, 1, mutation)
+    assert result.seed is None
+    assert "no attribute 'renamed'" in str(result.problem)
+
+
 def test_mutated_copy_is_imported(tmp_path: Path) -> None:
     packages = ("paramserver", "nodes", "paramserver_kernels", "tests.harness")
     code = "\n".join(f"import {name}; print({name}.__path__[0])" for name in packages)

@@ -50,6 +50,10 @@ KINDS = (
     "takeover",
 )
 """The options of the simulator that a mutation can set."""
+STALE_NAME = re.compile(
+    r"name '\w+' is not defined|'(?!NoneType)\w+' object has no attribute '\w+'"
+)
+"""Matches the failure of an edit that uses a name which has since been renamed or deleted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +142,8 @@ def detect(first_seed: int | None, seeds: int, mutation: Path) -> MutationResult
             output = run_mutated(mutation, Path(copy), "-m", "tests.harness.simulation", *options)
         lines: list[dict[str, Any]] = [*map(json.loads, output.splitlines())]
         if failed := next((line for line in lines if line.get("failure")), None):
+            if stale := STALE_NAME.search(failed["failure"]):
+                return result(None, None, f"the edit needs an update: {stale[0]}")
             return result(failed["seed"], failed["failure"], None)
         if len(lines) < count:  # a crash proves nothing: the mutated source may not even import
             return result(None, None, f"the simulator crashed at seed {first + len(lines)}")
