@@ -13,12 +13,18 @@ from typing import Annotated
 import typer
 
 from paramserver.base.loop import run_loop
+from paramserver.base.wording import echo
 from paramserver.cli.console import run_app
 from paramserver.cli.signals import Signals
-from paramserver.errors import UserError
-from scripts.benchmarks.documents import update_documents
+from paramserver.errors import NotReady, UserError
 from scripts.benchmarks.harness.machine import MAX_CPU_LOAD, cpu_load, cpu_name
-from scripts.benchmarks.harness.records import RESULTS, ROOT, Recorder, measured_commit
+from scripts.benchmarks.harness.records import (
+    MIN_ROUNDS,
+    ROOT,
+    Recorder,
+    measured_commit,
+    published_cases,
+)
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.suite import Settings, Suite
 
@@ -77,18 +83,23 @@ def bench(
         ),
     ] = None,
     record: Annotated[
-        bool, typer.Option("--record", help=f"Also write the rows to {RESULTS}.")
+        bool, typer.Option("--record", help="Record the published rows that this commit lacks.")
     ] = False,
     update_docs: Annotated[
-        bool, typer.Option("--update-docs", help="Generate the tables of the recorded results.")
+        bool, typer.Option("--update-docs", help="Generate the published tables and plots.")
     ] = False,
 ) -> None:
-    """Run the named suites in order, or update the documentation's tables."""
+    """Run the named suites in order, record the published rows, or update the documentation."""
     if update_docs:
         if suites:
             raise UserError("--update-docs runs no suite: first run the suites with --record")
+        # Matplotlib is slow to import, and no suite needs it.
+        from scripts.benchmarks.documents import update_documents
+
         update_documents(ROOT)
         return
+    if record and not suites:
+        suites = list(published_cases(ROOT))
     if not suites:
         print(USAGE)
         raise typer.Exit(UserError.exit_code)
@@ -98,21 +109,48 @@ def bench(
             raise UserError(f"unknown suite {name!r}: use {', '.join(SUITES)} or {ALL}")
     cores = tuple(sorted(os.sched_getaffinity(0)))
     settings = Settings(device, cores, quick, rounds, torch_compile=not no_compile, reuse=reuse)
-    reporter = Reporter(sys.stdout, as_json=json, patterns=case or ())
-    recorder = None
-    if record:
-        if quick or device != "cpu":
-            raise UserError("--record is for full runs on the CPU: omit --quick and --device")
-        recorder = Recorder(ROOT, cpu_name(), len(cores), measured_commit(ROOT))
-    run_loop(
-        run_suites([SUITES[name] for name in selected], settings, reporter, recorder)
-    ).reraise()
+    if not record:
+        reporter = Reporter(sys.stdout, as_json=json, patterns=case or ())
+        run_loop(run_suites(dict.fromkeys(selected, reporter), settings, None)).reraise()
+        return
+    if quick or case or device != "cpu":
+        raise UserError("--record runs the published cases: omit --quick, --case and --device")
+    if settings.rounds < MIN_ROUNDS:
+        raise UserError(f"--record needs at least {MIN_ROUNDS} rounds")
+    recorder = Recorder(ROOT, cpu_name(), len(cores), measured_commit(ROOT))
+    record_suites(selected, settings, recorder, as_json=json)
+
+
+def record_suites(
+    names: list[str], settings: Settings, recorder: Recorder, *, as_json: bool
+) -> None:
+    """Measure those published cases of the named suites that the recorder still lacks.
+
+    Raises:
+        UserError: A suite has no published cases.
+        NotReady: A suite has skipped a case, for example because its baseline is not installed.
+    """
+    reporters = {}
+    for name in names:
+        if name not in published_cases(recorder.root):
+            raise UserError(f"{name} has no published rows: --record alone selects all that have")
+        cases = sorted(recorder.missing_cases(name))
+        if cases:
+            reporters[name] = Reporter(sys.stdout, as_json=as_json, patterns=cases)
+        else:
+            echo(f"bench: {name} is already recorded at {recorder.commit}")
+    # Compiling takes minutes for each case. The published rows say that their baselines are eager.
+    settings = replace(settings, torch_compile=False)
+    run_loop(run_suites(reporters, settings, recorder)).reraise()
+    skipped = [f"{name} {case}" for name in names for case in sorted(recorder.missing_cases(name))]
+    if skipped:
+        raise NotReady(f"these rows were not measured: {', '.join(skipped)}")
 
 
 async def run_suites(
-    suites: list[Suite], settings: Settings, reporter: Reporter, recorder: Recorder | None
+    reporters: dict[str, Reporter], settings: Settings, recorder: Recorder | None
 ) -> Signals:
-    """Run suites sequentially. SIGINT or SIGTERM stops them and their child processes gracefully."""
+    """Run each named suite with its reporter. SIGINT or SIGTERM stops all processes gracefully."""
     task = asyncio.current_task()
     assert task is not None
 
@@ -122,8 +160,8 @@ async def run_suites(
     signals = Signals(stop)
     signals.install()
     try:
-        for suite in suites:
-            await run_suite(suite, settings, reporter, recorder)
+        for name, reporter in reporters.items():
+            await run_suite(SUITES[name], settings, reporter, recorder)
     except asyncio.CancelledError:
         if signals.received is None:
             raise
@@ -138,8 +176,7 @@ async def run_suite(
     notes = list(suite.notes)
     caveats = []
     if not settings.torch_compile:
-        notes.append("torch.compile is skipped (--no-compile); it may be faster")
-        caveats.append("no torch.compile")
+        notes.append("torch.compile is skipped; it may be faster")
     if load > MAX_CPU_LOAD:
         notes.append(f"NOT IDLE: other processes use {load:.0%} CPU; results are unreliable")
         caveats.append("busy machine")

@@ -1,4 +1,4 @@
-"""Generates the tables of the README and of the page on performance from the recorded results.
+"""Generates the tables and plots of the README and of the page on performance from recorded results.
 
 ``results/tables.toml`` lists the rows of each table. In a document, the table NAME stands between the
 lines ``<!-- results NAME -->`` and ``<!-- end of results -->``. Unlike the reference tables of
@@ -8,103 +8,102 @@ lines ``<!-- results NAME -->`` and ``<!-- end of results -->``. Unlike the refe
 from __future__ import annotations
 
 import re
-import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 
-from scripts.benchmarks.harness.records import RESULTS, Record, read_records
+from paramserver.base.wording import pluralize
+from scripts.benchmarks import plots
+from scripts.benchmarks.harness.records import PLOTS, Record, Table, published_records, read_tables
 
 DOCUMENTS = ("README.md", "docs/concepts/performance.md")
 BLOCK = re.compile(r"(<!-- results (\S+) -->\n).*?(<!-- end of results -->)", re.DOTALL)
 SUMMARY = "summary"
-"""The README's table. It has fewer columns, and only results of `SUMMARY_ROUNDS` rounds or more."""
-SUMMARY_ROUNDS = 2
-
-Rows = Mapping[str, Sequence[str]]
-"""Maps "SUITE CASE" to the descriptions of the workload and of the baseline."""
+"""The README's table, which has fewer columns."""
+CONDITIONS = "conditions"
+"""The block that states the processor, the commit and the rounds instead of a table."""
 
 
 def update_documents(root: Path) -> None:
-    """Rewrite the tables in the documents of the checkout at ``root``."""
+    """Rewrite the tables and plots of the checkout at ``root``; raises like `published_records`."""
     for name in DOCUMENTS:
         path = root / name
         path.write_text(fill_tables(root, path.read_text(encoding="utf-8")), encoding="utf-8")
+    for path, svg in draw_plots(root).items():
+        path.write_text(svg, encoding="utf-8")
+
+
+def draw_plots(root: Path) -> dict[Path, str]:
+    """Return the SVG text of each plot, by its path."""
+    records = published_records(root)
+    by_hosts = {count: records[f"hosts ddp/{count}-hosts/script"] for count in (1, 2, 4, 8)}
+    kills = records["torch kills/goodput/torchrun"]
+    return {
+        root / PLOTS / "speed-by-hosts.svg": plots.speed_by_hosts(by_hosts),
+        root / PLOTS / "progress-through-failures.svg": plots.progress_through_failures(kills),
+    }
 
 
 def fill_tables(root: Path, markdown: str) -> str:
     """Return a document with its tables generated from the results of the checkout at ``root``."""
-    tables = tomllib.loads((root / RESULTS / "tables.toml").read_text(encoding="utf-8"))
+    tables = read_tables(root)
+    records = published_records(root)
 
     def fill(block: re.Match[str]) -> str:
         start, name, end = block.groups()
-        build = _summary_table if name == SUMMARY else _full_table
-        header, *rows = build(root, tables[name])
-        lines = [f"| {' | '.join(cells)} |\n" for cells in (header, ["---"] * len(header), *rows)]
-        return f"{start}\n{''.join(lines)}\n{end}"
+        if name == CONDITIONS:
+            text = _conditions(records)
+        elif name == SUMMARY:
+            text = _summary_table(tables[name], records)
+        else:
+            text = _full_table(tables[name], records)
+        return f"{start}\n{text}\n\n{end}"
 
     return BLOCK.sub(fill, markdown)
 
 
-def _summary_table(root: Path, rows: Rows) -> list[list[str]]:
-    table = [["Workload", "Baseline", "Ratio", "Measured on"]]
-    for key, descriptions in rows.items():
-        records = [record for record in _find(root, key) if record.rounds >= SUMMARY_ROUNDS]
-        machines = ", ".join(map(_cpu_with_caveats, records))
-        table.append([*descriptions, _ratio_range(records), machines])
-    return table
+def _conditions(records: Mapping[str, Record]) -> str:
+    shortest = min(records.values(), key=lambda record: record.rounds)
+    cpu = re.sub(r"\((R|TM)\)", "", shortest.cpu)
+    return (
+        f"All results are from commit {shortest.commit}, on {pluralize(shortest.cores, 'core')} "
+        f"of one machine ({cpu}). Each is the median of at least {shortest.rounds} rounds."
+    )
 
 
-def _full_table(root: Path, rows: Rows) -> list[list[str]]:
-    table = [["Suite and case", "Workload", "Baseline", "Ratio", "Measurements"]]
-    for key, descriptions in rows.items():
-        records = _find(root, key)
-        measurements = "<br>".join(map(_describe, records))
-        table.append([f"`{key}`", *descriptions, _ratio_range(records), measurements])
-    return table
+def _summary_table(table: Table, records: Mapping[str, Record]) -> str:
+    lines = ["| Workload | Baseline | Ratio |", "| --- | --- | ---: |"]
+    for key, (workload, baseline) in table.items():
+        lines.append(f"| {workload} | {baseline} | {_format_ratio(records[key])} |")
+    return "\n".join(lines)
 
 
-def _find(root: Path, key: str) -> list[Record]:
-    """Return the results of "SUITE CASE" on all CPUs, from the worst to the best."""
-    suite, case = key.split()
-    records = [record for record in read_records(root, suite) if record.case == case]
-    return sorted(records, key=lambda record: record.ratio)
+def _full_table(table: Table, records: Mapping[str, Record]) -> str:
+    lines = [
+        "| Workload | Compared with | Ours | Baseline | Unit | Ratio | Spread |",
+        "| --- | --- | ---: | ---: | --- | ---: | ---: |",
+    ]
+    for key, (workload, baseline) in table.items():
+        record = records[key]
+        cells = [
+            f"{workload}<br>`{key}`",
+            baseline,
+            _format_median(record.ours),
+            _format_median(record.other),
+            record.unit,
+            _format_ratio(record),
+            f"{100 * record.spread:.0f} %",
+        ]
+        lines.append(f"| {' | '.join(cells)} |")
+    return "\n".join(lines)
 
 
-def _ratio_range(records: Sequence[Record]) -> str:
-    """Format the range of the ratios of sorted results, or their one ratio if they agree."""
-    if not records:
-        return "not recorded"
-    low = _format_ratio(records[0].ratio)
-    high = _format_ratio(records[-1].ratio)
-    return low if low == high else f"{low} to {high}"
+def _format_median(median: float) -> str:
+    return f"{median:,.0f}" if median >= 100 else f"{median:.3g}"
 
 
-def _describe(record: Record) -> str:
-    """Format a result with all that is known about its measurement."""
-    figure = _format_ratio(record.ratio)
-    if record.ours is not None:
-        ours = f"{record.ours:,.0f}" if record.ours >= 100 else f"{record.ours:.3g}"
-        figure += f" ({ours} {record.unit})"
-    details = ["1 round" if record.rounds == 1 else f"{record.rounds} rounds"]
-    if record.spread:
-        details.append(f"spread {100 * record.spread:.0f} %")
-    details += [*record.caveats, record.commit]
-    mark = " †" if record.transcribed else ""
-    return f"{figure} on {_short_cpu(record)}: {', '.join(details)}{mark}"
-
-
-def _format_ratio(ratio: float) -> str:
-    return f"{ratio:.0f}" if ratio >= 10 else f"{ratio:.2f}"
-
-
-def _cpu_with_caveats(record: Record) -> str:
-    caveats = f" ({', '.join(record.caveats)})" if record.caveats else ""
-    return _short_cpu(record) + caveats
-
-
-def _short_cpu(record: Record) -> str:
-    """Name a result's CPU without its vendor, and its cores unless they are the usual two."""
-    words = re.sub(r"\((R|TM)\)|\b(Intel|AMD|CPU|Processor)\b|@", "", record.cpu).split()
-    if record.cores != 2:
-        words.append(f"({record.cores}-core)")
-    return " ".join(words)
+def _format_ratio(record: Record) -> str:
+    """Format a result's ratio, followed by its caveats."""
+    text = f"{record.ratio:.0f}" if record.ratio >= 10 else f"{record.ratio:.2f}"
+    if record.caveats:
+        text += f" ({', '.join(record.caveats)})"
+    return text

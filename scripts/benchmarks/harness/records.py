@@ -1,42 +1,48 @@
-"""The committed results of the benchmarks, which are the source of the documentation's tables.
+"""The committed results of the benchmarks, which are the source of the documentation's figures.
 
-Each suite has a JSON Lines file in `RESULTS`, with the newest result of each case on each CPU.
+Each suite has a JSON Lines file in `RESULTS`, with the newest result of each published case.
 """
 
 from __future__ import annotations
 
 import subprocess
+import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, Field
 
 from paramserver.errors import UserError
-from scripts.benchmarks.harness.results import Row
+from scripts.benchmarks.harness.results import Row, Timeline
 
 ROOT = Path(__file__).parents[3]
 RESULTS = Path("scripts/benchmarks/results")
 """The directory of the result files, relative to the root of a checkout."""
+PLOTS = Path("docs/assets")
+MIN_ROUNDS = 3
 GIT_TIMEOUT = 60.0
+
+Table = dict[str, list[str]]
+"""Maps "SUITE CASE" to the descriptions of the workload and of the baseline."""
 
 
 class Record(BaseModel):
-    """The result of one case on one CPU, and how it was measured.
+    """The result of one case, and how it was measured.
 
     Attributes:
         case: The name of the case in its suite.
         cpu: The model of the processor.
         cores: The number of cores that all contenders shared.
-        commit: The commit that was measured. If a transcribed result does not know it, this is
-            "before" and the commit that first published the figure.
+        commit: The commit that was measured.
         rounds: The number of timed rounds.
         ratio: Our speedup over the baseline; larger is better.
-        spread: See `Row.spread`. A transcribed result may lack this and the next three fields.
+        spread: See `Row.spread`.
         ours: Our median, in ``unit``.
         other: The baseline's median, in ``unit``.
         unit: A unit of cost, or a rate.
         caveats: The circumstances that make the result less reliable.
-        transcribed: Whether the result was copied by hand from the report of an earlier run.
+        ours_timelines: Our progress in each round, if the case kills workers.
+        other_timelines: The same for the baseline.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -44,15 +50,53 @@ class Record(BaseModel):
     case: str
     cpu: str
     cores: int
-    commit: str = Field(pattern=r"^(before )?[0-9a-f]{8,}$")
+    commit: str = Field(pattern=r"^[0-9a-f]{8,}$")
     rounds: int
     ratio: float
-    spread: float | None = None
-    ours: float | None = None
-    other: float | None = None
-    unit: str = ""
+    spread: float
+    ours: float
+    other: float
+    unit: str
     caveats: tuple[str, ...] = ()
-    transcribed: bool = False
+    ours_timelines: tuple[Timeline, ...] = ()
+    other_timelines: tuple[Timeline, ...] = ()
+
+
+def read_tables(root: Path) -> dict[str, Table]:
+    """Return the tables that the checkout at ``root`` publishes, by name."""
+    return tomllib.loads((root / RESULTS / "tables.toml").read_text(encoding="utf-8"))
+
+
+def published_cases(root: Path) -> dict[str, set[str]]:
+    """Return the cases that are in any table, by suite."""
+    cases: dict[str, set[str]] = {}
+    for table in read_tables(root).values():
+        for key in table:
+            suite, case = key.split()
+            cases.setdefault(suite, set()).add(case)
+    return cases
+
+
+def published_records(root: Path) -> dict[str, Record]:
+    """Return the result of each published case, by "SUITE CASE".
+
+    Raises:
+        UserError: A result is missing or has too few rounds, or the commits or machines differ.
+    """
+    records = {}
+    for suite, cases in published_cases(root).items():
+        recorded = {record.case: record for record in read_records(root, suite)}
+        for case in sorted(cases):
+            if case not in recorded or recorded[case].rounds < MIN_ROUNDS:
+                raise UserError(
+                    f"{suite} {case} has no result of {MIN_ROUNDS} rounds: run scripts/bench --record"
+                )
+            records[f"{suite} {case}"] = recorded[case]
+    if len({(record.commit, record.cpu, record.cores) for record in records.values()}) > 1:
+        raise UserError(
+            "the results are of several commits or machines: run scripts/bench --record"
+        )
+    return records
 
 
 def read_records(root: Path, suite: str) -> list[Record]:
@@ -63,9 +107,9 @@ def read_records(root: Path, suite: str) -> list[Record]:
 
 
 def write_record(root: Path, suite: str, record: Record) -> None:
-    """Add a result to a suite's file, in place of an older one of the same case and CPU."""
-    records = {(old.case, old.cpu): old for old in read_records(root, suite)}
-    records[record.case, record.cpu] = record
+    """Add a result to a suite's file, in place of an older one of the same case."""
+    records = {old.case: old for old in read_records(root, suite)}
+    records[record.case] = record
     lines = [records[key].model_dump_json(exclude_defaults=True) for key in sorted(records)]
     (root / RESULTS / f"{suite}.jsonl").write_text("\n".join(lines) + "\n", encoding="utf-8")
 
@@ -80,6 +124,14 @@ class Recorder:
     commit: str
     caveats: tuple[str, ...] = ()
 
+    def missing_cases(self, suite: str) -> set[str]:
+        """Return a suite's published cases that have no result of this commit and machine yet."""
+        cases = published_cases(self.root)[suite]
+        for record in read_records(self.root, suite):
+            if (record.commit, record.cpu, record.cores) == (self.commit, self.cpu, self.cores):
+                cases.discard(record.case)
+        return cases
+
     def add(self, row: Row) -> None:
         """Record a row at once, so that an interrupted suite keeps its finished cases."""
         rounded = row.dump()
@@ -89,6 +141,8 @@ class Recorder:
             commit=self.commit,
             rounds=len(row.ratios),
             caveats=self.caveats,
+            ours_timelines=row.metadata.get("ours_timelines", ()),
+            other_timelines=row.metadata.get("other_timelines", ()),
             **{key: rounded[key] for key in ("case", "ratio", "spread", "ours", "other", "unit")},
         )
         write_record(self.root, row.suite, record)
@@ -100,7 +154,9 @@ def measured_commit(root: Path) -> str:
     Raises:
         UserError: Git fails, or tracked files other than results and documents have changed.
     """
-    changed = _git(root, "diff", "--name-only", "HEAD", "--", f":!{RESULTS}", ":!*.md")
+    changed = _git(
+        root, "diff", "--name-only", "HEAD", "--", f":!{RESULTS}", f":!{PLOTS}", ":!*.md"
+    )
     if changed:
         raise UserError(f"--record names the measured commit: first commit {changed[0]}")
     (commit,) = _git(root, "rev-parse", "--short=8", "HEAD")

@@ -48,7 +48,7 @@ class Reporter:
         """Collect a suite's rows inside this context, and print their geometric mean on exit.
 
         After an error or a signal, the rows collected so far are printed without the mean.
-        ``recorder`` gets each row, and the mean unless only some cases were selected.
+        ``recorder`` gets each row except the mean.
         """
         self._rows = []
         self._suite = name
@@ -67,8 +67,6 @@ class Reporter:
                 self._print_json(mean)
             elif self._rows and not self._as_json:
                 self._print_table(mean)
-            if recorder is not None and mean is not None and not self._patterns:
-                recorder.add(mean)
 
     def selects(self, case: Case) -> bool:
         """Return True if a case is to be measured and reported."""

@@ -1,38 +1,48 @@
-"""Recorded results, and the tables that are generated from them."""
+"""Recorded results, and the tables and plots that are generated from them."""
 
 import io
 import subprocess
 from pathlib import Path
+from typing import Any
 
+import matplotlib
 import pytest
 
-from paramserver.errors import UserError
-from scripts.benchmarks import cli
-from scripts.benchmarks.documents import BLOCK, DOCUMENTS, fill_tables
+from paramserver.errors import NotReady, UserError
+from scripts.benchmarks import cli, plots
+from scripts.benchmarks.documents import BLOCK, DOCUMENTS, draw_plots, fill_tables
 from scripts.benchmarks.harness.records import (
     RESULTS,
     ROOT,
     Recorder,
     measured_commit,
+    published_records,
     read_records,
 )
 from scripts.benchmarks.harness.reporter import Reporter
-from scripts.benchmarks.harness.results import Case
+from scripts.benchmarks.harness.results import Case, Timeline
 from scripts.benchmarks.harness.suite import Settings, Suite
 
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
     (tmp_path / RESULTS).mkdir(parents=True)
-    row = '"wire pull" = ["a pull", "a socket"]\n'
-    (tmp_path / RESULTS / "tables.toml").write_text(f"[summary]\n{row}[full]\n{row}")
+    rows = '"wire pull" = ["a pull", "a socket"]\n"wire push" = ["a push", "a socket"]\n'
+    (tmp_path / RESULTS / "tables.toml").write_text(f"[summary]\n{rows}[full]\n{rows}")
     return tmp_path
 
 
-def record(root: Path, cpu: str, ratio: float, rounds: int, *caveats: str) -> None:
-    reporter = Reporter(io.StringIO(), as_json=False, patterns=["pull"])
-    with reporter.open("wire", "", Recorder(root, cpu, 2, "0123abcd", caveats)):
-        reporter.add_costs(Case("pull", "s"), [1.0] * rounds, [ratio] * rounds)
+def record(
+    root: Path,
+    case: str,
+    rounds: int = 3,
+    cpu: str = "A",
+    commit: str = "0123abcd",
+    **metadata: Any,
+) -> None:
+    reporter = Reporter(io.StringIO(), as_json=False)
+    with reporter.open("wire", "", Recorder(root, cpu, 2, commit)):
+        reporter.add_costs(Case(case, "s"), [1.0] * rounds, [2.0] * rounds, **metadata)
 
 
 def table(root: Path, name: str) -> str:
@@ -46,45 +56,80 @@ def test_committed_tables_are_current(document: str) -> None:
     assert fill_tables(ROOT, text) == text, "run scripts/bench --update-docs"
 
 
-def test_newer_result_replaces_that_of_its_cpu_and_cpus_give_a_range(root: Path) -> None:
-    assert "| not recorded |" in table(root, "summary")
-    record(root, "A", 2.0, rounds=5)
-    record(root, "B", 1.25, rounds=3)
-    record(root, "A", 0.5, rounds=3)
-    assert "| 0.50 to 1.25 | A, B |" in table(root, "summary")
-    assert {each.case for each in read_records(root, "wire")} == {"pull"}, "no partial mean"
+def test_committed_results_are_complete_and_of_one_commit() -> None:
+    suites = [path.stem for path in (ROOT / RESULTS).glob("*.jsonl")]
+    stored = {f"{suite} {each.case}" for suite in suites for each in read_records(ROOT, suite)}
+    assert stored == published_records(ROOT).keys(), "delete the results that no table lists"
 
 
-def test_single_round_is_only_in_the_full_table(root: Path) -> None:
-    record(root, "A", 0.5, rounds=3)
-    record(root, "B", 2.0, rounds=1)
-    assert "| 0.50 | A |" in table(root, "summary")
-    assert "2.00 (1 s) on B: 1 round, 0123abcd |" in table(root, "full")
+def test_committed_plots_are_current() -> None:
+    for path, svg in draw_plots(ROOT).items():
+        if f"Matplotlib v{matplotlib.__version__}," not in path.read_text():
+            pytest.skip("another version of Matplotlib has drawn the plots")
+        assert path.read_text() == svg, "run scripts/bench --update-docs"
 
 
-def test_summary_shows_caveats(root: Path) -> None:
-    record(root, "A", 2.0, 3, "busy machine")
-    assert "| 2.00 | A (busy machine) |" in table(root, "summary")
+@pytest.mark.parametrize(
+    ("push", "message"),
+    [
+        ({"case": "another"}, "wire push has no result"),
+        ({"case": "push", "rounds": 2}, "wire push has no result of 3 rounds"),
+        ({"case": "push", "commit": "4567abcd"}, "several commits or machines"),
+        ({"case": "push", "cpu": "B"}, "several commits or machines"),
+    ],
+)
+def test_only_a_whole_recording_is_published(
+    root: Path, push: dict[str, Any], message: str
+) -> None:
+    record(root, "pull")
+    record(root, **push)
+    with pytest.raises(UserError, match=message):
+        table(root, "full")
+    record(root, "push", rounds=5)
+    assert "| a push<br>`wire push` | a socket | 1 | 2 | s | 2.00 | 0 % |" in table(root, "full")
+    assert "at least 3 rounds" in table(root, "conditions")
 
 
-async def test_whole_suite_is_recorded_with_its_mean_and_caveats(
+def test_recording_continues_with_the_missing_rows(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    cases = [Case("pull", "s"), Case("unpublished", "s")]
+    measured = []
+
     async def run(_: Settings, reporter: Reporter) -> None:
-        reporter.add_costs(Case("pull", "s"), [1.0], [2.0])
+        for case in filter(reporter.selects, cases):
+            measured.append(case.name)
+            reporter.add_costs(case, [1.0] * 3, [2.0] * 3)
 
+    def record_wire() -> None:
+        recorder = Recorder(root, "A", 2, "0123abcd")
+        cli.record_suites(["wire"], Settings("cpu", (0,)), recorder, as_json=True)
+
+    monkeypatch.setitem(cli.SUITES, "wire", Suite("wire", "", (), run))
     monkeypatch.setattr(cli, "MAX_CPU_LOAD", -1.0)
-    settings = Settings("cpu", (0,), torch_compile=False)
-    reporter = Reporter(io.StringIO(), as_json=False)
-    recorder = Recorder(root, "A", 1, "0123abcd")
-    await cli.run_suite(Suite("wire", "", (), run), settings, reporter, recorder)
-    mean, pull = read_records(root, "wire")
-    assert (mean.case, pull.caveats) == ("geomean", ("no torch.compile", "busy machine"))
+    monkeypatch.setattr(cli.Signals, "install", lambda _: None)
+    record(root, "pull", commit="4567abcd")
+    with pytest.raises(NotReady, match="not measured: wire push"):
+        record_wire()
+    cases.append(Case("push", "s"))
+    record_wire()
+    record_wire()
+    assert measured == ["pull", "push"]
+    assert "| a pull | a socket | 2.00 (busy machine) |" in table(root, "summary")
 
 
-def test_smoke_test_is_not_recorded() -> None:
-    with pytest.raises(UserError, match="--quick"):
-        cli.bench(["wire"], quick=True, record=True)
+def test_recorded_timelines_always_give_the_same_plot(root: Path) -> None:
+    timelines = (Timeline(kills=[0.0], progress=[(0.0, 0), (1.5, 10)]),)
+    record(root, "pull", ours_timelines=timelines, other_timelines=timelines)
+    (result,) = read_records(root, "wire")
+    assert result.ours_timelines == timelines
+    assert plots.progress_through_failures(result) == plots.progress_through_failures(result)
+
+
+@pytest.mark.parametrize("option", [{"quick": True}, {"rounds": 2}, {"case": ["pull"]}])
+def test_partial_run_is_not_recorded(option: dict[str, Any]) -> None:
+    with pytest.raises(UserError, match=next(iter(option))):
+        cli.bench(["wire"], record=True, **option)
 
 
 def test_uncommitted_code_is_not_recorded(root: Path) -> None:
