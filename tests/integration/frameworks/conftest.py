@@ -1,13 +1,9 @@
-"""These tests import their framework at the top, so the default tier must not collect them."""
+"""Fixtures of the tests of PyTorch and JAX scripts."""
 
 import sys
 from collections.abc import Iterator
 
 import pytest
-
-
-def pytest_ignore_collect(config: pytest.Config) -> bool | None:
-    return True if "not integration" in config.option.markexpr else None
 
 
 @pytest.fixture(autouse=True)
