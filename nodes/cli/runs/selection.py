@@ -234,6 +234,11 @@ def resolve_run(
             raise NotReady(
                 f"run {name} is not in progress, and is no longer on its hosts"
             ) from None
+        if directory is not None and any(directory.glob("*.log")):
+            raise NotReady(
+                f"run {name} is not in progress on this machine: its peers' logs are "
+                f"{directory / '*.log'}; for a run on another cluster, use --join or --zookeeper"
+            ) from None
         raise
 
     async def in_progress(operator: Operator) -> str:

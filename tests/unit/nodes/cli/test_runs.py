@@ -128,6 +128,14 @@ def test_local_runs_are_listed_as_json(capsys: pytest.CaptureFixture[str], tmp_p
     assert row["resume"] == f"paramserver train --resume {tmp_path / 'one'}"
 
 
+def test_logs_of_an_ended_local_run_are_named(tmp_path: Path) -> None:
+    write(tmp_path / "out", 0)
+    (tmp_path / "out/peer-0.log").touch()
+    finished = run_in_process("paramserver", "runs", "logs", str(tmp_path / "out"))
+    assert finished.returncode == 3
+    assert f"its peers' logs are {tmp_path}/out/*.log" in finished.stderr
+
+
 def test_a_run_is_given_by_name_or_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
