@@ -93,9 +93,10 @@ class Overlap:
                 if not self._arrivals[index].done():
                     self._blocked_since = self._blocked_since or self._now()
                     self._block(self._arrivals[index])
-        if (since := self._blocked_since) is not None:
+        if self._blocked_since is not None:
+            # In the other order, `computed` could count the wait while this thread reads the clock.
+            self._waited = self._waited + self._now() - self._blocked_since
             self._blocked_since = None
-            self._waited = self._waited + self._now() - since
 
     def _block(self, arrival: Future[None]) -> None:
         arrival.result()
