@@ -46,9 +46,8 @@ def parse_client_map(document: object) -> ClusterMap:
     try:
         return parse_map(document)
     except VersionMismatch:
-        with contextlib.suppress(
-            AttributeError, KeyError, TypeError
-        ):  # it is not shaped like a map
+        # These errors mean that the value is not shaped like a map.
+        with contextlib.suppress(AttributeError, KeyError, TypeError):
             return _parse_known_part(document)
         raise
 

@@ -39,9 +39,8 @@ class LabelEncoder:
         self._codes: dict[LabelKey, int] = {
             label_key(name): code for code, name in enumerate(names)
         }
-        for code, name in enumerate(
-            names
-        ):  # a stored boolean is "True", and a CSV file has its own
+        # A stored boolean is "True", and a CSV file has its own.
+        for code, name in enumerate(names):
             if name.lower() in ("false", "true"):
                 self._codes = (
                     dict.fromkeys((name.lower(), name.title(), name.upper()), code) | self._codes

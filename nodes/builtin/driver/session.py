@@ -364,9 +364,8 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             warnings += check_rounds(steps, train.local_steps, workers, validations)
         if solves:
             solver_warnings = check_solver(recipe, task.model, dataset)
-            if (
-                checkpoint is None
-            ):  # a stored recipe has every key, even those that a solver ignores
+            # A stored recipe has every key, even those that a solver ignores.
+            if checkpoint is None:
                 warnings += solver_warnings
         return warnings
 

@@ -59,9 +59,8 @@ class Study:
         self._open: dict[int, tuple[Any, set[int]]] = {}
         self._tried: set[str] = set()
         self._count = 0
-        self._sign = (
-            1 if curves_rise in (None, maximize) else -1
-        )  # Optuna has one direction for both
+        # Optuna has one direction for both.
+        self._sign = 1 if curves_rise in (None, maximize) else -1
         with self._quiet():
             self._study = optuna.create_study(
                 direction="maximize" if maximize else "minimize",

@@ -68,9 +68,8 @@ class CheckSession:
         self._chosen_gpu: dict[str, str] = {}
         command = ScriptCommand.parse(script)
         file = absolute(command.require_file())
-        if (
-            not command.is_module
-        ):  # the copy runs, if there is one, since it may write beside itself
+        # The copy runs, if there is one, since it may write beside itself.
+        if not command.is_module:
             self._script[0] = (
                 os.path.relpath(file) if file.is_relative_to(Path.cwd()) else str(file)
             )

@@ -86,9 +86,8 @@ class FileReceiver:
         self._private = private
         self._output = output
         self._root = _State.decode((private / STATE_FILE).read_bytes()).root
-        self._store = BlobStore(
-            private / BLOBS_FOLDER
-        )  # with the downloaded parts, and their blobs
+        # The store holds the downloaded parts and their blobs.
+        self._store = BlobStore(private / BLOBS_FOLDER)
         self._listing: Sequence[FilePart] | None = (
             None  # None unless the state is loaded and applied
         )

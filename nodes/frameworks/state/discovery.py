@@ -116,9 +116,8 @@ def _search_attributes(given: Sequence[Any], framework: Framework) -> Iterator[A
 
     Below the given objects, the search enters only containers and the user's own classes.
     """
-    owners = [
-        one for one in given if package_of(type(one)) != "nodes"
-    ]  # adapters list their objects
+    # Adapters list their objects.
+    owners = [one for one in given if package_of(type(one)) != "nodes"]
     pending = deque(value for one in owners for value in _attributes(one, framework))
     seen = set(map(id, given))
     for _ in range(MAX_VALUES):

@@ -55,9 +55,8 @@ def require_restorable(value: Any, framework: Framework) -> None:
                 captured = framework.capture(stand_in)
                 assert captured is not None
                 framework.restore(*captured, stand_in)
-    except (
-        RecursionError
-    ):  # a long chain of the script's objects, such as a graph, cannot be copied
+    # A long chain of the script's objects, such as a graph, cannot be copied.
+    except RecursionError:
         return
     except Exception as error:  # the script's own code runs in here
         if find_memory_error(error):

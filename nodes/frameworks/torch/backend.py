@@ -191,9 +191,8 @@ class TorchBackend(FrameworkBackend):
                 if not context.step:
                     self._unknown[id(leaf)] = weakref.ref(leaf), _sample(leaf)
         is_shared = any(internals.node_number(node) < self._first_node for node in nodes)
-        if (
-            is_shared and context.step
-        ):  # it is too late to refuse, and the step needs this graph too
+        # It is too late to refuse, and the step needs this graph too.
+        if is_shared and context.step:
             options = options | {"retain_graph": True}
         try:
             self._collecting.backward(loss, options)

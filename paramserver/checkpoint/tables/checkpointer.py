@@ -112,9 +112,8 @@ class TableCheckpointer:
 
     def __post_init__(self) -> None:
         self.handlers = collect_handlers(self)
-        self._id = (
-            xxhash.xxh3_64_intdigest(repr(self.me).encode()) >> 1
-        )  # unique among all processes
+        # The id is unique among all processes.
+        self._id = xxhash.xxh3_64_intdigest(repr(self.me).encode()) >> 1
         self._schedules: dict[str, _Schedule] = {}
         self._numbers = itertools.count(1)
         self._unreported: dict[str, tuple[int, float]] = {}

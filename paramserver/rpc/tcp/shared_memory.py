@@ -108,7 +108,10 @@ class ShmWriter:
         The result is None if there are no offsets, or if the receiver cannot read the body in place.
         """
         room = min(MAX_REFERENCES - len(self.references), MAX_PIECES)
-        if not self.has_arena or not 0 < len(offsets) <= room or not self._allocate(MAX_REFERENCES):
+        if not self.has_arena or not 0 < len(offsets) <= room:
+            return None
+        # The segment begins with one flag byte per reference, which is 1 while the receiver uses it.
+        if not self._allocate(MAX_REFERENCES):
             return None
         if self.for_client and not self._may_share(offsets):
             return None

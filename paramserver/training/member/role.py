@@ -110,9 +110,8 @@ class ScriptRole:
                 self._member = await _start(session, store(spec))
                 return self._member
             except TryAgain as error:
-                if (
-                    self.join_status.skipped_setup
-                ):  # the run may need this worker as its main worker
+                # The run may need this worker as its main worker.
+                if self.join_status.skipped_setup:
                     raise
                 log.info("joining run %s again: %s", spec.name, error)
             await session.close()

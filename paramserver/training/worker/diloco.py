@@ -152,9 +152,8 @@ class DilocoTrainer(Trainer):
         self._now = asyncio.get_running_loop().time
         self._local = aligned(self.spec.table.size)
         self._trained = aligned(self.spec.table.size)
-        self._pushed = aligned(
-            self.spec.table.size
-        )  # the local weights at each fragment's last push
+        # The local weights at each fragment's last push.
+        self._pushed = aligned(self.spec.table.size)
         self._step_seconds = CALL_SECONDS
         self._changes = Notifier()
         self._report_now = asyncio.Event()

@@ -85,8 +85,10 @@ class Defaults:
 
         The caller asks again for each resulting column that is not yet a feature.
         """
-        if (self.sparse or column.kind == "id") and (steps := self._ids(name, column, value)):
-            return steps
+        if self.sparse or column.kind == "id":
+            steps = self._ids(name, column, value)
+            if steps:
+                return steps
         match column.kind, value:
             case "number", np.ndarray():
                 calendar = any(isinstance(step, DateParts) for step in column.steps)

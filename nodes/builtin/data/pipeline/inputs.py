@@ -186,9 +186,8 @@ class Input(Section):
             numbers = cells.cast_numbers(array, integers=False)  # much faster than what follows
             array = array if numbers is None else numbers
         if is_string(array.type):
-            strings = Strings.encode(
-                cells.strip(array)
-            )  # `read_strings` would turn "8.000" into "8"
+            # `read_strings` would turn "8.000" into "8".
+            strings = Strings.encode(cells.strip(array))
             parsed = cells.parse_numbers(strings.dictionary, self.decimal, self.unit)
             values = self._expand(parsed, strings, "a number", report)
         elif pa.types.is_duration(array.type):

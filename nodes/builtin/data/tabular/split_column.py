@@ -56,9 +56,8 @@ class SplitColumn:
         casts = [s for s in config.pipeline if s.type == "cast" and name in (s.columns or ())]
         if config.split_by_group is not None:
             source = Input(name=name, kind="id")
-        elif (
-            casts and casts[0].format and casts[0].format != UNIX
-        ):  # numbers sort as their times do
+        # Numbers sort as their times do.
+        elif casts and casts[0].format and casts[0].format != UNIX:
             source = Input(name=name, kind="date", format=casts[0].format)
         elif is_string(stored):
             inferred = formats.get(name)

@@ -210,6 +210,7 @@ class Query:
         ordered = self._ordered_by_rowid(connection)
         if ordered is None:
             return unnests  # the rows cannot be traced, and such a join already counts as reordered
+        # Move the input's row id from ORDER BY into the result, and look for duplicates of it.
         tree = _parse(ordered)[0]
         select = tree["statements"][0]["node"]
         [order] = select["modifiers"].pop()["orders"]

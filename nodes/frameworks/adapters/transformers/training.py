@@ -186,9 +186,8 @@ class Training:
             return TrainerControl(should_training_stop=self._run_epoch == math.inf)
         if self._script.is_catching_up and not event.endswith("_begin"):
             return trainer.control
-        if (
-            self._script.is_main and not self._is_reporting
-        ):  # also after another main worker has failed
+        # This worker may also become the main worker later, after another one has failed.
+        if self._script.is_main and not self._is_reporting:
             self._is_reporting = True
             call("on_train_begin", is_reporter)
         # A callback finds its rank in a plain field of the state, whose reads cannot be noticed.

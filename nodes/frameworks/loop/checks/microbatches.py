@@ -177,9 +177,8 @@ class LoopChecks:
             )
             variables.append(suspects.fingerprints(self._script.state) if is_first else {})
         changed = _changed(constants, self._constants()) + _changed(*attributes)
-        if (
-            changed
-        ):  # a quantized layer converts its bias in its first call, whatever the examples are
+        if changed:
+            # A quantized layer converts its bias in its first call, whatever the examples are.
             converted = self._script.state.frozen.converted(self._script.state.named_objects())
             changed = [name for name in changed if name not in converted]
         first, second = repeats
