@@ -113,8 +113,10 @@ def bench(
         reporter = Reporter(sys.stdout, as_json=json, patterns=case or ())
         run_loop(run_suites(dict.fromkeys(selected, reporter), settings, None)).reraise()
         return
-    if quick or case or device != "cpu":
-        raise UserError("--record runs the published cases: omit --quick, --case and --device")
+    if quick or case or no_compile or device != "cpu":
+        raise UserError(
+            "--record runs the published cases: omit --quick, --case, --no-compile and --device"
+        )
     if settings.rounds < MIN_ROUNDS:
         raise UserError(f"--record needs at least {MIN_ROUNDS} rounds")
     recorder = Recorder(ROOT, cpu_name(), len(cores), measured_commit(ROOT))
@@ -139,8 +141,6 @@ def record_suites(
             reporters[name] = Reporter(sys.stdout, as_json=as_json, patterns=cases)
         else:
             echo(f"bench: {name} is already recorded at {recorder.commit}")
-    # Compiling takes minutes for each case. The published rows say that their baselines are eager.
-    settings = replace(settings, torch_compile=False)
     run_loop(run_suites(reporters, settings, recorder)).reraise()
     skipped = [f"{name} {case}" for name in names for case in sorted(recorder.missing_cases(name))]
     if skipped:
