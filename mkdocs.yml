@@ -97,7 +97,6 @@ nav:
           - reference/client-api.md
           - reference/task-api.md
           - reference/errors.md
-      - reference/drift.md
       - reference/files.md
       - reference/followed-sources.md
       - reference/followed-columns.md

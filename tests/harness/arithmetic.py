@@ -28,20 +28,16 @@ class Arithmetic(internals.DispatchMode):
         precision: "tfloat32", or the name of a type. A tensor of 16 bits keeps its own type.
         order: The order of addition, which is emulated by an error in the last bits of each sum. With
             "random", it changes from call to call.
-        obeys_flags: Whether PyTorch's flags turn TF32 and the random order off.
     """
 
     def __init__(
         self,
         precision: str,
         order: Literal["usual", "other", "random"] = "usual",
-        *,
-        obeys_flags: bool = False,
     ) -> None:
         super().__init__()
         self._precision = precision
         self._order = order
-        self._obeys_flags = obeys_flags
         self._random = np.random.default_rng(0)
 
     def __torch_dispatch__(
@@ -63,15 +59,12 @@ class Arithmetic(internals.DispatchMode):
     def _round(self, tensor: Any) -> Any:
         if self._precision != "tfloat32":
             return tensor.to(getattr(torch, self._precision)).float()
-        if self._obeys_flags and not torch.backends.cudnn.allow_tf32:
-            return tensor
         return ((tensor.view(torch.int32) + 0x1000) & -0x2000).view(torch.float32)
 
     def _finish(self, total: Any, dtype: Any) -> Any:
         if self._order != "usual":
-            is_forced = self._obeys_flags and torch.are_deterministic_algorithms_enabled()
             random = self._random
-            if is_forced or self._order == "other":
+            if self._order == "other":
                 random = np.random.default_rng(total.numel())  # so the shape chooses the algorithm
             errors = torch.from_numpy(random.random(total.shape, np.float32) - 0.5)
             total = total + total * errors * 1e-5

@@ -36,9 +36,8 @@ _PORT_THE_LOOP = (
     "accelerator.backward() in `for batch in step:` instead of `with accelerator.accumulate():`, and "
     "leave optimizer.step() and all the rest after that inner loop"
 )
-_SPLIT_REMEDY = (
-    'give accelerator.backward() the weight= of a mean over tokens, or reduction="sum" with a sum; or '
-    "set gradient_accumulation_steps, so that several workers get whole batches"
+_DECLARATION = (
+    'give accelerator.backward() the weight= of a mean over tokens, or reduction="sum" with a sum'
 )
 _REPEAT_REMEDY = (
     "pass the random generators and the modules that the loop uses to accelerator.register(), and "
@@ -199,7 +198,9 @@ class Accelerator(accelerate.Accelerator):
         options = AdapterOptions(
             splits_batches=not accumulates,
             falls_back_to_whole_batches=True,
-            split_remedy=_SPLIT_REMEDY,
+            declaration=_DECLARATION,
+            accumulation="set gradient_accumulation_steps",
+            metrics_remedy="pass values to accelerator.run.log(), and use step.metrics afterward",
             repeat_remedy=_REPEAT_REMEDY,
         )
         self._run = AdapterRun(

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import xxhash
 
-from nodes.frameworks.loop.checks.budget import Budget
+from nodes.frameworks.loop.budget import Budget
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.state import Attributes, Framework
 from nodes.frameworks.torch.state.conversion import TORCH
@@ -103,7 +103,7 @@ class Decisions:
             is_main=script.is_main,
             flags=flags,
             checksum=self._checksum() if self._compares else None,
-            has_time=self._budget.allows("callbacks"),
+            has_time=self._budget.allows(),
             depends_on=script.main.depends_on,
         )
         notes = {name: _Note(*note) for name, note in script.exchange(label, tuple(own)).items()}
@@ -121,7 +121,7 @@ class Decisions:
                 script.main.share_state(self._owners)
             script.main.depends_on = None
             if (seconds := time.thread_time() - started) > NEGLIGIBLE_SECONDS:
-                self._budget.spend("callbacks", seconds)
+                self._budget.spend(seconds)
         script.main.note_step_barrier()
         self._compares = decision.has_time
         return decision.flags

@@ -24,6 +24,7 @@ class JoinedBatches:
         self._batches = batches
         self.counts = [batch.count for batch in batches]
         self.count = sum(self.counts)
+        self.obstacle = max(batch.obstacle for batch in batches)
         self.checksum = hash(tuple(batch.checksum for batch in batches)) % (1 << 63)
 
     def load(self, part: Part) -> Any:

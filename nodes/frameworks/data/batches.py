@@ -17,7 +17,6 @@ from typing import Any, NamedTuple, Protocol
 
 from nodes.frameworks.data.probes import BatchSummary, children, summarize
 from nodes.frameworks.state import Framework, Generators
-from paramserver.errors import UserError
 
 _SCALARS = (str, bytes, numbers.Number, enum.Enum, os.PathLike, type(None))
 
@@ -36,17 +35,15 @@ class StepExamples(Protocol):
     Attributes:
         count: The number of examples.
         checksum: A cheap 63-bit hash, which is equal in workers that have drawn the same batch.
+        obstacle: Why the batch cannot be split, or "" if it can.
     """
 
     count: int
     checksum: int
+    obstacle: str
 
     def load(self, part: Part) -> Any:
-        """Return a collated microbatch. Changing it in place affects neither the data nor a later call.
-
-        Raises:
-            UserError: The batch cannot be split.
-        """
+        """Return a collated microbatch. Changing it in place has no effect on the data."""
 
     def probe(self, seed: int) -> BatchSummary:
         """Return a summary of the batch, with which workers check that they have the same data.
@@ -72,6 +69,8 @@ def split_batch(batch: Any, framework: Framework) -> StepExamples:
 
 
 class _Listed:
+    obstacle = ""
+
     def __init__(self, batch: Uncollated, framework: Framework) -> None:
         self._batch = batch
         self._framework = framework
@@ -120,8 +119,9 @@ class _Collated:
         self._framework = framework
         self._probe = summarize(batch, framework)
         self.checksum = self._probe.checksum or 0
-        self._lengths = dict(_lengths(batch, "batch"))
-        self.count = next((n for n in self._lengths.values() if isinstance(n, int)), 1)
+        lengths = dict(_lengths(batch, "batch"))
+        self.count = next((n for n in lengths.values() if isinstance(n, int)), 1)
+        self.obstacle = _find_obstacle(lengths, self.count)
 
     def probe(self, seed: int) -> BatchSummary:
         return self._probe
@@ -129,17 +129,18 @@ class _Collated:
     def load(self, part: Part) -> Any:
         if part.stop - part.start == self.count:
             return copy_batch(self._batch, self._framework)
-        first = next(name for name, length in self._lengths.items() if length == self.count)
-        for name, length in self._lengths.items():
-            if length != self.count:
-                found = f"has {length}" if isinstance(length, int) else f"is a {length}"
-                raise UserError(
-                    f"the batch cannot be split into microbatches, because {first} has {self.count} "
-                    f"rows, but {name} {found}: give every array one row per example, collate in a "
-                    "DataLoader over a map-style dataset, or pass microbatches=1 to prepare()"
-                )
         rows = _map_columns(self._batch, lambda column: column[part.start : part.stop], top=True)
         return copy_batch(rows, self._framework)
+
+
+def _find_obstacle(lengths: Mapping[str, int | str], count: int) -> str:
+    """Describe the first entry of a batch that does not have ``count`` rows, given its `_lengths`."""
+    for name, length in lengths.items():
+        if isinstance(length, str):
+            return f"{name} is a {length}"
+        if length != count:
+            return f"{name} has {length} rows instead of {count}"
+    return ""
 
 
 def _has_array(value: Any) -> bool:

@@ -13,6 +13,7 @@ import numpy as np
 import xxhash
 
 from nodes.frameworks.state import Framework, copy_location
+from nodes.frameworks.state.sketch import sketch
 
 log = logging.getLogger(__name__)
 
@@ -22,7 +23,6 @@ MAX_FLOATS = 4096
 """The number of floats that are read from one array. A larger array is sampled evenly."""
 GROUPS = 8
 """The number of arrays that are compared separately, so that large values do not hide small ones."""
-_SIGNS = np.random.PCG64(0).random_raw(MAX_FLOATS) % 2 * 2.0 - 1
 _EXACT = {int, bool, str, bytes, type(None)}
 
 
@@ -33,8 +33,8 @@ class BatchSummary(NamedTuple):
 
     Attributes:
         checksum: A 63-bit hash of the batch's keys and shapes, and of all values that are not floats.
-        floats: For each group of arrays, the norm of their floats and the dot product with a fixed
-            random vector of signs. A hash would not do, because processors may round differently.
+        floats: For each group of arrays, the norm of their floats and the sum of their `sketch`. A
+            hash would not do, because processors may round differently.
     """
 
     checksum: int | None
@@ -67,8 +67,8 @@ def summarize(batch: Any, framework: Framework) -> BatchSummary:
         # An odd stride does not stay in one column of an image, whose border may be constant.
         sample = leaf.reshape(-1)[:: (math.prod(leaf.shape) // MAX_FLOATS + 1) | 1]
         values = framework.to_numpy(sample).real.astype(np.float64)
-        values = np.where(np.abs(values) < 1e100, values, 0)
-        sums[count % GROUPS] += values @ values, values @ _SIGNS[: values.size]
+        values = np.where(np.abs(values) < 1e30, values, 0)
+        sums[count % GROUPS] += values @ values, sketch(values, 0).sum()
         count += 1
     floats = [(math.sqrt(squares), product) for squares, product in sums[:count].tolist()]
     return BatchSummary(digest.intdigest() >> 1, floats)
@@ -93,8 +93,9 @@ def probe_repeated(probes: Sequence[BatchSummary], earlier: BatchSummary) -> Bat
 @functools.cache
 def _warn_once() -> None:
     log.warning(
-        "the dataset has its own random generator, so the result will not be reproducible, and "
-        "workers with different data may go unnoticed: use the global generators"
+        "the dataset has state of its own, such as a random generator, and each worker has a copy of "
+        "it. So the workers may draw the same examples, and the result will not be reproducible: draw "
+        "from the global generators, or from one that is seeded with the example's index"
     )
 
 

@@ -23,7 +23,7 @@ from nodes.frameworks.jax.statistics import (
     match_state,
 )
 from nodes.frameworks.jax.variables import Changes, are_equal, mean_of
-from nodes.frameworks.loop import ROUNDING, Microbatch, SubtreeAccumulator
+from nodes.frameworks.loop import Microbatch, Precision, SubtreeAccumulator
 from paramserver.errors import UserError
 from paramserver.shard import STORAGE_TYPES
 from paramserver.shard.reducer.messages import FloatType
@@ -137,8 +137,8 @@ class JaxGradients:
                 "model its own loop over the batch, and call prepare() again for a new phase"
             )
         if microbatch.is_probe:
-            roundings = [ROUNDING[str(leaf.dtype)] for leaf in leaves]
-            microbatch.rounding = max([microbatch.rounding, *roundings])
+            precisions = [Precision.of(leaf.dtype) for leaf in leaves]
+            microbatch.precision = max([microbatch.precision, *precisions])
         if factor and self._fresh:
             for index, leaf in enumerate(leaves):
                 self._fresh[index] = self._take(index) + _flatten(leaf, np.float32(factor))

@@ -8,6 +8,7 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 - `backend` has what a framework provides, and the options of an adapter.
 - `step/` divides a step into microbatches, computes them, and adds their gradients and metrics.
 - `checks/` verifies that the result does not depend on which workers compute it.
+- `budget` limits the time that comparisons of the workers' state take.
 - `evaluation` shares the batches of a validation.
 - `script` tracks where the script is in its loops, and leads a joining worker to the others.
 - `position` has its loops and counters, and `phase` has what is saved for each call of ``prepare``.
@@ -18,19 +19,19 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 """
 
 from nodes.frameworks.loop.backend import AdapterOptions, FrameworkBackend, ModelTensors
-from nodes.frameworks.loop.checks.measurements import ROUNDING
+from nodes.frameworks.loop.checks.comparison import Precision
 from nodes.frameworks.loop.run import Run, check_sizes
 from nodes.frameworks.loop.step.batch import Batch
 from nodes.frameworks.loop.step.sums import Gradients, Microbatch, SubtreeAccumulator
 
 __all__ = [
-    "ROUNDING",
     "AdapterOptions",
     "Batch",
     "FrameworkBackend",
     "Gradients",
     "Microbatch",
     "ModelTensors",
+    "Precision",
     "Run",
     "SubtreeAccumulator",
     "check_sizes",

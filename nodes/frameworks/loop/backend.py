@@ -34,22 +34,27 @@ class AdapterOptions:
             refusing the script.
         saves_after_last_step: True if a loop over steps has a boundary after its last step. That is
             safe only if no later code needs a variable of the loop's body.
-        split_remedy: The advice for a failed split check.
+        assumption: What the run takes a loss to be if it comes with a weight.
+        declaration: How a script declares what its loss is. It is the advice for a failed split check.
+        accumulation: How a script lets several workers share a step of whole batches, or "".
         repeat_remedy: The advice for a failed repeat check.
+        metrics_remedy: The advice if each microbatch adds to one of the script's variables.
     """
 
     splits_batches: bool = True
     falls_back_to_whole_batches: bool = False
     saves_after_last_step: bool = False
-    split_remedy: str = (
-        'pass weight= with a mean over tokens or selected targets, and reduction="sum" with a sum; '
-        "compute statistics of the batch before the loop; mask any padding, and keep the examples in "
-        "the first dimension; or accept gradient accumulation, as for in-batch negatives, with "
-        "microbatches=N in prepare() and the number of examples as weight="
+    assumption: str = "a mean over the terms that weight= counts"
+    declaration: str = (
+        'pass weight= with a mean over tokens or selected targets, and reduction="sum" with a sum'
     )
+    accumulation: str = "use run.steps(loader, accumulate=N) and prepare(microbatches=N)"
     repeat_remedy: str = (
         "pass the random generators and the modules that the loop uses to prepare(), and update "
         "running values after the loop"
+    )
+    metrics_remedy: str = (
+        "pass values to run.log() or run.output(), and use batch.metrics or batch.outputs afterward"
     )
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 from nodes.frameworks.group import Group
-from nodes.frameworks.loop.checks.budget import Budget
+from nodes.frameworks.loop.budget import Budget
 from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.workers import WorkerExchange, oldest
 from nodes.frameworks.state import ScriptState, decode, encode, suspects
@@ -50,6 +50,7 @@ class MainWorker:
         is_repeating: True while a worker that catches up executes the code after a loop that it has
             skipped. That code would save a model which this worker has not trained.
         in_setup: True from a call of ``prepare`` until the next step.
+        has_own_code: True once the script or its adapter may have run code in the main worker alone.
         private: The names of the variables that stay each worker's own.
         depends_on: The worker whose callbacks may have newer attributes than this one's, if any.
         flush_logs: A weak reference to a method that writes what a library's loggers hold in memory.
@@ -61,6 +62,7 @@ class MainWorker:
         self._state = state
         self.is_repeating = False
         self.in_setup = True
+        self.has_own_code = False
         self.private: set[str] = set()
         self.depends_on: str | None = None
         self.flush_logs: Callable[[], Callable[[], None] | None] = lambda: None
@@ -85,6 +87,7 @@ class MainWorker:
         `decide`.
         """
         self._group.require_main_at_end()
+        self.has_own_code = True
         self._has_skipped |= not self._group.is_main
         if self.in_setup and not self.is_repeating:
             self._has_skipped_setup |= not self._group.is_main
@@ -145,8 +148,8 @@ class MainWorker:
             return
         started = time.thread_time()
         own = self._state.small_variable_checksums(SMALL_BYTES) if self._compares else None
-        self._budget.spend("variables", time.thread_time() - started)
-        note = (own, self._budget.allows("variables"), self._large_budget.allows("large variables"))
+        self._budget.spend(time.thread_time() - started)
+        note = (own, self._budget.allows(), self._large_budget.allows())
         notes = workers.exchange("the end of a step", note).values()
         checksums, has_time, has_time_for_large = zip(*notes, strict=True)
         self._compares = all(has_time)
@@ -155,13 +158,13 @@ class MainWorker:
         if any(one != own for one in checksums):
             started = time.thread_time()
             self.share_state()
-            self._budget.spend("variables", time.thread_time() - started)
+            self._budget.spend(time.thread_time() - started)
         elif None not in own.values():
             self._group.note_variables_shared()
         elif all(has_time_for_large):
             started = time.monotonic()  # the further round trip counts too
             self.share_state()
-            self._large_budget.spend("large variables", time.monotonic() - started)
+            self._large_budget.spend(time.monotonic() - started)
 
     def switch(self) -> None:
         """Flush the main worker's logs and share its variables, and then call `Group.switch`."""

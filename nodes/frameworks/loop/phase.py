@@ -25,9 +25,12 @@ class LoopHistory:
             once a microbatch has added to a gradient that was already sent.
         sums_statistics: True until running statistics have failed `Gradients.can_apply`.
         unit: The typical weight of an example. It is a power of two, so that scaling by it is exact.
-        visits: How often the loop has been executed as a step's first loop, its second, and so on.
-        warned: The kinds of warning that have been logged about the loop.
-        is_unverified: True if the loop has been checked, but has yet to pass a split check.
+        repeat_checks: The executions of the loop that have had the repeat check. The first loop of
+            a step has the number 0, and a helper function may run the same loop again as number 1.
+        split_checks: Those that have had the split check.
+        warned: The kinds of message that have been shown about the loop.
+        is_declared: True if the split check has seen a loss with a weight.
+        is_sum: True if it has seen a loss that was declared to be a sum.
         metrics: In DiLoCo, the workers' mean metrics over the last round, once there are any.
     """
 
@@ -35,9 +38,11 @@ class LoopHistory:
     sends_early: bool = True
     sums_statistics: bool = True
     unit: float = 1.0
-    visits: list[int] = field(default_factory=list)
+    repeat_checks: list[int] = field(default_factory=list)
+    split_checks: list[int] = field(default_factory=list)
     warned: list[str] = field(default_factory=list)
-    is_unverified: bool = False
+    is_declared: bool = False
+    is_sum: bool = False
     metrics: dict[str, float] | None = None
 
 
@@ -51,7 +56,6 @@ class PhaseState:
         step: The number of finished steps.
         loops: The history of each loop over microbatches, by its place in the script.
         whole_batches: True if a failed split check has made each batch one microbatch.
-        microbatches: The number at which a split check has fixed the microbatches, if it has.
         statistics_until: The step before which the model counts as using batch statistics, or None
             until a loop over microbatches has shown whether it does.
         marked_step: While this worker catches up, the step that the others had at its current
@@ -63,7 +67,6 @@ class PhaseState:
     step: int = 0
     loops: dict[str, LoopHistory] = field(default_factory=dict)
     whole_batches: bool = False
-    microbatches: int | None = None
     statistics_until: int | None = None
     marked_step: int | None = None
 
@@ -79,7 +82,6 @@ class PhaseState:
             "step": self.step,
             "loops": {place: asdict(history) for place, history in self.loops.items()},
             "whole_batches": self.whole_batches,
-            "microbatches": self.microbatches,
             "statistics_until": self.statistics_until,
         }
 
@@ -92,6 +94,5 @@ class PhaseState:
             step=saved["step"],
             loops={place: LoopHistory(**history) for place, history in saved["loops"].items()},
             whole_batches=saved["whole_batches"],
-            microbatches=saved["microbatches"],
             statistics_until=saved["statistics_until"],
         )

@@ -27,8 +27,8 @@ from nodes.frameworks.data import StepExamples
 from nodes.frameworks.group import Total
 from nodes.frameworks.loop.backend import ModelTensors
 from nodes.frameworks.loop.checks.admission import compare_examples, note_examples
+from nodes.frameworks.loop.checks.distance import relative_distance
 from nodes.frameworks.loop.checks.drift import OVERRIDE, differing
-from nodes.frameworks.loop.checks.drift_bounds import are_close
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.loop.step.sums import add_metrics, means_of
 from nodes.frameworks.state import NUMPY, decode, encode
@@ -383,13 +383,12 @@ class LocalRounds:
         packed = script.workers.from_oldest(label, partial(encode, start[name], NUMPY))
         assert packed is not None
         values = decode(packed, NUMPY)
-        is_close = are_close(start[name], values, script.framework.layout(tensor))
-        verdicts = script.exchange(label, is_close)
-        if all(verdicts.values()):
-            script.drift.note_rounding(name)
+        distances = script.exchange(label, relative_distance([(start[name], values)]))
+        wrong = max(distances, key=distances.__getitem__)
+        right = min(distances, key=distances.__getitem__)
+        if distances[wrong] <= script.drift.tolerance(script.framework.layout(tensor).dtype):
+            script.drift.note_rounding(name, distances[wrong])
         else:
-            wrong = min(verdicts, key=verdicts.__getitem__)
-            right = max(verdicts, key=verdicts.__getitem__)
             reason = (
                 f"{wrong} and {right} differ in {name} at step {self._first}. Between loops over "
                 "steps, each worker must change it alike, and not only if run.is_main"

@@ -31,9 +31,7 @@ from typing import Any, Literal, NoReturn, Protocol, runtime_checkable
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Cursor, Group, Joining, LocalGroup, Place, Readiness
-from nodes.frameworks.loop.checks.budget import Budget
 from nodes.frameworks.loop.checks.drift import Drift
-from nodes.frameworks.loop.checks.drift_bounds import agree
 from nodes.frameworks.loop.main_worker import MainWorker
 from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.position import END, Counters, Loop, Position, SavedBoundary
@@ -85,9 +83,6 @@ class Rehearsal(Protocol):
     def cut(self, position: Position, first: int, over: Literal["epochs", "steps"]) -> int:
         """Return the exclusive end of a shortened loop that begins at iteration ``first``."""
 
-    def undecided(self, text: str) -> None:
-        """Note that a check can neither pass nor refuse the script. ``text`` says why."""
-
 
 class Script:
     """Tracks this process's position in its script, and lets it catch up after a join or resume.
@@ -105,8 +100,6 @@ class Script:
         takes_local_steps: True if the run trains with DiLoCo.
         loops: The open loops, outermost first, after one entry for the script itself.
         skipped_steps: The number of steps that the run had taken when this worker joined.
-        admission_seconds: The duration of the last admission check.
-        loop_check_seconds: The duration of the last check of a loop over microbatches.
         kind: This worker's `Description.kind`.
         drift: Compares the workers' state, and reports where they were resynchronized.
         scaling: The loss scale of the latest ``prepare``.
@@ -136,17 +129,14 @@ class Script:
         self.loops = [Loop(())]
         self.skipped_steps = 0
         self._saved_suspects: dict[str, int] = {}
-        self.admission_seconds = 0.0
-        self.loop_check_seconds = 0.0
         self._phase_position: Position = ()
         self._position: Position | None = None
         self._snapshot: OpenState | None = None
         self._place: Place = "prepare"
         self.saved: SavedBoundary
-        self.budget = Budget()
         self.kind = ""
         self.drift = Drift(
-            self.state, self.workers, self.budget, only_warns="drift" in self.warn_only
+            self.state, self.workers, self.main, only_warns="drift" in self.warn_only
         )
         self.scaling = LossScaling()
         self.saved_source: Any = None
@@ -229,10 +219,6 @@ class Script:
         """Join the run, and begin to catch up if it has a state from which to continue."""
         self._position = ()
         self.kind = description.kind
-        microbatches = description.microbatches
-        if not microbatches and self.settings is not None:
-            microbatches = self.settings.train.microbatches
-        self.drift.promises_identity = bool(microbatches) and not self.takes_local_steps
         self._group.at_exit(self._save)
         path = self._group.join(description)
         if path is None:
@@ -565,11 +551,7 @@ class Script:
 
     def agree_on(self, name: str, values: Sequence[Any]) -> bool:
         """Return True if the microbatches' ``values`` of a buffer are close enough to use the first."""
-        if not agree(name, values, self.framework):
-            return self.drift.tolerates(name, f"the microbatches give {name} different values")
-        if not self.has_newcomers:  # whose kinds of device are not known yet
-            self.drift.note_rounding(name)
-        return True
+        return self.drift.agree(name, values)
 
     # Boundaries
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -12,8 +11,6 @@ from nodes.frameworks.group import Collective, Group, Total
 from nodes.frameworks.state import Framework, decode, encode
 from paramserver.base import Span
 from paramserver.errors import UserError
-
-log = logging.getLogger(__name__)
 
 PIECE_BYTES = 16 << 20
 """The most bytes of a value in one collective."""
@@ -118,15 +115,3 @@ class WorkerExchange:
             raise UserError(reason)
         if self.group.name == younger:
             raise NotAdmitted(reason)
-
-    def warn_of_earlier_steps(self, name: str, joined_at: int) -> None:
-        """Warn that the earlier gradients of a worker that has failed a check may have been wrong.
-
-        A newcomer causes no warning.
-        """
-        if joined_at != NEWCOMER:
-            log.warning(
-                f"{name} no longer computes what the other workers do, and leaves the run. Its part of "
-                f"the steps after step {joined_at} may have been wrong: to undo them, correct the "
-                "script and resume from an earlier checkpoint"
-            )

@@ -1,13 +1,12 @@
 """Tells from a few numbers whether two workers have created a frozen tensor alike, up to rounding.
 
 Quantizing one model on two kinds of device gives scales that differ in their last bits, and so a few
-other codes. A random projection nearly preserves the distance between two tensors (Johnson and
-Lindenstrauss 1984), so it tells that from another model without transferring either.
+other codes. A few numbers of a tensor's `sketch` tell that from another model, without transferring
+either.
 """
 
 from __future__ import annotations
 
-import functools
 import json
 import math
 from collections.abc import Iterable, Sequence
@@ -16,12 +15,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from nodes.frameworks.state.framework import Framework
-from paramserver.base import Floats
+from nodes.frameworks.state.sketch import BUCKETS, sketch
 
 TOLERANCES = {"float32": 1e-5, "int8": 3e-3, "uint8": 3e-3}
 """The distance that rounding explains, relative to a tensor's norm. Other types must be identical."""
 DIMENSIONS = 4
-ROW_SIZE = 1024
 MAX_JSON_BYTES = 1024
 
 
@@ -60,24 +58,10 @@ def project(tensor: Any, framework: Framework) -> Projection | None:
 
 @np.errstate(all="ignore")
 def _project(form: str, pieces: Iterable[Any], tolerance: float) -> Projection:
-    values = np.zeros(DIMENSIONS)
-    squares = 0.0
-    bits = np.random.PCG64(1)
-    for piece in pieces:
-        rows = np.zeros((-(-piece.size // ROW_SIZE), ROW_SIZE), np.float32)
-        rows.reshape(-1)[: piece.size] = piece.reshape(-1)
-        values += (rows @ _column_weights() * _weights(bits, len(rows))).sum(0, np.float64)
-        squares += float(np.vdot(rows, rows))
-    limit = tolerance * math.sqrt(DIMENSIONS * squares)
-    return Projection(form, values.tolist(), limit if math.isfinite(limit) else math.nan)
-
-
-@functools.cache
-def _column_weights() -> Floats:
-    return _weights(np.random.PCG64(0), ROW_SIZE)
-
-
-def _weights(bits: np.random.PCG64, count: int) -> Floats:
-    """Return [count, DIMENSIONS] numbers of mean 0 and variance 1, alike in all versions of NumPy."""
-    uniform = bits.random_raw((count, DIMENSIONS)) / 2.0**64
-    return ((uniform - 0.5) * math.sqrt(12)).astype(np.float32)
+    total = np.zeros(BUCKETS)
+    for seed, piece in enumerate(pieces):
+        total += sketch(piece, seed)
+    # The buckets have random signs, so adding them up in groups gives a shorter sketch.
+    values = [float(total[start::DIMENSIONS].sum()) for start in range(DIMENSIONS)]
+    limit = tolerance * math.hypot(*total)
+    return Projection(form, values, limit if math.isfinite(limit) else math.nan)

@@ -12,7 +12,7 @@ import xxhash
 
 from nodes.frameworks.data import BatchSource, Predict
 from nodes.frameworks.description import Description
-from nodes.frameworks.loop import ROUNDING, FrameworkBackend, Microbatch, ModelTensors
+from nodes.frameworks.loop import FrameworkBackend, Microbatch, ModelTensors, Precision
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.loop.step.scaling import LossScaling
@@ -23,8 +23,8 @@ from nodes.frameworks.torch import devices, internals
 from nodes.frameworks.torch.buffers.combining import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.loading import open_source
-from nodes.frameworks.torch.noise import rounding_of, without_noise
-from nodes.frameworks.torch.precision import precisely
+from nodes.frameworks.torch.noise import without_noise
+from nodes.frameworks.torch.precision import precision_of_products, without_autocast
 from nodes.frameworks.torch.scalers import GradScalers
 from nodes.frameworks.torch.sparse.tables import GradientsWithRows, tables_of
 from nodes.frameworks.torch.state.conversion import TORCH, attributes_of
@@ -183,6 +183,7 @@ class TorchBackend(FrameworkBackend):
         self, context: StepContext, probe: Microbatch, loss: Any, options: dict[str, Any]
     ) -> None:
         """Compute a probe's gradient, and note the unregistered tensors that it reaches."""
+        probe.precision = max(probe.precision, precision_of_products(self._device()))
         nodes = _graph_of(loss)
         for leaf in (getattr(node, "variable", None) for node in nodes):
             if leaf is not None and leaf not in self._names and leaf not in self._unknown_grads:
@@ -208,13 +209,11 @@ class TorchBackend(FrameworkBackend):
     def probing(self, probe: Microbatch) -> Iterator[None]:
         """Let the block compute a probe, which leaves no gradient in unregistered tensors."""
         self._first_node = internals.next_node_number()
-        probe.rounding = max(rounding_of(parameter.dtype) for parameter in self._names)
-        if any(parameter.is_cuda for parameter in self._names):  # where it is cuDNN's default
-            probe.rounding = max(probe.rounding, ROUNDING["tfloat32"])
+        probe.precision = max(Precision.of(parameter.dtype) for parameter in self._names)
         try:
             with contextlib.ExitStack() as stack:
-                if probe.is_precise:
-                    stack.enter_context(precisely(probe))
+                if probe.without_autocast:
+                    stack.enter_context(without_autocast(self._device()))
                 if probe.without_noise:
                     stack.enter_context(without_noise(self._modules.values(), probe))
                 yield

@@ -153,6 +153,8 @@ class _Indices:
         is_repeated: True if a part has been asked for twice.
     """
 
+    obstacle = ""
+
     def __init__(self, source: _Sampled, number: int, indices: Any, framework: Framework) -> None:
         self._source = weakref.proxy(source)
         self.number = number

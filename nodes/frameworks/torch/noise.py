@@ -12,8 +12,9 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
+import xxhash
 
-from nodes.frameworks.loop import ROUNDING, Microbatch
+from nodes.frameworks.loop import Microbatch, Precision
 from nodes.frameworks.torch import internals
 
 UNIFORM = 0.55
@@ -31,7 +32,7 @@ def without_noise(modules: Iterable[Any], probe: Microbatch) -> Iterator[None]:
     """Make PyTorch's random numbers constant in a block, and BatchNorm use running statistics.
 
     An example's result then does not depend on the rest of its batch, as the split check requires.
-    Remaining causes of differences, such as low precision, are recorded in ``probe``.
+    The types that the block uses, and the state of its own generators, are recorded in ``probe``.
     """
     with contextlib.ExitStack() as stack:
         for module in modules:
@@ -103,15 +104,14 @@ class _ConstantNoise(internals.DispatchMode):
                 output.div_(kept)
         if torch.Tag.nondeterministic_seeded in operator.tags and self._draws < MAX_CONSTANT_DRAWS:
             self._draws += 1
-            _make_constant(name, given, result)
-            if given.get("generator") is None:
+            is_constant = _make_constant(name, given, result)
+            generator = given.get("generator")
+            if generator is None:
                 self._draw_on_cpu(operator, given, result)
-        probe = self._probe
-        # Instance normalization is implemented as batch normalization of a single row.
-        if "batch_norm" in name and given.get("training") and len(args[0]) > 1:
-            probe.has_batch_statistics = True
+            elif is_constant:  # which would hide from the repeat check that the generator advances
+                self._probe.draws ^= xxhash.xxh32_intdigest(generator.get_state().numpy())
         if isinstance(result, torch.Tensor):
-            probe.rounding = max(probe.rounding, rounding_of(result.dtype))
+            self._probe.precision = max(self._probe.precision, Precision.of(result.dtype))
         return result
 
     def _draw_on_cpu(self, operator: Any, given: dict[str, Any], result: Any) -> None:
@@ -124,13 +124,11 @@ class _ConstantNoise(internals.DispatchMode):
                 result.copy_(operator.overloadpacket(parameters, self._generator))
 
 
-def rounding_of(dtype: Any) -> float:
-    """Return the relative difference that checks attribute to rounding in ``dtype``; 0 if unknown."""
-    return ROUNDING.get(str(dtype).removeprefix("torch."), 0.0)
+def _make_constant(name: str, given: dict[str, Any], result: Any) -> bool:
+    """Overwrite the result of a random operator, or return False if it stays random.
 
-
-def _make_constant(name: str, given: dict[str, Any], result: Any) -> None:
-    """Overwrite the result of a random operator, whose arguments are ``given`` by name."""
+    ``given`` has the operator's arguments by name.
+    """
     value: Any
     match name.removesuffix("_").removesuffix("_like"):
         case "rand" | "uniform":
@@ -151,8 +149,9 @@ def _make_constant(name: str, given: dict[str, Any], result: Any) -> None:
             mask.fill_(True)
             value = given["input"] / (1 - given["p"])
         case _:
-            return
+            return False
     if isinstance(value, torch.Tensor):
         result.copy_(value)
     else:
         result.fill_(value)
+    return True

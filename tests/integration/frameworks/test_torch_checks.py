@@ -6,7 +6,6 @@ import random
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any
-from unittest import mock
 
 import numpy as np
 import pytest
@@ -134,12 +133,25 @@ def test_a_ported_loss_has_the_gradient_of_the_whole_batch(
     assert not caplog.messages
 
 
-def test_fixed_microbatches_turn_the_refusal_into_one_warning(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    fit(mlp(), WRONG["summed_loss"], microbatches=2)
-    (warning,) = caplog.messages
-    assert 'a sum, so pass reduction="sum"' in warning
+class Attach(torch.autograd.Function):
+    """Gives an auxiliary loss its gradient, whatever the scale of the main loss is."""
+
+    @staticmethod
+    def forward(context: Any, output: Any, auxiliary: Any) -> Any:
+        return output.view_as(output)
+
+    @staticmethod
+    def backward(context: Any, grad: Any) -> Any:
+        return grad, torch.ones(())
+
+
+@pytest.mark.parametrize("options", [{}, {"microbatches": 4, "weight": lambda x, _: 500 * len(x)}])
+def test_an_injected_auxiliary_loss_is_refused(options: dict[str, Any]) -> None:
+    def loss(model: Any, x: Any, y: Any) -> Any:
+        return cross_entropy(Attach.apply(model(x), 0.01 * model[0](x).square().mean()), y)
+
+    with pytest.raises(UserError, match="split check has failed"):
+        fit(mlp(), loss, **options)
 
 
 def test_all_targets_ignored(caplog: pytest.LogCaptureFixture) -> None:
@@ -151,19 +163,14 @@ def test_all_targets_ignored(caplog: pytest.LogCaptureFixture) -> None:
     assert not caplog.messages
     fit(model, classify, [batches[0], *batches])  # no check is due at that step
     assert "number of targets as weight=" in caplog.text
-    with pytest.raises(UserError, match=r"not those of a half.*weight="):
+    with pytest.raises(UserError, match=r"only some of the results are finite.*weight="):
         fit(model, classify, batches[-1:])
 
 
-@pytest.mark.parametrize("microbatches", [1, 2])
-def test_halves_of_equal_weight_do_not_hide_ignored_targets(microbatches: int) -> None:
+def test_halves_of_equal_weight_do_not_hide_ignored_targets() -> None:
     x, y = next(iter(labeled()))
-    y[[0, 15]] = -100
-    with (
-        script_with(),
-        mock.patch.object(LocalGroup, "microbatches", microbatches),
-        pytest.raises(UserError, match="weight="),
-    ):
+    y[[4, 11]] = -100
+    with pytest.raises(UserError, match="weight="):
         fit(mlp(), classify, [(x, y)])
 
 
@@ -171,7 +178,7 @@ def test_a_loss_scale_that_overflows_hides_nothing() -> None:
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**30)
     half = torch.autocast("cpu", torch.float16)
     fit(mlp(), lambda *all: scaler.scale(half(classify)(*all)), objects=(scaler,))
-    with pytest.raises(UserError, match="seems to be a sum"):
+    with pytest.raises(UserError, match="the loss differs"):
         fit(mlp(), lambda *all: scaler.scale(half(WRONG["summed_loss"])(*all)), objects=(scaler,))
 
 
@@ -266,23 +273,30 @@ def test_the_gradient_of_sparse_rows_is_checked_too() -> None:
                 lambda table, _, y: reduce((table(y) - 1).square()),
                 [batch],
                 objects=(optimizer,),
+                microbatches=2,
             )
 
     batch = next(iter(labeled()))
     step(torch.mean)
-    with pytest.raises(UserError, match="seems to be a sum"):
+    with pytest.raises(UserError, match="the loss differs"):
         step(torch.sum)
 
 
-def test_mixup_is_inconclusive(caplog: pytest.LogCaptureFixture) -> None:
+def test_mixup_needs_whole_batches(caplog: pytest.LogCaptureFixture) -> None:
     def mixup(model: Any, x: Any, y: Any) -> Any:
         share = np.random.beta(0.8, 0.8)
         targets = one_hot(y, 4).float()
         return noisy(model, x.lerp(x.flip(0), share), targets.lerp(targets.flip(0), share))
 
-    fit(Noisy(), mixup)
-    (warning,) = caplog.messages
-    assert "random numbers may explain), so each step keeps 2 microbatches" in warning
+    with pytest.raises(UserError, match=r"mixup.*accumulate=N.*microbatches=N"):
+        fit(Noisy(), mixup)
+    model = Noisy()
+    run = paramserver.torch.prepare(model, microbatches=3)
+    for batch in run.steps(labeled(), accumulate=3):
+        for x, y in batch:
+            assert len(x) == 16
+            run.backward(mixup(model, x, y))
+    assert not caplog.messages
 
 
 def test_a_compiled_model_is_compiled_once_and_stays_compiled() -> None:
@@ -295,8 +309,7 @@ def test_a_compiled_model_is_compiled_once_and_stays_compiled() -> None:
 
     fit(torch.compile(mlp().insert(1, nn.BatchNorm1d(9)), backend=backend), classify)
     assert len(graphs) == 1
-    # Each step has the repeat check's probes, and one microbatch of 16 examples.
-    assert len(calls) == 3 * (3 + 1)
+    assert len(calls) == 3  # each step has one microbatch of 16 examples
 
 
 def test_probes_leave_no_trace(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -390,7 +403,9 @@ def test_all_findings_come_in_one_message() -> None:
     model = mlp()
     teacher = mlp()
     model.calls = 0
-    with pytest.raises(UserError, match=r"`Sequential_2.0.bias`, `Sequential.calls`, but .* a sum"):
+    with pytest.raises(
+        UserError, match=r"`Sequential_2.0.bias`, `Sequential.calls`, but .* split check"
+    ):
         fit(model, loss, objects=(teacher,))
 
 

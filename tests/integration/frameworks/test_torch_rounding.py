@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -13,10 +12,11 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional
+from torch.utils.checkpoint import checkpoint
 
 import paramserver.torch
 from nodes.errors import NotAdmitted
-from nodes.frameworks.loop import Microbatch
+from nodes.frameworks.loop import Microbatch, Precision
 from nodes.frameworks.torch import precision
 from nodes.frameworks.torch.noise import without_noise
 from paramserver.errors import UserError
@@ -70,15 +70,7 @@ def admit(
 
 def step(model: Any, loss: Loss, device: Any) -> None:
     with script_with(), device:
-        fit(model, loss, [next(iter(labeled()))])
-
-
-@pytest.fixture
-def dispute() -> Iterator[None]:
-    """Fail unless the test's differences exceed what passes without further probes."""
-    with mock.patch("nodes.frameworks.torch.backend.precisely", wraps=precision.precisely) as spy:
-        yield
-    assert spy.called
+        fit(model, loss, [next(iter(labeled()))], microbatches=2)
 
 
 # Healthy workers
@@ -91,14 +83,12 @@ def by_hand(model: Any, x: Any, y: Any) -> Any:
 
 HEALTHY: dict[str, tuple[str, Arithmetic, Loss]] = {
     "convolution_algorithms": ("bfloat16", Arithmetic("bfloat16", "other"), classify),
-    "tfloat32": ("float32", Arithmetic("tfloat32", obeys_flags=True), classify),
-    "tfloat32_despite_the_flags": ("float32", Arithmetic("tfloat32"), classify),
+    "tfloat32": ("float32", Arithmetic("tfloat32"), classify),
     "autocast": ("float32", Arithmetic("float32"), torch.autocast("cpu")(classify)),
     "by_hand": ("float32", Arithmetic("float32"), by_hand),
 }
 
 
-@pytest.mark.usefixtures("dispute")
 @pytest.mark.parametrize("name", HEALTHY)
 def test_a_worker_that_rounds_differently_is_admitted(
     name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -108,15 +98,6 @@ def test_a_worker_that_rounds_differently_is_admitted(
     assert not caplog.messages
 
 
-def test_too_much_noise_is_inconclusive(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    def chaotic(model: Any, x: Any, y: Any) -> Any:
-        return functional.cross_entropy((100 * model(x)).sin(), y)
-
-    admit(tmp_path, (Arithmetic("bfloat16"), Arithmetic("float32")), (chaotic, chaotic))
-    assert "cannot tell whether b computes what a does" in caplog.text
-
-
-@pytest.mark.usefixtures("dispute")
 @pytest.mark.parametrize("dtype", COARSE)
 def test_algorithms_that_depend_on_the_shape_pass_the_split_check(
     dtype: str, caplog: pytest.LogCaptureFixture
@@ -125,13 +106,11 @@ def test_algorithms_that_depend_on_the_shape_pass_the_split_check(
     assert not caplog.messages
 
 
-@pytest.mark.usefixtures("dispute")
-@pytest.mark.parametrize("obeys_flags", [False, True])
 def test_nondeterministic_kernels_do_not_fail_the_repeat_check(
-    obeys_flags: bool, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    step(deep(), classify, Arithmetic("bfloat16", "random", obeys_flags=obeys_flags))
-    assert ("cannot tell whether nondeterministic kernels" in caplog.text) != obeys_flags
+    step(deep(), classify, Arithmetic("bfloat16", "random"))
+    assert not caplog.messages
 
 
 # Real differences
@@ -158,12 +137,8 @@ def stale_variable() -> Loss:
     return lambda *all: classify(*all) * (factors.pop() if factors else 1.0)
 
 
-IN_BFLOAT16 = {
-    "masked_mean_plus_penalty": "missed",
-    "class_weights": "inconclusive",
-    "normalized_advantages": "inconclusive",
-}
-"""The wrong losses whose gradients are off by too little for a refusal: by 1 to 15 %."""
+MISSED_IN_BFLOAT16 = {"masked_mean_plus_penalty"}
+"""The wrong losses whose gradients are off by less than the tolerances."""
 UNREPEATABLE = [own_generator, counter_in_the_backward_pass, Centered]
 OTHER_LOSSES: dict[str, Callable[[], Loss]] = {
     "a_factor": lambda: lambda *all: 1.1 * classify(*all),
@@ -179,24 +154,20 @@ OTHER_LOSSES: dict[str, Callable[[], Loss]] = {
 @pytest.mark.parametrize("name", OTHER_LOSSES)
 def test_a_worker_with_another_loss_is_turned_away(name: str, dtype: str, tmp_path: Path) -> None:
     devices = (Arithmetic("float32"), Arithmetic(dtype))
-    with pytest.raises(NotAdmitted, match=r"same microbatch differs.*--warn-only admission"):
+    with pytest.raises(NotAdmitted, match=r"same microbatch, .* differs.*--warn-only admission"):
         admit(tmp_path, devices, (classify, OTHER_LOSSES[name]()))
 
 
 @pytest.mark.parametrize("dtype", COARSE)
 @pytest.mark.parametrize("name", WRONG)
-def test_a_loss_that_depends_on_the_split_is_found(
-    name: str, dtype: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_loss_that_depends_on_the_split_is_found(name: str, dtype: str) -> None:
     torch.manual_seed(0)
     model = mlp().insert(1, nn.Sequential(nn.BatchNorm1d(9), nn.Dropout()))
-    expected = IN_BFLOAT16.get(name, "refused") if dtype == "bfloat16" else "refused"
-    if expected == "refused":
+    if dtype == "bfloat16" and name in MISSED_IN_BFLOAT16:
+        step(model, WRONG[name], Arithmetic(dtype, "other"))
+    else:
         with pytest.raises(UserError, match="--warn-only split"):
             step(model, WRONG[name], Arithmetic(dtype, "other"))
-    else:
-        step(model, WRONG[name], Arithmetic(dtype, "other"))
-        assert ("cannot tell" in caplog.text) == (expected == "inconclusive")
 
 
 @pytest.mark.parametrize("dtype", COARSE)
@@ -240,29 +211,24 @@ def test_mixup_in_a_probe_does_not_depend_on_the_generator_of_the_device() -> No
     assert draw(1, probe_seed=0) == draw(2, probe_seed=0) != draw(1, probe_seed=1)
 
 
-# PyTorch's flags
+# Precision
 
 
-@pytest.mark.parametrize("interface", ["none", "older", "oldest", "newer"])
-def test_a_precise_probe_turns_tf32_off_and_restores_the_flags(interface: str) -> None:
-    matmul = torch.backends.cuda.matmul
-    cudnn = torch.backends.cudnn
-    with contextlib.ExitStack() as stack:
-        stack.callback(precision._write_flags, precision._read_flags())
-        stack.callback(torch.set_float32_matmul_precision, "highest")
-        cudnn.benchmark = True
-        if interface == "older":
-            torch.set_float32_matmul_precision("medium")
-        elif interface == "oldest":
-            matmul.allow_tf32 = True
-        elif interface == "newer":
-            matmul.fp32_precision = "tf32"
-            cudnn.conv.fp32_precision = "ieee"
-        before = precision._read_flags()
-        with precision.precisely(Microbatch(2, 0)):
-            assert precision._read_flags().items() <= precision._PRECISE_FLAGS.items()
-            assert (matmul.allow_tf32, cudnn.rnn.fp32_precision) == (False, "ieee")
-        assert precision._read_flags() == before
-        assert not torch.are_deterministic_algorithms_enabled()
-        if interface != "newer":  # reading this flag fails if the two interfaces disagree
-            assert matmul.allow_tf32 == (interface != "none")
+@pytest.mark.parametrize("dtype", ["float32", "tfloat32", "bfloat16"])
+def test_the_precision_of_products_is_measured(dtype: str) -> None:
+    expected = Precision.FLOAT16 if dtype == "tfloat32" else Precision.of(dtype)
+    with Arithmetic(dtype):
+        assert precision.precision_of_products(torch.device("cpu")) == expected
+
+
+def test_a_probe_turns_the_autocast_of_the_script_off_also_in_checkpoints() -> None:
+    def output() -> Any:
+        with torch.autocast("cpu"):
+            result = checkpoint(mlp(), torch.ones(2, 6), use_reentrant=False)
+        result.sum().backward()
+        return result
+
+    with precision.without_autocast(torch.device("cpu")):
+        assert output().dtype == torch.float32
+    assert output().dtype == torch.bfloat16
+    assert not torch.is_autocast_enabled("cpu")

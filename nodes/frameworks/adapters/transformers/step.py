@@ -30,10 +30,15 @@ from paramserver.errors import UserError
 OPTIONS = AdapterOptions(
     falls_back_to_whole_batches=True,
     saves_after_last_step=True,
-    split_remedy=(
-        "if the loss is a weighted mean, pass prepare() a function that returns its divisor, as "
-        "loss_weight=; otherwise, raise gradient_accumulation_steps to use more workers"
+    assumption=(
+        "divided by the number that loss_weight= returns, or else by that of the labels or examples"
     ),
+    declaration=(
+        "if the loss has another divisor, as with class weights, pass prepare() a function that "
+        "returns it, as loss_weight="
+    ),
+    accumulation="raise gradient_accumulation_steps",
+    metrics_remedy="pass values to self.log(), or append them to a list of the trainer",
     repeat_remedy="use the global random generators, and update state in a callback",
 )
 """The options of a run whose steps `TrainerSteps` computes."""

@@ -2,9 +2,8 @@
 
 `nodes.frameworks.check` is different: it tests a script by comparing several whole runs.
 
-- `microbatches` and `split_check` test the loop over microbatches with probes. Start reading there.
-- `measurements` summarizes a probe, and `rounding` decides whether rounding explains a difference.
+- `microbatches` has the split check and the repeat check of a loop. Start reading there.
 - `admission` checks that a newcomer computes what the others do.
-- `drift` checks that the workers' states are equal, within the limits that `drift_bounds` computes.
-- `budget` limits the time that all checks take.
+- `probes` computes the extra microbatches of those checks, and `comparison` has their tolerances.
+- `drift` checks that the workers' states are equal, and `distance` measures how far they are not.
 """

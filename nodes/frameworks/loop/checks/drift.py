@@ -1,8 +1,9 @@
 """Detects that the workers' copies of the script's state have drifted apart, and makes them equal.
 
 All workers apply the same gradients to the same state, so their checksums are normally equal. If they
-are not, one worker sends the values that differ. The others adopt them if rounding explains the
-difference, which `drift_bounds` decides. Anything more is the script's mistake.
+are not, one worker becomes the *source*: one of the largest group with equal checksums, or else the
+oldest. The others take its values if they are within the `TOLERANCES`. A worker that is further away
+leaves the run if most workers are not. Without such a majority, `WorkerExchange.settle` decides.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -18,16 +20,24 @@ import msgpack
 import numpy as np
 import xxhash
 
-from nodes.frameworks.loop.checks import drift_bounds
-from nodes.frameworks.loop.checks.budget import Budget
-from nodes.frameworks.loop.workers import WorkerExchange
-from nodes.frameworks.state import ScriptState, contents, suspects
+from nodes.errors import NotAdmitted
+from nodes.frameworks.loop.budget import Budget
+from nodes.frameworks.loop.checks.comparison import Precision
+from nodes.frameworks.loop.checks.distance import distance_from, relative_distance
+from nodes.frameworks.loop.main_worker import MainWorker
+from nodes.frameworks.loop.workers import NEWCOMER, WorkerExchange
+from nodes.frameworks.state import ScriptState, suspects
 from nodes.frameworks.state.framework import RANDOM_STATE, Bytes
 
 log = logging.getLogger(__name__)
 
 CHECK_EVERY = 100
 """The workers are compared after steps 1, 2, 4, ..., 64, and then after this many steps."""
+TOLERANCES = {Precision.FLOAT32: 1e-5, Precision.FLOAT16: 0.02, Precision.BFLOAT16: 0.1}
+"""The `relative_distance` up to which two tensors differ only by rounding.
+
+Unlike devices always get that of bfloat16, since an optimizer such as Muon computes its update in it.
+"""
 BUCKET_BYTES = 8 << 20
 """Tensors are sent in buckets of this size, or alone and in pieces if they are larger."""
 OVERRIDE = "; to train on regardless, pass --warn-only drift"
@@ -39,44 +49,31 @@ def is_due(steps: int) -> bool:
 
 
 class _Note(NamedTuple):
-    """A worker's message before a comparison: its time budget, its age, and its kind of device."""
+    """A worker's message before a comparison.
+
+    Attributes:
+        has_time: See `Budget.allows`.
+        joined_at: See `WorkerExchange.joined_at`.
+        kind: See `Description.kind`.
+        kinds: The kinds of device from which its values may have come since the last comparison.
+        is_main: True in the main worker.
+        has_own_code: See `MainWorker.has_own_code`.
+    """
 
     has_time: bool
     joined_at: int
     kind: str
-    was_mixed: bool
-    compared_at: int | None
+    kinds: set[str]
+    is_main: bool
+    has_own_code: bool
 
 
-class _Offer(NamedTuple):
-    """What a worker says about the values that differ.
+class _Deviation(NamedTuple):
+    """How far one of a worker's values is from the source's."""
 
-    Attributes:
-        numbers: Its scalars.
-        layouts: The type, the shape and the bytes of each of its tensors.
-        originals: See `ScriptState.originals`.
-    """
-
-    numbers: dict[str, Any]
-    layouts: dict[str, tuple[str, Sequence[int], int]]
-    originals: set[str]
-
-
-class _Comparison(NamedTuple):
-    """A comparison of some ``members``, of which the first is the oldest.
-
-    Attributes:
-        label: Names its collectives.
-        notes: What all workers have said before it.
-        steps: The number of finished steps.
-        is_unlike: True if the members' values may come from different kinds of device.
-    """
-
-    label: str
-    notes: dict[str, _Note]
-    steps: int
-    members: list[str]
-    is_unlike: bool
+    is_wrong: bool
+    distance: float
+    name: str
 
 
 class _WorkerLeft(Exception):
@@ -89,26 +86,38 @@ class Drift:
     Args:
         state: The script's state.
         workers: The other workers.
-        budget: Limits the time for the comparisons.
+        main: The main worker's role.
         only_warns: True to resynchronize the workers however much they differ.
-
-    Attributes:
-        promises_identity: True if the run's settings promise a bit-identical result on equal devices.
     """
 
     def __init__(
-        self, state: ScriptState, workers: WorkerExchange, budget: Budget, *, only_warns: bool
+        self, state: ScriptState, workers: WorkerExchange, main: MainWorker, *, only_warns: bool
     ) -> None:
         self._state = state
         self._workers = workers
-        self._budget = budget
+        self._main = main
         self._only_warns = only_warns
-        self.promises_identity = False
-        self._compared_at: int | None = None
-        self._was_mixed = False
-        self._sketches: dict[str, bytes] = {}  # of the tensors at the last check, if that was mixed
-        self._samples: dict[str, Bytes] = {}  # of the trained 16-bit tensors at the last check
+        self._budget = Budget()
+        self._kinds: set[str] = set()
+        self._compared_at = 0
+        self._steps = 0
         self._told: set[str] = set()
+
+    @property
+    def _is_mixed(self) -> bool:
+        return len(self._kinds) > 1
+
+    @property
+    def _label(self) -> str:
+        return f"the comparison of the workers after {self._steps} steps"
+
+    def note_kinds(self, kinds: Iterable[str]) -> None:
+        """Record the `Description.kind` of workers whose values may reach this one."""
+        self._kinds.update(kinds)
+
+    def tolerance(self, dtype: str) -> float:
+        """Return the `relative_distance` that rounding explains in a value of this type."""
+        return TOLERANCES[Precision.BFLOAT16 if self._is_mixed else Precision.of(dtype)]
 
     def check(self, kind: str, steps: int, *, always: bool = False) -> bool:
         """Compare the workers after ``steps`` steps. All of them must call this method at one place.
@@ -116,328 +125,289 @@ class Drift:
         Args:
             kind: This worker's `Description.kind`.
             steps: The number of finished steps.
-            always: Compare even if the checks have used up their share of the time.
+            always: Compare even if the comparisons have used up their share of the time.
 
         Returns:
             True if they have differed, and are equal now.
 
         Raises:
-            UserError: Two workers differ by more than rounding; see `WorkerExchange.settle`.
+            NotAdmitted: This worker differs by more than rounding, and must leave.
+            UserError: The workers differ by more than rounding, and the run must fail.
         """
         workers = self._workers
-        label = f"the comparison of the workers after {steps} steps"
-        has_time = always or self._budget.allows("drift")
-        own = _Note(has_time, workers.joined_at, kind, self._was_mixed, self._compared_at)
-        notes: dict[str, _Note] = workers.exchange(label, own)
+        main = self._main
+        self._steps = steps
+        has_time = always or self._budget.allows()
+        self._kinds.add(kind)
+        own = _Note(has_time, workers.joined_at, kind, self._kinds, main.is_main, main.has_own_code)
+        notes: dict[str, _Note] = workers.exchange(self._label, own)
         if len(notes) == 1 or not all(note.has_time for note in notes.values()):
             return False
         started = time.monotonic()
-        checksums = self._state.checksums()
-        digest = xxhash.xxh3_64_intdigest(repr(sorted(checksums.items())).encode())
-        differs = len(set(workers.exchange(label, digest).values())) > 1
-        while differs:  # each further round has fewer workers
+        self._kinds = set().union(*(note.kinds for note in notes.values()))
+        has_differed = False
+        while True:  # each further round has fewer workers
+            checksums = self._state.checksums()
+            digest = xxhash.xxh3_64_intdigest(repr(sorted(checksums.items())).encode())
+            digests = workers.exchange(self._label, digest)
+            if len(set(digests.values())) == 1:
+                break
+            has_differed = True
             try:
-                self._resynchronize(label, notes, steps, workers.exchange(label, checksums))
+                self._resynchronize({name: notes[name] for name in digests}, digests, checksums)
                 break
             except _WorkerLeft:
-                checksums = self._state.checksums()
+                continue
         self._compared_at = steps
-        self._was_mixed = len({note.kind for note in notes.values()}) > 1
-        self._sketches = dict(self._sketch(checksums)) if self._was_mixed else {}
-        self._samples = dict(self._sample())
-        self._budget.spend("drift", time.monotonic() - started)
-        return differs
+        self._kinds = {notes[name].kind for name in digests}
+        self._budget.spend(time.monotonic() - started)
+        return has_differed
 
-    def note_rounding(self, name: str, *, is_unlike: bool | None = None) -> None:
-        """Report that the workers were resynchronized, because ``name`` differed by rounding.
+    def agree(self, name: str, values: Sequence[Any]) -> bool:
+        """Return True if the ``values`` that microbatches give a buffer differ by rounding at most."""
+        framework = self._state.framework
+        distance = math.inf
+        if all(map(framework.is_tensor, values)):
+            first, *others = map(framework.to_numpy, values)
+            distance = max(relative_distance([(first, other)]) for other in others)
+            if distance <= self.tolerance(framework.layout(values[0]).dtype):
+                self.note_rounding(name, distance)
+                return True
+        return self.tolerates(name, f"the microbatches give {name} different values")
 
-        ``is_unlike`` says whether they have different kinds of device. It defaults to what the last
-        comparison has found.
-        """
-        if is_unlike is None:
-            is_unlike = self._was_mixed
-        if is_unlike:  # the result says so already
-            if self._is_first("unlike"):
-                log.warning(
-                    f"the workers' devices or libraries round differently, for example in {name}: the "
-                    "run resynchronizes them from time to time, which needs no action"
-                )
-        elif self._is_first("rounding"):
-            reason = f"its workers were resynchronized, because {name} differed by rounding"
+    def note_rounding(self, name: str, distance: float) -> None:
+        """Say once that the workers were resynchronized, because ``name`` differed by ``distance``."""
+        topic = "unlike devices" if self._is_mixed else "equal devices"
+        if topic in self._told:
+            return
+        self._told.add(topic)
+        amount = f"{name} differed by {100 * distance:.2g} %"
+        if self._is_mixed:  # the result says so already
+            log.warning(
+                f"the workers' devices or libraries round differently ({amount}): the run "
+                "resynchronizes them from time to time, which needs no action"
+            )
+        else:
+            reason = f"its workers were resynchronized, because {amount}"
             self._workers.group.report_inexact(reason)
-            if self.promises_identity:
-                log.warning(
-                    f"this run will not be bit-identical to others despite its fixed microbatches: "
-                    f"{reason}. Use deterministic algorithms, and change it in all workers or in none"
-                )
+            log.warning(
+                f"this run will not be bit-identical to others: {reason}. Use deterministic "
+                "algorithms, and change it in all workers or in none"
+            )
 
     def tolerates(self, name: str, reason: str) -> bool:
         """Return True, and warn once, if ``--warn-only drift`` allows a real difference in ``name``."""
-        if self._only_warns and self._is_first("tolerated"):
+        if self._only_warns and "tolerated" not in self._told:
+            self._told.add("tolerated")
             log.warning(f"{reason}. They are resynchronized, because of --warn-only drift")
             self._workers.group.report_inexact(
                 f"its workers were resynchronized, although {name} differed by more than rounding"
             )
         return self._only_warns
 
-    def _is_first(self, message: str) -> bool:
-        is_first = message not in self._told
-        self._told.add(message)
-        return is_first
-
-    def _sketch(self, checksums: Mapping[str, int]) -> Iterator[tuple[str, bytes]]:
-        """Yield the sketches from which the next check learns how far each tensor has moved."""
-        framework = self._state.framework
-        skipped = self._state.originals(checksums) | _optimizer_state(checksums)
-        for name, value in self._state.leaves().items():
-            if name not in skipped and framework.is_tensor(value):
-                dtype = framework.layout(value).dtype
-                if dtype in drift_bounds.EPSILON:
-                    yield name, drift_bounds.sketch(framework.to_bytes(value), dtype).tobytes()
-
-    def _sample(self) -> Iterator[tuple[str, Bytes]]:
-        """Yield the first bytes of each trained 16-bit tensor, for `drift_bounds.have_moved_alike`."""
-        framework = self._state.framework
-        for name, value in self._state.leaves().items():
-            layout = framework.layout(value) if framework.is_tensor(value) else None
-            if layout and layout.trainable and layout.dtype.endswith("float16"):
-                data = framework.to_bytes(next(framework.split(value)))
-                yield name, data[: drift_bounds.SAMPLE_BYTES].copy()
-
-    def _have_moved_alike(self, name: str, tensor: Any, other: Bytes) -> bool:
-        framework = self._state.framework
-        dtype = framework.layout(tensor).dtype
-        start = self._samples.get(name)
-        if start is None or start.size > other.size or not dtype.endswith("float16"):
-            return True
-        return drift_bounds.have_moved_alike(start, framework.to_bytes(tensor), other, dtype)
-
     def _resynchronize(
-        self, label: str, notes: dict[str, _Note], steps: int, checksums: dict[str, dict[str, int]]
+        self, notes: dict[str, _Note], digests: dict[str, int], own: dict[str, int]
     ) -> None:
-        """Make all workers' values equal.
-
-        Workers with the same kind of device are compared first, because a tighter tolerance applies.
-        """
-        members = sorted(checksums, key=lambda name: notes[name].joined_at)
-        kinds = dict.fromkeys(note.kind for note in notes.values())
-        is_mixed = len(kinds) > 1 or any(note.was_mixed for note in notes.values())
-        # A new worker has the state of another worker, which may be of another kind.
-        compared = [name for name in members if notes[name].compared_at is not None]
-        for kind in kinds if is_mixed else ():
-            alike = [name for name in compared if notes[name].kind == kind]
-            self._compare(_Comparison(label, notes, steps, alike, is_unlike=False), checksums)
-        self._compare(_Comparison(label, notes, steps, members, is_mixed), checksums)
-
-    def _compare(self, comparison: _Comparison, checksums: dict[str, dict[str, int]]) -> None:
-        """Make a comparison's members equal, and update their ``checksums`` accordingly."""
-        members = comparison.members
-        names = differing(*(checksums[name] for name in members))
-        if comparison.is_unlike:  # each kind of device has generators of its own
-            shared = set(names).intersection(*(checksums[name] for name in members))
+        """Make all workers' values equal, given the hash of each one's checksums, and its ``own``."""
+        checksums = self._exchange(notes, own)
+        names = differing(*checksums.values())
+        if self._is_mixed:  # each kind of device has generators of its own
+            shared = set(names).intersection(*checksums.values())
             names = [name for name in names if name in shared or RANDOM_STATE not in name]
         if not names:
             return
-        first = members[0]
-        own = self._offer(names, checksums[self._workers.group.name])
-        offers: dict[str, _Offer] = self._workers.exchange(comparison.label, own)
-        if not offers.keys() >= set(members):
-            raise _WorkerLeft
-        # Healthy devices may disagree entirely about an optimizer's state, as about 8-bit codes or the
-        # signs of eigenvectors. What matters of it shows in the weights.
-        exempt: set[str] = set()
-        if comparison.is_unlike:
-            exempt = _optimizer_state(checksums[first]) | {n for n in names if RANDOM_STATE in n}
-        if self._compare_offers(comparison, offers, names, exempt):
-            exempt = set(names)
-        layouts = offers[first].layouts
-        tensors = [
-            n for n in layouts if all(offers[m].layouts.get(n) == layouts[n] for m in members)
-        ]
-        # The oldest worker's values count even against a frozen tensor's original. In 16 bits, its
-        # update of a teacher may be as small as rounding, and must not be undone.
-        originals = {name for one in members for name in offers[one].originals}
-        sizes = {name: layouts[name][2] for name in tensors}
-        self._adopt_tensors(comparison, first, sizes, exempt, originals)
-        self._adopt_objects(comparison, first, set(names).difference(tensors))
-        checksums.update(dict.fromkeys(members, checksums[first]))
-        if "tolerated" not in self._told:
-            self.note_rounding(names[0], is_unlike=comparison.is_unlike)
+        forms = self._exchange(notes, self._describe(names))
+        # The other values are plain numbers, unless some worker lacks a tensor or has another shape.
+        tensors = [name for name in names if _is_tensor_in_all(name, forms.values())]
+        others = sorted(set(names).difference(tensors))
 
-    def _offer(self, names: Sequence[str], checksums: Mapping[str, int]) -> _Offer:
+        def compare_with(source: str) -> dict[str, list[_Deviation]]:
+            own = forms[self._workers.group.name]
+            found = [self._compare_plain(name, own, forms[source]) for name in others]
+            found += self._adopt_tensors(source, tensors)
+            return self._exchange(notes, found)
+
+        votes = Counter(digests.values())
+        ranking = sorted(notes, key=lambda name: (-votes[digests[name]], notes[name].joined_at))
+        source = ranking[0]
+        deviations = compare_with(source)
+        # Among unlike devices, no two workers have equal checksums, so the source may be the outlier.
+        if len(_outliers(deviations)) == len(notes) - 1 > 1:
+            source = ranking[1]
+            deviations = compare_with(source)
+        outliers = _outliers(deviations)
+        if outliers:
+            self._settle(notes, source, outliers)
+        else:
+            worst = max(one for own in deviations.values() for one in own)
+            self.note_rounding(worst.name, worst.distance)
+        self._adopt_copies(source, tensors)
+        # Plain numbers, such as a scheduler's best score, are the main worker's, as variables are.
+        self._adopt_objects(max(ranking, key=lambda name: notes[name].is_main), others)
+
+    def _exchange(self, members: Collection[str], value: Any) -> dict[str, Any]:
+        values = self._workers.exchange(self._label, value)
+        if len(values) < len(members):
+            raise _WorkerLeft
+        return values
+
+    def _describe(self, names: Sequence[str]) -> dict[str, Any]:
+        """Return the plain values among ``names``, and each tensor's type and shape as a tuple."""
         framework = self._state.framework
-        offer = _Offer({}, {}, self._state.originals(checksums).intersection(names))
         leaves = self._state.leaves()
+        forms = {}
         for name in filter(leaves.__contains__, names):
             value = leaves[name]
-            if not framework.is_tensor(value):
-                offer.numbers[name] = value.item() if isinstance(value, np.generic) else value
-            elif drift_bounds.is_score(name) and math.prod(value.shape) == 1:
-                offer.numbers[name] = framework.to_numpy(value).item()
-            else:
+            if framework.is_tensor(value):
                 layout = framework.layout(value)
-                offer.layouts[name] = layout.dtype, layout.shape, layout.size
-        return offer
+                value = (layout.dtype, *layout.shape)
+            forms[name] = value.item() if isinstance(value, np.generic) else value
+        return forms
 
-    def _compare_offers(
-        self, comparison: _Comparison, offers: dict[str, _Offer], names: list[str], exempt: set[str]
-    ) -> bool:
-        """Compare the members' scalars and tensor shapes, and pass real differences to `_settle`.
+    def _compare_plain(
+        self, name: str, own: Mapping[str, Any], expected: Mapping[str, Any]
+    ) -> _Deviation:
+        """Compare an entry of two results of `_describe`.
 
-        The result is True if a near tie has given them different learning rates. That also explains
-        the differences in their tensors.
+        Of the plain numbers, only an optimizer's can be wrong, such as its learning rate.
         """
-        first, *others = comparison.members
-        expected = offers[first]
-        has_forked = False
-        for member in others:
-            found = offers[member]
-            wrong = [
-                name
-                for name in names
-                if found.layouts.get(name) != expected.layouts.get(name)
-                or (name in found.numbers) != (name in expected.numbers)
-            ]
-            if not wrong:
-                verdict = drift_bounds.compare_numbers(
-                    found.numbers, expected.numbers, is_unlike=comparison.is_unlike
-                )
-                wrong = [name for name in verdict.wrong if name not in exempt]
-                has_forked |= verdict.has_forked
-            self._settle(comparison, first, member, wrong)
-        if has_forked:
-            log.warning(
-                f"before step {comparison.steps}, a near tie of two scores has changed the learning "
-                f"rate in only some workers, so all continue from the state of {first}. To give them "
-                "the same score, compute it with run.evaluate()"
-            )
-        return has_forked
+        pair = (own.get(name, ()), expected.get(name, ()))
+        if pair[0] == pair[1]:
+            return _Deviation(is_wrong=False, distance=0.0, name=name)
+        if any(isinstance(one, tuple) for one in pair):
+            return _Deviation(RANDOM_STATE not in name, math.inf, name)
+        if not all(isinstance(one, float) for one in pair):
+            return _Deviation(is_wrong=False, distance=1.0, name=name)
+        distance = relative_distance([pair])
+        is_wrong = ".param_groups." in name and distance > self.tolerance("float32")
+        return _Deviation(is_wrong, distance, name)
 
-    def _adopt_tensors(
-        self,
-        comparison: _Comparison,
-        source: str,
-        sizes: Mapping[str, int],
-        exempt: Collection[str],
-        originals: Collection[str],
-    ) -> None:
-        """Replace this worker's tensors by those of ``source``, where they differ only by rounding.
+    def _adopt_tensors(self, source: str, names: Sequence[str]) -> list[_Deviation]:
+        """Take the tensors of ``source`` that are within the tolerance, and return all deviations.
 
-        A tensor that differs by more is kept, so that a repeated comparison still detects it.
+        A tensor that is further away is kept, so that a repeated comparison still detects it.
         """
-        state = self._state
-        framework = state.framework
-        steps = comparison.steps - (comparison.notes[source].compared_at or 0)
-        elementwise = {
-            framework.address(parameter)
-            for one in contents(state.registered())
-            for parameter in framework.elementwise_parameters(one)
-        }
-        leaves = state.leaves()
-        copies = state.copied_leaves(leaves).intersection(sizes)
-        moments = _optimizer_state(leaves)
-        wrong = []
+        framework = self._state.framework
+        leaves = self._state.leaves()
+        sizes = {name: framework.layout(leaves[name]).size for name in names}
+        # Healthy, unlike devices may disagree entirely about an optimizer's state, as about 8-bit codes
+        # or the signs of eigenvectors. What matters of it shows in the weights.
+        exempt = set()
+        if self._is_mixed:
+            exempt = _optimizer_state(leaves) | {name for name in names if RANDOM_STATE in name}
+        deviations = []
         for bucket in _buckets(sizes):
-            tensors = {name: leaves.pop(name, None) for name in bucket}
+            tensors = {name: leaves.pop(name) for name in bucket}
             adopted = []
-            for name, data, sketch in self._transfer(comparison, source, tensors, sizes):
+            for name, data in self._transfer(source, tensors, sizes).items():
                 tensor = tensors[name]
-                updates = None
-                if comparison.is_unlike and name not in originals:
-                    start = np.frombuffer(sketch) if sketch else 0.0
-                    updates = drift_bounds.UpdateHistory(
-                        start, framework.address(tensor) in elementwise
-                    )
-                is_right = name in exempt or drift_bounds.is_rounding(
-                    framework.to_bytes(tensor),
-                    data,
-                    framework.layout(tensor),
-                    steps,
-                    updates,
-                    is_moment=name in moments,
-                )
-                if is_right and steps and not (comparison.is_unlike or name in exempt):
-                    is_right = self._have_moved_alike(name, tensor, data)
-                if not is_right:
-                    wrong.append(name)
-                if is_right or self._only_warns:
+                distance = 0.0 if name in exempt else distance_from(tensor, data, framework)
+                is_wrong = distance > self.tolerance(framework.layout(tensor).dtype)
+                deviations.append(_Deviation(is_wrong, distance, name))
+                if not is_wrong or self._only_warns:
                     adopted.append((tensor, data))
-            state.overwrite(adopted)
-        findings = self._workers.exchange(comparison.label, (wrong, copies))
-        for member, (names, _) in findings.items():
-            self._settle(comparison, source, member, names)
-        copies = set().union(*(names for _, names in findings.values()))
-        for bucket in _buckets({name: sizes[name] for name in sorted(copies)}):
-            self._adopt_objects(comparison, source, bucket)
+            self._state.overwrite(adopted)
+        return deviations
+
+    def _adopt_copies(self, source: str, names: Sequence[str]) -> None:
+        """Adopt the tensors that `_adopt_tensors` could not overwrite; see `copied_leaves`."""
+        leaves = self._state.leaves()
+        own = self._state.copied_leaves(leaves).intersection(names)
+        copies = set().union(*self._workers.exchange(self._label, own).values())
+        sizes = {name: self._state.framework.layout(leaves[name]).size for name in sorted(copies)}
+        for bucket in _buckets(sizes):
+            self._adopt_objects(source, bucket)
 
     def _transfer(
-        self,
-        comparison: _Comparison,
-        source: str,
-        tensors: dict[str, Any],
-        sizes: Mapping[str, int],
-    ) -> list[tuple[str, Bytes, bytes | None]]:
-        """Send a bucket. The receivers get the name, the bytes and the last sketch of each tensor."""
-        if source == self._workers.group.name:
+        self, source: str, tensors: dict[str, Any], sizes: Mapping[str, int]
+    ) -> dict[str, Bytes]:
+        """Send a bucket from ``source``, and return each tensor's bytes in the other workers."""
+        is_source = source == self._workers.group.name
+        if is_source:
             data = {name: self._state.framework.to_bytes(one) for name, one in tensors.items()}
         else:
             data = {name: np.empty(sizes[name], np.uint8) for name in tensors}
 
         def pack(piece: slice) -> bytes:
-            entries = [(name, data[name][piece].data, self._sketches.get(name)) for name in data]
-            return bytes(msgpack.packb(entries))
+            return bytes(msgpack.packb({name: data[name][piece].data for name in data}))
 
-        sketches = {}
         for start in range(0, max(sizes[name] for name in tensors), BUCKET_BYTES):
             piece = slice(start, start + BUCKET_BYTES)
-            packed = self._receive(comparison, source, partial(pack, piece))
-            for name, content, sketch in msgpack.unpackb(packed) if packed else ():
-                data[name][piece] = np.frombuffer(content, np.uint8)
-                sketches[name] = sketch
-        return [(name, data[name], sketch) for name, sketch in sketches.items()]
+            packed = self._receive(source, partial(pack, piece))
+            if packed is not None:
+                for name, content in msgpack.unpackb(packed).items():
+                    data[name][piece] = np.frombuffer(content, np.uint8)
+        return {} if is_source else data
 
-    def _adopt_objects(self, comparison: _Comparison, source: str, names: Collection[str]) -> None:
+    def _adopt_objects(self, source: str, names: Collection[str]) -> None:
         """Adopt values that cannot be overwritten in place, by loading the objects that have them."""
         if names:
-            packed = self._receive(comparison, source, partial(self._state.pack_leaves, names))
+            packed = self._receive(source, partial(self._state.pack_leaves, names))
             if packed is not None:
                 self._state.load_values(packed)
 
-    def _receive(
-        self, comparison: _Comparison, source: str, produce: Callable[[], bytes]
-    ) -> bytes | None:
-        """Call ``produce`` in the worker ``source``, and send the bytes to the compared members.
-
-        The result is None in ``source`` itself, and in workers that are not being compared.
-        """
-        me = self._workers.group.name
-        data = self._workers.send(comparison.label, produce() if me == source else None)
+    def _receive(self, source: str, produce: Callable[[], bytes]) -> bytes | None:
+        """Call ``produce`` in the worker ``source``, and return the bytes in all other workers."""
+        is_source = source == self._workers.group.name
+        data = self._workers.send(self._label, produce() if is_source else None)
         if data is None:
             raise _WorkerLeft
-        return data if me != source and me in comparison.members else None
+        return None if is_source else data
 
-    def _settle(self, comparison: _Comparison, one: str, other: str, wrong: Sequence[str]) -> None:
-        """Handle two members whose values ``wrong`` differ by more than rounding, if there are any.
+    def _settle(
+        self, notes: dict[str, _Note], source: str, outliers: dict[str, list[_Deviation]]
+    ) -> None:
+        """Make a worker leave or the run fail, unless ``--warn-only drift`` tolerates the outliers.
 
-        Unless the user has asked for only a warning, `WorkerExchange.settle` decides who must leave.
+        A majority cannot overrule code that only the main worker runs. For example, that worker alone
+        loads the best weights, and the others are wrong, however many they are. Such code changes
+        several tensors, whereas a fault of the memory changes one.
         """
-        if not wrong:
-            return
-        older, younger = sorted((one, other), key=comparison.members.index)
+        workers = self._workers
+        outlier = max(outliers, key=lambda name: notes[name].joined_at)
+        wrong = outliers[outlier]
+        variables = workers.exchange(self._label, suspects.fingerprints(self._state))
         more = f" and {len(wrong) - 1} more values" if len(wrong) > 1 else ""
-        variables = self._workers.exchange(comparison.label, suspects.fingerprints(self._state))
         reason = (
-            f"{older} and {younger} differ in {wrong[0]}{more} after {comparison.steps} steps, by more "
-            "than rounding. Each worker must change it alike: not in the loop over microbatches, not "
-            "only if run.is_main, and not from the clock or a microbatch's loss (use batch.loss)"
-            + suspects.advice(variables.get(older, {}), variables.get(younger, {}))
+            f"{source} and {outlier} differ in {wrong[0].name}{more} after {self._steps} steps, by "
+            f"{100 * wrong[0].distance:.2g} %, which is more than rounding. Unless the hardware is "
+            "faulty, each worker must change it alike: not in a microbatch, not only in the main "
+            "worker, and not from the clock or a microbatch's loss"
+            + suspects.advice(variables.get(source, {}), variables.get(outlier, {}))
         )
-        if self.tolerates(wrong[0], reason):
+        if self.tolerates(wrong[0].name, reason):
             return
-        joined = {name: note.joined_at for name, note in comparison.notes.items()}
-        self._workers.settle(joined, older, younger, reason + OVERRIDE)
-        self._workers.warn_of_earlier_steps(younger, joined[younger])
+        note = notes[outlier]
+        moments = _optimizer_state(self._state.leaves())
+        changed = [one for one in wrong if one.name not in moments]
+        may_be_script = note.is_main and note.has_own_code and len(changed) > 1
+        loser = outlier
+        if may_be_script or 2 * len(outliers) >= len(notes):
+            joined = {name: note.joined_at for name, note in notes.items()}
+            winner, loser = sorted((source, outlier), key=joined.__getitem__)
+            workers.settle(joined, winner, loser, reason + OVERRIDE)
+        elif workers.group.name == outlier:
+            raise NotAdmitted(reason + OVERRIDE)
+        if notes[loser].joined_at != NEWCOMER:
+            first = max(self._compared_at, notes[loser].joined_at)
+            log.warning(
+                f"{loser} differs from the other workers in {wrong[0].name}, and leaves the run. Its "
+                f"part of the steps {first} to {self._steps - 1} may have been wrong: to undo them, "
+                "resume from an earlier checkpoint"
+            )
         raise _WorkerLeft
+
+
+def _is_tensor_in_all(name: str, forms: Iterable[Mapping[str, Any]]) -> bool:
+    """Return True if all results of `Drift._describe` have a tensor of one type and shape."""
+    first, *others = (one.get(name) for one in forms)
+    return isinstance(first, tuple) and all(other == first for other in others)
+
+
+def _outliers(deviations: Mapping[str, Sequence[_Deviation]]) -> dict[str, list[_Deviation]]:
+    """Return the workers that differ by more than rounding, each with the values in which it does."""
+    wrong = {name: [one for one in own if one.is_wrong] for name, own in deviations.items()}
+    return {name: own for name, own in wrong.items() if own}
 
 
 def _optimizer_state(names: Collection[str]) -> set[str]:
@@ -460,7 +430,7 @@ def _buckets(sizes: Mapping[str, int]) -> list[list[str]]:
     return buckets
 
 
-def differing(*workers: Mapping[str, int]) -> list[str]:
-    """Return the names whose checksums are not the same in all workers."""
-    names = dict.fromkeys(name for checksums in workers for name in checksums)
-    return [name for name in names if len({checksums.get(name) for checksums in workers}) > 1]
+def differing(*checksums: Mapping[str, object]) -> list[str]:
+    """Return the names that do not have the same value in all ``checksums``."""
+    names = dict.fromkeys(name for one in checksums for name in one)
+    return [name for name in names if len({one.get(name) for one in checksums}) > 1]

@@ -1,348 +1,306 @@
-"""Checks by execution that a loop over microbatches gives the same result for any number of workers.
+"""Checks once that a loop over microbatches gives the same result for any number of workers.
 
-The *repeat check* computes one microbatch twice. If the results differ, or if state changes meanwhile,
-the step would depend on which worker computes what. For the *split check*, see `split_check`.
+The *split check* compares a sample of the batch with its two halves, weighted as the script has
+declared. The *repeat check* computes that sample twice. If the results differ, or if state changes
+meanwhile, the step would depend on which worker computes what. Together they take four probes: the
+sample, its halves, and the sample again.
 
-Every worker measures, and all adopt the mildest findings: a fault of the script shows in each worker,
-whereas that of one worker must not harm the others. A finding refuses the script in its first step.
-Later it is a warning, because hours of training may be at stake, except under ``paramserver check``.
+A check either passes or fails. Only ``paramserver check`` repeats them at later steps.
 """
 
 from __future__ import annotations
 
 import logging
-import re
-import time
+from collections import Counter
 from collections.abc import Generator, Iterator, Mapping
-from functools import partial
 from typing import Any, NamedTuple
 
-from nodes.frameworks.loop.checks.measurements import (
-    FAILED,
-    INCONCLUSIVE,
-    PASSED,
-    ProbeSummary,
-    difference,
-)
-from nodes.frameworks.loop.checks.rounding import judge_repeats
-from nodes.frameworks.loop.checks.split_check import BATCH_STATISTICS, SplitCheck, Verdict
+from nodes.frameworks.data import Part
+from nodes.frameworks.loop.checks.comparison import SAME_DEVICE, ProbeSummary, find_difference
+from nodes.frameworks.loop.checks.drift import differing, is_due
+from nodes.frameworks.loop.checks.probes import Probes
 from nodes.frameworks.loop.phase import LoopHistory
-from nodes.frameworks.loop.step.body import Body
 from nodes.frameworks.settings import CheckName
 from nodes.frameworks.state import suspects
-from paramserver.base import pluralize
+from paramserver.base import echo
 from paramserver.errors import UserError
 
 log = logging.getLogger(__name__)
 
-SMALL_MODEL = 100_000
-"""The number of parameters up to which a model's early checks ignore the time budget."""
-EARLY_VISITS = 16
-"""The number of executions of a loop during which a `SMALL_MODEL` is checked without a time limit."""
 MAX_LOSSES = 4
 """The most executions of one loop within a step that are checked as separate losses."""
-_TIMER = re.compile(r"(\b|_)(timer?|start|end|elapsed|duration|seconds|dt|t\d|tic|toc)(\b|_)")
-"""A variable with such a name is expected to differ between two repeats, so no warning names it."""
-_INSTEAD = (
-    "pass values to run.log() or run.output(), and use batch.metrics or batch.outputs afterward"
-)
 
 
 class _Findings(NamedTuple):
-    """What one worker has found.
+    """What one worker has found. The smallest tuple is the one that all workers adopt.
+
+    That is the most exact measurement: a fault may not show in fewer examples or in a coarser
+    precision. Among equals it is the mildest, since a fault of the script shows in each of them.
 
     Attributes:
-        problems: The failures of the repeat check, each with its remedy.
-        split: The `Verdict` of the split check, as a plain tuple.
+        coarseness: The negated size of the sample, and its precision.
+        repeat: The failures of the repeat check with their remedies, or "".
+        split: The reason why the split check has failed, or "".
         accumulators: The unregistered variables that each microbatch changes.
-        unexplained: The difference between two repeats if the repeat check is inconclusive, or 0.
+        is_declared: See `ProbeSummary`.
+        is_sum: See `ProbeSummary`.
     """
 
-    problems: list[str]
-    split: tuple[Any, ...]
+    coarseness: tuple[int, int]
+    repeat: str
+    split: str
     accumulators: list[str]
-    unexplained: float = 0.0
+    is_declared: bool
+    is_sum: bool
 
 
 class LoopChecks:
-    """Checks with probes that a loop over microbatches gives one result for any number of workers.
+    """The split and repeat checks of one execution of a loop. Call `plan`, and then `run_if_due`.
 
     Args:
-        body: The loop's body.
+        probes: Executes the loop's body.
         place: Names the loop.
         history: What earlier steps have shown about the loop. It is saved, and equal in all workers.
     """
 
-    def __init__(self, body: Body, place: str, history: LoopHistory) -> None:
-        self._body = body
+    def __init__(self, probes: Probes, place: str, history: LoopHistory) -> None:
+        self._probes = probes
+        self._body = probes.body
         self._place = place
         self._history = history
-        self._context = body.context
-        self._script = body.context.script
-        self._label = f"the check of the loop at {place} in step {body.context.step}"
+        self._context = probes.body.context
+        self._script = self._context.script
+        self._label = f"the check of the loop at {place} in step {self._context.step}"
+        self._number = min(self._context.passes, MAX_LOSSES - 1)
+        self._is_first = self._number not in history.repeat_checks
+        self._constants: dict[str, int | None] | None = None  # if a check is due
 
-    def run_if_due(self) -> Iterator[Any]:
-        """Check the loop when it is first executed, and after 1, 2, 4, ... executions if there is time.
-
-        An untrained model can hide a wrong weight, so once is not enough.
-
-        Raises:
-            UserError: A check has failed in the first step. Every worker raises the same error.
-        """
-        context = self._context
+    def plan(self, obstacle: str) -> None:
+        """Decide which checks are due, before any probe. ``obstacle`` is that of the step's batch."""
         script = self._script
-        is_plain = script.is_local and script.settings is None and script.group.microbatches == 1
-        if is_plain and not self._is_split():
-            return  # and no worker can join
-        visits = self._count_visit()
+        self._context.splitter.has_obstacle = bool(obstacle)
+        if obstacle and not self._is_plain:
+            advice = "to split it, give every array one row per example"
+            self.warn_once({"obstacle": f"a batch stays whole, because {obstacle}: {advice}"})
+        is_repeated = script.rehearsal is not None and is_due(self._context.step)
         # DiLoCo's workers must not wait for each other within a round.
-        if visits.bit_count() > 1 or (visits and script.takes_local_steps):
-            return
-        is_cheap = context.backend.description.parameters <= SMALL_MODEL and visits <= EARLY_VISITS
-        # A rehearsal ignores what varies with the clock, as an accumulator that sees the probes would.
-        is_optional = visits > 0 and not is_cheap and script.rehearsal is None
-        if is_optional:
-            has_time = script.budget.allows("loops", script.loop_check_seconds)
-            if not all(script.exchange(self._label, has_time).values()):
-                return
-        started = time.monotonic()
-        own = yield from self._measure(is_first=not visits)
-        script.loop_check_seconds = time.monotonic() - started
-        if is_optional:
-            script.budget.spend("loops", script.loop_check_seconds)
-        self._conclude(self._agree(own, is_first=not visits))
+        is_repeated &= not script.takes_local_steps
+        if is_repeated or self._number not in self._history.split_checks:
+            self._probes.halves_sample = self._may_split()
+        if self._probes.halves_sample or is_repeated or (self._is_first and not self._is_plain):
+            self._constants = self._read_constants()
 
-    def _agree(self, own: _Findings, *, is_first: bool) -> _Findings:
-        """Return the findings that all workers adopt, and record whether they verify the loop.
+    @property
+    def _is_plain(self) -> bool:
+        """True if no worker can join, and the run itself never splits a batch."""
+        script = self._script
+        return script.is_local and script.settings is None and script.group.microbatches == 1
 
-        Only the workers with the largest pieces count, because a fault may not show in fewer examples.
-        A worker that has the memory for only one cannot run the split check at all.
-        """
-        body = self._body
-        size = max(part.stop - part.start for part in body.pieces() if part.stop <= body.sizes[0])
-        notes = self._script.exchange(self._label, (size, tuple(own))).values()
-        largest = max(size for size, _ in notes)
-        workers = [_Findings(*one) for size, one in notes if size == largest]
-        findings = min(workers, key=lambda one: (len(one.problems), one.split[0]))
-        was_halved = largest > 1 and "split" not in self._history.warned
-        if (was_halved and findings.split[0] == PASSED) or "split" in self._script.warn_only:
-            self._history.is_unverified = False
-        elif is_first:
-            self._history.is_unverified = True
-        return findings
-
-    def _count_visit(self) -> int:
-        """Return how often the loop has been executed before.
-
-        A helper function may run one loop for each of a step's losses, so they are counted apart.
-        """
-        counts = self._history.visits
-        index = min(self._context.passes, MAX_LOSSES - 1)
-        counts += [0] * (index + 1 - len(counts))
-        counts[index] += 1
-        return counts[index] - 1
-
+    @property
     def _is_split(self) -> bool:
+        """True if this worker would split a batch of the current step."""
         return len(self._body.pieces()) > len(self._body.sizes)
 
-    def _needs_split_check(self) -> bool:
-        context = self._context
-        if "split" in self._history.warned:
-            return False
-        return self._is_split() or not (
-            context.splitter.is_fixed or context.splitter.keeps_batches_whole
-        )
+    def _may_split(self) -> bool:
+        """Return True if a batch like this step's may be split. The result is the same in all workers.
 
-    def _measure(self, *, is_first: bool) -> Generator[Any, None, _Findings]:
-        context = self._context
-        body = self._body
-        split = SplitCheck(body) if self._needs_split_check() else None
-        if split and split.load_failure:
-            yield from self._check_split(None, 0.0, is_first=is_first)
-            return _Findings([], tuple(split.load_failure), [])
-        pieces = body.pieces()
-        seed = context.phase.derive_seed("repeat", context.step, context.passes)
-        constants = self._constants()
-        # This probe fills the script's caches. It also gives the two repeats different predecessors.
-        yield from body.measure(pieces[-1]._replace(seed=seed + 1))
-        part = pieces[0]._replace(seed=seed)
-        loaded = body.load(part)
-        repeats = []
-        attributes = []
-        variables = []
-        for _ in range(2):
-            repeats.append((yield from body.measure(part, loaded=loaded)))
-            attributes.append(
-                self._script.state.variable_checksums() | context.backend.attribute_checksums()
-            )
-            variables.append(suspects.fingerprints(self._script.state) if is_first else {})
-        changed = _changed(constants, self._constants()) + _changed(*attributes)
-        if changed:
-            # A quantized layer converts its bias in its first call, whatever the examples are.
-            converted = self._script.state.frozen.converted(self._script.state.named_objects())
-            changed = [name for name in changed if name not in converted]
-        first, second = repeats
-        outcome = PASSED
-        if not second.error:
-            outcome = yield from judge_repeats(
-                partial(body.measure, part, loaded=loaded), first, second
-            )
-        noise = difference(first, second) if outcome == FAILED else 0.0
-        unexplained = difference(first, second) if outcome == INCONCLUSIVE else 0.0
-        if second.error or self._is_trusted(first):
-            split = None
-        verdict = yield from self._check_split(split, noise, is_first=is_first)
-        accumulators = [name for name in suspects.differing(*variables) if not _TIMER.search(name)]
-        problems = list(self._problems(second.error, noise, changed))
-        return _Findings(problems, tuple(verdict), accumulators, unexplained=unexplained)
-
-    def _check_split(
-        self, split: SplitCheck | None, noise: float, *, is_first: bool
-    ) -> Generator[Any, None, Verdict]:
-        """Run the split check, if this worker has one. Every worker must call this method.
-
-        The workers share the trials of a first check. Each then runs those that none has passed, so a
-        failure still needs all workers, and the share of a worker that has died is not lost.
+        A sole worker counts, so that the check is done before a join or a lack of memory needs it.
         """
         script = self._script
-        passed: list[str] = []
-        # In a rehearsal, what a script prints in its probes must not depend on the workers.
-        if is_first and not script.workers.is_alone and script.rehearsal is None:
-            members = sorted(script.exchange(self._label, None))
-            if split:
-                rank = members.index(script.group.name)
-                passed = yield from split.measure_share(noise, rank, len(members))
-            passed = [
-                one for share in script.exchange(self._label, passed).values() for one in share
-            ]
-        if split is None:
-            return Verdict()
-        return (yield from split.measure(noise, passed, is_first=is_first))
+        splitter = self._context.splitter
+        sizes = self._body.sizes
+        if splitter.keeps_batches_whole or max(sizes) < 2 * splitter.min_examples:
+            return False
+        if self._is_plain:
+            return self._is_split
+        if not splitter.is_fixed or len(splitter.spans(sizes)) > len(sizes):
+            return True
+        # Only a worker's own limit splits a fixed microbatch, and the others do not know that limit.
+        if script.workers.is_alone:
+            return self._is_split
+        if self._is_first or script.has_newcomers:
+            return any(script.exchange(self._label, splitter.max_examples is not None).values())
+        return False
 
-    def _constants(self) -> dict[str, int | None]:
-        """Return the hashes of what no microbatch may change.
+    def run_if_due(self) -> Iterator[Any]:
+        """Yield the probes of the checks that are due, and act on the result.
 
-        An attribute is not among them, since ``self.loss = ...`` may be as harmless as a local
-        variable. It counts only if a repeat changes it again.
+        Raises:
+            UserError: A check has failed, and the script cannot go on. Every worker raises this error.
         """
+        if self._constants is None:
+            return
+        own = yield from self._measure(self._constants)
+        findings = _Findings(*min(self._script.exchange(self._label, tuple(own)).values()))
+        history = self._history
+        history.repeat_checks = sorted({*history.repeat_checks, self._number})
+        if self._probes.halves_sample:
+            history.split_checks = sorted({*history.split_checks, self._number})
+            history.is_declared = findings.is_declared
+            history.is_sum = findings.is_sum
+        self._conclude(findings)
+
+    def _measure(self, constants: Mapping[str, int | None]) -> Generator[Any, None, _Findings]:
+        probes = self._probes
+        state = self._script.state
+        size = probes.sample_size()
+        sample = probes.sample(size)
+        first = yield from probes.first(sample, without_noise=probes.halves_sample)
+        # The first probe may fill caches, and set attributes such as `self.loss`. They count as state
+        # only if the same examples change them again.
+        attributes = self._read_attributes()
+        variables = suspects.fingerprints(state)
+        split = ""
+        if probes.halves_sample:
+            split = yield from self._check_split(sample, first)
+        loaded = self._body.load(sample)
+        second = yield from probes.measure(sample, loaded, without_noise=probes.halves_sample)
+        changed = differing(constants, self._read_constants())
+        changed += differing(attributes, self._read_attributes())
+        # A quantized layer converts its bias in its first call, whatever the examples are.
+        converted = state.frozen.converted(state.named_objects())
+        changed = [name for name in dict.fromkeys(changed) if name not in converted]
+        return _Findings(
+            coarseness=(-size, first.precision),
+            repeat=". Also, ".join(self._repeat_failures(first, second, changed)),
+            split="" if second.error else split,
+            accumulators=suspects.differing(variables, suspects.fingerprints(state)),
+            is_declared=first.is_declared,
+            is_sum=first.is_sum,
+        )
+
+    def _read_constants(self) -> dict[str, int | None]:
+        """Return the hashes of what no microbatch may change."""
         state = self._script.state
         variables = state.variable_checksums().items()
         return {k: v for k, v in variables if k.startswith("run.state.")} | state.checksums()
 
-    def _is_trusted(self, measurement: ProbeSummary) -> bool:
-        """Return True if the user has fixed the microbatches and declared the loss's weight or sum."""
-        context = self._context
-        is_adapter = context.options.falls_back_to_whole_batches
-        return context.splitter.is_fixed and measurement.is_declared and not is_adapter
+    def _read_attributes(self) -> dict[str, int | None]:
+        return self._script.state.variable_checksums() | self._context.backend.attribute_checksums()
 
-    def _problems(self, error: str, noise: float, changed: list[str]) -> Iterator[str]:
-        if error:
+    def _check_split(self, sample: Part, whole: ProbeSummary) -> Generator[Any, None, str]:
+        """Probe the sample's halves, and return why they do not agree with the ``whole``, or ""."""
+        size = sample.stop - sample.start
+        needed = 2 * self._context.splitter.min_examples
+        if size < needed:
+            return f"the check needs {needed} examples at a time, and no worker may compute as many"
+        if not whole.is_finite:
+            return f"the loss or the gradient of {size} examples is not finite"
+        halves = []
+        try:
+            for part, loaded in self._probes.halves(sample):
+                halves.append((yield from self._probes.measure(part, loaded, without_noise=True)))
+        except GeneratorExit:  # a generator does not learn which exception the body has raised
+            log.warning(
+                f"the script has left its loop while the run checked the loss on a part of {size} "
+                "examples with constant random numbers; if it cannot compute that, pass microbatches=1"
+            )
+            raise
+        difference = find_difference(whole, halves, SAME_DEVICE)
+        return f"between {size} examples and their two halves, {difference}" if difference else ""
+
+    def _repeat_failures(
+        self, first: ProbeSummary, second: ProbeSummary, changed: list[str]
+    ) -> Iterator[str]:
+        difference = find_difference(first, [second], SAME_DEVICE)
+        if first.draws != second.draws:
+            difference = "it draws other random numbers"
+        if second.error:
             yield (
-                f"a worker's second backward pass in a step fails ({error}): compute all that "
+                f"a worker's second backward pass in a step fails ({second.error}): compute all that "
                 "needs a gradient inside the loop, or pass retain_graph=True"
             )
-        elif noise:
+        elif difference:
             yield (
-                f"the same microbatch gives a result that differs by {noise:.1%} when it is repeated: "
+                f"the same microbatch gives another result when it is repeated ({difference}): "
                 f"{self._context.options.repeat_remedy}"
             )
         if changed:
             yield (
-                f"each microbatch changes {suspects.listing([*dict.fromkeys(changed)])}, but a worker "
-                "computes any number of them: change state once per step, outside the loop over the "
-                "batch, training_step and forward"
+                f"each microbatch changes {suspects.listing(changed)}, but a worker computes any "
+                "number of them: change state once per step, outside the loop over the batch, "
+                "training_step and forward"
             )
 
     def _conclude(self, findings: _Findings) -> None:
-        """Raise `UserError` for fatal findings. Otherwise warn, and freeze the split if needed."""
+        """Stop the script, keep its batches whole, or warn, as the ``findings`` require."""
         context = self._context
-        verdict = Verdict(*findings.split)
-        messages = {"repeat": ". Also, ".join(findings.problems)} if findings.problems else {}
-        can_go_on = context.splitter.is_fixed or context.options.falls_back_to_whole_batches
-        warn_only = self._script.warn_only
-        failed: dict[CheckName, bool] = {
-            "repeat": bool(findings.problems),
-            "split": verdict.outcome == FAILED and (not can_go_on or "split" in warn_only),
-        }
-        fatal = [check for check in failed if failed[check] and check not in warn_only]
-        refuses = bool(fatal) and (not context.step or self._script.rehearsal is not None)
-        for check in warn_only:
-            if failed.get(check):
-                context.note_override(check)
-        if findings.unexplained:
-            messages["noise"] = (
-                "the run cannot tell whether nondeterministic kernels explain why a microbatch differs "
-                f"by {findings.unexplained:.1%} when it is repeated; if not, "
-                f"{context.options.repeat_remedy}"
-            )
-            context.note_undecided(f"in the loop at {self._place}, {messages['noise']}")
-        if verdict.outcome == FAILED:
-            consequence = "" if refuses else self._fix_split(has_failed=True)
-            remedy = "; otherwise ".join(
-                filter(None, [verdict.remedy, context.options.split_remedy])
-            )
-            messages["split"] = (
-                f"the loss depends on how the batch is split ({verdict.finding}){consequence}: {remedy}"
-            )
-        elif verdict.outcome != PASSED and not refuses:
-            remedies = [verdict.remedy] if verdict.remedy else []
-            consequence = ""
-            # Such a model's result depends on the split anyway, so its microbatches follow the workers.
-            normalizes = context.backend.description.uses_batch_statistics
-            if normalizes and BATCH_STATISTICS in verdict.finding and not context.splitter.is_fixed:
-                remedies.append("if it does, pass microbatches=N to split alike on any workers")
+        script = self._script
+        options = context.options
+        # A run that has trained with this loop is not ended, since hours of work may be at stake.
+        may_stop = self._is_first or script.rehearsal is not None
+        messages: dict[str, str] = {}
+        fatal: list[CheckName] = []
+        if findings.repeat:
+            messages["repeat"] = findings.repeat
+            if "repeat" in script.warn_only or not may_stop:
+                context.note_override("repeat")
             else:
-                consequence = self._fix_split(has_failed=False)
-                if not context.splitter.is_fixed:
-                    remedies.append(
-                        "if the loss is right, pass microbatches=N to use up to N workers"
-                    )
-            if remedies:
-                messages["split"] = (
-                    "the run cannot tell whether the loss depends on how the batch is split "
-                    f"({verdict.finding}){consequence}: {'; '.join(remedies)}"
-                )
-            if not context.splitter.is_fixed:
-                context.note_undecided(f"in the loop at {self._place}, {messages['split']}")
+                fatal.append("repeat")
+        if findings.split:
+            is_split = any(script.exchange(self._label, self._is_split).values())
+            consequence = ""
+            if "split" in script.warn_only:
+                context.note_override("split")
+                consequence = ", so the result depends on the microbatches"
+            elif may_stop and is_split and not options.falls_back_to_whole_batches:
+                fatal.append("split")
+            else:
+                context.phase.whole_batches = True
+                consequence = ", so each batch stays whole, and keeps only one worker busy"
+            messages["split"] = (
+                f"the split check has failed ({findings.split}){consequence}: {self._split_remedy()}"
+            )
         if findings.accumulators:
             messages["accumulators"] = (
                 f"each microbatch changes {suspects.listing(findings.accumulators)}, which will have "
-                f"only one worker's microbatches, and those of the checks: {_INSTEAD}"
+                "only one worker's microbatches, and those of the checks: unless that is harmless, "
+                f"as for a timer, {options.metrics_remedy}"
             )
-        if refuses:
-            options = " ".join(f"--warn-only {check}" for check in fatal)
-            override = f"; to train on regardless, pass {options}" if self._script.settings else ""
+        if fatal:
+            flags = " ".join(f"--warn-only {check}" for check in fatal)
             raise UserError(
-                f"in the loop at {self._place}, {'. Also, '.join(messages.values())}{override}"
+                f"in the loop at {self._place}, {'. Also, '.join(messages.values())}; to train on "
+                f"regardless, pass {flags} to `paramserver run`"
             )
         self.warn_once(messages)
 
-    def _fix_split(self, *, has_failed: bool) -> str:
-        """Stop the microbatches from changing with the number of workers.
+    def _split_remedy(self) -> str:
+        options = self._context.options
+        remedies = [options.declaration]
+        if options.accumulation:
+            remedies.append(
+                "if the loss needs whole batches, as with in-batch negatives or mixup, let the workers "
+                f"share a step of several: {options.accumulation}"
+            )
+        if options.falls_back_to_whole_batches and "split" not in self._script.warn_only:
+            remedies.append("to split regardless, pass --warn-only split to `paramserver run`")
+        return "; ".join(remedies)
 
-        The result is a clause for the warning, which tells the user how steps are split from now on.
-        """
-        context = self._context
-        if "split" in self._script.warn_only:
-            return ""
-        # When a later check happens depends on the clock, which must not affect fixed microbatches.
-        may_change = not (context.splitter.is_fixed and context.step)
-        if has_failed and context.options.falls_back_to_whole_batches and may_change:
-            context.phase.whole_batches = True
-            return ", so each batch stays whole, and only accumulated batches keep several workers busy"
-        if context.splitter.is_fixed:
-            return ", so the result is that of gradient accumulation, not that of whole batches"
-        count = context.splitter.freeze()
-        return f", so each step keeps {pluralize(count, 'microbatch', 'microbatches')} from now on"
+    def state_assumption(self) -> None:
+        """When the loop first splits a batch, tell the user what the run assumes about its loss."""
+        history = self._history
+        if "assumption" in history.warned or not (history.split_checks and self._is_split):
+            return
+        history.warned.append("assumption")
+        options = self._context.options
+        assumption = "a mean over the examples"
+        if history.is_sum:
+            assumption = "a sum over the examples"
+        elif history.is_declared:
+            assumption = options.assumption
+        sizes = Counter(part.stop - part.start for part in self._body.pieces())
+        parts = " + ".join(f"{count} x {size}" for size, count in sizes.items())
+        echo(
+            f"paramserver: the loop at {self._place} splits {sum(self._body.sizes)} examples into "
+            f"{parts}, and assumes that the loss is {assumption}; {options.declaration}"
+        )
 
     def warn_once(self, messages: Mapping[str, str]) -> None:
         """Log the ``messages`` as one warning, but each key at most once for this loop."""
-        if new := [key for key in messages if key not in self._history.warned]:
+        new = [key for key in messages if key not in self._history.warned]
+        if new:
             self._history.warned += new
             log.warning(
                 f"in the loop at {self._place}, {'. Also, '.join(messages[k] for k in new)}"
             )
-
-
-def _changed(before: Mapping[str, object], after: Mapping[str, object]) -> list[str]:
-    return [name for name in {**before, **after} if before.get(name) != after.get(name)]

@@ -20,6 +20,7 @@ from nodes.frameworks.data import Part, StepExamples
 from nodes.frameworks.group import Collective, LocalGroup, Total
 from nodes.frameworks.loop.checks.admission import compare_examples, compare_if_due, note_examples
 from nodes.frameworks.loop.checks.microbatches import LoopChecks
+from nodes.frameworks.loop.checks.probes import Probes
 from nodes.frameworks.loop.phase import LoopHistory
 from nodes.frameworks.loop.rounds import LocalRounds
 from nodes.frameworks.loop.step.body import Body
@@ -150,10 +151,12 @@ class Batch:
         context = self._context
         self._metrics = None
         context.begin_microbatches(self._step, place)
-        yield from context.backend.rehearse((place, context.passes), self._body.probes())
-        yield from compare_if_due(self._body, self._examples, place)
         history = context.phase.loops.setdefault(place, LoopHistory())
-        checks = LoopChecks(self._body, place, history)
+        probes = Probes(self._body)
+        checks = LoopChecks(probes, place, history)
+        checks.plan(self._examples.obstacle)
+        yield from context.backend.rehearse((place, context.passes), probes.of_each_piece())
+        yield from compare_if_due(probes, self._examples, place)
         yield from checks.run_if_due()
         is_done = False
         while not is_done:
@@ -203,6 +206,7 @@ class Batch:
         finally:
             gradients.close()
             self._to_repeat.clear()
+        checks.state_assumption()
         self._store_results(place, records, examples, history, checks)
         return True
 

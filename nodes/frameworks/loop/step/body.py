@@ -9,14 +9,11 @@ from __future__ import annotations
 
 import contextlib
 from bisect import bisect
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from itertools import accumulate
 from typing import Any
 
-import xxhash
-
-from nodes.frameworks.data import Part, StepExamples, copy_batch
-from nodes.frameworks.loop.checks.measurements import ProbeSummary, Sketch
+from nodes.frameworks.data import Part, StepExamples
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.loop.step.sums import Gradients, Microbatch, SubtreeAccumulator
 
@@ -24,7 +21,7 @@ from nodes.frameworks.loop.step.sums import Gradients, Microbatch, SubtreeAccumu
 class Body:
     """Executes the body of the script's ``for x, y in batch:`` loop, for training or as a probe.
 
-    `execute` and `measure` are generators. The body runs while they yield a microbatch to the script.
+    `execute` and `probe` are generators. The body runs while they yield a microbatch to the script.
 
     Attributes:
         context: The step.
@@ -77,63 +74,7 @@ class Body:
             microbatch.read_weights()
             return gradients.stop(microbatch, sums)
 
-    def probes(self) -> Iterator[Generator[Any, None, ProbeSummary]]:
-        """Yield a probe for each of the `pieces`. It is executed only if the caller yields from it."""
-        for part in self.pieces():
-            yield self.measure(part)
-
-    def measure(
-        self, part: Part, *, loaded: Any = None, **fields: Any
-    ) -> Generator[Any, None, ProbeSummary]:
-        """Yield a probe to the script's loop, and return the `ProbeSummary` of its loss and gradient.
-
-        Call this before the step's own microbatches.
-
-        Args:
-            part: The examples, and the seed of all random numbers.
-            loaded: The collated examples, of which the body gets a copy. By default they are loaded.
-            **fields: Attributes of the probe's `Microbatch`, such as ``without_noise``.
-        """
-        framework = self.context.script.framework
-        examples = self.load(part) if loaded is None else copy_batch(loaded, framework)
-        probe = self.microbatch(part, is_probe=True, **fields)
-        sketch = Sketch()
-
-        def add(index: int, array: Any) -> None:
-            if array is not None:
-                sketch.add(index, framework.to_numpy(array))
-
-        tree = yield from self._probe(examples, probe, add)
-        if probe.needs_repeats:
-            yield from self.repeat(part, loaded=loaded, **fields)
-        for name, (ids, rows) in self.context.backend.row_gradients(tree).items():
-            sketch.add_rows(xxhash.xxh32_intdigest(name.encode()), ids, rows)
-        return ProbeSummary(
-            loss=float(probe.means) + float(probe.sums) / max(probe.examples, 1),
-            weight=probe.weight or 0.0,
-            sketch=sketch.values / probe.loss_scale,
-            head=sketch.head / probe.loss_scale,
-            rounding=max(sketch.rounding, probe.rounding),
-            is_sum=probe.is_sum,
-            is_declared=probe.is_declared,
-            has_batch_statistics=probe.has_batch_statistics,
-            error=probe.error,
-        )
-
-    def repeat(self, part: Part, *, loaded: Any = None, **fields: Any) -> Iterator[Any]:
-        """Yield a microbatch that `Microbatch.needs_repeats` twice more, as probes.
-
-        The first repeat refills any cache that other microbatches have overwritten meanwhile, so
-        whatever the second one changes is state. The arguments are those of `measure`.
-        """
-        if loaded is None:
-            loaded = self.load(part)
-        for is_last in (False, True):
-            probe = self.microbatch(part, is_probe=True, is_last_repeat=is_last, **fields)
-            examples = copy_batch(loaded, self.context.script.framework)
-            yield from self._probe(examples, probe, lambda *_: None)
-
-    def _probe(
+    def probe(
         self, loaded: Any, probe: Microbatch, send: Callable[[int, Any], None]
     ) -> Generator[Any, None, Any]:
         """Execute a probe, and pass each array of its gradient to ``send``; see `execute`."""

@@ -108,13 +108,8 @@ class StepContext:
             )
 
     def note_override(self, check: CheckName) -> None:
-        """Make the run's result say that a check has failed, and that ``warn_only`` has let it pass."""
-        self.script.group.report_inexact(f"the {check} check has failed under --warn-only")
-
-    def note_undecided(self, message: str) -> None:
-        """Tell ``paramserver check``, if it has started the run, that a check is inconclusive."""
-        if self.script.rehearsal is not None:
-            self.script.rehearsal.undecided(message)
+        """Make the run's result say that a check has failed, and that the run has gone on."""
+        self.script.group.report_inexact(f"the {check} check has failed, and the run has gone on")
 
     def warn_once(self, key: str, message: str) -> None:
         """Log a warning, unless this worker has logged one with that key."""

@@ -38,6 +38,7 @@ class StepSplitter:
         is_fixed: True if the user has chosen the number of microbatches, in the script or for the run.
         min_examples: The fewest examples with which the model can compute at all.
         accumulate: The number of batches in a step of the current loop.
+        has_obstacle: True if the current step's batch cannot be split; see `StepExamples.obstacle`.
     """
 
     def __init__(
@@ -59,6 +60,7 @@ class StepSplitter:
         self.is_fixed = bool(self._requested or (settings and settings.train.microbatches))
         self.min_examples = 1 + description.uses_batch_statistics
         self.accumulate = 1
+        self.has_obstacle = False
         self._uses_batch_statistics = description.uses_batch_statistics
         self._requested_size = max_examples
         self._has_reported_limit = False
@@ -73,26 +75,21 @@ class StepSplitter:
     @property
     def max_examples(self) -> int | None:
         """The most examples that this worker computes at a time, if that is limited."""
-        found = self._found_size if self._may_use_found_size else None
+        if self.keeps_batches_whole:
+            return None
+        found = self._found_size if self._may_shrink else None
         return min(filter(None, [self._requested_size, found]), default=None)
 
     @property
     def keeps_batches_whole(self) -> bool:
         """True if each batch is one microbatch."""
-        return not self._splits_batches or self._phase.whole_batches
-
-    @property
-    def _checked_microbatches(self) -> int | None:
-        """The number at which a split check has fixed the microbatches, unless the user has."""
-        return None if self.is_fixed else self._phase.microbatches
+        return not self._splits_batches or self._phase.whole_batches or self.has_obstacle
 
     @property
     def follows_workers(self) -> bool:
         """True if the microbatches depend on the workers, so that the total's last bits do too."""
         is_rehearsal = self._script.rehearsal is not None
-        return not (
-            self.is_fixed or self._checked_microbatches or self.keeps_batches_whole or is_rehearsal
-        )
+        return not (self.is_fixed or self.keeps_batches_whole or is_rehearsal)
 
     @property
     def _normalizes(self) -> bool:
@@ -148,16 +145,6 @@ class StepSplitter:
             )
         return advice
 
-    def freeze(self) -> int:
-        """Keep the number of microbatches from following that of the workers, and return it."""
-        if self._phase.microbatches is None:
-            group = self._script.group
-            if group.merged:
-                self._phase.microbatches = max(len(group.merged), group.initial_microbatches)
-            else:
-                self._phase.microbatches = group.microbatches
-        return self._phase.microbatches
-
     def spans(self, counts: Sequence[int]) -> list[Span]:
         """Return the parts of a step whose batches have these sizes. A short one has fewer.
 
@@ -165,8 +152,8 @@ class StepSplitter:
         """
         group = self._script.group
         examples = sum(counts)
-        if self._checked_microbatches or self.keeps_batches_whole:
-            return self._split(counts, self._checked_microbatches or 1)
+        if self.keeps_batches_whole:
+            return self._split(counts, 1)
         wanted = self._requested or group.microbatches
         # The end of a batch may cut a few examples off a merged part, which are too few to normalize.
         may_merge = len(counts) == 1 or not self._normalizes
@@ -192,7 +179,7 @@ class StepSplitter:
         pieces = list[Span]()
         limit = self.max_examples or max(len(span), 1)
         safe = max(len(span), 1)
-        if group.merged and not self._checked_microbatches:
+        if group.merged and not self.keeps_batches_whole:
             first = self._split(counts, group.initial_microbatches)
             safe = max(1, self._roomy_size, *map(len, first))
         # Pieces exceed the safe size for BatchNorm's sake only if they may be halved afterward.
@@ -218,21 +205,14 @@ class StepSplitter:
         return script.memory.max_examples(script.group.name, script.kind, script.progress.steps)
 
     @property
-    def _may_use_found_size(self) -> bool:
-        """True if a size limit from running out of memory may apply without changing the result.
-
-        A loop's first check precedes its first microbatch, so only probes use a size on trust. For
-        example, a probe of 16 examples does not fit, and the next process checks the loop with 8. If
-        that check does not pass, the step has 16 examples at a time again, and the worker leaves.
-        """
-        if self.is_fixed or self.keeps_batches_whole:
-            return False
-        return not any(history.is_unverified for history in self._phase.loops.values())
-
-    @property
     def _may_shrink(self) -> bool:
-        """True if the pieces may get smaller, which a split check that has fixed them rules out."""
-        return self._may_use_found_size and not self._checked_microbatches
+        """True if a lack of memory may make the pieces smaller, since that does not change the result.
+
+        The split check precedes the first microbatch of a split batch, so only probes use a size on
+        trust. For example, a probe of 16 examples does not fit, and the next process checks the loop
+        with 8. If that check fails, the batch is whole again, and the worker leaves.
+        """
+        return not (self.is_fixed or self.keeps_batches_whole)
 
     def pieces_to_compute(self, step: int, span: Span, counts: Sequence[int]) -> list[Part]:
         """Return the `pieces` of a part that was just assigned to this worker.
@@ -243,7 +223,7 @@ class StepSplitter:
         group = self._script.group
         pieces = self.pieces(step, span, counts)
         is_cautious = group.out_of_memory_at == self._script.progress.steps and self._may_shrink
-        is_limited = is_cautious or self.max_examples != self._requested_size
+        is_limited = is_cautious or self.max_examples not in (None, self._requested_size)
         if is_limited and not self._has_reported_limit:
             self._has_reported_limit = True
             group.report_inexact("a lack of memory has made microbatches smaller")
@@ -317,12 +297,7 @@ class StepSplitter:
                 f", and with fixed microbatches, fewer would change the result: start a new run with "
                 f"{option}{count} or more, or accept the change with {setting}"
             )
-        if self._may_shrink:
-            return f": pass {setting} or less"
-        return (
-            ", and the split check has not shown that fewer give the same gradient: lower the batch "
-            f"size, or accept gradient accumulation with {setting}"
-        )
+        return f": pass {setting} or less"
 
 
 def _few_examples(size: int) -> str:

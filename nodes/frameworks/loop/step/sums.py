@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from nodes.frameworks.group import Collective, Total
+from nodes.frameworks.loop.checks.comparison import Precision
 from paramserver.errors import UserError
 from paramserver.shard import factor_of
 from paramserver.shard.reducer.messages import FloatType, Weighting
@@ -140,8 +141,7 @@ class Microbatch:
         is_probe: True if the body is executed for a check, and does not count for the step.
         without_noise: True in a probe for which the framework makes its random numbers constant, and
             avoids batch statistics, as far as it can.
-        is_precise: True in a probe for which the framework avoids TF32 and nondeterministic kernels.
-        perturbation: If not 0, the seed with which a precise probe gets other rounding errors.
+        without_autocast: True in a probe for which the framework turns mixed precision off.
         following: The number of the step's later microbatches, if their changes to running statistics
             travel as a sum. If it is None, those changes go into the tree of `Gradients.stop`.
         batch: The index of its batch in `Batch.sizes`.
@@ -160,8 +160,8 @@ class Microbatch:
             framework then tells which from `Body.repeat`.
         is_last_repeat: True in the last probe of `Body.repeat`.
         loss_scale: The factor that loss scaling has put on a probe's gradient.
-        rounding: See `ProbeSummary.rounding`.
-        has_batch_statistics: See `ProbeSummary.has_batch_statistics`.
+        precision: See `ProbeSummary.precision`.
+        draws: See `ProbeSummary.draws`.
         normalizes: True if a layer that normalizes with batch statistics was in training mode.
         error: See `ProbeSummary.error`.
     """
@@ -172,8 +172,7 @@ class Microbatch:
     expected_calls: int = 0
     is_probe: bool = False
     without_noise: bool = False
-    is_precise: bool = False
-    perturbation: int = 0
+    without_autocast: bool = False
     following: int | None = None
     batch: int = 0
     fraction: float = 1.0
@@ -190,8 +189,8 @@ class Microbatch:
     needs_repeats: bool = False
     is_last_repeat: bool = False
     loss_scale: float = 1.0
-    rounding: float = 0.0
-    has_batch_statistics: bool = False
+    precision: Precision = Precision.FLOAT32
+    draws: int = 0
     normalizes: bool = False
     error: str = ""
 
@@ -200,7 +199,10 @@ class Microbatch:
 
         A mean is multiplied by ``weight / unit``, and the step's total later by ``unit`` over the sum
         of all weights. The unit is close to that sum, so float16 gradients keep their usual range. A
-        weight that is a tensor is not read here, and gives a tensor. A probe always computes a mean.
+        weight that is a tensor is not read here, and gives a tensor.
+
+        A probe is scaled by its share of the step's examples, as a microbatch with typical weights is.
+        A term of the gradient that ignores the factor then distorts a probe as it would a step.
 
         Raises:
             UserError: The reduction is invalid.
@@ -213,9 +215,11 @@ class Microbatch:
         if reduction == "sum":
             self.is_sum = True
             self.sums = self.sums + loss
-            return 1 / max(self.examples, 1) if self.is_probe else 1.0
+            return 1.0
         self.means = self.means + loss
-        return float(self.weights[-1] > 0) if self.is_probe else self.weights[-1] / self.unit
+        if self.is_probe:
+            return float(self.weights[-1] > 0) * self.examples / self.unit
+        return self.weights[-1] / self.unit
 
     def read_weights(self) -> None:
         """Validate the weights that the script has passed with its losses, and set `weight`.

@@ -293,6 +293,8 @@ def test_a_large_variable_counts_as_shared_only_once_it_is(has_time: bool, three
     def script(name: str) -> None:
         run = NumpyRun(Model(1))
         run.state.best = np.zeros(10_000)
+        run._script.main._budget.spend(-1000.0)
+        run._script.main._large_budget.spend(-1000.0 if has_time else 1000.0)
         for number in run.steps(14):
             if (name, number) == ("b", 12):
                 note.reset_mock()
@@ -302,13 +304,7 @@ def test_a_large_variable_counts_as_shared_only_once_it_is(has_time: bool, three
             if run.is_main and number == 12:
                 run.state.best += 1
 
-    def allows(kind: str, *_: float) -> bool:
-        return has_time or kind != "large variables"
-
-    with (
-        mock.patch.object(three.workers["b"], "note_variables_shared") as note,
-        mock.patch("nodes.frameworks.loop.checks.budget.Budget.allows", side_effect=allows),
-    ):
+    with mock.patch.object(three.workers["b"], "note_variables_shared") as note:
         values(three.run(script))
 
 
@@ -456,7 +452,7 @@ def test_members_repeat_the_comparison(
         for count, batch in enumerate(run.steps(BATCHES * 2)):
             step(run, batch, 1 + (count > 6))
 
-    monkeypatch.setattr("nodes.frameworks.loop.checks.budget.FREE_SECONDS", 1000)
+    monkeypatch.setattr("nodes.frameworks.loop.budget.FREE_SECONDS", 1000)
     results = Threads(tmp_path, b=("step", 3)).run(script)
     assert isinstance(results["b"].exception(), NotAdmitted)
     assert results["a"].exception() is None

@@ -8,25 +8,29 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import ml_dtypes
 import numpy as np
 import pytest
 
 from nodes.errors import NotAdmitted
 from nodes.frameworks.group import LocalGroup
+from nodes.frameworks.loop.checks.distance import distance_from
 from nodes.frameworks.loop.checks.drift import Drift, is_due
 from nodes.frameworks.settings import ScriptConfig
+from nodes.frameworks.state import NUMPY
 from paramserver.errors import UserError
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 from tests.harness.script_threads import Threads
 
 Change = Callable[[str, NumpyRun, Any], object]
+UNCHANGED = np.ones(3, np.float16).tobytes()
 
 
 def train(threads: Threads, change: Change, **kinds: str) -> dict[str, Future[Any]]:
     """Take 6 steps, after each of which ``change`` gets a registered array. Return its bytes."""
 
     def script(name: str) -> bytes:
-        run = NumpyRun(Model(1), extra := np.zeros(3, np.float16))
+        run = NumpyRun(Model(1), extra := np.ones(3, np.float16))
         run._script.kind = kinds.get(name, "cpu")
         for batch in run.steps([np.ones((2, 1), np.float32)] * 6):
             for x in batch:
@@ -41,7 +45,7 @@ def three(directory: Path) -> Threads:
     return Threads(directory, b=("prepare", 1), c=("prepare", 1))
 
 
-def in_c_at(step: int, value: float = 1.0) -> Change:
+def in_c_at(step: int, value: float = 2.0) -> Change:
     return lambda name, run, extra: (name, run.step) == ("c", step) and extra.fill(value)
 
 
@@ -49,11 +53,41 @@ def test_checks_become_rarer() -> None:
     assert list(filter(is_due, range(1, 201))) == [1, 2, 4, 8, 16, 32, 64, 100, 200]
 
 
+@pytest.mark.parametrize("faulty", ["a", "c"])
+@pytest.mark.parametrize("kinds", ["xxx", "xyy", "xyz"])
+@pytest.mark.parametrize("value", [2.0, np.nan])
+def test_a_majority_turns_a_faulty_worker_away(
+    faulty: str, kinds: str, value: float, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def change(name: str, run: NumpyRun, extra: Any) -> None:
+        bool(run.is_main)
+        if run.step == 5:  # each kind of device rounds in its own way
+            extra[0] += 0.01 * "xyz".index(run._script.kind)
+            extra[1] = value if name == faulty else 1
+
+    results = train(three(tmp_path), change, **dict(zip("abc", kinds, strict=True)))
+    assert isinstance(results.pop(faulty).exception(), NotAdmitted)
+    (final,) = {one.result() for one in results.values()}
+    assert np.frombuffer(final, np.float16)[1] == 1
+    assert f"{faulty} differs from the other workers in ndarray" in caplog.text
+    assert "steps 4 to 5 may have been wrong" in caplog.text
+
+
 @pytest.mark.parametrize("kind", ["cpu", "gpu"])
-def test_a_difference_within_one_kind_is_named(kind: str, tmp_path: Path) -> None:
-    for result in train(three(tmp_path), in_c_at(5), a=kind).values():
-        with pytest.raises(UserError, match="and c differ in ndarray after 6 steps"):
-            result.result()
+def test_without_a_majority_workers_that_joined_together_fail(kind: str, tmp_path: Path) -> None:
+    for result in train(Threads(tmp_path, c=("prepare", 1)), in_c_at(5), a=kind).values():
+        assert "a and c differ in ndarray after 6 steps" in str(result.exception())
+        assert not isinstance(result.exception(), NotAdmitted)
+
+
+def test_no_majority_undoes_the_code_of_the_main_worker(tmp_path: Path) -> None:
+    def load_best(name: str, run: NumpyRun, extra: Any) -> None:
+        if run.step == 5 and run.is_main:
+            extra += 1
+            run._model.weights += 1
+
+    for result in train(three(tmp_path), load_best).values():
+        assert type(result.exception()) is UserError
 
 
 @pytest.mark.parametrize(("step", "warns"), [(2, False), (5, True)])
@@ -62,8 +96,8 @@ def test_a_late_worker_that_differs_leaves_and_the_run_goes_on(
 ) -> None:
     results = train(Threads(tmp_path, c=("step", 2)), in_c_at(step))
     assert isinstance(results["c"].exception(), NotAdmitted)
-    assert results["a"].result() == bytes(6)
-    assert ("after step 2 may have been wrong" in caplog.text) == warns
+    assert results["a"].result() == UNCHANGED
+    assert ("may have been wrong" in caplog.text) == warns
 
 
 def test_different_kinds_get_the_same_bits(
@@ -71,7 +105,7 @@ def test_different_kinds_get_the_same_bits(
 ) -> None:
     def change(name: str, run: NumpyRun, extra: Any) -> None:
         extra[:] = -0.0, np.nan, run.step
-        if name != "a":
+        if name == "a":
             extra[:] = 0.0, np.nan, run.step * 1.001
 
     monkeypatch.setattr("nodes.frameworks.loop.workers.PIECE_BYTES", 50)
@@ -81,44 +115,39 @@ def test_different_kinds_get_the_same_bits(
     assert caplog.text.count("round differently") == 3
 
 
-def test_a_new_worker_may_have_the_values_of_another_kind(tmp_path: Path) -> None:
-    results = train(three(tmp_path), in_c_at(0, 1e-4), a="gpu")
-    assert {one.result() for one in results.values()} == {bytes(6)}
-
-
 def test_checks_keep_to_their_share_of_the_time(tmp_path: Path) -> None:
     def change(name: str, run: NumpyRun, extra: Any) -> None:
-        run._script.budget.spend("drift", 1000.0 * (name == "b"))
+        run._script.drift._budget.spend(1000.0 * (name == "c"))
         in_c_at(1)(name, run, extra)
 
     with pytest.raises(UserError, match="after 6 steps"):
-        train(three(tmp_path), change)["a"].result()
+        train(Threads(tmp_path, c=("prepare", 1)), change)["a"].result()
 
 
-@pytest.mark.parametrize("value", [1.0, np.nan])
-def test_unlike_devices_do_not_hide_a_difference(value: float, tmp_path: Path) -> None:
-    with pytest.raises(UserError, match="a and c differ in ndarray"):
-        train(three(tmp_path), in_c_at(5, value), c="gpu")["a"].result()
+@pytest.mark.parametrize("dtype", [np.float32, ml_dtypes.bfloat16, np.int8, np.complex64])
+def test_unrelated_tensors_are_far_apart(dtype: Any, rng: np.random.Generator) -> None:
+    own, other = (20 * rng.standard_normal((2, 1000))).astype(dtype)
+    assert distance_from(own, NUMPY.to_bytes(other), NUMPY) == pytest.approx(1.4, abs=0.15)
+    assert distance_from(own, NUMPY.to_bytes(own), NUMPY) == 0
 
 
 @pytest.mark.parametrize(
     ("settings", "value", "warning"),
-    [
-        ({}, 1e-6, ""),
-        ({"train": {"microbatches": 2}}, 1e-6, "despite its fixed microbatches"),
-        ({"warn_only": ["drift"]}, 1.0, "because of --warn-only"),
-    ],
+    [({}, 1.001, "differed by 0.098 %"), ({"warn_only": ["drift"]}, 2.0, "because of --warn-only")],
 )
 def test_the_result_says_that_equal_devices_were_resynchronized(
     settings: Any, value: float, warning: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    def change(name: str, run: NumpyRun, extra: Any) -> None:
+        if (name, run.step) == ("a", 3):  # the oldest worker, which the others outvote
+            extra.fill(value)
+
     report = mock.Mock()
     with mock.patch.multiple(LocalGroup, settings=ScriptConfig(**settings), report_inexact=report):
-        results = train(three(tmp_path), in_c_at(3, value))
-    assert {one.result() for one in results.values()} == {bytes(6)}
+        results = train(three(tmp_path), change)
+    assert {one.result() for one in results.values()} == {UNCHANGED}
     assert "ndarray" in report.call_args.args[0]
     assert warning in caplog.text
-    assert ("ndarray" in caplog.text) == bool(warning)
 
 
 class Copying:
@@ -140,12 +169,12 @@ def test_tensors_travel_in_buckets_and_outlast_their_source(
     buckets = []
     transfer = Drift._transfer
 
-    def transfer_or_die(drift: Drift, comparison: Any, source: str, *rest: Any) -> Any:
+    def transfer_or_die(drift: Drift, source: str, *rest: Any) -> Any:
         if source == drift._workers.group.name:
             buckets.append(len(rest[0]))
             if len(buckets) == 2:
                 raise OSError("killed")
-        return transfer(drift, comparison, source, *rest)
+        return transfer(drift, source, *rest)
 
     def script(name: str) -> bytes:
         owner = Copying()
@@ -163,13 +192,12 @@ def test_tensors_travel_in_buckets_and_outlast_their_source(
 def test_drift_within_rounding_does_not_fail_the_admission_check(tmp_path: Path) -> None:
     def script(name: str) -> None:
         model = Model(1)
-        run = NumpyRun(model, microbatches=2)
-        run._script.budget.spend("admission", -1000.0)
-        for _ in run.epochs(2):
-            for batch in run.steps([np.ones((2, 1), np.float32)]):
-                for x in batch:
-                    run.backward(0.0, x[0] + 1e9 * model.weights)
-            model.weights += 1e-9 * (name == "a")
+        model.weights += 1
+        run = NumpyRun(model)
+        for batch in run.steps([np.ones((2, 1), np.float32)] * 2):
+            model.weights += 1e-6 * (name == "a" and not run.step)
+            for x in batch:
+                run.backward(0.0, x[0] + 1e6 * (model.weights - 1))
 
     for result in three(tmp_path).run(script).values():
         result.result()

@@ -1,4 +1,4 @@
-"""When a loop is checked, and what follows from each verdict."""
+"""When a loop is checked, and what follows from a failure."""
 
 from __future__ import annotations
 
@@ -13,9 +13,8 @@ import pytest
 
 from nodes.frameworks.group import LocalGroup
 from nodes.frameworks.loop import AdapterOptions
-from nodes.frameworks.loop.checks.budget import Budget
-from nodes.frameworks.loop.checks.measurements import Sketch
 from nodes.frameworks.settings import load_script_config
+from nodes.frameworks.state.sketch import sketch, sketch_rows
 from paramserver.errors import UserError
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 from tests.harness.script_threads import Threads
@@ -35,75 +34,126 @@ def train(run: NumpyRun, is_sum: Callable[[], bool] = bool, steps: int = 4) -> l
     return counts
 
 
-def probed_steps(steps: int) -> set[int]:
-    run = NumpyRun(Model(1))
-    probed = set()
+def count_probes(steps: int, **options: Any) -> list[int]:
+    """Return the number of probes in each step that this worker takes."""
+    run = NumpyRun(Model(1), **options)
+    counts = []
     for batch in run.steps([X] * steps):
+        counts.append(0)
         for x in batch:
-            if run._context.microbatch.is_probe:
-                probed.add(run.step)
+            counts[-1] += run._context.microbatch.is_probe
             run.backward(0.0, x.mean(0))
-    return probed
+    return counts
 
 
-@pytest.mark.parametrize("has_time", [False, True])
-def test_checks_thin_out_and_the_later_ones_need_time(has_time: bool) -> None:
-    with script_with(), mock.patch.object(Budget, "allows", return_value=has_time):
-        assert probed_steps(40) == {0, 1, 2, 4, 8, 16} | ({32} if has_time else set())
+def in_two_parts(group: LocalGroup | None = None) -> Any:
+    group = group or LocalGroup()
+    group.microbatches = 2
+    return new_script(group)
+
+
+def test_only_the_first_step_has_probes() -> None:
+    with script_with():
+        assert count_probes(5) == [4, 0, 0, 0, 0]
+    with script_with():
+        assert count_probes(3, microbatches=1) == [2, 0, 0]
+
+
+def test_a_join_costs_one_probe_on_the_newcomer_and_one_member(tmp_path: Path) -> None:
+    workers = Threads(tmp_path, b=("prepare", 1), c=("step", 2)).run(lambda _: count_probes(4))
+    assert [one.result() for one in workers.values()] == [[4, 0, 1, 0], [4, 0, 0, 0], [1, 0]]
 
 
 def test_plain_python_with_one_microbatch_is_not_checked() -> None:
     with new_script():
-        assert not probed_steps(3)
+        assert count_probes(2) == [0, 0]
 
 
-def test_a_sole_worker_is_refused_before_another_joins() -> None:
-    with script_with(), pytest.raises(UserError, match='reduction="sum"'):
-        train(NumpyRun(Model(1)), lambda: True)
+@pytest.mark.parametrize("options", [{}, {"microbatches": 2}, {"max_microbatch_size": 4}])
+def test_a_loop_that_would_be_split_wrongly_is_stopped(options: dict[str, int]) -> None:
+    with in_two_parts(), pytest.raises(UserError, match=r'by [\d.]+%.*"sum".*--warn-only split'):
+        train(NumpyRun(Model(1), **options), lambda: True)
 
 
-def test_microbatches_from_the_command_line_only_warn(caplog: pytest.LogCaptureFixture) -> None:
-    with script_with("train.microbatches=2"), mock.patch.object(LocalGroup, "microbatches", 2):
-        assert train(NumpyRun(Model(1)), lambda: True) == [2] * 4
-    assert caplog.text.count('reduction="sum" with it') == 1
-
-
-def test_a_rehearsal_refuses_a_later_failure_too() -> None:
-    group = LocalGroup()
-    vars(group).update(
-        microbatches=2, begin_phase=mock.Mock(), undecided=mock.Mock(), cut=lambda *_: 8
-    )
-    with new_script(group):
-        run = NumpyRun(Model(1))
-        with pytest.raises(UserError, match='reduction="sum"'):
-            train(run, lambda: run.step >= 2, steps=8)
-
-
-def test_a_later_failure_fixes_the_split_also_for_a_resume(
+def test_batches_stay_whole_if_the_first_split_would_come_later(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def counts(group: SavingGroup, microbatches: int) -> set[int]:
-        group.microbatches = microbatches
-        with new_script(group):
-            run = NumpyRun(Model(1))
-            return set(train(run, lambda: run.step >= 2, steps=8))
-
-    assert counts(first := SavingGroup(tmp_path), 2) == {2}
-    assert counts(SavingGroup(start=first.saved[5]), 4) == {2}
-    assert caplog.text.count("keeps 2 microbatches") == 1
+    first = SavingGroup(tmp_path)
+    with new_script(first), mock.patch.object(first, "settings", load_script_config([], {})):
+        assert train(NumpyRun(Model(1)), lambda: True) == [1] * 4
+    with in_two_parts(SavingGroup(start=first.saved[2])):
+        assert train(NumpyRun(Model(1)), lambda: True) == [1] * 2
+    assert caplog.text.count("each batch stays whole") == 1
 
 
-@pytest.mark.parametrize(
-    ("fixed", "failing_step", "expected"),
-    [(None, 0, [1, 1, 1, 1]), (None, 2, [2, 2, 1, 1]), (2, 0, [1, 1, 1, 1]), (2, 2, [2, 2, 2, 2])],
-)
-def test_an_adapter_keeps_its_batches_whole(
-    fixed: int | None, failing_step: int, expected: list[int]
-) -> None:
-    with new_script(), mock.patch.object(LocalGroup, "microbatches", 2):
+def test_the_check_waits_for_a_batch_that_can_be_split(caplog: pytest.LogCaptureFixture) -> None:
+    with in_two_parts():
+        model = Model(1)
+        run = NumpyRun(model)
+        for batch in run.steps([X[:1], X]):
+            for x in batch:
+                run.backward(0.0, x.sum(0))
+    assert model.gradient == X.sum()
+    assert "each batch stays whole" in caplog.text
+
+
+def test_a_limit_of_one_worker_triggers_the_check_in_all(tmp_path: Path) -> None:
+    def script(name: str) -> None:
+        limit = 4 if name == "b" else None
+        train(NumpyRun(Model(1), microbatches=1, max_microbatch_size=limit), lambda: True)
+
+    for worker in Threads(tmp_path, b=("prepare", 1)).run(script).values():
+        assert "split check has failed" in str(worker.exception())
+
+
+def test_a_rehearsal_repeats_the_checks() -> None:
+    group = LocalGroup()
+    vars(group).update(begin_phase=mock.Mock(), cut=lambda *_: 8)
+    with in_two_parts(group):
+        run = NumpyRun(Model(1))
+        with pytest.raises(UserError, match='reduction="sum"'):
+            train(run, lambda: run.step >= 3, steps=8)
+
+
+@pytest.mark.parametrize("sizes", [{}, {"microbatches": 2}, {"max_microbatch_size": 4}])
+def test_an_adapter_keeps_its_batches_whole(sizes: dict[str, int]) -> None:
+    with in_two_parts():
         options = AdapterOptions(falls_back_to_whole_batches=True)
-        run = NumpyRun(Model(1), microbatches=fixed, options=options)
-        assert train(run, lambda: run.step >= failing_step) == expected
+        assert train(NumpyRun(Model(1), options=options, **sizes), lambda: True) == [1] * 4
+
+
+def test_a_batch_that_cannot_be_split_stays_whole(caplog: pytest.LogCaptureFixture) -> None:
+    counts = []
+    with in_two_parts():
+        run = NumpyRun(Model(1))
+        for batch in run.steps([(X, X[:4]), (X, X), (X, X[:4])]):
+            for x, _ in batch:
+                run.backward(0.0, x.mean(0))
+            counts.append(len(batch.outputs))
+    assert counts == [1, 2, 1]
+    assert "batch[1] has 4 rows instead of 16" in caplog.text
+
+
+def test_a_run_that_splits_says_once_what_it_assumes(capsys: pytest.CaptureFixture[str]) -> None:
+    with script_with():
+        train(NumpyRun(Model(1)))
+    assert not capsys.readouterr().err
+    with new_script():
+        train(NumpyRun(Model(1), microbatches=3))
+    (line,) = capsys.readouterr().err.splitlines()
+    assert all(text in line for text in ("2 x 5", "1 x 6", "mean over the examples", "weight="))
+
+
+def test_a_term_that_ignores_the_scale_of_the_loss_is_found() -> None:
+    def step() -> None:
+        run = NumpyRun(Model(1))
+        for batch in run.steps([X]):
+            for x in batch:
+                run.backward(0.0, x.mean(0))
+                run._backend.pending += 0.1
+
+    with in_two_parts(), pytest.raises(UserError, match="split check has failed"):
+        step()
 
 
 def test_each_loss_of_a_step_is_checked_even_at_one_place() -> None:
@@ -111,13 +161,13 @@ def test_each_loss_of_a_step_is_checked_even_at_one_place() -> None:
         for x in batch:
             run.backward(reduce(x), reduce(x, 0))
 
-    with script_with():
+    with in_two_parts():
         run = NumpyRun(Model(1))
         steps = iter(run.steps([X]))
         batch = next(steps)
         for _ in range(3):
             backward(np.mean)
-        with pytest.raises(UserError, match="a sum"):
+        with pytest.raises(UserError, match="split check has failed"):
             backward(np.sum)
 
 
@@ -160,25 +210,6 @@ def test_a_finding_in_one_worker_binds_no_other(
     assert "split" not in caplog.text
 
 
-@pytest.mark.parametrize("wrong", [None, 1, 5, 9])
-def test_the_workers_share_the_trials_and_lose_none(wrong: int | None, tmp_path: Path) -> None:
-    def script(_: str) -> int:
-        run = NumpyRun(Model(1))
-        executions = []
-        for batch in run.steps([X]):
-            for x in batch:
-                executions.append(len(x))
-                is_wrong = len(x) == 8 and x[0] == wrong  # which only one trial sees
-                run.backward(0.0, x.sum(0) if is_wrong else x.mean(0))
-        return executions.count(4)
-
-    workers = Threads(tmp_path, b=("prepare", 1)).run(script).values()
-    if wrong is None:
-        assert [one.result() for one in workers] == [3, 2]
-    else:
-        assert all("two halves" in str(one.exception()) for one in workers)
-
-
 @pytest.mark.parametrize("overridden", ["admission", "repeat", "split"])
 @pytest.mark.parametrize("failing", ["admission", "repeat", "split"])
 def test_warn_only_overrides_one_check(
@@ -189,7 +220,9 @@ def test_warn_only_overrides_one_check(
         calls = itertools.count(1)
         for batch in run.steps([X] * 2):
             for x in batch:
-                factors = {"admission": 1 + (name == "b"), "repeat": next(calls), "split": len(x)}
+                factors = {"admission": 1 + (name == "b"), "repeat": 1, "split": len(x)}
+                if failing == "repeat" and next(calls) == 4:  # the last probe
+                    factors["repeat"] = 2
                 run.backward(0.0, factors[failing] * x.mean(0))
 
     joins: dict[str, Any] = {"b": ("prepare", 1)} if failing == "admission" else {}
@@ -201,7 +234,7 @@ def test_warn_only_overrides_one_check(
     if failing == overridden:
         youngest.result()
         assert "differs by" in caplog.text
-        report.assert_called_with(f"the {failing} check has failed under --warn-only")
+        report.assert_called_with(f"the {failing} check has failed, and the run has gone on")
     else:
         assert f"--warn-only {failing}" in str(youngest.exception())
         report.assert_not_called()
@@ -214,27 +247,11 @@ def test_a_sole_worker_gives_its_group_no_arrays(tmp_path: Path) -> None:
     assert (threads.computed["a"], model.gradient) == ([], X.mean())
 
 
-def test_a_frequent_check_does_not_starve_another() -> None:
-    now = 0.0
-    budget = Budget(lambda: now)
-    now = 1000.0
-    assert budget.allows("drift", 10)
-    budget.spend("drift", 11)
-    assert not budget.allows("drift")
-    assert budget.allows("loops", 3)
-    assert not budget.allows("loops", 4)
-
-
 @pytest.mark.parametrize("is_sparse", [False, True])
 def test_a_sketch_is_linear_and_keeps_norms(is_sparse: bool, rng: np.random.Generator) -> None:
-    def sketch(rows: Any) -> Any:
-        result = Sketch()
-        if is_sparse:
-            result.add_rows(0, np.arange(len(rows)), rows)
-        else:
-            result.add(0, rows.ravel())
-        return result.values
+    def of(rows: Any) -> Any:
+        return sketch_rows(np.arange(len(rows)), rows, 0) if is_sparse else sketch(rows, 0)
 
     first, second = rng.standard_normal((2, 700, 16), np.float32)
-    np.testing.assert_allclose(sketch(first + second), sketch(first) + sketch(second), atol=1e-4)
-    assert np.linalg.norm(sketch(first)) == pytest.approx(np.linalg.norm(first), rel=0.2)
+    np.testing.assert_allclose(of(first + second), of(first) + of(second), atol=1e-4)
+    assert np.linalg.norm(of(first)) == pytest.approx(np.linalg.norm(first), rel=0.2)

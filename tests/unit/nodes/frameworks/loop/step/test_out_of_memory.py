@@ -52,8 +52,8 @@ def test_size_is_halved_until_it_fits(fits: int, since: int, tries: int, counts:
     [
         ({"fits": 4, "microbatches": 2}, 1, "microbatches=4 or more"),
         ({"fits": 0}, 5, "cannot be split"),
-        ({"fits": 1}, 5, "accept gradient accumulation with max_microbatch_size=1"),
-        ({"fits": 8, "since": 3, "sums_since": 2}, 1, "accept gradient accumulation"),
+        ({"fits": 1}, 5, "stay whole"),
+        ({"fits": 8, "since": 3, "sums_since": 0}, 1, "stay whole"),
         ({"fits": 8, "options": AdapterOptions(splits_batches=False)}, 1, "stay whole"),
         (
             {
@@ -65,7 +65,7 @@ def test_size_is_halved_until_it_fits(fits: int, since: int, tries: int, counts:
             "stay whole",
         ),
     ],
-    ids=["fixed", "one example", "unverified", "frozen", "whole", "failed after halving"],
+    ids=["fixed", "one example", "no check fits", "failed", "whole", "failed after halving"],
 )
 def test_setting_is_named_where_halving_is_wrong(
     options: dict[str, Any], tries: int, advice: str
@@ -112,9 +112,9 @@ def test_remaining_member_finishes_the_step_in_small_pieces(
 
 
 @pytest.mark.parametrize("small", ["a", "b"])
-@pytest.mark.parametrize("sums_since", [0, 2, NEVER])
+@pytest.mark.parametrize("sums_since", [0, NEVER])
 def test_limit_of_one_example_leaves_the_split_check_to_the_other_worker(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, small: str, sums_since: int
+    tmp_path: Path, small: str, sums_since: int
 ) -> None:
     threads = Threads(tmp_path, b=("prepare", 1))
     threads.workers[small].memory.found = [SizeLimit(small, "numpy", 1, 0)]
@@ -123,8 +123,7 @@ def test_limit_of_one_example_leaves_the_split_check_to_the_other_worker(
         if sums_since:
             assert end.result() == [9] * 4
         else:
-            assert "seems to be a sum" in str(end.exception())
-    assert ("seems to be a sum" in caplog.text) == (sums_since == 2)
+            assert "their two halves" in str(end.exception())
 
 
 @pytest.mark.parametrize("small", ["a", "b", "ab"])
