@@ -209,6 +209,31 @@ def early_stopping(directory: Path) -> Any:
     return trainer
 
 
+class ScheduleFree(torch.optim.AdamW):
+    """Its ``eval`` and ``train`` move the weights, as those of a schedule-free optimizer do."""
+
+    @torch.no_grad()
+    def _scale_weights(self, scale: float) -> None:
+        for group in self.param_groups:
+            if (old := group.get("scale", 1.0)) != scale:
+                group["scale"] = scale
+                for weight in group["params"]:
+                    weight.mul_(scale / old)
+
+    def train(self) -> None:
+        self._scale_weights(1.0)
+
+    def eval(self) -> None:
+        self._scale_weights(0.5)
+
+
+@case
+def schedule_free(directory: Path) -> Any:
+    trainer = language_model(directory, eval_strategy="steps", eval_steps=2, num_train_epochs=1)
+    trainer.optimizer = ScheduleFree(trainer.model.parameters(), lr=0.01)
+    return trainer
+
+
 @case
 def packed_lora(directory: Path) -> Any:
     import datasets

@@ -69,6 +69,10 @@ class TrainerSteps:
         """Compute a step's first ``batches`` batches with the other workers, and return its loss."""
         trainer = self._trainer
         trainer.current_gradient_accumulation_steps = batches
+        # The trainer's training_step begins with these calls, and they may move the weights, as with a
+        # schedule-free optimizer. That must happen in every worker, and not within a microbatch.
+        model.train()
+        trainer.optimizer.train()
         owners = {type(trainer).__name__: trainer, "state": trainer.state}
         tallies = Tallies(owners, internals.COUNTERS)
         microbatches = batch.microbatches("Trainer.training_step", count=self._count)
@@ -76,8 +80,6 @@ class TrainerSteps:
             for loaded in microbatches:
                 logs = self._compute_microbatch(model, loaded, batch, batches)
                 self._run.output((tallies.take_back(), logs))  # the run discards that of a probe
-        trainer.model.train()  # as training_step has done, unless this worker had no microbatch
-        trainer.optimizer.train()
         for changes, logs in batch.outputs:
             tallies.apply(changes)
             internals.update_token_metric(trainer)
