@@ -8,6 +8,7 @@ imports neither optax nor Flax: their objects are pytrees, and it knows Flax NNX
 - `gradients` adds up the gradients of a step's microbatches.
 - `variables` combines what the microbatches do to batch statistics, metrics and random streams.
 - `statistics` lets batch statistics travel as a sum.
+- `noise` turns off random numbers and batch statistics in the probes of a check.
 - `state` converts arrays and pytrees for joining workers and checkpoints.
 """
 

@@ -6,16 +6,15 @@ import contextlib
 import os
 import re
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 
 from nodes.frameworks.description import Description
-from nodes.frameworks.jax.gradients import FLOAT_TYPES, JaxGradients, Structure
+from nodes.frameworks.jax.gradients import JaxGradients, Structure
+from nodes.frameworks.jax.noise import running_statistics
 from nodes.frameworks.jax.state import (
     JAX,
     Params,
@@ -33,13 +32,12 @@ from nodes.frameworks.loop import (
     ModelTensors,
 )
 from nodes.frameworks.state import Variables, contents, discover
+from nodes.frameworks.state.trees import package_of
 from paramserver.errors import UserError
 from paramserver.operating_system import allowed_cores, apple_chip
 
 MATMUL_TYPES = {"gpu": "tfloat32", "tpu": "bfloat16"}
 """The type in which each platform multiplies float32 matrices by default."""
-MAX_PERTURBED_ELEMENTS = 1 << 25
-"""The maximum number of parameter elements that a perturbed probe copies and changes."""
 
 
 class JaxBackend(FrameworkBackend):
@@ -84,7 +82,7 @@ class JaxBackend(FrameworkBackend):
             parameters=sum(leaf.size for leaf in self._parameters().values()),
             microbatches=microbatches,
             uses_batch_statistics=any(
-                is_kind(leaf, "BatchStat") or "batch_stats" in name
+                is_kind(leaf, "BatchStat") or "batch_stats" in name.split(".")
                 for name, leaf in named_leaves(self._tree).items()
             ),
         )
@@ -115,39 +113,10 @@ class JaxBackend(FrameworkBackend):
 
     @contextlib.contextmanager
     def probing(self, probe: Microbatch) -> Iterator[None]:
-        """Set up the precision and the perturbation that ``probe`` asks for, within a block."""
-        probe.has_batch_statistics = self.description.uses_batch_statistics
-        with contextlib.ExitStack() as stack:
-            if probe.is_precise:
-                stack.enter_context(jax.default_matmul_precision("highest"))
-            else:
-                probe.rounding = ROUNDING[MATMUL_TYPES.get(jax.default_backend(), "float32")]
-            if probe.perturbation:
-                self._perturb(probe, stack)
+        """Let the block compute a probe. `keys_for` gives it constant random numbers if it asks."""
+        probe.rounding = ROUNDING[MATMUL_TYPES.get(jax.default_backend(), "float32")]
+        with running_statistics() if probe.without_noise else contextlib.nullcontext():
             yield
-
-    def _perturb(self, probe: Microbatch, stack: contextlib.ExitStack) -> None:
-        """Change the parameters by about one rounding error, until ``stack`` closes.
-
-        A compiled function hides its products, so they cannot be perturbed one by one.
-        """
-        dtype = next(name for name in FLOAT_TYPES if ROUNDING[name] == probe.rounding)
-        size = float(jnp.finfo(dtype).eps) * 0.7  # half of the last bit would be rounded away
-        random = np.random.default_rng(probe.perturbation)
-        trained = {id(one) for one in self._parameters().values()}
-        room = MAX_PERTURBED_ELEMENTS
-        for name, leaf in named_leaves(self._tree).items():
-            old = value_of(leaf)
-            can_replace = is_variable(leaf) or name.startswith("run.state.")
-            if (
-                can_replace
-                and id(old) in trained
-                and str(old.dtype) in FLOAT_TYPES
-                and old.size <= room
-            ):
-                room -= old.size
-                factors = random.uniform(1 - size, 1 + size, old.shape).astype(np.float32)
-                stack.callback(self._swap(name, (old * factors).astype(old.dtype)))
 
     def _require_state_for(self, structure: Structure) -> None:
         saved = Counter(getattr(leaf, "shape", ()) for leaf in jax.tree.leaves(self._tree))
@@ -184,32 +153,29 @@ class JaxBackend(FrameworkBackend):
                 continue
             if is_kind(leaf, "Param") or re.match(r"run\.state\.(\w+\.)?params\b", name):
                 tensors[name] = value, "trained" if id(value) in trained else "averaged"
-            elif is_variable(leaf) or "batch_stats" in name:
+            elif is_variable(leaf) or "batch_stats" in name.split("."):
                 tensors[name] = value, "buffer"
         return tensors
 
     def optimizer_state(self, parameter: Any) -> Iterator[tuple[str, Any]]:
         """Yield all arrays of the optimizers, since a pytree does not say whose they are."""
-        for name, leaf in named_leaves(self._tree).items():
-            if (is_kind(leaf, "OptState") or "opt_state" in name) and JAX.is_tensor(value_of(leaf)):
+        nodes = named_leaves(self._tree, _is_optimizer_state)
+        states = {name: node for name, node in nodes.items() if _is_optimizer_state(node)}
+        for name, leaf in named_leaves(states).items():
+            if JAX.is_tensor(value_of(leaf)):
                 yield name, value_of(leaf)
 
     def assign(self, name: str, tensor: Any, values: Any) -> None:
         """Replace an array in its NNX variable, or in ``run.state``."""
-        self._swap(name, JAX.from_bytes(JAX.to_bytes(values), JAX.layout(tensor), tensor))
-
-    def _swap(self, name: str, new: Any) -> Callable[[], None]:
-        """Replace an array, and return a function that undoes that."""
+        new = JAX.from_bytes(JAX.to_bytes(values), JAX.layout(tensor), tensor)
         leaf = named_leaves(self._tree)[name]
         if is_variable(leaf):
-            undo = partial(leaf.set_raw_value, value_of(leaf))
             leaf.set_raw_value(new)
-            return undo
+            return
         key = name.split(".")[2]
         old = self._state[key]
         leaves = named_leaves({"run.state": {key: old}}) | {name: new}
         self._state[key] = jax.tree.unflatten(jax.tree.structure(old, is_variable), leaves.values())
-        return partial(self._state.__setitem__, key, old)
 
     def end_step(self) -> None:
         """Release the step's gradient."""
@@ -233,6 +199,11 @@ class JaxBackend(FrameworkBackend):
     def diverged(self) -> Iterator[str]:
         """Yield the names of the parameters that contain NaN or infinity."""
         return (name for name, leaf in self._parameters().items() if not jnp.isfinite(leaf).all())
+
+
+def _is_optimizer_state(node: Any) -> bool:
+    """Return True for a state of Optax, or for a variable of an NNX optimizer."""
+    return package_of(type(node)) == "optax" or is_kind(node, "OptState")
 
 
 def _device_name() -> str:

@@ -24,7 +24,8 @@ from paramserver.errors import UserError
 
 _OPTIONS = AdapterOptions(
     split_remedy=(
-        f"draw random numbers from run.key, not from one key per step; {AdapterOptions.split_remedy}"
+        "draw random numbers from run.key, not from one key per step; with a batch normalization "
+        f"other than Flax's, pass --warn-only split; {AdapterOptions.split_remedy}"
     ),
     repeat_remedy=(
         "use run.key for random numbers and aux= for batch statistics, and pass all NNX objects to "

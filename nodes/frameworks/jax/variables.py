@@ -18,45 +18,22 @@ from collections.abc import Sequence
 from typing import Any
 
 import jax
-import jax.extend.random
 import jax.numpy as jnp
 import numpy as np
 
+from nodes.frameworks.jax.noise import constant_keys
 from nodes.frameworks.jax.state import JAX, is_kind, is_variable, named_leaves, value_of
 from nodes.frameworks.loop import Microbatch
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import encode
 from paramserver.errors import UserError
 
-UNIFORM = 0.4
-"""The constant that replaces uniform random numbers in a probe without noise.
-
-With this value, dropout keeps all units, and normal noise is not 0.
-"""
-
-
-def _constant_bits(key: Any, width: int, shape: Sequence[int]) -> Any:
-    return jnp.full(shape, np.array(int(UNIFORM * 2**width), f"uint{width}"))
-
-
-_WITHOUT_NOISE = jax.extend.random.define_prng_impl(
-    key_shape=(2,),
-    seed=lambda seed: jnp.zeros(2, jnp.uint32),
-    split=lambda key, shape: jnp.broadcast_to(key, (*shape, 2)),
-    random_bits=_constant_bits,
-    fold_in=lambda key, data: key,
-    name="constant",
-    tag="constant",
-)
-
 
 def keys_for(keys: Sequence[Any], microbatch: Microbatch) -> list[Any]:
     """Derive a microbatch's arrays of random keys from ``keys``."""
-    words = np.array(divmod(microbatch.seed, 1 << 32), np.uint32)
     if microbatch.without_noise:
-        # The keys still carry the seed, so that noise from their raw data is recognized as noise.
-        raw = (np.broadcast_to(words, (*key.shape, 2)) for key in keys)
-        return [jax.random.wrap_key_data(data, impl=_WITHOUT_NOISE) for data in raw]
+        return [constant_keys(key.shape) for key in keys]
+    words = np.array(divmod(microbatch.seed, 1 << 32), np.uint32)
     return list(_fold_in(list(keys), words)) if keys else []
 
 

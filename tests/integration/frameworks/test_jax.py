@@ -163,6 +163,30 @@ def test_noise_from_the_runs_key_does_not_hide_a_wrong_weight() -> None:
             body(step)(run, None, next(steps))
 
 
+def test_only_probes_use_running_statistics(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    @dataclasses.dataclass(frozen=True)
+    class BatchNorm:
+        """Like that of Flax Linen, it takes its flag as an attribute or as an argument."""
+
+        use_running_average: bool | None = None
+
+        def __call__(self, x: Any, use_running_average: bool | None = None) -> Any:
+            assert None in (self.use_running_average, use_running_average)
+            return x if self.use_running_average or use_running_average else x - x.mean()
+
+    monkeypatch.setitem(sys.modules, "flax.linen", SimpleNamespace(BatchNorm=BatchNorm))
+    layer = BatchNorm(use_running_average=False)
+    gradient = jax.jit(lambda w, x: square(w, layer(x)))
+    run = prepare(w=jnp.ones(()), microbatches=2)
+    for batch in run.steps([X[:8]]):
+        for x in batch:  # a probe has the same shape as a microbatch
+            run.accumulate(*gradient(run.state.w, x))
+    assert batch.loss == X[:4].var()
+    assert not caplog.messages
+
+
 def test_the_run_keeps_one_partial_sum_on_the_device(monkeypatch: pytest.MonkeyPatch) -> None:
     def gradient() -> tuple[list[float], int]:
         run = prepare(w=jnp.ones((7, 11)), microbatches=16)
@@ -310,10 +334,8 @@ def test_bfloat16_beside_float32_is_admitted_unless_its_loss_differs(
     random = np.random.default_rng(0)
     weights = random.standard_normal((12, 64, 64), np.float32) * 0.18
     inputs = random.standard_normal((16, 64), np.float32)
-    precisions = set()
 
     def loss(params: Any, x: Any) -> Any:
-        precisions.add(jax.config.jax_default_matmul_precision)
         x, _ = jax.lax.scan(lambda x, w: (jax.nn.relu(x @ w), None), x, params.astype(x.dtype))
         return x[:, ::2].mean() - x[:, 1::2].mean()
 
@@ -329,7 +351,6 @@ def test_bfloat16_beside_float32_is_admitted_unless_its_loss_differs(
 
     workers = Threads(tmp_path, b=("prepare", 1)).run(script)
     workers["a"].result()
-    assert "highest" in precisions
     if factor == 1:
         workers["b"].result()
     else:

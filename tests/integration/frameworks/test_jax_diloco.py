@@ -4,6 +4,7 @@
 import pytest
 
 jax = pytest.importorskip("jax")
+optax = pytest.importorskip("optax")
 
 import jax.numpy as jnp
 import numpy as np
@@ -27,6 +28,18 @@ def test_a_round_changes_the_parameters_but_not_the_other_state(dtype: type) -> 
             run.state.count += 1
     (weights,) = run.state.params["w"]
     assert (weights.tolist(), weights.dtype, run.state.count) == ([-1.5, -1.5], dtype, 3)
+
+
+def test_a_copy_of_the_weights_in_an_optimizer_is_refused_under_any_name() -> None:
+    def train() -> None:
+        params = jnp.ones(2)
+        run = paramserver.jax.prepare(params=params, rest=optax.TraceState(params))
+        for batch in run.steps(BATCHES):
+            for _ in batch:
+                run.accumulate(0.0, params)
+
+    with script_with(*HALVING), pytest.raises(UserError, match=r"run\.state\.rest\.trace"):
+        train()
 
 
 def test_parameters_under_another_name_are_refused() -> None:
