@@ -138,8 +138,8 @@ class BatchSource:
             "because it gets other batches than the run did. A joining or resumed worker skips the "
             "finished epochs, so each pass must depend only on the script's seeds and on the epoch: "
             "seed the data's own generators, keep what the model has computed for the epoch in "
-            "run.state, do not rely on persistent_workers or on an iterator from an earlier pass, or "
-            "give the data state_dict() and load_state_dict()"
+            "run.state or a trainer's callback, do not rely on persistent_workers or on an iterator "
+            "from an earlier pass, or give the data state_dict() and load_state_dict()"
         )
 
     def _draw(self) -> StepExamples | None:

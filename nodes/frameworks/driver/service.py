@@ -155,9 +155,7 @@ class ScriptService:
                 notice_at = now + NOTICE_INTERVAL
                 names = ", ".join(sorted(report.name for report in slow))
                 status = f": {roster.status.splitlines()[-1]}" if roster.status else ""
-                echo(
-                    f"waiting for {names} to call prepare() ({now - started:.0f} s so far){status}"
-                )
+                echo(f"waiting for {names} to join the run ({now - started:.0f} s so far){status}")
                 has_started = any(report.has_started for report in slow)
                 notices = notices + 1 if has_started else 0
                 # At the first notice, a correct script may still be importing its framework.

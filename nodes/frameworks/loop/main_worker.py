@@ -184,7 +184,8 @@ class MainWorker:
             log.warning(
                 "the main role is about to move, but these variables have changed and are not "
                 f"registered, so they stay behind: {suspects.listing(names)}. Keep those that the "
-                "script's output depends on, such as a best loss, in run.state"
+                "script's output depends on, such as a best loss, in run.state, or with a trainer, in "
+                "a callback"
             )
 
     def barrier(self, label: str, produce: Callable[[], bytes] = bytes) -> bytes:

@@ -501,8 +501,8 @@ class Script:
             marks[position] = decide("run.broadcast()", produce)
         elif position not in marks:
             raise UserError(
-                "this worker calls run.broadcast() where the run did not: the script must make the "
-                "same calls whenever it starts, and not only if run.is_main"
+                "this worker calls broadcast() where the run did not: the script must make the same "
+                "calls whenever it starts, and not only in the main worker"
             )
         elif with_files:
             self.share_files("run.broadcast()")

@@ -29,7 +29,8 @@ def next_work(collective: Collective) -> Span | Total:
         raise UserError(
             f"{error}. Load the same data, and branch or leave a loop only on batch.loss, "
             "batch.metrics, run.step or a registered counter, since any other starts anew in a worker "
-            "that joins. Share a stop flag or the time with run.broadcast()"
+            "that joins. Share a stop flag or the time with run.broadcast(). With a trainer, decide "
+            "in a callback instead"
         ) from None
 
 

@@ -318,7 +318,7 @@ class ScriptState:
         own = {key: living[key][0] for key in self._latest}
         if final and saved != own:
             raise UserError(
-                f"this worker has passed prepare() the objects {', '.join(own.values())}, but the "
+                f"this worker has registered the objects {', '.join(own.values())}, but the "
                 f"run's saved state has {', '.join(saved.values())}, or other instances of them"
             )
         tolerate = contextlib.suppress(*[] if final else [UserError])

@@ -93,7 +93,7 @@ def advice(first: Mapping[str, int], second: Mapping[str, int]) -> str:
     return (
         f". These variables differ and are not registered: {listing(names)}. Keep those that training "
         "depends on in run.state or pass their objects to prepare(), and count with run.step or "
-        "batch.index"
+        "batch.index. With a trainer, keep them in a callback instead"
     )
 
 

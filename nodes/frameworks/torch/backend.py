@@ -138,7 +138,9 @@ class TorchBackend(FrameworkBackend):
         found: dict[str, str] = {}
         for parameter, name in self._names.items():
             if torch.nn.parameter.is_lazy(parameter) or parameter.is_meta:
-                found.setdefault("has no values yet: call the model once before prepare()", name)
+                found.setdefault(
+                    "has no values yet: call the model once right after creating it", name
+                )
             elif parameter.requires_grad and parameter.dtype not in FLOAT_TYPES:
                 found.setdefault(f"is {parameter.dtype}, but gradients are added in float32", name)
         for name, module in self._modules.items():
@@ -159,7 +161,7 @@ class TorchBackend(FrameworkBackend):
         """Compute the gradient of the current microbatch; see `TorchRun.backward`."""
         microbatch = context.require_microbatch("run.backward()")
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
-            raise UserError("run.backward() needs the loss as a tensor with one element")
+            raise UserError("the loss must be a tensor with one element")
         if isinstance(weight, torch.Tensor) and _is_on_accelerator(weight):
             weight = weight.detach().reshape(()).to(loss.device, torch.float32, copy=True)
         elif weight is not None:
@@ -250,7 +252,8 @@ class TorchBackend(FrameworkBackend):
             elif step and not torch.equal(_sample(tensor), values):
                 raise UserError(
                     f"the script trains a tensor of shape {list(tensor.shape)} whose gradients the "
-                    "run does not add up: pass it or its model to prepare()"
+                    "run does not add up: make it a part of the model or, in a loop of your own, pass "
+                    "it to prepare()"
                 )
         self._collecting = GradientsWithRows(
             self._tables,
@@ -377,7 +380,8 @@ class TorchBackend(FrameworkBackend):
                 if parameter.grad is not None and parameter not in self._names:
                     raise UserError(
                         f"{type(optimizer).__name__} trains parameters whose gradients the run does "
-                        "not add up: pass that optimizer and its model to prepare()"
+                        "not add up: make them a part of the model or, in a loop of your own, pass "
+                        "that optimizer and its model to prepare()"
                     )
 
 

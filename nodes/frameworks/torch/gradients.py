@@ -144,9 +144,9 @@ class TorchGradients:
                 earlier is not None and internals.version_of(earlier) != version
             ):
                 raise UserError(
-                    f"the gradient of {self._names[parameter]} was changed in the loop over the "
-                    "microbatches: call run.backward(loss) instead of loss.backward(), zero_grad() "
-                    "before that loop, and clip the gradients after it"
+                    f"the gradient of {self._names[parameter]} was changed within a microbatch: leave "
+                    "the backward pass to run.backward(), accelerator.backward() or the trainer, and "
+                    "clear or clip gradients outside the loop over the microbatches, or in a callback"
                 )
 
     def stop(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> Any:
@@ -161,8 +161,8 @@ class TorchGradients:
             changed = zip(self._names.values(), flags, self._flags, strict=True)
             raise UserError(
                 f"{next(name for name, new, old in changed if new != old)} was written to, frozen or "
-                "unfrozen in the loop over the microbatches, which not every worker executes: do that "
-                "before or after this loop"
+                "unfrozen within a microbatch, but not every worker computes one: do that outside the "
+                "loop over the microbatches, or in a trainer's callback"
             )
         for index, grad in enumerate(self._fresh):
             self._fresh[index] = None

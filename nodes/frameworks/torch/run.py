@@ -109,7 +109,8 @@ def _before_step(optimizer: Any, *_: object) -> None:
     for context in _contexts:
         if context.microbatch is not None:
             raise UserError(
-                "call optimizer.step() after the loop over the batch, which has added up the gradients"
+                "call optimizer.step() after the loop over the batch, which has added up the "
+                "gradients; with a trainer, leave that call to the trainer"
             )
         if context.in_step and context.passes:
             assert isinstance(context.backend, TorchBackend)

@@ -323,7 +323,7 @@ def _describe_exit(code: int | str, script: str, *, joined: bool) -> ScriptEnd:
         return ScriptEnd(
             UserError.exit_code, _line(f"{script} ended without training: {ADD_PREPARE}")
         )
-    message = _line(f"{script} {how} before it called prepare()")
+    message = _line(f"{script} {how} before it joined the run")
     if code == UserError.exit_code:  # as from argparse
         return ScriptEnd(UserError.exit_code, message)
     return ScriptEnd(1, message)

@@ -151,9 +151,7 @@ class WorkerProject:
         advice = explain_omission(end.error, self._manifest, in_setup=in_setup)
         # --include would send an earlier run's output.
         if advice not in ("", MISSING_PACKAGE) and self._is_main is False:
-            advice += (
-                "; but if the main worker writes that file, call run.barrier() before reading it"
-            )
+            advice += "; but if the main worker writes that file, read it only after a barrier"
         advice = explain_git(end.traceback + end.error, self._manifest) or advice
         traceback = self.copy.with_driver_paths(end.traceback)
         return end._replace(error=end.error + advice, traceback=traceback)

@@ -75,7 +75,7 @@ def test_all_problems_of_the_objects_are_named_together() -> None:
 
 
 MISTAKES = {
-    r"run.backward\(loss\) instead": lambda run, optimizer, loss: loss.backward(),
+    "leave the backward pass to": lambda run, optimizer, loss: loss.backward(),
     r"optimizer.step\(\) after": lambda run, optimizer, loss: optimizer.step(),
     "0.weight was written to": lambda run, optimizer, loss: nn.init.zeros_(
         optimizer.param_groups[0]["params"][0]

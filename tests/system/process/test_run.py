@@ -193,7 +193,7 @@ def test_a_script_that_fails_in_all_workers_ends_the_run_with_one_traceback(home
     ("arguments", "shown", "error"),
     [
         ("--help", "Fits a line.", "code/fit.py ended without training"),
-        ("--depth 3", "unrecognized arguments: --depth", "exited with code 2 before it called"),
+        ("--depth 3", "unrecognized arguments: --depth", "exited with code 2 before it joined"),
         ("--mistake alone", "", r"without training: add `run = paramserver.torch.prepare\("),
         (
             "--mistake log",
@@ -296,7 +296,7 @@ def test_a_run_waits_for_a_slow_start_and_for_its_only_workers_replacement(home:
     (home / "slow").touch()
     (home / "start").touch()
     with start(home, *SMALL, "--set", "cluster.recovery_timeout=8", "code/fit.py") as running:
-        running.wait_until(lambda: "waiting for worker-0 to call prepare()" in running.stderr)
+        running.wait_until(lambda: "waiting for worker-0 to join the run" in running.stderr)
         (home / "start").unlink()
         running.wait_until(lambda: bool(events(home, "epoch")))
         (home / "start").touch()

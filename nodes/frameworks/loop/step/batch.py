@@ -46,7 +46,7 @@ MAX_TRIES = 4
 """How often a step is computed if its gradient is not finite, although each worker's own is."""
 _PARTLY_NAN = (
     "only some microbatches of step {} have a loss of NaN: if they have no targets, pass the number of "
-    "targets as weight="
+    "targets as weight=, or with a trainer, as loss_weight"
 )
 
 

@@ -104,7 +104,7 @@ class StepContext:
         for name in self.backend.diverged():
             raise Diverged(
                 f"training diverged: {name} has NaN or infinity by step {self.step}; lower the "
-                "learning rate, or pass weight= if a microbatch can have nothing to average"
+                "learning rate, or give the loss a weight if a microbatch can have nothing to average"
             )
 
     def note_override(self, check: CheckName) -> None:

@@ -241,7 +241,7 @@ def checked_weight(weight: Any) -> float:
     """Return the weight of a loss or a metric as a number, or raise `UserError` if it is invalid."""
     value = float(weight)
     if not 0 <= value < math.inf:
-        raise UserError(f"weight= must be finite and at least 0, not {value}")
+        raise UserError(f"a weight must be finite and at least 0, not {value}")
     return value
 
 
