@@ -26,18 +26,18 @@ from nodes.frameworks.jax.state import (
 )
 from nodes.frameworks.jax.variables import Changes
 from nodes.frameworks.loop import (
-    ROUNDING,
     FrameworkBackend,
     Microbatch,
     ModelTensors,
+    Precision,
 )
 from nodes.frameworks.state import Variables, contents, discover
 from nodes.frameworks.state.trees import package_of
 from paramserver.errors import UserError
 from paramserver.operating_system import allowed_cores, apple_chip
 
-MATMUL_TYPES = {"gpu": "tfloat32", "tpu": "bfloat16"}
-"""The type in which each platform multiplies float32 matrices by default."""
+MATMUL_PRECISIONS = {"gpu": Precision.FLOAT16, "tpu": Precision.BFLOAT16}
+"""The precision in which each platform multiplies float32 matrices by default."""
 
 
 class JaxBackend(FrameworkBackend):
@@ -114,7 +114,7 @@ class JaxBackend(FrameworkBackend):
     @contextlib.contextmanager
     def probing(self, probe: Microbatch) -> Iterator[None]:
         """Let the block compute a probe. `keys_for` gives it constant random numbers if it asks."""
-        probe.rounding = ROUNDING[MATMUL_TYPES.get(jax.default_backend(), "float32")]
+        probe.precision = MATMUL_PRECISIONS.get(jax.default_backend(), Precision.FLOAT32)
         with running_statistics() if probe.without_noise else contextlib.nullcontext():
             yield
 

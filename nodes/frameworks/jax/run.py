@@ -24,8 +24,8 @@ from paramserver.errors import UserError
 
 _OPTIONS = AdapterOptions(
     split_remedy=(
-        "draw random numbers from run.key, not from one key per step; with a batch normalization "
-        f"other than Flax's, pass --warn-only split; {AdapterOptions.split_remedy}"
+        "draw random numbers from run.key, not from one key per step; a batch normalization other "
+        f"than Flax's cannot be checked; {AdapterOptions.split_remedy}"
     ),
     repeat_remedy=(
         "use run.key for random numbers and aux= for batch statistics, and pass all NNX objects to "

@@ -35,8 +35,8 @@ class AdapterOptions:
         saves_after_last_step: True if a loop over steps has a boundary after its last step. That is
             safe only if no later code needs a variable of the loop's body.
         assumption: What the run takes a loss to be if it comes with a weight.
-        declaration: How a script declares what its loss is. It is the advice for a failed split check.
-        accumulation: How a script lets several workers share a step of whole batches, or "".
+        declaration: How a script declares what its loss is.
+        split_remedy: Further advice for a failed split check.
         repeat_remedy: The advice for a failed repeat check.
         metrics_remedy: The advice if each microbatch adds to one of the script's variables.
     """
@@ -48,7 +48,10 @@ class AdapterOptions:
     declaration: str = (
         'pass weight= with a mean over tokens or selected targets, and reduction="sum" with a sum'
     )
-    accumulation: str = "use run.steps(loader, accumulate=N) and prepare(microbatches=N)"
+    split_remedy: str = (
+        "if the loss needs whole batches, as with in-batch negatives or mixup, give the workers "
+        "several with run.steps(loader, accumulate=N) and prepare(microbatches=N)"
+    )
     repeat_remedy: str = (
         "pass the random generators and the modules that the loop uses to prepare(), and update "
         "running values after the loop"
@@ -69,7 +72,11 @@ class FrameworkBackend(ABC):
         description: What the driver must know about the script.
         generators: The script's own random generators, which are seeded for each microbatch.
         scaling: The script's loss scale.
+        last_layer_arrays: How many of a gradient's first arrays belong to the model's last layer, as far
+            as the framework's order of parameters tells that.
     """
+
+    last_layer_arrays = 0
 
     def __init__(
         self, framework: Framework, objects: Sequence[object], description: Description

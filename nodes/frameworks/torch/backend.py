@@ -23,7 +23,7 @@ from nodes.frameworks.torch import devices, internals
 from nodes.frameworks.torch.buffers.combining import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.loading import open_source
-from nodes.frameworks.torch.noise import without_noise
+from nodes.frameworks.torch.noise import running_statistics, without_noise
 from nodes.frameworks.torch.precision import precision_of_products, without_autocast
 from nodes.frameworks.torch.scalers import GradScalers
 from nodes.frameworks.torch.sparse.tables import GradientsWithRows, tables_of
@@ -42,6 +42,8 @@ MAX_PROBE_SCALE = 1024.0
 
 class TorchBackend(FrameworkBackend):
     """The `FrameworkBackend` of PyTorch. Its arguments are those of `paramserver.torch.prepare`."""
+
+    last_layer_arrays = 2  # a weight and a bias
 
     def __init__(self, objects: Sequence[Any], microbatches: int | None, row_slices: int) -> None:
         warn_if_untested("torch", torch.__version__)
@@ -214,6 +216,7 @@ class TorchBackend(FrameworkBackend):
         probe.precision = max(Precision.of(parameter.dtype) for parameter in self._names)
         try:
             with contextlib.ExitStack() as stack:
+                stack.enter_context(running_statistics(self._modules.values()))
                 if probe.without_autocast:
                     stack.enter_context(without_autocast(self._device()))
                 if probe.without_noise:

@@ -28,20 +28,31 @@ MAX_CONSTANT_DRAWS = 10_000
 
 
 @contextlib.contextmanager
-def without_noise(modules: Iterable[Any], probe: Microbatch) -> Iterator[None]:
-    """Make PyTorch's random numbers constant in a block, and BatchNorm use running statistics.
+def running_statistics(modules: Iterable[Any]) -> Iterator[None]:
+    """Make BatchNorm use its running statistics in a block, and turn ``torch.compile`` off.
 
-    An example's result then does not depend on the rest of its batch, as the split check requires.
+    An example's result then does not depend on the rest of its batch. Batch statistics would also
+    amplify rounding errors so much that two correct gradients of a deep network hardly resemble each
+    other.
+    """
+    with contextlib.ExitStack() as stack:
+        for module in filter(internals.is_batch_norm, modules):
+            stack.enter_context(_during_forward(module, "training", value=False))
+        # New shapes would make torch.compile recompile, and switch to slower, dynamic kernels.
+        stack.enter_context(torch.compiler.set_stance("force_eager"))
+        yield
+
+
+@contextlib.contextmanager
+def without_noise(modules: Iterable[Any], probe: Microbatch) -> Iterator[None]:
+    """Make PyTorch's random numbers constant in a block.
+
     The types that the block uses, and the state of its own generators, are recorded in ``probe``.
     """
     with contextlib.ExitStack() as stack:
         for module in modules:
-            if internals.is_batch_norm(module):
-                stack.enter_context(_during_forward(module, "training", value=False))
-            elif isinstance(module, torch.nn.RNNBase):  # only a GPU fuses its dropout
+            if isinstance(module, torch.nn.RNNBase):  # only a GPU fuses its dropout
                 stack.enter_context(_during_forward(module, "dropout", value=0.0))
-        # New shapes would make torch.compile recompile, and switch to slower, dynamic kernels.
-        stack.enter_context(torch.compiler.set_stance("force_eager"))
         stack.enter_context(_ConstantNoise(probe))
         yield
 

@@ -21,21 +21,21 @@ _MISSING = object()
 
 def adapter_options(*, hooks_use_batch: bool) -> AdapterOptions:
     """Return the options of a run whose steps `LightningSteps` computes."""
-    declaration = (
-        'for a mean over tokens or selected targets, return {"loss": loss, "loss_weight": their '
-        'number} from training_step; for a sum, pass Strategy(reduction="sum")'
-    )
+    split_remedy = "mask any padding, and keep the examples in the first dimension"
     if hooks_use_batch:
-        declaration += (
-            "; if a batch's rows are not its examples and no hook needs it, pass "
+        split_remedy = (
+            "if a batch's rows are not its examples and no hook needs it, pass "
             "Strategy(hooks_use_batch=False)"
         )
     return AdapterOptions(
         falls_back_to_whole_batches=True,
         saves_after_last_step=True,
         assumption='a mean over the terms that "loss_weight" counts',
-        declaration=declaration,
-        accumulation="",
+        declaration=(
+            'for a mean over tokens or selected targets, return {"loss": loss, "loss_weight": their '
+            'number} from training_step, and for a sum, pass Strategy(reduction="sum")'
+        ),
+        split_remedy=split_remedy,
         metrics_remedy="pass values to self.log(), or return them from training_step",
         repeat_remedy="use the global random generators, and update state in on_train_batch_end",
     )

@@ -37,7 +37,7 @@ OPTIONS = AdapterOptions(
         "if the loss has another divisor, as with class weights, pass prepare() a function that "
         "returns it, as loss_weight="
     ),
-    accumulation="raise gradient_accumulation_steps",
+    split_remedy="to use several workers with whole batches, raise gradient_accumulation_steps",
     metrics_remedy="pass values to self.log(), or append them to a list of the trainer",
     repeat_remedy="use the global random generators, and update state in a callback",
 )

@@ -67,7 +67,7 @@ class ProbeSummary(NamedTuple):
         loss: The loss. A sum is divided by the number of examples, and so is its gradient.
         weight: The weight of the loss, or 0 if the body had none.
         gradient: The sketch of the gradient.
-        last_layer: The sketch of its first arrays. In PyTorch, those usually belong to the last layer.
+        last_layer: The sketch of its first `FrameworkBackend.last_layer_arrays`.
         precision: The coarsest `Precision` that the body is known to use.
         is_sum: True if the loss was declared to be a sum.
         is_declared: True if it came with a weight, or is such a sum.

@@ -240,6 +240,7 @@ class LoopChecks:
         if findings.split:
             is_split = any(script.exchange(self._label, self._is_split).values())
             consequence = ""
+            remedy = f"{options.declaration}; {options.split_remedy}"
             if "split" in script.warn_only:
                 context.note_override("split")
                 consequence = ", so the result depends on the microbatches"
@@ -248,8 +249,9 @@ class LoopChecks:
             else:
                 context.phase.whole_batches = True
                 consequence = ", so each batch stays whole, and keeps only one worker busy"
+                remedy += "; to split regardless, pass --warn-only split"
             messages["split"] = (
-                f"the split check has failed ({findings.split}){consequence}: {self._split_remedy()}"
+                f"the split check has failed ({findings.split}){consequence}: {remedy}"
             )
         if findings.accumulators:
             messages["accumulators"] = (
@@ -264,18 +266,6 @@ class LoopChecks:
                 f"regardless, pass {flags} to `paramserver run`"
             )
         self.warn_once(messages)
-
-    def _split_remedy(self) -> str:
-        options = self._context.options
-        remedies = [options.declaration]
-        if options.accumulation:
-            remedies.append(
-                "if the loss needs whole batches, as with in-batch negatives or mixup, let the workers "
-                f"share a step of several: {options.accumulation}"
-            )
-        if options.falls_back_to_whole_batches and "split" not in self._script.warn_only:
-            remedies.append("to split regardless, pass --warn-only split to `paramserver run`")
-        return "; ".join(remedies)
 
     def state_assumption(self) -> None:
         """When the loop first splits a batch, tell the user what the run assumes about its loss."""

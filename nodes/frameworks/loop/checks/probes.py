@@ -19,8 +19,6 @@ Probing = Generator[Any, None, ProbeSummary]
 
 MAX_EXAMPLES = 32
 """The most examples in the sample of a split check. A wrong weight shows best in a few."""
-LAST_LAYER_ARRAYS = 2
-"""The number of arrays in `ProbeSummary.last_layer`, such as a weight and a bias."""
 MIN_DISTINCT = 8
 """The number of distinct values that an array needs to reveal its precision."""
 _MISSING_BITS = {Precision.BFLOAT16: 16, Precision.FLOAT16: 13}
@@ -108,6 +106,7 @@ class Probes:
     def measure(self, part: Part, loaded: Any, *, without_noise: bool) -> Probing:
         """Probe a copy of ``loaded``, which are the collated examples ``part``."""
         body = self.body
+        backend = self._context.backend
         framework = self._context.script.framework
         probe = body.microbatch(
             part,
@@ -124,14 +123,14 @@ class Probes:
                 values = framework.to_numpy(array)
                 own = sketch(values, index)
                 with np.errstate(invalid="ignore"):
-                    sketches[int(index >= LAST_LAYER_ARRAYS)] += own
+                    sketches[int(index >= backend.last_layer_arrays)] += own
                 precisions.append((np.abs(own).max(), _original_precision(values)))
 
         tree = yield from body.probe(copy_batch(loaded, framework), probe, add)
-        for name, (ids, rows) in self._context.backend.row_gradients(tree).items():
+        for name, (ids, rows) in backend.row_gradients(tree).items():
             sketches[1] += sketch_rows(ids, rows, xxhash.xxh32_intdigest(name.encode()))
         examples = max(probe.examples, 1)
-        scale = probe.loss_scale * (examples if probe.is_sum else examples / probe.unit)
+        scale = probe.loss_scale * (examples if probe.is_sum else probe.probe_factor)
         # Only the largest array counts. The gradient of a bias before BatchNorm, for example, consists
         # of rounding errors, which have few bits in any type.
         _, precision = max(precisions, default=(0.0, Precision.FLOAT32))

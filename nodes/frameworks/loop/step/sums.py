@@ -139,8 +139,7 @@ class Microbatch:
         expected_calls: The number of losses that the body has had in earlier steps, or 0 if unknown.
             During the last one's backward pass, finished arrays may already be added and sent.
         is_probe: True if the body is executed for a check, and does not count for the step.
-        without_noise: True in a probe for which the framework makes its random numbers constant, and
-            avoids batch statistics, as far as it can.
+        without_noise: True in a probe for which the framework makes its random numbers constant.
         without_autocast: True in a probe for which the framework turns mixed precision off.
         following: The number of the step's later microbatches, if their changes to running statistics
             travel as a sum. If it is None, those changes go into the tree of `Gradients.stop`.
@@ -194,15 +193,20 @@ class Microbatch:
     normalizes: bool = False
     error: str = ""
 
+    @property
+    def probe_factor(self) -> float:
+        """The factor on a probe's mean loss: its share of the step, rounded to a power of two.
+
+        A term of the gradient that ignores the factor thus distorts a probe as it would a step.
+        """
+        return 2.0 ** round(math.log2(max(self.examples, 1) / self.unit))
+
     def record_loss(self, loss: Any, weight: Any, reduction: str) -> Any:
         """Record a loss, and return the factor by which its gradient must be multiplied.
 
         A mean is multiplied by ``weight / unit``, and the step's total later by ``unit`` over the sum
         of all weights. The unit is close to that sum, so float16 gradients keep their usual range. A
         weight that is a tensor is not read here, and gives a tensor.
-
-        A probe is scaled by its share of the step's examples, as a microbatch with typical weights is.
-        A term of the gradient that ignores the factor then distorts a probe as it would a step.
 
         Raises:
             UserError: The reduction is invalid.
@@ -218,7 +222,7 @@ class Microbatch:
             return 1.0
         self.means = self.means + loss
         if self.is_probe:
-            return float(self.weights[-1] > 0) * self.examples / self.unit
+            return float(self.weights[-1] > 0) * self.probe_factor
         return self.weights[-1] / self.unit
 
     def read_weights(self) -> None:

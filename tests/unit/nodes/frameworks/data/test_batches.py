@@ -46,12 +46,11 @@ def test_a_microbatch_is_the_batch_of_its_rows(shape):
 
 
 @pytest.mark.parametrize("other", [np.zeros(3), ["a", "b"], object()])
-def test_a_batch_that_cannot_be_split_is_refused_unless_it_is_loaded_whole(other):
+def test_a_batch_that_cannot_be_split_names_its_obstacle(other):
     batch = {"x": np.zeros(4), "edges": other}
     examples = split_batch(batch, NUMPY)
     assert examples.load(Part(0, examples.count, 0)).keys() == batch.keys()
-    with pytest.raises(UserError, match=r"batch\['edges'\].*microbatches=1"):
-        examples.load(Part(0, 2, 0))
+    assert "batch['edges']" in examples.obstacle
 
 
 def test_a_summary_tolerates_rounding_and_nothing_else(rng):

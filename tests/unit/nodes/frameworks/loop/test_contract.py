@@ -444,33 +444,6 @@ def test_a_late_worker_with_other_data_leaves_no_trace(number: int, tmp_path: Pa
     assert results["a"].result() == 10
 
 
-def test_members_repeat_the_comparison(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def script(name: str) -> None:
-        run = NumpyRun(Model(1))
-        for count, batch in enumerate(run.steps(BATCHES * 2)):
-            step(run, batch, 1 + (count > 6))
-
-    monkeypatch.setattr("nodes.frameworks.loop.budget.FREE_SECONDS", 1000)
-    results = Threads(tmp_path, b=("step", 3)).run(script)
-    assert isinstance(results["b"].exception(), NotAdmitted)
-    assert results["a"].exception() is None
-    assert "may have been wrong" in caplog.text
-
-
-def test_noise_that_no_worker_can_repeat_turns_nobody_away(tmp_path: Path) -> None:
-    def script(name: str) -> None:
-        run = NumpyRun(Model(64))
-        noise = np.random.default_rng(ord(name))
-        for batch in run.steps(BATCHES):
-            for _ in batch:
-                # In the first step, the repeat check would refuse the script.
-                run.backward(1.0, 1 + run.step * noise.standard_normal(64, np.float32))
-
-    assert values(Threads(tmp_path, b=("step", 2)).run(script)) == [None, None]
-
-
 def test_a_move_of_the_main_role_names_what_stays_behind(caplog: pytest.LogCaptureFixture) -> None:
     with script_with(), mock.patch.multiple(LocalGroup, must_switch=True, gives_up_main=True):
         run = NumpyRun(Model(1))

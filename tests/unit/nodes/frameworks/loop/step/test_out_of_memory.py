@@ -12,7 +12,7 @@ import pytest
 from nodes.frameworks.group import LocalGroup
 from nodes.frameworks.loop import AdapterOptions
 from nodes.frameworks.messages import SizeLimit
-from paramserver.errors import ModelTooLarge
+from paramserver.errors import ModelTooLarge, UserError
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 from tests.harness.script_threads import Threads
 from tests.harness.scripts import SavingGroup, new_script, search_for_size
@@ -52,7 +52,6 @@ def test_size_is_halved_until_it_fits(fits: int, since: int, tries: int, counts:
     [
         ({"fits": 4, "microbatches": 2}, 1, "microbatches=4 or more"),
         ({"fits": 0}, 5, "cannot be split"),
-        ({"fits": 1}, 5, "stay whole"),
         ({"fits": 8, "since": 3, "sums_since": 0}, 1, "stay whole"),
         ({"fits": 8, "options": AdapterOptions(splits_batches=False)}, 1, "stay whole"),
         (
@@ -65,7 +64,7 @@ def test_size_is_halved_until_it_fits(fits: int, since: int, tries: int, counts:
             "stay whole",
         ),
     ],
-    ids=["fixed", "one example", "no check fits", "failed", "whole", "failed after halving"],
+    ids=["fixed", "one example", "failed", "whole", "failed after halving"],
 )
 def test_setting_is_named_where_halving_is_wrong(
     options: dict[str, Any], tries: int, advice: str
@@ -74,6 +73,12 @@ def test_setting_is_named_where_halving_is_wrong(
     assert result is None
     assert len(messages) == tries
     assert advice in messages[-1]
+
+
+def test_a_loop_is_stopped_if_no_worker_has_the_memory_for_its_check() -> None:
+    with pytest.raises(UserError, match=r"needs 2 examples at a time.*--warn-only split"):
+        search_for_size(lambda: train(fits=1))
+    assert search_for_size(lambda: train(fits=1), 'warn_only=["split"]')[0] == [16] * 4
 
 
 def test_limit_outlives_a_resume_unless_the_script_sets_its_own(tmp_path: Path) -> None:
