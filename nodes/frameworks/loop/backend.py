@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -144,6 +144,13 @@ class FrameworkBackend(ABC):
     def attribute_checksums(self) -> dict[str, int]:
         """Return a hash of each of the models' attributes that is saved, but is in no state dict."""
         return {}
+
+    def declaration_advice(self, changed: Collection[str]) -> str:
+        """Return the end of a message about the ``changed`` keys of `attribute_checksums`.
+
+        It says how to declare one of them, and is empty if no declaration would help.
+        """
+        return ""
 
     def diverged(self) -> Iterator[str]:
         """Yield the names of the trained parameters that contain NaN or infinity."""

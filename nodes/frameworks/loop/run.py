@@ -20,7 +20,7 @@ from nodes.frameworks.data import (
 )
 from nodes.frameworks.group import Place
 from nodes.frameworks.loop.backend import AdapterOptions, FrameworkBackend
-from nodes.frameworks.loop.checks.drift import CHECK_EVERY, is_due
+from nodes.frameworks.loop.checks.drift import is_due
 from nodes.frameworks.loop.evaluation import SharedEvaluation
 from nodes.frameworks.loop.newcomer import Newcomer
 from nodes.frameworks.loop.position import END, Loop
@@ -489,8 +489,6 @@ class Run:
     def _check_after_step(self) -> None:
         """Compare the workers' state if that is due, and admit the newcomers that are still here."""
         script = self._script
-        if self.step < CHECK_EVERY and is_due(self.step):
-            script.check_restorable(has_stepped=True)
         admits = self._context.passes > 0 and script.has_newcomers
         if not self._rounds and (admits or is_due(self.step)):  # DiLoCo compares in its rounds
             script.compare(always=admits)

@@ -124,7 +124,6 @@ class Script:
         group = current_group()
         self._group: Group = group or LocalGroup()
         self._is_saved = group is not None
-        self._needs_checkpoint = False
         self.workers = WorkerExchange(self._group, framework)
         self.main = MainWorker(self._group, self.workers, self.state)
         self.memory = self._group.memory
@@ -201,7 +200,6 @@ class Script:
         that is catching up, it is the saved state.
         """
         self.state.register(objects, description.kind)
-        self.check_restorable(has_stepped=False)
         if self.rehearsal is not None:
             self.rehearsal.begin_phase(self.state)
         del self.loops[1:]
@@ -242,11 +240,6 @@ class Script:
         self.memory.saved = [SizeLimit(*one) for one in self.saved["size_limits"]]
         if not self.saved["in_loop"]:  # such a preview leads nowhere
             self.await_state()
-
-    def check_restorable(self, *, has_stepped: bool) -> None:
-        """See `ScriptState.check_restorable`. A script whose state is never saved is not checked."""
-        if self._is_saved:
-            self.state.check_restorable(has_stepped=has_stepped)
 
     def preload(self) -> None:
         """Load the saved objects early, so that the code which runs while catching up can use them.
@@ -383,8 +376,6 @@ class Script:
             return
         if len(self.loops) > 1:
             self.loops[-1].inner_lengths[loop.position[-1]] = loop.index
-        else:  # the final state is saved after the code that follows, which therefore needs no trial
-            self._watch_gradients(in_steps=True)
         self._forget(loop.position)
         self.mark(end)
         self.seed(end)
@@ -588,28 +579,16 @@ class Script:
         """
         self._position = position
         self._place = place
-        loop = self.loops[-1]
-        in_steps = loop.source is not None and loop.index != loop.length
         if self.settings is not None and place != "prepare":
             self.main.note_initial_variables()
         if not self.is_catching_up:
-            self._watch_gradients(in_steps=in_steps)
             checkpoint |= self._precedes_shortage(place)
-            if self._needs_checkpoint and place != "epoch_start":
-                checkpoint = True
-                self._needs_checkpoint = False
             # A new main worker has skipped the last step's code, so a step must precede any barrier.
             if self.group.must_switch and place in ("step", "loop_end") and not ends_loop:
                 self.main.switch()
             self.group.boundary(self._save, checkpoint=checkpoint, place=place)
         elif position == self.target and self.joining is None:
             self._arrive()
-            self._watch_gradients(in_steps=in_steps)
-
-    def _watch_gradients(self, *, in_steps: bool) -> None:
-        if self._is_saved:
-            # A resume from a checkpoint just before a spent gradient's use could never get past it.
-            self._needs_checkpoint |= self.state.watch_gradients(in_steps=in_steps)
 
     def _precedes_shortage(self, place: Place) -> bool:
         """Return True at the last boundary before a step that has run out of memory, and is repeated.

@@ -6,7 +6,6 @@ This package imports no framework, and does not decide when the state is saved.
 - `discovery` finds the models and optimizers in the arguments of ``prepare``.
 - `frozen` recognizes the unchanged frozen tensors, which no state includes.
 - `projections` tells whether two workers have created such a tensor alike, up to rounding.
-- `restorable` finds an object that could not be restored, at the start of a run.
 - `export` turns a state file into a model file.
 - `variables` has ``run.state``, and finds the attributes of a plain object that are state.
 - `suspects` hashes the variables that are not registered, so that a warning can name them.

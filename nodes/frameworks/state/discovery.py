@@ -138,9 +138,7 @@ def _search_attributes(given: Sequence[Any], framework: Framework) -> Iterator[A
 
 
 def _attributes(owner: Any, framework: Framework) -> list[Any]:
-    role = framework.role(owner)
-    if role == "optimizer" or isinstance(owner, CODE):
+    if framework.role(owner) == "optimizer" or isinstance(owner, CODE):
         return []
-    # A model's private attributes belong to its framework, and have its own layers.
     entries = getattr(owner, "__dict__", {}).items()
-    return [value for name, value in entries if not (role and name.startswith("_"))]
+    return [value for name, value in entries if name not in framework.module_attributes]

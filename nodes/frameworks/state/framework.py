@@ -66,9 +66,11 @@ class Framework:
 
     Attributes:
         format: The "format" in a model file's metadata, which Hugging Face's libraries check.
+        module_attributes: The attributes in which the framework keeps a model's layers and hooks.
     """
 
     format = "np"
+    module_attributes: frozenset[str] = frozenset()
 
     def is_tensor(self, value: object) -> bool:
         """Return True for a dense tensor or a NumPy array of plain elements."""
@@ -184,10 +186,6 @@ class Framework:
         """
         return ()
 
-    def state_dict(self, value: Any) -> Any:
-        """Return an object's ``state_dict()``, without the rows that the shards hold."""
-        return value.state_dict()
-
     def capture(self, value: Any) -> tuple[str, Any] | None:
         """Return the kind of an object and its state as a tree, or None if the object is unknown.
 
@@ -241,16 +239,6 @@ class Framework:
     def frozen(self, value: Any) -> Mapping[str, Any]:
         """Return the entries of a model's `capture` that training is not expected to change."""
         return {}
-
-    def watch_gradients(self, optimizer: Any, *, in_steps: bool) -> bool:
-        """Learn from here on whether the script still needs the gradients that it has applied.
-
-        ``in_steps`` is False if the code that closes or opens an epoch follows, instead of a step.
-
-        Returns:
-            True if the script has just used such a gradient, which earlier states have left out.
-        """
-        return False
 
     def get_generators(self) -> dict[str, bytes]:
         """Return the state of the framework's global generator for each kind of device in use."""

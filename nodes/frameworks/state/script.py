@@ -8,6 +8,7 @@ tensor in those is stored once, as bytes, under a number, unless it is an origin
 from __future__ import annotations
 
 import contextlib
+import logging
 import sys
 import weakref
 import zlib
@@ -29,7 +30,6 @@ from nodes.frameworks.state.discovery import contents
 from nodes.frameworks.state.framework import Bytes, Framework, Generators, StoredBytes
 from nodes.frameworks.state.frozen import FrozenTensors
 from nodes.frameworks.state.placement import Placement
-from nodes.frameworks.state.restorable import require_restorable
 from nodes.frameworks.state.trees import (
     CODE,
     NAMESPACES,
@@ -37,6 +37,7 @@ from nodes.frameworks.state.trees import (
     Unpacker,
     decode,
     encode,
+    is_user_defined,
     package_of,
     user_packages,
 )
@@ -44,6 +45,8 @@ from nodes.frameworks.state.variables import MAX_ELEMENTS, Attributes, Variables
 from paramserver.base import StoredFormat
 from paramserver.checkpoint import TensorFile, TensorInfo, stream_safetensors
 from paramserver.errors import BadCheckpoint, UserError
+
+log = logging.getLogger(__name__)
 
 FORMAT = StoredFormat("paramserver-script-state", version=6, oldest=6)
 MAX_LIGHT_BYTES = 4 << 20
@@ -109,8 +112,6 @@ class ScriptState:
         self._latest: dict[int, Any] = {}
         self._plain: dict[str, Attributes] = {}
         self.frozen = FrozenTensors(framework, {})
-        self._optimizers: list[Any] = []
-        self._unchecked: list[Any] = []  # see `check_restorable`
         self._initial_ids: dict[str, int] = {}  # of the variables' values, when the loop began
 
     def register(self, objects: Sequence[object], kind: str = "") -> None:
@@ -141,30 +142,9 @@ class ScriptState:
             key = known.get(id(value), self._registrations)
             self._latest[key] = value
             self._objects.setdefault(key, (self.framework.label(value), _reference(value)))
-        given = contents(list(self._latest.values()))
-        self._optimizers = [one for one in given if self.framework.role(one) == "optimizer"]
-        self._unchecked = given
         if is_first:
             # Only these are set up alike in every worker. Later ones may result from training.
             self.frozen = FrozenTensors(self.framework, self.named_objects(), kind)
-
-    def check_restorable(self, *, has_stepped: bool) -> None:
-        """Raise `UserError` if an object of the latest ``prepare()`` could not be restored.
-
-        Call this at ``prepare()`` and after early steps. A model is checked only once, other objects
-        again after a step, and an optimizer until it has created its state.
-        """
-        for one in self._unchecked:
-            require_restorable(one, self.framework)
-        role = self.framework.role
-        self._unchecked = [one for one in self._unchecked if role(one) != "model"]
-        if has_stepped:
-            self._unchecked = [one for one in self._optimizers if not getattr(one, "state", True)]
-
-    def watch_gradients(self, *, in_steps: bool) -> bool:
-        """Call `Framework.watch_gradients` for the optimizers of the latest ``prepare()``."""
-        used = [self.framework.watch_gradients(one, in_steps=in_steps) for one in self._optimizers]
-        return any(used)
 
     def _is_plain(self, value: Any) -> bool:
         return (
@@ -180,9 +160,35 @@ class ScriptState:
             return next((one for one in self._plain.values() if one.owner is value.owner), value)
         if hasattr(value, "batch_sampler"):
             raise UserError("pass a data loader to run.steps(), not to prepare()")
-        if type(value) not in NAMESPACES:
+        for attributes in self._plain.values():
+            if attributes.owner is value:
+                return attributes
+        is_from_library = type(value) not in NAMESPACES and not is_user_defined(type(value))
+        if is_from_library:
             user_packages.add(package_of(type(value)))
-        return next((one for one in self._plain.values() if one.owner is value), Attributes(value))
+        attributes = Attributes(value)
+        self._report_unsaved(attributes, is_from_library=is_from_library)
+        return attributes
+
+    def _report_unsaved(self, attributes: Attributes, *, is_from_library: bool) -> None:
+        """Name the attributes of a plain object that may have state, but cannot be saved.
+
+        A trainer and the script's own objects mix state with tools, such as a tokenizer, so they get a
+        warning. A library's object without a model was passed only for its state, and is refused.
+        """
+        names = attributes.unsaved(self.framework)
+        if not names:
+            return
+        label = type(attributes.owner).__name__
+        problem = f"prepare() cannot save {', '.join(f'{label}.{name}' for name in names)}"
+        remedy = "a class with state_dict() and load_state_dict(), or create it anew in each epoch"
+        values = contents(vars(attributes.owner).values())
+        if is_from_library and not any(map(self.framework.role, values)):
+            raise UserError(f"{problem}: wrap the {label} in {remedy}")
+        log.warning(
+            f"{problem}, which a worker that joins or resumes will have as the set-up left it: if "
+            f"training changes such an attribute, wrap it in {remedy}"
+        )
 
     def end_setup(self) -> None:
         """Record the initial values and hooks before an outermost loop, to detect later changes."""

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import itertools
+import logging
 import math
 import sys
 from collections.abc import Collection, Hashable, ItemsView, Iterator
@@ -12,8 +14,9 @@ from typing import Any
 import msgpack
 import xxhash
 
+from nodes.frameworks.state.discovery import contents
 from nodes.frameworks.state.framework import Framework
-from nodes.frameworks.state.trees import CODE, Packer, is_user_defined
+from nodes.frameworks.state.trees import CODE, Packer, is_user_defined, package_of
 
 MAX_ELEMENTS = 200_000
 """The most elements in the containers of a small value. Reading that many takes about 0.1 s."""
@@ -150,6 +153,14 @@ class Attributes:
             if name not in keep:
                 vars(self.owner)[name] = value
 
+    def unsaved(self, framework: Framework) -> list[str]:
+        """Name the attributes that cannot be saved, other than data, files and loggers."""
+        return [
+            name
+            for name, value in self._candidates(registered=())
+            if not _can_be_saved(value, framework) and not all(map(_is_setup, contents([value])))
+        ]
+
     def _candidates(self, registered: Collection[int]) -> list[tuple[str, Any]]:
         return [
             (name, value)
@@ -159,6 +170,24 @@ class Attributes:
             and not _is_loader(value)
             and not _is_library_code(value)
         ]
+
+
+def _can_be_saved(value: Any, framework: Framework) -> bool:
+    """Return False if a part of a value cannot be saved. Only `MAX_ELEMENTS` parts are looked at."""
+    try:
+        Packer(framework, lambda *_: None, limit=MAX_ELEMENTS).pack(value, "")
+    except OverflowError:
+        return True
+    except Exception:  # as in `fingerprint`
+        return False
+    return True
+
+
+def _is_setup(value: Any) -> bool:
+    """Return True for a loader, a dataset, a file, a logger or the run, which are a worker's own."""
+    cls = type(value)
+    is_data = hasattr(value, "batch_sampler") or hasattr(cls, "__getitem__")
+    return is_data or issubclass(cls, io.IOBase | logging.Logger) or package_of(cls) == "nodes"
 
 
 def _is_library_code(value: Any) -> bool:

@@ -27,9 +27,10 @@ from nodes.frameworks.torch.noise import rounding_of, without_noise
 from nodes.frameworks.torch.precision import precisely
 from nodes.frameworks.torch.scalers import GradScalers
 from nodes.frameworks.torch.sparse.tables import GradientsWithRows, tables_of
+from nodes.frameworks.torch.state import applied_gradients
 from nodes.frameworks.torch.state.conversion import TORCH, attributes_of
 from nodes.frameworks.versions import warn_if_untested
-from paramserver.errors import UserError
+from paramserver.errors import Diverged, UserError
 from paramserver.operating_system import apple_chip
 
 FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
@@ -229,8 +230,8 @@ class TorchBackend(FrameworkBackend):
         return dict(rows)
 
     def attribute_checksums(self) -> dict[str, int]:
-        """Hash the modules' attributes, except possible activations, which vary on a GPU."""
-        return {
+        """Hash the modules' caches and attributes, except possible activations, which vary on a GPU."""
+        return self._buffers.cache_checksums() | {
             f"{name}.{key}": xxhash.xxh32_intdigest(encode(value, TORCH))
             for name, module in self._modules.items()
             for key, value in attributes_of(module).items()
@@ -239,8 +240,24 @@ class TorchBackend(FrameworkBackend):
             )
         }
 
+    def declaration_advice(self, changed: Collection[str]) -> str:
+        """Say how to declare the first of the ``changed`` buffers a counter, if there is one."""
+        return self._buffers.declaration_advice(changed)
+
+    def _check_first_step(self) -> None:
+        """Explain a NaN that the first step after a join or a resume has put into the parameters."""
+        script = script_of(TORCH)
+        if script.skipped_steps and script.progress.steps == script.skipped_steps + 1:
+            for name in self.diverged():
+                raise Diverged(
+                    f"training diverged: {name} has NaN or infinity one step after a join or a resume. "
+                    "A saved state has NaN for the gradients that an optimizer has applied, so "
+                    f"{applied_gradients.REMEDY}"
+                )
+
     def gradients(self, step: int, *, stays_on_device: bool) -> TorchGradients:
         """Begin to collect gradients, after checking that no unregistered tensor is trained."""
+        self._check_first_step()
         if self._optimized != self._count_optimized():
             self._find_tensors()
         for key, (reference, values) in list(self._unknown.items()):

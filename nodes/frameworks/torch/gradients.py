@@ -21,6 +21,7 @@ from nodes.frameworks.loop import Microbatch, SubtreeAccumulator
 from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.buffers.combining import Buffers
 from nodes.frameworks.torch.buffers.statistics import RunningStatistics
+from nodes.frameworks.torch.state import applied_gradients
 from nodes.frameworks.torch.transfers import SLICE_SIZE, HostTransfers
 from paramserver.errors import UserError
 from paramserver.shard.reducer.messages import FloatType
@@ -176,7 +177,7 @@ class TorchGradients:
         self._transfers.finish()
         kinds = bytes(self._kinds) if microbatch.weight else bytes(len(self._kinds))
         # One host sends every microbatch's tree to every worker, so a byte for each tensor is too much.
-        return zlib.compress(kinds), statistics, self._buffers.take_changes(microbatch)
+        return zlib.compress(kinds), statistics, self._buffers.take_changes()
 
     def widen(self, array: Any) -> Any:
         """See `Gradients.widen`."""
@@ -218,7 +219,9 @@ class TorchGradients:
         self._running.apply(summed, statistics)
         self._buffers.apply(changes)
         kinds = np.array([np.frombuffer(zlib.decompress(one), np.uint8) for one in used])
-        for index in np.flatnonzero(kinds.any(axis=0)).tolist():
+        indices = np.flatnonzero(kinds.any(axis=0)).tolist()
+        applied_gradients.note_loop(self._names, {self._parameters[index] for index in indices})
+        for index in indices:
             parameter = self._parameters[index]
             array = total.arrays[index] if self.sizes[index] else torch.zeros(0)
             grad = self._transfers.upload(array, parameter.device)

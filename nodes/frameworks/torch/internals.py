@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
-from torch.utils import _python_dispatch, _pytree
+from torch.utils import _python_dispatch
 
 # Modules
 
@@ -154,32 +154,6 @@ def stop_loader_processes(iterator: Any) -> None:
 
 
 # Tensor subclasses
-
-ZEROING = frozenset({"zero_", "_foreach_zero_"})
-"""The functions with which ``zero_grad(set_to_none=False)`` clears gradients."""
-WITHOUT_VALUES = frozenset(
-    {
-        "shape",
-        "size",
-        "dim",
-        "ndim",
-        "numel",
-        "stride",
-        "storage_offset",
-        "dtype",
-        "device",
-        "layout",
-    }
-    | {"grad", "grad_fn", "requires_grad", "requires_grad_", "untyped_storage", "__set__"}
-    | {"_version", "_base", "_is_view", "_has_compatible_shallow_copy_type"}
-    | {name for name in dir(torch.Tensor) if name.startswith("is_") and name != "is_nonzero"}
-)
-"""What ``zero_grad``, ``Module.to`` and the compiler ask a gradient, without using its values."""
-
-
-def leaves_of(arguments: Any) -> list[Any]:
-    """Return the values in the nested arguments of one of PyTorch's functions."""
-    return list(_pytree.tree_leaves(arguments))
 
 
 def call_plainly(function: Any, /, *args: Any, **kwargs: Any) -> Any:

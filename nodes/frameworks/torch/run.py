@@ -16,7 +16,6 @@ from nodes.frameworks.loop import (
 )
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.torch.backend import TorchBackend
-from nodes.frameworks.torch.state.spent_gradients import history_of
 from paramserver.errors import UserError
 
 
@@ -105,7 +104,6 @@ _contexts = weakref.WeakSet[StepContext]()
 
 def _before_step(optimizer: Any, *_: object) -> None:
     """Refuse a step of any optimizer that would apply one worker's gradients."""
-    history_of(optimizer).has_stepped = True
     for context in _contexts:
         if context.microbatch is not None:
             raise UserError(

@@ -65,8 +65,7 @@ class GradScalers:
                 unscaled |= {one for group in optimizer.param_groups for one in group["params"]}
         for parameter in self.parameters:
             if parameter.grad is not None and parameter.numel() and parameter not in unscaled:
-                # This is not the script's use of a spent gradient.
-                internals.call_plainly(torch.Tensor.mul_, parameter.grad, factor)
+                parameter.grad.mul_(factor)
 
     def zero_gradients(self) -> None:
         """Replace all gradients by zeros."""

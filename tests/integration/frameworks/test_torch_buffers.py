@@ -1,7 +1,8 @@
-"""A buffer that is not persistent ends as in one process if it counts, and is left alone as a cache."""
+"""A declared counter ends as in one process, an undeclared one is named, and a cache is left alone."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,7 @@ BATCHES = list(torch.randn(8, 8, 4, generator=torch.Generator().manual_seed(0)))
 class Layer(nn.Linear):
     """Calls ``update`` with itself and its input in each forward pass."""
 
-    def __init__(self, update: Any) -> None:
+    def __init__(self, update: Any, counters: Sequence[str] = ("load", "lazy")) -> None:
         super().__init__(4, 1)
         self.update = update
         self.step = 0
@@ -32,6 +33,8 @@ class Layer(nn.Linear):
         self.register_buffer("alias", self.load, persistent=False)
         self.register_buffer("lazy", None, persistent=False)
         self.register_buffer("positions", torch.arange(4).expand(2, -1), persistent=False)
+        for name in counters:
+            paramserver.torch.counter(self, name)
 
     def forward(self, x: Any) -> Any:
         self.update(self, x)
@@ -55,23 +58,24 @@ COUNTERS = {
 }
 
 
-def train(update: Any, microbatches: int = 2) -> tuple[Any, Layer]:
-    model = Layer(update)
+def train(model: Layer, microbatches: int = 2) -> Any:
     run = paramserver.torch.prepare(model, microbatches=microbatches)
     for batch in run.steps(BATCHES):
         model.step = run.step
         for x in batch:
             run.backward(model(x).mean())
-    return run, model
+    return run
 
 
-@pytest.mark.parametrize("microbatches", [1, 2])
-@pytest.mark.parametrize("name", COUNTERS)
+@pytest.mark.parametrize(
+    ("name", "microbatches"), [("in place", 1), *((name, 2) for name in COUNTERS)]
+)
 def test_a_counter_is_right_through_probes_a_resume_and_joins(
     name: str, microbatches: int, tmp_path: Path
 ) -> None:
     def script(_: str = "") -> Any:
-        model = train(COUNTERS[name], microbatches)[1]
+        model = Layer(COUNTERS[name])
+        train(model, microbatches)
         return model.load, model.lazy, model.weight.grad
 
     plain = Layer(COUNTERS[name])
@@ -90,7 +94,7 @@ def test_a_counter_is_right_through_probes_a_resume_and_joins(
     assert set(load_file(tmp_path / "model")) == {"weight", "bias"}
 
 
-def test_a_cache_is_built_once_and_repeated_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_cache_is_built_once_and_costs_no_pass(caplog: pytest.LogCaptureFixture) -> None:
     def rebuild(model: Layer, _: Any) -> None:
         calls.append(model.step)
         if model.length < 128 * model.step:
@@ -104,56 +108,71 @@ def test_a_cache_is_built_once_and_repeated_once(caplog: pytest.LogCaptureFixtur
     calls: list[int] = []
     built: list[int] = []
     with new_script():
-        train(rebuild)
+        train(Layer(rebuild, counters=()))
     assert built == list(range(1, 8))
     assert [calls.count(step) for step in (3, 5, 6, 7)] == [2] * 4  # the steps without checks
-    assert "the buffer" not in caplog.text
+    assert caplog.text.count("the buffer Layer.lazy") == 1
+
+
+DECLARATION = r'counter\(module, "load"\) for each Layer'
+
+
+@pytest.mark.parametrize("name", ["in place", "through data", "equal in all microbatches"])
+@pytest.mark.parametrize("persistent", [False, True])
+def test_an_undeclared_counter_is_refused(name: str, persistent: bool) -> None:
+    model = Layer(COUNTERS[name], counters=())
+    model.register_buffer("load", torch.zeros(4), persistent=persistent)
+    with new_script(), pytest.raises(UserError, match=DECLARATION):
+        train(model)
+
+
+def test_a_persistent_scalar_counts_once_it_is_declared() -> None:
+    model = Layer(COUNTERS["equal in all microbatches"], counters=())
+    model.register_buffer("load", torch.tensor(0))
+    with new_script(), pytest.raises(UserError, match=DECLARATION):
+        train(model)
+    with pytest.raises(UserError, match=r"no buffer 1\.load"):
+        paramserver.torch.counter(nn.Sequential(model), "1.load")
+    paramserver.torch.counter(nn.Sequential(model), "0.load")
+    with new_script():
+        train(model)
+    assert model.load == 64
 
 
 def test_a_moving_average_is_refused() -> None:
-    with new_script(), pytest.raises(UserError, match=r"buffer Layer.load different values"):
-        train(lambda m, x: m.load.lerp_(x.mean(0), 0.001))
+    with new_script(), pytest.raises(UserError, match=r"Layer\.load"):
+        train(Layer(lambda m, x: m.load.lerp_(x.mean(0), 0.001), counters=()))
 
 
-def test_what_stays_one_workers_own_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_counter_that_misses_examples_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     with new_script():
-        train(lambda m, x: m.load.clamp_(min=x.amax(0)))
-        run, model = train(COUNTERS["in place"])
-        run.evaluate(BATCHES, model)
+        model = Layer(COUNTERS["in place"])
+        train(model).evaluate(BATCHES, model)
     with script_with("mode=diloco"):
-        train(COUNTERS["in place"])
-    for text in ("keep rewriting", "in run.evaluate(),", "in DiLoCo,"):
+        train(Layer(COUNTERS["in place"]))
+    for text in ("in run.evaluate(),", "in DiLoCo,"):
         assert caplog.text.count(f"{text} the buffer Layer.load") == 1
+    assert "Layer.alias" not in caplog.text
 
 
 @pytest.mark.parametrize(
-    ("persistent", "update", "warning"),
+    ("update", "warnings"),
     [
-        (True, lambda seen, x: seen.add_(len(x)), "increases the buffer Layer.seen"),
-        (True, lambda seen, _: seen.neg_().add_(1), None),
-        (False, lambda seen, x: seen.clamp_(min=x.amax(0)), "rewriting the buffer Layer.seen"),
-        (False, lambda seen, _: seen.fill_(1), None),
-        (None, lambda seen, x: seen.add_(counts(x)), "Layer.seen, which was registered within"),
-        (None, lambda seen, _: seen.fill_(1), None),
+        (lambda m, x: m.step >= 5 and m.load.data.add_(counts(x)), 1),
+        (lambda m, x: m.load.clamp_(min=x.amax(0)), 1),
+        (lambda m, _: m.load.fill_(1), 0),
+        (lambda m, _: m.register_buffer("late", torch.ones(2), persistent=False), 0),
     ],
+    ids=["after a warm-up", "running maximum", "constant", "registered in the loop"],
 )
-def test_a_buffer_that_misses_microbatches_is_a_warning(
-    persistent: bool | None, update: Any, warning: str | None, caplog: pytest.LogCaptureFixture
+def test_a_cache_that_changes_after_the_check_is_named_once(
+    update: Any, warnings: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def forward(model: Layer, x: Any) -> None:
-        if not hasattr(model, "seen"):
-            model.register_buffer("seen", torch.zeros(512, 4), persistent=False)
-        update(model.seen, x)
-
-    model = Layer(forward)
-    if persistent is not None:
-        model.register_buffer("seen", torch.zeros(512, 4), persistent=persistent)
+    model = Layer(update, counters=())
+    del model.alias
     with new_script():
-        run = paramserver.torch.prepare(model, microbatches=2)
-        for batch in run.steps(BATCHES):
-            for x in batch:
-                run.backward(model(x).mean())
-    assert caplog.text.count(warning or "the buffer") == bool(warning)
+        train(model)
+    assert caplog.text.count("change the buffer Layer.") == warnings
 
 
 def test_a_newcomer_drops_a_buffer_that_was_cleared_after_its_preview(tmp_path: Path) -> None:

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import copy
+import io
+import logging
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,6 +17,7 @@ from torch import nn
 
 import paramserver.torch
 from nodes.frameworks.state import export_model
+from paramserver.errors import UserError
 from tests.harness.scripts import SavingGroup, new_script
 
 
@@ -101,3 +105,27 @@ def test_the_gradients_of_tensors_in_a_container_are_added_up() -> None:
             for x in batch:
                 run.backward((weights["w"] * x).mean())
     assert weights["w"].grad == 3.5
+
+
+def test_attributes_that_cannot_be_saved_are_named(caplog: pytest.LogCaptureFixture) -> None:
+    trainer = SimpleNamespace(
+        model=nn.Linear(2, 2),
+        device=torch.device("cpu"),
+        loaders={"train": torch.utils.data.DataLoader(range(4))},
+        file=io.StringIO(),
+        logger=logging.getLogger("trainer"),
+        simulator=threading.Lock(),
+    )
+    with new_script():
+        paramserver.torch.prepare(trainer)
+        paramserver.torch.prepare(trainer)
+    assert caplog.text.count("cannot save SimpleNamespace.simulator, which") == 1
+
+
+def test_a_librarys_object_that_cannot_be_saved_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("nodes.frameworks.state.script.user_packages", set())
+    environment = type("TimeLimit", (), {"__module__": "environments"})()
+    environment.elapsed = 0
+    environment.env = threading.Lock()
+    with new_script(), pytest.raises(UserError, match=r"TimeLimit\.env: .*state_dict"):
+        paramserver.torch.prepare(nn.Linear(2, 2), environment)

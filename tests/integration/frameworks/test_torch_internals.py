@@ -170,29 +170,16 @@ def test_a_loaders_processes_stop() -> None:
     assert not process.is_alive()
 
 
-class Recording(torch.Tensor):
-    """Lists the functions and properties that are used on it."""
+class Opaque(torch.Tensor):
+    """Supports none of PyTorch's functions."""
 
-    names: list[str]
-
-    @classmethod
-    def __torch_function__(cls, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
-        named = function.__self__ if function.__name__ == "__get__" else function
-        tensor = next(one for one in internals.leaves_of(args) if isinstance(one, cls))
-        tensor.names.append(named.__name__)
-        return internals.call_plainly(function, *args, **kwargs or {})
+    __torch_function__ = classmethod(lambda *_: NotImplemented)
 
 
-@pytest.mark.parametrize("foreach", [False, True])
-def test_zero_grad_reads_no_values(foreach: bool) -> None:
-    grad = torch.ones(2).as_subclass(Recording)
-    grad.names = []
-    parameter = nn.Parameter(torch.ones(2))
-    parameter.grad = grad
-    torch.optim.SGD([parameter], foreach=foreach).zero_grad(set_to_none=False)
-    assert internals.plain_view(grad).tolist() == [0, 0]
-    (name,) = {*grad.names} - internals.WITHOUT_VALUES
-    assert name in internals.ZEROING
+def test_a_plain_view_bypasses_the_subclass() -> None:
+    tensor = torch.ones(2).as_subclass(Opaque)
+    assert internals.plain_view(tensor).tolist() == [1, 1]
+    assert internals.call_plainly(torch.sum, tensor) == 2
 
 
 def test_a_wrapper_has_no_elements() -> None:
@@ -202,7 +189,7 @@ def test_a_wrapper_has_no_elements() -> None:
     wrapper = internals.new_wrapper(Wrapper, (2, 3), (1, 2), torch.float16, "cpu")
     assert (type(wrapper), wrapper.stride(), wrapper.dtype) == (Wrapper, (1, 2), torch.float16)
     assert [*map(internals.has_elements, (wrapper, torch.ones(2)[1:]))] == [False, True]
-    assert [*map(internals.has_own_dispatch, (Wrapper, Recording))] == [True, False]
+    assert [*map(internals.has_own_dispatch, (Wrapper, Opaque))] == [True, False]
 
 
 @pytest.mark.filterwarnings("ignore:.*quantized tensor creation")

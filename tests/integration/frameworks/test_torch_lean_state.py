@@ -1,15 +1,11 @@
-"""What a state leaves out changes no result, and what could not be restored is found at the start."""
+"""What a state leaves out changes no result, or stops the script with the remedy."""
 
 # ruff: noqa: E402
 from __future__ import annotations
 
-import itertools
-import random
 import tracemalloc
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
-from unittest import mock
 
 import pytest
 
@@ -20,15 +16,12 @@ from nodes.frameworks.loop import rounds
 from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.state import OpenState
 from nodes.frameworks.state.framework import PIECE_BYTES
-from nodes.frameworks.state.restorable import require_restorable
 from nodes.frameworks.torch.backend import TorchBackend
-from nodes.frameworks.torch.scalers import GradScalers
-from nodes.frameworks.torch.state import spent_gradients
 from nodes.frameworks.torch.state.conversion import TORCH
 from nodes.frameworks.torch.state.tensors import sums_of
-from paramserver.errors import UserError
+from paramserver.errors import Diverged, UserError
 from tests.harness.script_threads import Threads
-from tests.harness.scripts import script_with
+from tests.harness.scripts import SavingGroup, new_script, script_with
 from tests.integration.frameworks.test_torch_state import registered, transfer
 
 nn = torch.nn
@@ -46,32 +39,18 @@ def train(before_step: Any, frozen: bool = False) -> Any:
         for x in batch:
             run.backward(model(x).square().mean())
         optimizer.step()
+    assert type(model.bias.grad) is torch.Tensor
     return model.weight.detach()
-
-
-def read_and_clear(model: Any, optimizer: Any, step: int) -> None:
-    if step:
-        optimizer.param_groups[0]["lr"] = model.weight.grad.cpu().norm().item()
-    optimizer.zero_grad()
-
-
-def compile_and_clear(model: Any, optimizer: Any, step: int) -> None:
-    if step in (1, 5):
-        torch.compiler.reset()
-        torch.compile(lambda x: model(x) + 1, backend="eager")(BATCHES[0])
-    optimizer.zero_grad()
 
 
 SPENDING = {
     "clears": lambda model, optimizer, step: optimizer.zero_grad(),
     "zeroes": lambda model, optimizer, step: optimizer.zero_grad(set_to_none=False),
     "moves": lambda model, optimizer, step: model.to("cpu").zero_grad(set_to_none=False),
-    "compiles": compile_and_clear,
 }
 REUSING = {
     "never clears": lambda *_: None,
     "accumulates": lambda model, optimizer, step: step % 2 or optimizer.zero_grad(),
-    "reads": read_and_clear,
 }
 
 
@@ -85,14 +64,59 @@ def test_a_state_has_only_the_gradients_that_the_script_needs(name: str, tmp_pat
     assert (tmp_path / "b").stat().st_size // expected.nbytes == 1 + (name in REUSING)
 
 
-def test_the_use_of_a_gradient_that_was_left_out_is_an_error(tmp_path: Path) -> None:
-    def before_step(model: Any, optimizer: Any, step: int) -> None:
-        read_and_clear(model, optimizer, step >= 5)
+@pytest.mark.parametrize("clears", ["never", "before a window", "in place after a window"])
+def test_manual_accumulation_resumes_at_every_boundary(clears: str, tmp_path: Path) -> None:
+    def script() -> Any:
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(200, 2), nn.Linear(2, 1))
+        nn.init.zeros_(model[1].weight)  # as in LoRA, the first layer's first gradient is zero
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        run = paramserver.torch.prepare(model, optimizer, microbatches=2)
+        for batch in run.steps(BATCHES):
+            if clears == "before a window" and run.step % 2 == 0:
+                optimizer.zero_grad()
+            for x in batch:
+                run.backward(model(x).square().mean())
+            if run.step % 2:
+                optimizer.step()
+                if clears == "in place after a window":
+                    optimizer.zero_grad(set_to_none=False)
+        return model[0].weight.detach()
 
-    workers = Threads(tmp_path, b=("step", 5), c=("step", 6)).run(lambda _: train(before_step))
-    with pytest.raises(UserError, match="gradient of an earlier step"):
+    group = SavingGroup(tmp_path)
+    with new_script(group):
+        expected = script()
+    assert len(group.saved) >= len(BATCHES)
+    for state in group.saved:
+        with new_script(SavingGroup(start=state)):
+            assert torch.equal(script(), expected)
+
+
+def test_adding_to_a_gradient_that_was_left_out_is_an_error(tmp_path: Path) -> None:
+    def before_step(model: Any, optimizer: Any, step: int) -> None:
+        if step != 4:
+            optimizer.zero_grad()
+
+    workers = Threads(tmp_path, b=("step", 4), c=("step", 6)).run(lambda _: train(before_step))
+    with pytest.raises(UserError, match=r"Linear.weight from an earlier step.*zero_grad"):
         workers["b"].result()
     assert torch.equal(workers["a"].result(), workers["c"].result())
+
+
+def test_reading_a_gradient_that_was_left_out_is_explained(tmp_path: Path) -> None:
+    def before_step(model: Any, optimizer: Any, step: int) -> None:
+        if step:
+            optimizer.param_groups[0]["lr"] = model.weight.grad.norm().item()
+        optimizer.zero_grad()
+
+    group = SavingGroup(tmp_path)
+    with new_script(group):
+        train(before_step)
+    with (
+        new_script(SavingGroup(start=group.saved[4])),
+        pytest.raises(Diverged, match=r"run\.state"),
+    ):
+        train(before_step)
 
 
 def test_a_mark_lacks_the_base_and_still_leads_back_to_it(tmp_path: Path) -> None:
@@ -169,37 +193,6 @@ def test_large_tensors_are_loaded_in_pieces(tmp_path: Path) -> None:
     assert torch.equal(loaded["new"], values.T)
 
 
-class Forgetful(torch.optim.SGD):
-    def load_state_dict(self, state: Any) -> None:
-        self.param_groups[0]["lr"] = 0
-        if state["state"]:
-            raise NotImplementedError
-
-
-@pytest.mark.parametrize(
-    "message", ["NotImplementedError", "has not created it", "has no state_dict"]
-)
-def test_a_sole_worker_finds_state_that_could_not_be_restored(message: str) -> None:
-    class Local:
-        pass
-
-    def loop() -> None:
-        for _ in run.steps(3):
-            for x in run.split(BATCHES[0]):
-                run.backward(model(x).mean())
-            optimizer.state[model.bias]["extra"] = extra.get(message)
-
-    extra = {"has not created it": Local(), "has no state_dict": iter([])}
-    model = nn.Linear(200, 1)
-    optimizer = Forgetful(model.parameters(), 0.1)
-    with script_with():
-        run = paramserver.torch.prepare(model, optimizer)
-        with pytest.raises(UserError, match=f"could not be restored.*{message}"):
-            loop()
-    assert run.step == 1
-    assert optimizer.param_groups[0]["lr"] == 0.1
-
-
 def test_a_table_of_sines_beside_a_frozen_layer_may_round_differently(tmp_path: Path) -> None:
     def build(error: float) -> Any:
         torch.manual_seed(0)
@@ -210,54 +203,3 @@ def test_a_table_of_sines_beside_a_frozen_layer_may_round_differently(tmp_path: 
     models = [build(0), build(1e-7)]
     transfer(registered(models[0]), registered(models[1]), tmp_path)
     assert torch.equal(models[0][1].positions, models[1][1].positions)
-
-
-class Replaying:
-    def __init__(self, source: Any, draw: Any) -> None:
-        self.parts = SimpleNamespace(source=source, resumes=0)
-        self.draw = draw
-
-    def state_dict(self) -> Any:
-        return {}
-
-    def load_state_dict(self, state: Any) -> None:
-        self.parts.resumes += 1
-        self.draw(self.parts.source)
-
-
-@pytest.mark.parametrize(
-    ("new", "draw"),
-    [
-        (itertools.count, next),
-        (lambda: random.Random(0), random.Random.random),
-        (torch.Generator, lambda one: torch.rand((), generator=one)),
-    ],
-)
-def test_the_trial_load_leaves_no_trace(new: Any, draw: Any) -> None:
-    value = Replaying(new(), draw)
-    require_restorable(value, TORCH)
-    assert value.parts.resumes == 0
-    assert draw(value.parts.source) == draw(new())
-
-
-def test_a_late_first_use_of_a_gradient_is_followed_by_one_checkpoint(tmp_path: Path) -> None:
-    def before_step(model: Any, optimizer: Any, step: int) -> None:
-        if boundary.call_args.kwargs["checkpoint"]:
-            saved.append(step)
-        read_and_clear(model, optimizer, step >= 5)
-
-    saved: list[int] = []
-    threads = Threads(tmp_path)
-    with mock.patch.object(threads.workers["a"], "boundary") as boundary:
-        threads.run(lambda _: train(before_step))["a"].result()
-    assert saved == [6]
-
-
-def test_a_missing_gradient_may_be_rescaled_and_never_passes_for_zeros() -> None:
-    parameter = nn.Parameter(torch.ones(2))
-    spent_gradients.restore_gradient(parameter, "spent")
-    spent_gradients.watch_gradients(torch.optim.SGD([parameter]), in_steps=True)
-    scalers = GradScalers([], mock.Mock())
-    scalers.parameters = [parameter]
-    scalers.multiply_gradients(0.5)
-    assert torch.as_tensor(parameter.grad, dtype=torch.float64).isnan().all()

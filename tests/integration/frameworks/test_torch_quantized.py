@@ -75,13 +75,11 @@ class Worker:
         self.model = nn.Sequential(base().requires_grad_(False), nn.Linear(WIDTH, WIDTH))
         self.optimizer = optimizer(self.model.parameters())
         self.state = registered(self.optimizer, self.model)
-        self.state.check_restorable(has_stepped=False)
 
     def step(self) -> None:
         self.model(torch.linspace(-1, 1, 2 * WIDTH).view(2, -1)).square().mean().backward()
         self.optimizer.step()
         self.optimizer.zero_grad()
-        self.state.check_restorable(has_stepped=True)
 
 
 def assert_continues(source: Worker, newcomer: Worker, path: Path) -> None:

@@ -251,6 +251,7 @@ class LoopChecks:
                 f"each microbatch changes {suspects.listing([*dict.fromkeys(changed)])}, but a worker "
                 "computes any number of them: change state once per step, outside the loop over the "
                 "batch, training_step and forward"
+                + self._context.backend.declaration_advice(changed)
             )
 
     def _conclude(self, findings: _Findings) -> None:

@@ -60,7 +60,6 @@ class _Record(NamedTuple):
     metrics: dict[str, tuple[float, float]]
     calls: int
     is_invalid: bool
-    needs_repeats: bool
     normalizes: bool
     tree: Any
     output: bytes
@@ -103,7 +102,6 @@ class Batch:
         self._compares_content = compares_content
         self._rounds = rounds
         self._step = context.step
-        self._to_repeat: list[Part] = []
         self._metrics: dict[str, float] | None = None
 
     @property
@@ -183,10 +181,8 @@ class Batch:
         self._sum_factor = whole
         try:
             total, records = yield from self._reduce(place, history, parts, own, gradients)
-            while self._needs_repeats(records) or self._backs_off(total, records):
+            while self._backs_off(total, records):
                 gradients.close()
-                while self._to_repeat:
-                    yield from self._body.repeat(self._to_repeat.pop(0))
                 gradients = context.new_gradients()
                 total, records = yield from self._reduce(place, history, parts, own, gradients)
             normalizes = any(record.normalizes for record in records)
@@ -202,7 +198,6 @@ class Batch:
                 scaling.discard(self._step)
         finally:
             gradients.close()
-            self._to_repeat.clear()
         self._store_results(place, records, examples, history, checks)
         return True
 
@@ -252,18 +247,6 @@ class Batch:
             for name, _ in logged:
                 self._metrics.setdefault(name, math.nan)  # all its weights were zero
 
-    def _needs_repeats(self, records: Sequence[_Record]) -> bool:
-        """Return True if the step must be computed again, after the probes of `Body.repeat`.
-
-        Probes usually find a changing buffer before the step. But a counter may start after a warm-up,
-        and a resumed worker has had no probe. Its changes have then been neither undone nor passed
-        on. That happens at most once for each buffer and worker, and does no harm if one worker has
-        computed the step in one piece.
-        """
-        if len(records) == 1 and self._context.steps_alone and not records[0].is_invalid:
-            return False
-        return any(record.needs_repeats for record in records)
-
     def _is_finite(self, total: Total) -> bool:
         arrays = total.arrays[: self._gradient_arrays]
         return all(array is None or all_finite(array) for array in arrays)
@@ -295,7 +278,7 @@ class Batch:
         own: Sequence[int],
         gradients: Gradients,
     ) -> Generator[Any, None, tuple[Total, list[_Record]]]:
-        """Compute the step together with the other workers, until it is valid or `_needs_repeats`."""
+        """Compute the step together with the other workers, until it is valid."""
         script = self._script
         context = self._context
         label = f"step {self._step} at {place}, on the batch {self._examples.checksum % 16**8:08x}"
@@ -310,8 +293,6 @@ class Batch:
             records = [
                 _Record(*one) for part in total.parts for one in decode(part, script.framework)
             ]
-            if self._needs_repeats(records):
-                return total, records
             if not gradients.can_apply([record.tree for record in records]):
                 history.sums_statistics = False
             elif any(record.is_invalid for record in records):
@@ -413,8 +394,6 @@ class Batch:
                     with context.splitter.allocating(done.examples):  # JAX fails only on reading
                         output = encode(done.output, framework, "the value of run.output()")
                         records.append(_record(done, tree, output))
-                    if done.needs_repeats:
-                        self._to_repeat.append(part)
                 notes.append(encode(records, framework))
             collective.finish(notes, pieces[-1][-1].stop - pieces[0][0].start)
             work = next_work(collective)
@@ -496,7 +475,6 @@ def _record(done: Microbatch, tree: Any, output: bytes) -> tuple[Any, ...]:
         metrics,
         done.calls,
         is_invalid,
-        done.needs_repeats,
         done.normalizes,
         tree,
         output,

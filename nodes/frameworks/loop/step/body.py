@@ -104,8 +104,6 @@ class Body:
                 sketch.add(index, framework.to_numpy(array))
 
         tree = yield from self._probe(examples, probe, add)
-        if probe.needs_repeats:
-            yield from self.repeat(part, loaded=loaded, **fields)
         for name, (ids, rows) in self.context.backend.row_gradients(tree).items():
             sketch.add_rows(xxhash.xxh32_intdigest(name.encode()), ids, rows)
         return ProbeSummary(
@@ -119,19 +117,6 @@ class Body:
             has_batch_statistics=probe.has_batch_statistics,
             error=probe.error,
         )
-
-    def repeat(self, part: Part, *, loaded: Any = None, **fields: Any) -> Iterator[Any]:
-        """Yield a microbatch that `Microbatch.needs_repeats` twice more, as probes.
-
-        The first repeat refills any cache that other microbatches have overwritten meanwhile, so
-        whatever the second one changes is state. The arguments are those of `measure`.
-        """
-        if loaded is None:
-            loaded = self.load(part)
-        for is_last in (False, True):
-            probe = self.microbatch(part, is_probe=True, is_last_repeat=is_last, **fields)
-            examples = copy_batch(loaded, self.context.script.framework)
-            yield from self._probe(examples, probe, lambda *_: None)
 
     def _probe(
         self, loaded: Any, probe: Microbatch, send: Callable[[int, Any], None]

@@ -156,9 +156,6 @@ class Microbatch:
         is_sum: True if a loss was declared to be a sum.
         is_declared: True if a loss came with a weight, or is such a sum.
         is_invalid: True if an array was sent, but got a further gradient afterward.
-        needs_repeats: True if the body has changed something that may be a cache or state. The
-            framework then tells which from `Body.repeat`.
-        is_last_repeat: True in the last probe of `Body.repeat`.
         loss_scale: The factor that loss scaling has put on a probe's gradient.
         rounding: See `ProbeSummary.rounding`.
         has_batch_statistics: See `ProbeSummary.has_batch_statistics`.
@@ -187,8 +184,6 @@ class Microbatch:
     is_sum: bool = False
     is_declared: bool = False
     is_invalid: bool = False
-    needs_repeats: bool = False
-    is_last_repeat: bool = False
     loss_scale: float = 1.0
     rounding: float = 0.0
     has_batch_statistics: bool = False

@@ -2,5 +2,5 @@
 
 - `conversion` handles tensors, modules, optimizers and generators. Start reading there.
 - `tensors` takes tensor subclasses and quantized tensors apart.
-- `frozen` and `spent_gradients` find what a saved state can leave out.
+- `frozen` and `applied_gradients` find what a saved state can leave out.
 """

@@ -27,7 +27,7 @@ from nodes.frameworks.state.variables import MAX_ATTRIBUTE_BYTES, fingerprint
 from nodes.frameworks.torch import devices, internals
 from nodes.frameworks.torch.internals import plain_name
 from nodes.frameworks.torch.sparse.row_sources import RunRows
-from nodes.frameworks.torch.state import spent_gradients, tensors
+from nodes.frameworks.torch.state import applied_gradients, tensors
 from nodes.frameworks.torch.state.frozen import frozen_entries
 
 MAX_ENTRIES = 1000
@@ -46,21 +46,19 @@ def _parameters(optimizer: Any) -> dict[int, Any]:
 def _gradients(parameters: Mapping[Any, Any]) -> dict[str, Any]:
     return {
         "requires_grad": {name: p.requires_grad for name, p in parameters.items()},
-        "grad": {
-            name: spent_gradients.capture_gradient(p.grad)
-            for name, p in parameters.items()
-            if p.grad is not None
-        },
+        "grad": {name: applied_gradients.capture_gradient(p) for name, p in parameters.items()},
     }
 
 
 def _restore_gradients(parameters: Mapping[Any, Any], tree: Any) -> None:
     for name, parameter in parameters.items():
         parameter.requires_grad_(tree["requires_grad"][name])
-        grad = tree["grad"].get(name)
+        grad, is_applied, is_always_cleared = tree["grad"][name]
         if isinstance(grad, torch.Tensor):
             grad = _like(parameter, grad.to(parameter.device))
-        spent_gradients.restore_gradient(parameter, grad)
+        applied_gradients.restore_gradient(
+            parameter, grad, is_applied=is_applied, is_always_cleared=is_always_cleared
+        )
 
 
 def _follow_conversion(parameter: Any, saved: Any) -> None:
@@ -87,6 +85,7 @@ class _Torch(Framework):
     """See `Framework`."""
 
     format = "pt"
+    module_attributes = internals.MODULE_ATTRIBUTES
     first_hook = sys.maxsize
 
     def is_tensor(self, value: object) -> bool:
@@ -213,10 +212,6 @@ class _Torch(Framework):
             if is_stable or not group["weight_decay"]:
                 yield from (one for one in group["params"] if one.dtype == torch.float32)
 
-    def state_dict(self, value: Any) -> Any:
-        with RunRows.hidden():
-            return value.state_dict()
-
     def capture(self, value: Any) -> tuple[str, Any] | None:
         if tensors.has_parts(value):
             return "tensor", tensors.capture_subclass(value, _is_data)
@@ -230,7 +225,6 @@ class _Torch(Framework):
             parameters = _parameters(value)
             # A scheduler warns if it finds that the optimizer has never stepped.
             local = {**_gradients(parameters), "stepped": internals.has_stepped(value)}
-            local["reuses_gradients"] = spent_gradients.history_of(value).is_reused
             own = {"parameters": parameters, LOCAL: local}
             return "optimizer", {**devices.without_kernel_flags(value.state_dict()), **own}
         if isinstance(value, torch.amp.GradScaler):  # which only some workers may have enabled
@@ -290,9 +284,6 @@ class _Torch(Framework):
             return {}
         with RunRows.hidden():
             return {plain_name(name): entry for name, entry in frozen_entries(value).items()}
-
-    def watch_gradients(self, optimizer: Any, *, in_steps: bool) -> bool:
-        return spent_gradients.watch_gradients(optimizer, in_steps=in_steps)
 
     def get_generators(self) -> dict[str, bytes]:
         return devices.get_generators()
@@ -430,7 +421,6 @@ def _restore_optimizer(optimizer: Any, tree: Any) -> None:
     devices.adapt_to_kernels(state, optimizer)
     optimizer.load_state_dict(state)
     internals.set_stepped(optimizer, stepped=local["stepped"])
-    spent_gradients.history_of(optimizer).is_reused |= local["reuses_gradients"]
     for index, parameter in parameters.items():
         if saved[index].shape != parameter.shape:
             raise ValueError(f"parameter {index} has the shape {list(saved[index].shape)} there")

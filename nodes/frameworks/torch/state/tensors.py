@@ -15,7 +15,6 @@ import torch
 from nodes.frameworks.state.framework import ELEMENTS, LOCAL
 from nodes.frameworks.state.trees import find_definition, name_of
 from nodes.frameworks.torch import internals
-from nodes.frameworks.torch.state.spent_gradients import WatchedGradient
 
 _ROW_WORDS = 509
 """A prime, so that the rows and columns of `sums_of` are not those of the tensor."""
@@ -45,7 +44,7 @@ def has_parts(value: Any) -> bool:
     A subclass of ``Parameter`` is loaded in place, and its module saves what else it needs.
     """
     cls = type(value)
-    if cls in (torch.Tensor, WatchedGradient) or not issubclass(cls, torch.Tensor):
+    if cls is torch.Tensor or not issubclass(cls, torch.Tensor):
         return False
     if torch.nn.parameter.is_lazy(value) or value.layout != torch.strided:
         return False
