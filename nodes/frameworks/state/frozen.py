@@ -91,13 +91,6 @@ class FrozenTensors:
                 if key in self._initial.get(model, ()):
                     yield name + key, tensor, self._initial[model][key]
 
-    def initial(self, objects: Mapping[str, Any]) -> OriginalTensors:
-        """Like `originals`, but assume that no frozen tensor has changed, and so read none."""
-        found = OriginalTensors(self._framework)
-        for name, tensor, initial in self._known(objects):
-            found.add(name, tensor, self.base.tensors[initial.place][0])
-        return found
-
     def converted(self, objects: Mapping[str, Any]) -> set[str]:
         """Return the names of the frozen tensors that have been converted to another type."""
         return {

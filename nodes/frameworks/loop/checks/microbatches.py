@@ -219,7 +219,7 @@ class LoopChecks:
             yield (
                 f"each microbatch changes {suspects.listing(changed)}, but a worker computes any "
                 "number of them: change state once per step, outside the loop over the batch, "
-                "training_step and forward"
+                f"training_step and forward{self._context.backend.declaration_advice(changed)}"
             )
 
     def _conclude(self, findings: _Findings) -> None:

@@ -10,7 +10,6 @@ import pytest
 
 from nodes.frameworks.data import Part, split_batch, summarize
 from nodes.frameworks.state import NUMPY
-from paramserver.errors import UserError
 
 
 class Pair(NamedTuple):
