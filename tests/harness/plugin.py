@@ -1,4 +1,4 @@
-"""pytest plugin for all tests: tiers, seeds, timeouts with stack dumps, and process leak checks."""
+"""pytest plugin for all tests: seeds, timeouts with stack dumps, and process leak checks."""
 
 import asyncio
 import contextlib
@@ -39,13 +39,6 @@ SESSION_VARIABLE = "PARAMSERVER_TEST_SESSION"
 MULTIPROCESSING_HELPERS = ("multiprocessing.resource_tracker", "multiprocessing.forkserver")
 
 DEFAULT_SEED = 0
-# The tests in these directories get the marker of their tier. Those in the `testpaths` of
-# pyproject.toml form the default tier.
-TIERS = {
-    "tests/system": "system",
-    "scripts/benchmarks/tests": "system",
-    "tests/integration": "integration",
-}
 # The tests that take longest start first, so that the workers finish together.
 SLOW_DIRECTORIES = ("end_to_end", "managers", "process", "web")
 
@@ -151,11 +144,7 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark each test with the tier of its directory, and run the slow suites first."""
-    for item in items:
-        for directory, tier in TIERS.items():
-            if item.nodeid.startswith(f"{directory}/"):
-                item.add_marker(tier)
+    """Run the slow suites first."""
     items.sort(key=lambda item: item.path.parent.name not in SLOW_DIRECTORIES)
 
 
