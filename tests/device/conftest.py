@@ -27,14 +27,33 @@ if OCLGRIND and os.environ.get("OCLGRIND_DATA_RACES") != "1":
     raise pytest.UsageError("these tests also check for data races: run oclgrind --data-races")
 # Oclgrind only checks OpenCL kernels, so the NumPy engine is skipped under it.
 HOST = [] if OCLGRIND else ["numpy"]
+# CI repeats only these files on further engines: the tests of the engine itself, and of a few kernels.
+# The sample has whole files, because compiling a kernel costs far more than all of its cases.
+SAMPLE = {
+    "test_engine.py",
+    "test_failures.py",
+    "test_host_memory.py",
+    "test_recording.py",
+    "test_softmax.py",
+    "test_transfer_queue.py",
+}
+# For these operations, GPUs have kernels of their own, which the first engine does not run.
+GPU_SAMPLE = SAMPLE | {"test_convolution.py", "test_matmul.py"}
 
 
 def by_tier(selections: list[str]) -> list[object]:
-    """Return fixture parameters: the default tier gets the first device, the system tier the rest."""
+    """Return fixture parameters: the first engine for the default tier, and the rest as repetitions."""
     return [
         *selections[:1],
         *(pytest.param(one, marks=pytest.mark.system) for one in selections[1:]),
     ]
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark a repetition on a further engine as ``long``, unless its file is in the sample."""
+    sample = GPU_SAMPLE if any(one in item.name for one in GPU_KERNELS) else SAMPLE
+    if item.get_closest_marker("system") and item.path.name not in sample:
+        item.add_marker("long")
 
 
 def pytest_report_header() -> list[str]:

@@ -20,7 +20,7 @@ from nodes.builtin.worker.options import BatchPosition
 from nodes.errors import ModelError
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
-from tests.harness.devices import ENGINES
+from tests.harness.devices import ENGINES, without_inline_queue
 from tests.harness.float64_engine import float64_learner
 
 ROWS = 3
@@ -280,7 +280,7 @@ def test_models_cover_every_layer_type() -> None:
 
 
 @pytest.mark.parametrize("name", MODELS)
-@pytest.mark.parametrize("samples", [10, pytest.param(50, marks=pytest.mark.system)])
+@pytest.mark.parametrize("samples", [10, pytest.param(50, marks=pytest.mark.long)])
 def test_gradient_matches_finite_differences(
     name: str, samples: int, rng: np.random.Generator
 ) -> None:
@@ -304,7 +304,9 @@ def test_gradient_matches_finite_differences(
 
 @pytest.fixture(params=ENGINES, scope="module")
 def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
-    opened = open_engine(request.param)
+    # With one queue, these models reuse the kernels that tests/device has compiled.
+    with without_inline_queue():
+        opened = open_engine(request.param)
     yield opened
     opened.close()
 

@@ -32,7 +32,7 @@ from paramserver.errors import UserError
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
 from paramserver_kernels.reference.float64 import Float64Engine
-from tests.harness.devices import ENGINES
+from tests.harness.devices import ENGINES, without_inline_queue
 from tests.harness.sparse_models import deepfm, planted_dataset
 
 FM = {"type": "factorization_machine", "rank": 2}
@@ -55,7 +55,9 @@ MODELS: dict[str, tuple[list[dict[str, Any]], int, int]] = {
 
 @pytest.fixture(scope="module", params=ENGINES)
 def device(request: pytest.FixtureRequest) -> Iterator[Engine]:
-    engine = open_engine(request.param)
+    # With one queue, these models reuse the kernels that tests/device has compiled.
+    with without_inline_queue():
+        engine = open_engine(request.param)
     yield engine
     engine.close()
 
