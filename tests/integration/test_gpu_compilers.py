@@ -51,6 +51,13 @@ def test_every_source_file_for_gpus_is_in_a_program(programs: dict[str, set[str]
     assert {name for name in unused if not name.startswith(CPU_ONLY)} == set()
 
 
+# CI compiles all kernels for the first target, and only those of test_bad_kernels_fail for the others.
+@pytest.mark.parametrize(
+    "target",
+    [TARGETS[0], *(pytest.param(one, marks=pytest.mark.long) for one in TARGETS[1:])],
+    ids=lambda target: target.name,
+    indirect=True,
+)
 @pytest.mark.timeout(600)
 def test_every_kernel_is_within_the_limits(target: Target, programs: dict[str, set[str]]) -> None:
     report = check(target, programs)

@@ -112,7 +112,15 @@ def forecaster(keras: Any, rng: np.random.Generator) -> tuple[Any, Any, Any]:
 
 
 @pytest.mark.usefixtures("no_orphans")
-@pytest.mark.parametrize("build", [image_classifier, text_classifier, forecaster])
+@pytest.mark.parametrize(
+    "build",
+    [
+        image_classifier,
+        # test_layers_match_in_both_formats imports the layers of these.
+        pytest.param(text_classifier, marks=pytest.mark.long),
+        pytest.param(forecaster, marks=pytest.mark.long),
+    ],
+)
 def test_five_sgd_steps_on_two_peers_match(keras: Any, build: Any, tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     model, x, y = build(keras, rng)

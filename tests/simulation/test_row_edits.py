@@ -9,8 +9,7 @@ from tests.harness.simulation.runner import simulate
     "seeds",
     [
         range(2),
-        pytest.param(range(2, 10), marks=pytest.mark.system),
-        pytest.param(range(10, 200), marks=pytest.mark.long),
+        pytest.param(range(2, 200), marks=pytest.mark.long),
     ],
 )
 def test_edited_rows_survive_random_faults(seeds: range) -> None:

@@ -131,10 +131,10 @@ def train_with_faults(directory: Path, arguments: list[str]) -> tuple[int, int]:
     return join, checkpoint
 
 
+# CI has the next test, joins in test_torch_quantized.py, and kills in test_transformers.py.
+@pytest.mark.long
 @pytest.mark.usefixtures("no_orphans")
-@pytest.mark.parametrize(
-    ("base", "steps"), [(tiny, 24), pytest.param(smollm2, 12, marks=pytest.mark.long)]
-)
+@pytest.mark.parametrize(("base", "steps"), [(tiny, 24), (smollm2, 12)])
 def test_a_kill_a_join_and_a_resume(base: Callable[[], str], steps: int, tmp_path: Path) -> None:
     arguments = ["text", "--model", base(), "--steps", str(steps), "--batch-size", "2"]
     adapter, optimizer = trained_bytes(train_here([*arguments, "--save-to", "undisturbed"]))

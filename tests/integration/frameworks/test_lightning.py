@@ -90,6 +90,8 @@ def test_a_pattern_gives_the_result_of_plain_lightning_also_from_a_boundary(
     assert not (tmp_path / "logs/lightning_logs/version_1/checkpoints").exists()
 
 
+# The previous test starts from boundaries, and test_torch_runs.py has the same faults.
+@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("no_orphans")
 def test_a_death_while_saving_a_join_and_a_resume_change_no_bit(tmp_path: Path) -> None:

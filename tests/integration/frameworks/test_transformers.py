@@ -84,7 +84,15 @@ def test_a_case_gives_the_result_and_the_files_of_the_plain_trainer(
 
 
 @pytest.mark.parametrize(
-    "name", ["classifier", "stream", "early_stopping", "packed_lora", "eventful"]
+    "name",
+    [
+        "stream",
+        "early_stopping",
+        "eventful",
+        # These only repeat it with other models. test_finetune_qlora.py resumes an adapter too.
+        pytest.param("classifier", marks=pytest.mark.long),
+        pytest.param("packed_lora", marks=pytest.mark.long),
+    ],
 )
 def test_a_worker_that_starts_at_a_boundary_ends_with_the_same_bits(
     name: str, tmp_path: Path

@@ -152,6 +152,7 @@ def test_bad_input_is_one_line(
     assert json.loads(done.stdout)["status"] == "failed"
 
 
+@pytest.mark.long  # test_another_version_or_none_is_one_line has both cases on Spark
 @pytest.mark.parametrize(
     ("code", "message"),
     [
@@ -159,11 +160,7 @@ def test_bad_input_is_one_line(
             "import paramserver; paramserver.__version__ = '0.0.1'",
             f"has paramserver 0.0.1 and the driver has {__version__}",
         ),
-        pytest.param(
-            "import sys; sys.modules['paramserver'] = None",
-            "paramserver is not installed there",
-            marks=pytest.mark.long,
-        ),
+        ("import sys; sys.modules['paramserver'] = None", "paramserver is not installed there"),
     ],
     ids=["another", "none"],
 )
@@ -322,6 +319,8 @@ print("the end")
 """
 
 
+# TestContract kills a node, and tests/system/process/test_project.py sends a project.
+@pytest.mark.long
 def test_a_pytorch_script_that_the_nodes_cannot_read_trains_and_survives_a_kill(
     manager: RayManager, tmp_path: Path
 ) -> None:

@@ -126,6 +126,7 @@ def test_jobs_get_their_settings_and_different_nodes_and_drain_on_scancel(
     assert DRAINED in (tmp_path / "out/peer-1.log").read_text()
 
 
+@pytest.mark.long  # tests/system/process/test_auto_resume.py repeats a command line after SIGTERM
 def test_requeued_job_resumes_with_the_same_command_line(slurm: Slurm, tmp_path: Path) -> None:
     hold = Hold(tmp_path, gradients=100)
     log = tmp_path / "log"

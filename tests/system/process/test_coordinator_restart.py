@@ -46,6 +46,7 @@ def stop(running: Running, number: signal.Signals) -> None:
     assert running.process.wait(60) == -number, running.stderr
 
 
+@pytest.mark.long  # test_late_shards_keep_their_table simulates this
 def test_shard_that_returns_late_keeps_its_table_beside_a_new_one(tmp_path: Path) -> None:
     with ExitStack() as stack:
         site = Site(tmp_path, stack, "cluster.recovery_timeout=3")

@@ -66,7 +66,8 @@ def inject(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, cache: Path) -> Inje
     [
         ("wrong", "wrong result"),
         pytest.param("build", "not supported", marks=pytest.mark.long),  # the next test has it
-        ("hang", "timed out after 4 s"),
+        # test_probe_of_a_hanging_driver_times_out has the timeout.
+        pytest.param("hang", "timed out after 4 s", marks=pytest.mark.long),
     ],
 )
 def test_auto_skips_a_faulty_gpu_and_trains_the_right_model(

@@ -42,10 +42,8 @@ def test_no_push_is_lost_or_duplicated(
     assert found["kills"] + found["freezes"] + found["cuts"] == times
 
 
-@pytest.mark.parametrize(
-    ("pushes", "kills"),
-    [(400, 2), pytest.param(4_000, 100, marks=[pytest.mark.long, pytest.mark.timeout(900)])],
-)
+@pytest.mark.long  # test_invariants_hold_with_sparse_tables simulates such kills
+@pytest.mark.parametrize(("pushes", "kills"), [(400, 2), (4_000, 100)])
 def test_sums_in_a_sparse_table_are_exact(
     tmp_path: Path, seed: int, pushes: int, kills: int
 ) -> None:

@@ -6,6 +6,8 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
+
 from tests.harness.process import SEPARATE_HOSTS, Hold, Running, run
 from tests.harness.standalone import NUMPY, status
 
@@ -32,6 +34,7 @@ min_slice_bytes = 8192
 TRAIN = ("paramserver", "train", "recipe.toml", "--json")
 
 
+@pytest.mark.long  # test_hosts.py in cluster/ and simulation/ loses a shard at each stage of a step
 def test_a_killed_host_does_not_change_the_model(tmp_path: Path) -> None:
     (tmp_path / "recipe.toml").write_text(RECIPE)
     alone = run(*TRAIN, "--peers", "1", "--output", "alone", cwd=tmp_path, **NUMPY)

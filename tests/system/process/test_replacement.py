@@ -31,6 +31,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> str:
     return digest(directory / "out")
 
 
+@pytest.mark.long  # test_digits_survive_a_kill also replaces a peer and compares the model
 def test_killed_peer_is_replaced(tmp_path: Path, undisturbed: str) -> None:
     arguments = [*TRAIN, "--peers", "3", "--set", "cluster.replicas=2", "--output", "out"]
     hold = Hold(tmp_path, gradients=50)

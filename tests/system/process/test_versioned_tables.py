@@ -23,9 +23,8 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 VICTIMS = ("shard", "writer", "reader", "shard", "writer")
 
 
-@pytest.mark.parametrize(
-    ("readers", "kills", "in_process"), [(1, 3, 3), pytest.param(8, 50, 0, marks=pytest.mark.long)]
-)
+@pytest.mark.long  # test_versions_survive_random_faults simulates such kills
+@pytest.mark.parametrize(("readers", "kills", "in_process"), [(1, 3, 3), (8, 50, 0)])
 async def test_versions_survive_kills(
     tmp_path: Path, seed: int, readers: int, kills: int, in_process: int
 ) -> None:

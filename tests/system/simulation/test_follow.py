@@ -29,8 +29,7 @@ from tests.harness.simulation.trace import Trace
     "seeds",
     [
         range(4),
-        range(4, 15),
-        pytest.param(range(15, 200), marks=pytest.mark.long),
+        pytest.param(range(4, 200), marks=pytest.mark.long),
     ],
     ids=lambda seeds: str(seeds.start),
 )

@@ -117,12 +117,13 @@ def losses() -> list[Any]:
             lost,
             silently,
             id=f"{''.join(map(str, lost))}-of-{hosts}-{'power' if silently else 'kill'}",
-            marks=() if (lost, silently) == ((0, 1), False) else pytest.mark.long,
         )
         for hosts, lost, silently in cases
     ]
 
 
+# test_any_one_host_carries_the_run_on simulates this, and test_local_driver.py reboots a host.
+@pytest.mark.long
 @pytest.mark.parametrize(("hosts", "lost", "silently"), losses())
 def test_survivors_repeat_no_step(
     hosts: int, lost: Sequence[int], silently: bool, tmp_path: Path, undisturbed: Path

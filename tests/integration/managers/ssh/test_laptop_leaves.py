@@ -112,6 +112,7 @@ def test_script_is_private_and_outlives_the_laptop(framework: str) -> None:
         assert not laptop.shell(f"grep -rl {token} . || true")
 
 
+@pytest.mark.long  # the previous test shows this for a script
 def test_table_outlives_the_laptop() -> None:
     with open_lab(2) as lab:
         lab.laptop.write({"project/mine.csv": Path(CSV[0]).read_text()})
