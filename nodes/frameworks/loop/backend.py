@@ -72,8 +72,8 @@ class FrameworkBackend(ABC):
         description: What the driver must know about the script.
         generators: The script's own random generators, which are seeded for each microbatch.
         scaling: The script's loss scale.
-        last_layer_arrays: How many of a gradient's first arrays belong to the model's last layer, as far
-            as the framework's order of parameters tells that.
+        last_layer_arrays: How many of a gradient's first arrays belong to the model's last layer, as
+            far as the framework's order of parameters tells that.
     """
 
     last_layer_arrays = 0

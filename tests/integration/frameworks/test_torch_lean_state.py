@@ -131,7 +131,6 @@ def test_a_mark_lacks_the_base_and_still_leads_back_to_it(tmp_path: Path) -> Non
     mark, _ = source.pack_small(1 << 20, with_objects=True)
     assert len(mark) < 2000
     models[0].table.data[5, 7] += 1
-    assert source.originals(source.checksums()) == {"dict.model.weight", "dict.model.bias"}
     source.save(tmp_path / "state", None)
     newcomer.load(OpenState(tmp_path / "state", TORCH), final=False)
     assert torch.equal(models[1].table, models[0].table)

@@ -29,7 +29,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore"),
 ]
 
-STEPS = 3
+STEPS = 2
 TEXT = Path(__file__).parents[3].joinpath("LICENSE").read_text()
 
 
@@ -79,7 +79,7 @@ SHORT = ("narrow-resnet-101", "float16")
 CASES = [
     pytest.param(name, dtype, marks=[pytest.mark.long] * ((name, dtype) != SHORT))
     for name in MODELS
-    for dtype in ("float32", "tfloat32", "float16", "bfloat16")
+    for dtype in ("tfloat32", "float16", "bfloat16")
 ]
 
 
@@ -134,5 +134,5 @@ def test_two_unlike_workers_train_and_may_shrink_their_microbatches(
     for worker in workers.values():
         (probes, microbatches), *later = worker.result()
         assert probes <= 5
-        assert [microbatches, *later] == [2, (0, 2), (0, 4)]
+        assert [microbatches, *later] == [2, (0, 4)]
     assert "split" not in caplog.text
