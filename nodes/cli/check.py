@@ -94,10 +94,11 @@ def check(
     summary = f"{statuses.count('passed')} of {len(results)} scenarios passed."
     if status == "inconclusive":
         summary += " The check cannot decide whether the script is right: see what is undecided."
-    if any(result.suspects for result in results if result.status != "passed"):
+    if status == "failed" or any(result.suspects for result in results):
         summary += (
-            " If a suspect must outlast a step, keep it in run.state, or pass its object to prepare()."
-            " Collect the values of microbatches with run.log() or run.output()."
+            " If a variable must outlast a step, keep it in run.state, or pass its object to prepare()."
+            " A variable that the loop over a batch sets has only one worker's microbatches: collect"
+            " their values with run.log() or run.output()."
         )
     print_result(_document(status, results, None), _wrap(summary), json_=json_)
     if status == "inconclusive":

@@ -2,9 +2,9 @@
 
 - `session` runs the scenarios, each as a real ``paramserver run``. Start reading there.
 - `scenarios` chooses the step of the faults, and judges each scenario. It does no I/O.
-- `comparison` compares the results of two runs, and `text` the numbers in their lines. They do no I/O.
-- `determinism` asks the frameworks to avoid noise, and `noise` judges differences by what remains.
+- `comparison` compares the results of two runs. It does no I/O, so `weights` reads their model files.
+- `determinism` asks the frameworks to avoid noise.
 - `group` runs in the workers. It cuts their loops short, injects the fault, and records what happens.
 - `journal` holds those records, through which the workers also wait for each other.
-- `workspace` is the copy of the user's directory, and `contents` reads the files that a run wrote.
+- `workspace` is the copy of the user's directory.
 """

@@ -2,7 +2,7 @@
 
 A *strict* request makes an operator fail if it has no deterministic form. A check tries that first,
 because PyTorch's fused attention is deterministic only then. If the script has such an operator, the
-check starts over with a request that lets it run, and measures the noise that remains.
+check starts over with a request that lets it run. `comparison` says what follows from any noise.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from nodes.frameworks.check import determinism
 from nodes.frameworks.check.journal import VARIABLE, CheckEvent, Kind, RehearsalJournal
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Place, SaveState, StepSummary
-from nodes.frameworks.messages import SETUP, ReportScript, ScriptDirective
+from nodes.frameworks.messages import ReportScript, ScriptDirective
 from nodes.frameworks.state import ScriptState, suspects
 from nodes.frameworks.worker.cluster_group import ClusterGroup
 from nodes.frameworks.worker.peer import WorkerPeer
@@ -32,7 +32,7 @@ MICROBATCHES = 2
 JOINING_WORKER = "worker-1"
 POLL_INTERVAL = 0.05
 PAUSE = 1.5
-"""The seconds of a pause. It changes even a duration that is printed in whole seconds."""
+"""The seconds of a pause. It changes even a duration that is rounded to whole seconds."""
 MAX_LOOPS_PER_EPOCH = 16
 """A check ends a script after this many times the number of steps that it has asked for.
 
@@ -125,10 +125,6 @@ class RehearsalGroup(ClusterGroup):
         self._record("loop", str(position), {"stop": stop})
         return stop
 
-    def undecided(self, text: str) -> None:
-        """See `Rehearsal.undecided`."""
-        self._record("undecided", text)
-
     # Recording
 
     def _record(self, kind: Kind, text: str = "", values: Mapping[str, float] = {}) -> None:
@@ -138,9 +134,6 @@ class RehearsalGroup(ClusterGroup):
         self._journal.append(record)
 
     def _record_report(self, report: ReportScript, directive: ScriptDirective) -> None:
-        for line in report.lines:
-            if line.step != SETUP:
-                self._journal.append(CheckEvent("line", self._pid, line.step, text=line.text))
         if report.end is not None and report.end.is_out_of_memory:
             self._record("out_of_memory", report.end.error)
         elif report.end is not None and report.end.exit_code:
@@ -181,6 +174,17 @@ class RehearsalGroup(ClusterGroup):
         if self._member.shows_output:
             self._record("metrics", values=metrics)
 
+    def at_exit(self, save: SaveState) -> None:
+        """See `Group.at_exit`. The worker that saves the final state also records its checksums."""
+
+        def save_and_record(path: Path, /, *, preview: bool = False) -> None:
+            save(path, preview=preview)
+            assert self._state is not None
+            checksums = self._state.checksums() | self._state.variable_checksums()
+            self._record("state", values={name: value or 0 for name, value in checksums.items()})
+
+        super().at_exit(save_and_record)
+
     # Faults
 
     def boundary(self, save: SaveState, *, checkpoint: bool = False, place: Place = "step") -> None:
@@ -212,7 +216,6 @@ class RehearsalGroup(ClusterGroup):
         if self.is_main and not self._journal.read("fault"):
             self._record("fault")
             if fault == "kill":
-                self._call(self._worker.send_output)
                 os.kill(self._pid, signal.SIGKILL)
         if fault == "pause":
             time.sleep(PAUSE)

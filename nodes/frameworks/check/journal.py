@@ -20,13 +20,13 @@ Kind = Literal[
     "boundary",  # the boundary after a step: `text` is its place
     "variables",  # `values` has the fingerprints of the unregistered variables at that boundary
     "metrics",  # `values` was logged outside a step
-    "line",  # the main worker has printed `text`
+    "state",  # the script has ended: `values` has the checksums of the registered state
     "warning",
-    "undecided",  # a check is inconclusive, because of `text`
     "fault",  # the scenario's fault is injected
     "confirmed",  # a process that started after the fault has been admitted
     "deferred",  # a newcomer waits for the next epoch, because of `text`
     "turned_away",  # a newcomer will not try again, because of `text`
+    "given_up",  # a worker has kept crashing, as `text` says
     "failed",  # the script has failed with the error `text`
     "out_of_memory",  # or it has run out of memory, as `text` says
     "inexact",  # the run has gone on although it is no longer bit-identical, because of `text`
@@ -56,7 +56,7 @@ class Instructions:
 
 @dataclass(frozen=True, slots=True)
 class CheckEvent:
-    """An event that a worker records for ``paramserver check``, such as a step or a printed line.
+    """An event that a worker records for ``paramserver check``, such as a step or a warning.
 
     Attributes:
         kind: What has happened. It determines the meaning of ``text`` and ``values``.

@@ -8,23 +8,13 @@ from typing import Literal, NamedTuple
 
 from nodes.frameworks.check.comparison import Comparison, Finding, Observation
 from nodes.frameworks.check.journal import CheckEvent, Fault
-from nodes.frameworks.check.noise import MAX_NOISE
+from nodes.frameworks.state.suspects import listing
 from paramserver.base import pluralize
 
-NOISE_REMARK = Finding(
-    "remark",
-    "for an exact comparison, seed all generators, and check on the CPU if an operator has no "
+NOISE_FINDING = Finding(
+    "undecided",
+    "noise may hide a defect: seed all generators, and check on the CPU if an operator has no "
     "deterministic form",
-)
-MICROBATCH_REMARK = Finding(
-    "remark",
-    "a variable that the loop over a batch sets has only one worker's microbatches: after that loop, "
-    "read batch.loss, batch.metrics or batch.outputs instead",
-)
-SUSPECTS_REMARK = Finding(
-    "remark",
-    "some unregistered variables still differ at the end: register those that a longer run needs, "
-    "such as a counter that decides when to validate or to stop",
 )
 
 
@@ -51,12 +41,12 @@ class ScenarioResult:
 
     Attributes:
         name: The scenario's name.
-        status: A scenario is inconclusive if nothing has failed, but a check could not decide,
-            for example because of noise.
+        status: A scenario is inconclusive if nothing has failed, but it could not be rehearsed, or
+            the weights are noisy.
         summary: What has happened, in a few words.
         findings: What the checks have found, with the most severe finding first.
         suspects: The script's unregistered variables that may explain why its result differs from
-            an undisturbed run's. If the results match, those that still differ when the run ends.
+            an undisturbed run's. A scenario that has passed has none.
     """
 
     name: str
@@ -103,18 +93,17 @@ def judge_baseline(run: Observation) -> ScenarioResult:
 
 
 def judge_repeat(run: Observation, comparison: Comparison) -> ScenarioResult:
-    """Judge a further undisturbed run, and report what differs from the first without any fault."""
+    """Judge the second undisturbed run, and report what differs from the first without any fault."""
     if run.error is not None:
         return _unfinished(REPEAT, run)
     findings = _incidents(run)
-    if names := comparison.uncompared_files():
-        more = f" and {len(names) - 1:,} more" if names[1:] else ""
-        text = f"files that differ in every run are not compared: {names[0]}{more}"
-        findings.append(Finding("remark", text))
     summary = "the same weights, bit for bit"
     if not comparison.is_exact:
-        summary = f"the weights differ by {100 * comparison.noise:.3g} % without any fault"
-        findings += [*_excessive_noise(comparison), NOISE_REMARK]
+        summary = f"the weights differ by up to {comparison.noise:.3g} without any fault"
+        findings.append(NOISE_FINDING)
+    elif names := comparison.incomparable():
+        text = f"what differs even between undisturbed runs is not compared: {listing(names)}"
+        findings.append(Finding("remark", text))
     return _conclude(REPEAT, summary, findings)
 
 
@@ -128,13 +117,8 @@ def judge(
     suspects = comparison.suspects(run, healthy)
     if run.error is not None:
         return _unfinished(scenario, run, suspects)
-    differences = comparison.differences(run)
+    differences = comparison.differences(run, healthy)
     findings = _incidents(run) + differences
-    if not differences and not run.select("deferred", "turned_away", "failed"):
-        # The shortened loops may end before a lost variable has any effect.
-        suspects = comparison.suspects(run, healthy, at_end=True) if scenario.fault else []
-        if suspects:
-            findings.append(SUSPECTS_REMARK)
     for reason in dict.fromkeys(record.text for record in run.select("inexact")):
         # A run takes a small difference for rounding. Without any noise, it is the script's.
         is_defect = comparison.is_exact and len(run.devices) <= 1
@@ -143,17 +127,13 @@ def judge(
     if (omission := _omission(scenario, run)) is not None:
         findings.append(Finding("undecided", omission))
         return _conclude(scenario, "not rehearsed", findings, suspects)
-    findings += _excessive_noise(comparison)
     if any(finding.severity == "failure" for finding in differences):
         summary = "the results differ"
-        if scenario.fault is None and not suspects:  # one worker does have the last microbatch
-            findings.append(MICROBATCH_REMARK)
-    elif any(finding.severity == "undecided" for finding in differences):
-        summary = "noise may hide a difference"
     elif comparison.is_exact:
         summary = "the same weights, bit for bit"
     else:
-        summary = "the weights differ no more than undisturbed runs allow"
+        summary = "the weights agree within the noise"
+        findings.append(NOISE_FINDING)
     for fault in run.select("fault"):
         summary += f" (disturbed after step {fault.step} of {run.steps})"
     return _conclude(scenario, summary, findings, suspects)
@@ -162,13 +142,6 @@ def judge(
 def skip(scenario: Scenario, reason: str) -> ScenarioResult:
     """Return the result of a scenario that cannot be run."""
     return _conclude(scenario, "not rehearsed", [Finding("undecided", reason)])
-
-
-def _excessive_noise(comparison: Comparison) -> list[Finding]:
-    if comparison.noise <= MAX_NOISE:
-        return []
-    text = f"undisturbed runs differ by more than {MAX_NOISE:.1%}, which would hide a defect"
-    return [Finding("undecided", text)]
 
 
 def _omission(scenario: Scenario, run: Observation) -> str | None:
@@ -194,7 +167,7 @@ def _incidents(run: Observation) -> list[Finding]:
     def describe(record: CheckEvent) -> Finding:
         if record.kind == "warning":
             return Finding("warning", record.text)
-        if record.kind == "undecided":
+        if record.kind == "given_up":
             return Finding("undecided", record.text)
         if record.kind == "deferred":
             return Finding("remark", f"a new worker had to wait for the next epoch: {record.text}")
@@ -204,9 +177,7 @@ def _incidents(run: Observation) -> list[Finding]:
 
     # Each further try of a new worker gives nearly the same reason.
     rejections = run.select("turned_away") or run.select("deferred")
-    records = rejections[:1] + run.select("failed", "undecided")
-    undecided = {record.text for record in run.select("undecided")}
-    records += [record for record in run.select("warning") if record.text not in undecided]
+    records = rejections[:1] + run.select("failed", "given_up", "warning")
     findings = [describe(record) for record in records if record.text not in (run.error or "")]
     if run.restarts:
         findings.append(Finding("remark", "the run had to restart from its last checkpoint"))
@@ -255,4 +226,4 @@ def _conclude(
         return ScenarioResult(scenario.name, "failed", summary, findings, suspects)
     if "undecided" in severities:
         return ScenarioResult(scenario.name, "inconclusive", summary, findings, suspects)
-    return ScenarioResult(scenario.name, "passed", summary, findings, suspects)
+    return ScenarioResult(scenario.name, "passed", summary, findings)

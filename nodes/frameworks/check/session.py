@@ -16,9 +16,9 @@ from pathlib import Path
 
 from nodes.frameworks.check import determinism, scenarios
 from nodes.frameworks.check.comparison import Comparison, Observation
-from nodes.frameworks.check.contents import read_content, read_weights
 from nodes.frameworks.check.journal import VARIABLE, CheckEvent, Instructions, RehearsalJournal
 from nodes.frameworks.check.scenarios import SCENARIOS, Scenario, ScenarioResult
+from nodes.frameworks.check.weights import weight_differences
 from nodes.frameworks.check.workspace import Workspace, absolute
 from nodes.frameworks.command import ScriptCommand
 from paramserver.base import draw_status, echo
@@ -31,8 +31,6 @@ POLL_INTERVAL = 0.2
 NOTICE_INTERVAL = 30.0
 """The seconds between two lines of progress, if stderr is not a terminal."""
 EXIT_TIMEOUT = 3.0
-NOISY_REPEATS = 3
-"""The repeats of the first run if the weights are noisy. A single one may come close by chance."""
 MAX_LOG_LINES = 30
 """The lines of output that are shown if the script fails without any fault."""
 
@@ -94,13 +92,10 @@ class CheckSession:
         if not self._has_finished(scenarios.ALONE, baseline):
             yield from _skip_after(scenarios.ALONE)
             return
-        repeats = [self._observe(scenarios.REPEAT, 1)]
-        if not Comparison(baseline, *repeats).is_exact:
-            while len(repeats) < NOISY_REPEATS and repeats[-1].error is None:
-                repeats.append(self._observe(scenarios.REPEAT, 1))
-        comparison = Comparison(baseline, *repeats)
-        yield scenarios.judge_repeat(repeats[-1], comparison)
-        if not self._has_finished(scenarios.REPEAT, repeats[-1]):
+        repeat = self._observe(scenarios.REPEAT, 1)
+        comparison = Comparison(baseline, repeat)
+        yield scenarios.judge_repeat(repeat, comparison)
+        if not self._has_finished(scenarios.REPEAT, repeat):
             yield from _skip_after(scenarios.REPEAT)
             return
         healthy = self._observe_two_workers()
@@ -124,7 +119,7 @@ class CheckSession:
         run = self._observe(scenarios.ALONE, 0)
         if run.error is None or not determinism.is_refusal("".join(self._log(scenarios.ALONE))):
             return run
-        echo("An operator seems to have no deterministic form, so the check measures its noise.")
+        echo("An operator seems to have no deterministic form, so the check goes on without one.")
         self._instructions = replace(self._instructions, is_strict=False)
         return self._observe(scenarios.ALONE, 0)
 
@@ -140,6 +135,9 @@ class CheckSession:
 
     def _folder(self, scenario: Scenario) -> Path:
         return self._directory / scenario.name.replace(" ", "-")
+
+    def _model_file(self, scenario: Scenario) -> Path:
+        return self._folder(scenario) / "run" / MODEL_FILE
 
     def _log(self, scenario: Scenario) -> list[str]:
         return (self._folder(scenario) / "driver.log").read_text(errors="replace").splitlines()
@@ -182,12 +180,12 @@ class CheckSession:
             return Observation(journal.read(), error="a worker has run out of memory")
         if not journal.read("turned_away", "deferred", "failed"):  # a crash leaves no record
             for name, reason in result.turned_away.items():
-                journal.append(CheckEvent("undecided", text=f"{name} was given up: {reason}"))
+                journal.append(CheckEvent("given_up", text=f"{name} was given up: {reason}"))
         if result.status != "done":
             error = result.error or f"the run has stopped: {result.stopped_because}"
             return Observation(journal.read(), error=error, exit_code=result.exit_code)
-        files = {name: read_content(path) for name, path in self._workspace.written().items()}
-        weights = read_weights(journal.directory / "run" / MODEL_FILE)
+        weights = weight_differences(self._model_file(scenarios.ALONE), self._model_file(scenario))
+        files = self._workspace.written()
         return Observation(journal.read(), weights, files, restarts=result.restarts)
 
     def _train(self, scenario: Scenario, journal: RehearsalJournal, *, resumes: bool) -> Result:

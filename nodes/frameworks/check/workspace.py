@@ -120,17 +120,14 @@ class Workspace:
                 f"cannot copy the current directory: {error}: set TMPDIR, or pass --link or --exclude"
             ) from None
 
-    def written(self) -> dict[str, Path]:
-        """Return the files that were written since `reset`, by relative path, the oldest first."""
-        paths = [
-            path
-            for path in self._entries()
-            if path.is_file() and not path.is_symlink() and path.parent.name != "__pycache__"
-        ]
-        changed = [path for path in paths if self._versions.get(path) != _version(path)]
-        return {
-            os.path.relpath(path, self.directory): path for path in sorted(changed, key=_version)
-        }
+    def written(self) -> set[str]:
+        """Return the relative paths of the files that were written since `reset`."""
+        written = set()
+        for path in self._entries():
+            is_file = path.is_file() and not path.is_symlink() and path.parent.name != "__pycache__"
+            if is_file and self._versions.get(path) != _version(path):
+                written.add(os.path.relpath(path, self.directory))
+        return written
 
     def _entries(self) -> Iterator[Path]:
         """Yield everything in the copy, a directory after its contents, without following links."""

@@ -85,9 +85,6 @@ class Rehearsal(Protocol):
     def cut(self, position: Position, first: int, over: Literal["epochs", "steps"]) -> int:
         """Return the exclusive end of a shortened loop that begins at iteration ``first``."""
 
-    def undecided(self, text: str) -> None:
-        """Note that a check can neither pass nor refuse the script. ``text`` says why."""
-
 
 class Script:
     """Tracks this process's position in its script, and lets it catch up after a join or resume.

@@ -2,9 +2,8 @@
 
 It has what must raise no alarm: timers, a log that the main worker opens and appends to, a running
 average that is only printed, and its own checkpoint. With ``--careless``, it also counts its steps in
-a plain variable, and collects a metric in the loop over microbatches. ``--noisy`` makes its gradients
-vary in their last bits, ``--average`` saves an unregistered average of the weights, and with
-``--large`` only one worker has the memory for it.
+a plain variable, and collects a metric in the loop over microbatches. ``--average`` saves an
+unregistered average of the weights, and with ``--large`` only one worker has the memory for it.
 """
 
 import sys
@@ -34,12 +33,11 @@ def main(*, is_careless: bool) -> None:
     for epoch in run.epochs(range(first, 1000)):
         losses = []
         for batch in run.steps(batches):
-            iteration += 1
+            if is_careless:
+                iteration += 1
             scale = iteration if is_careless else run.step + 1
             for targets in batch:
                 errors = model.weights - targets
-                if "--noisy" in sys.argv:
-                    errors *= 1 + 1e-5 * np.random.default_rng().normal()
                 run.backward(float(np.mean(errors**2)), errors.mean(keepdims=True) / scale)
                 if is_careless:
                     largest = float(targets.max())
@@ -54,7 +52,8 @@ def main(*, is_careless: bool) -> None:
             Path("epoch").write_text(str(epoch))
     if "--average" in sys.argv and run.is_main:
         np.save("average.npy", average)
-    print("the largest target is", largest)
+    run.state.largest = largest
+    run.state.seconds = time.time() - began
 
 
 if __name__ == "__main__":

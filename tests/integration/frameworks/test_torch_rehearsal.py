@@ -1,4 +1,4 @@
-"""``paramserver check`` takes the noise out of a PyTorch script, and measures what remains."""
+"""``paramserver check`` takes the noise out of a PyTorch script, and passes none that keeps it."""
 
 import json
 from pathlib import Path
@@ -6,8 +6,6 @@ from pathlib import Path
 import pytest
 
 from nodes.frameworks.check import determinism
-from nodes.frameworks.check.comparison import Content
-from nodes.frameworks.check.contents import read_content
 from tests.harness.process import run
 
 torch = pytest.importorskip("torch")
@@ -45,7 +43,6 @@ for _ in run.epochs(4):
         average.lerp_(model.weight.detach(), 0.05)
 if run.is_main:
     torch.save(average, "average.pt")
-    torch.save([model.state_dict(), optimizer.state_dict()], "right.pt")
 """
 
 
@@ -55,12 +52,12 @@ if run.is_main:
 def test_noise_does_not_hide_an_unregistered_average(noise: str, tmp_path: Path) -> None:
     (tmp_path / "fit.py").write_text(SCRIPT)
     done = run("paramserver", "check", "--json", "fit.py", noise, cwd=tmp_path, seconds=880)
-    assert done.returncode == 1, done.stderr
-    results = {one["name"]: one for one in json.loads(done.stdout)["scenarios"]}
-    assert results["two workers"]["status"] == "passed", done.stderr
-    assert ("bit for bit" in results["two workers"]["summary"]) == (noise == "avoidable")
-    assert "failure: average.pt has other contents" in done.stderr
-    assert "right.pt" not in done.stderr
+    statuses = [one["status"] for one in json.loads(done.stdout)["scenarios"]]
+    if noise == "avoidable":
+        assert statuses == ["passed"] * 3 + ["failed"] * 3, done.stderr
+        assert "wrong at the end: `average`" in done.stderr
+    else:
+        assert statuses == ["passed"] + ["inconclusive"] * 5, done.stderr
 
 
 def test_only_a_strict_request_refuses_an_operator(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,13 +74,3 @@ def test_only_a_strict_request_refuses_an_operator(monkeypatch: pytest.MonkeyPat
         assert determinism.is_refusal(str(refusal.value))
     finally:
         torch.set_deterministic_debug_mode("default")
-
-
-@pytest.mark.parametrize("dtype", ["float64", "float32", "float16", "bfloat16", "int64"])
-def test_the_tensors_of_a_saved_file_are_read(dtype: str, tmp_path: Path) -> None:
-    def saved(value: int) -> Content:
-        tensor = torch.full([9000], value, dtype=getattr(torch, dtype))
-        torch.save({"empty": tensor[:0].clone(), "average": tensor}, tmp_path / "last.pt")
-        return read_content(tmp_path / "last.pt")
-
-    assert list(saved(64).distances(saved(63)).values()) == [pytest.approx(1 / 64)]

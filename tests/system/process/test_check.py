@@ -43,34 +43,27 @@ def test_a_correct_script_passes(home: Path) -> None:
     assert results["alone"]["summary"] == "18 steps in 3 epochs, 3 files written"
     for name in ("join", "main worker killed", "resume"):
         assert "bit for bit (disturbed after step 9 of 18)" in results[name]["summary"]
-    (remark,) = (one for one in results["resume"]["findings"] if one["severity"] == "remark")
-    assert "epoch 1: loss" in remark["text"]
-    assert "main.losses" in results["resume"]["suspects"]
+    (remark,) = results["alone again"]["findings"]
+    assert "`run.state.seconds`" in remark["text"]
 
 
 @pytest.mark.long  # test_comparison.py judges such differences without processes
 def test_a_plain_counter_and_one_workers_metric_are_named(home: Path) -> None:
     results = check(home, "fit.py", "--careless", exit_code=1)
     assert [one["status"] for one in results.values()] == ["passed"] * 2 + ["failed"] * 4
-    assert "the largest target is 43.0" in str(results["two workers"]["findings"])
+    assert "differs in `run.state.largest`" in str(results["two workers"]["findings"])
     assert "turned away" in str(results["join"]["findings"])
     assert "the weights differ" in str(results["resume"]["findings"])
     assert "main.iteration" in results["resume"]["suspects"]
 
 
 @pytest.mark.long
-def test_noise_does_not_fail_a_correct_script(home: Path) -> None:
-    results = check(home, "fit.py", "--noisy", exit_code=0)
-    assert "without any fault" in results["alone again"]["summary"]
-
-
-@pytest.mark.long
-def test_neither_noise_nor_a_lack_of_memory_hides_a_wrong_average(home: Path) -> None:
-    results = check(home, "fit.py", "--noisy", "--average", "--large", exit_code=1)
+def test_a_lack_of_memory_does_not_hide_a_wrong_average(home: Path) -> None:
+    results = check(home, "fit.py", "--average", "--large", exit_code=1)
     statuses = [one["status"] for one in results.values()]
     assert statuses == ["passed"] * 2 + ["inconclusive"] * 3 + ["failed"]
     assert "two copies" in str(results["two workers"]["findings"])
-    assert "average.npy has other contents" in str(results["resume"]["findings"])
+    assert "wrong at the end: `main.average`" in str(results["resume"]["findings"])
 
 
 def test_an_interrupt_ends_the_run_and_removes_the_copy(home: Path) -> None:

@@ -112,9 +112,9 @@ class StepContext:
         self.script.group.report_inexact(f"the {check} check has failed under --warn-only")
 
     def note_undecided(self, message: str) -> None:
-        """Tell ``paramserver check``, if it has started the run, that a check is inconclusive."""
+        """Warn under ``paramserver check`` that a check is inconclusive."""
         if self.script.rehearsal is not None:
-            self.script.rehearsal.undecided(message)
+            log.warning(message)
 
     def warn_once(self, key: str, message: str) -> None:
         """Log a warning, unless this worker has logged one with that key."""

@@ -1,67 +1,44 @@
 """What counts as a failure, what as a remark, and what is ignored."""
 
-import pickle
+from collections.abc import Collection
 from dataclasses import replace
-from pathlib import Path
 
-import numpy as np
 import pytest
 
 from nodes.frameworks.check import scenarios
-from nodes.frameworks.check.comparison import Comparison, Content, Observation
-from nodes.frameworks.check.contents import read_content
-from nodes.frameworks.check.journal import CheckEvent
-from nodes.frameworks.check.noise import TensorSummary
-from nodes.frameworks.check.text import TextLine
+from nodes.frameworks.check.comparison import Comparison, Observation
+from nodes.frameworks.check.journal import CheckEvent, Kind
 
 FAULT = CheckEvent("fault", step=6, epoch=1)
 JOINED = (FAULT, CheckEvent("started", pid=2), CheckEvent("step", pid=2, step=7, epoch=1))
 
 
-def run(*records: CheckEvent, weight: float = 1.0, **files: Content) -> Observation:
-    """Return a run of three epochs of four steps."""
+def run(*records: CheckEvent, error: float = 0.0, files: Collection[str] = ()) -> Observation:
+    """Return a run of three epochs of four steps, whose weights are off by ``error``."""
     steps = [CheckEvent("step", step=step + 1, epoch=step // 4) for step in range(12)]
-    weights = {"w": TensorSummary(repr(weight), np.array([weight]))}
-    return Observation([*records, *steps], weights, files)
+    return Observation([*records, *steps], {"w": error} if error else {}, set(files))
 
 
-def line(text: str, step: int = 12) -> CheckEvent:
-    return CheckEvent("line", step=step, text=text)
-
-
-def log(*lines: str) -> Content:
-    return Content([TextLine(text) for text in lines])
-
-
-def binary(*parts: str) -> Content:
-    return Content(parts=frozenset(parts))
-
-
-def severities(
-    baseline: Observation, actual: Observation, repeat: Observation | None = None
-) -> list[str]:
-    return [one.severity for one in Comparison(baseline, repeat or baseline).differences(actual)]
+def severities(baseline: Observation, actual: Observation, repeat: Observation) -> list[str]:
+    return [one.severity for one in Comparison(baseline, repeat).differences(actual, None)]
 
 
 @pytest.mark.parametrize(
-    ("repeat", "actual", "status"),
+    ("noise", "error", "status"),
     [
-        (1.0, 1.0, "passed"),
-        (1.0, 1.0 + 1e-12, "failed"),
-        (1.00001, 1.00005, "passed"),
-        (1.00001, 1.0005, "inconclusive"),
-        (1.00001, 1.01, "failed"),
-        (1.5, 1.4, "inconclusive"),
+        (0, 0, "passed"),
+        (0, 1e-12, "failed"),
+        (1e-5, 0, "inconclusive"),
+        (1e-5, 5e-4, "inconclusive"),
+        (1e-5, 2e-3, "failed"),
     ],
 )
-def test_weights_may_differ_only_as_undisturbed_runs_do(
-    repeat: float, actual: float, status: str
+def test_noisy_weights_can_fail_a_script_but_never_pass_it(
+    noise: float, error: float, status: str
 ) -> None:
-    comparison = Comparison(run(), run(weight=repeat))
-    assert (
-        scenarios.judge(scenarios.JOIN, run(*JOINED, weight=actual), comparison, run()).status
-        == status
-    )
+    comparison = Comparison(run(), run(error=noise))
+    result = scenarios.judge(scenarios.JOIN, run(*JOINED, error=error), comparison, run())
+    assert result.status == status
 
 
 @pytest.mark.parametrize(
@@ -73,7 +50,7 @@ def test_weights_may_differ_only_as_undisturbed_runs_do(
         ((*JOINED, CheckEvent("deferred", pid=2, text="data"), *JOINED[1:]), "passed"),
         ((*JOINED, CheckEvent("turned_away", pid=2, text="data")), "failed"),
         ((*JOINED, CheckEvent("failed", text="NameError")), "failed"),
-        ((*JOINED, CheckEvent("undecided", text="cannot tell")), "inconclusive"),
+        ((*JOINED, CheckEvent("given_up", text="crashed")), "inconclusive"),
         ((*JOINED, CheckEvent("inexact", text="resynchronized")), "failed"),
     ],
 )
@@ -86,91 +63,42 @@ def test_equal_results_pass_only_if_a_worker_has_joined(
     )
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "loss {loss} in {time}s",
-        "| ms/batch {time} | loss {loss}",
-        "Time {time} ( {time}) Loss {loss}",
-        "2030-01-01 10:0{time} loss {loss}",
-        "{{'train_runtime': '{time}', 'loss': '{loss}'}}",
-        "loss {loss} min 0.1, {time} img/s",
-    ],
-)
-def test_a_timer_that_was_equal_twice_is_ignored_but_its_line_is_not(text: str) -> None:
-    baseline = run(line(text.format(loss=0.5, time=1)))
-    assert not severities(baseline, run(line(text.format(loss=0.5, time=7))))
-    assert severities(baseline, run(line(text.format(loss=0.6, time=1)))) == ["failure"]
+@pytest.mark.parametrize("kind", ["metrics", "state"])
+def test_a_value_is_compared_if_it_is_repeatable_whatever_its_name(kind: Kind) -> None:
+    def recorded(time: float, score: float, error: float = 0.0) -> Observation:
+        values = {"time": time, "score": score, "empty": float("nan")}
+        return run(CheckEvent(kind, values=values), error=error)
+
+    baseline = recorded(1, 5)
+    repeat = recorded(1, 6)
+    assert not severities(baseline, recorded(1, 7), repeat)
+    assert severities(baseline, recorded(2, 5), repeat) == ["failure"]
+    missing = "remark" if kind == "metrics" else "failure"
+    assert set(severities(baseline, run(), repeat)) == {missing}
+    (remark,) = scenarios.judge_repeat(repeat, Comparison(baseline, repeat)).findings
+    assert remark.text.endswith("not compared: `score`")
+    # With noisy weights, it may have been repeated by chance.
+    assert not severities(baseline, recorded(2, 5), recorded(1, 5, error=1e-7))
 
 
-def test_a_column_that_differs_once_is_ignored_in_all_lines() -> None:
-    baseline = run(line("dt 1", 4), line("dt 1"))
-    repeat = run(line("dt 2", 4), line("dt 1"))
-    assert not severities(baseline, run(line("dt 1", 4), line("dt  30")), repeat)
+def test_a_file_that_all_undisturbed_runs_write_must_be_written() -> None:
+    baseline = run(files=["last.pt", "log-1200"])
+    repeat = run(files=["last.pt", "log-1201"])
+    assert not severities(baseline, run(files=["last.pt", "log-1202", "log-1203"]), repeat)
+    assert severities(baseline, run(files=["log-1202"]), repeat) == ["failure"]
+    assert Comparison(baseline, repeat).incomparable() == ["log-1200"]
 
 
-def test_a_printed_average_may_be_wrong_only_for_a_while_after_a_fault() -> None:
-    baseline = run(line("mean 2", 8), line("mean 1"))
-    recovers = (line("mean 9", 8), line("mean 1"))
-    stays = (line("mean 2", 8), line("mean 9"))
-    assert severities(baseline, run(*recovers)) == ["failure"]
-    assert severities(baseline, run(FAULT, *recovers)) == ["remark"]
-    assert severities(baseline, run(FAULT, *stays)) == ["failure"]
-    assert severities(baseline, run(replace(FAULT, epoch=2), *stays)) == ["remark"]
+def test_an_unregistered_variable_fails_if_training_changes_it_and_it_stays_wrong() -> None:
+    def variables(step: int, count: int, total: int, first_epoch: int) -> CheckEvent:
+        values: dict[str, float] = {"count": count, "total": total, "first_epoch": first_epoch}
+        return CheckEvent("variables", step=step, values=values)
 
-
-def test_only_repeatable_metrics_are_compared() -> None:
-    def logged(score: float, rate: float) -> Observation:
-        return run(
-            CheckEvent("metrics", values={"score": score, "rate": rate, "empty": float("nan")})
-        )
-
-    assert not severities(logged(1, 5), logged(1, 7), logged(1, 6))
-    assert severities(logged(1, 5), logged(2, 5), logged(1, 6)) == ["failure"]
-
-
-@pytest.mark.parametrize(
-    ("lines", "expected"),
-    [
-        (["from 0", "loss 3", "from 1", "loss 2", "loss 1"], []),
-        (["from 0", "loss 2", "loss 1"], ["remark"]),
-        (["from 0", "loss 3"], ["failure"]),
-        (["from 0", "loss 3", "loss 2", "loss 7"], ["failure"]),
-    ],
-)
-def test_a_log_may_repeat_its_set_up_but_must_end_right(
-    lines: list[str], expected: list[str]
-) -> None:
-    baseline = run(log=log("from 0", "loss 3", "loss 2", "loss 1"))
-    assert severities(baseline, run(FAULT, log=log(*lines))) == expected
-
-
-def test_files_are_matched_despite_the_time_in_their_names_and_contents() -> None:
-    baseline = run(last_1200=binary("w=1", "at=1"))
-    repeat = run(last_1201=binary("w=1", "at=2"))
-    stale = binary("w=0", "at=3")
-    assert not severities(baseline, run(last_1202=stale, last_1203=binary("w=1", "at=4")), repeat)
-    assert severities(baseline, run(last_1202=stale), repeat) == ["failure"]
-    assert severities(baseline, run(), repeat) == ["failure"]
-
-
-def test_a_lost_counter_is_named_although_it_has_had_no_effect_yet() -> None:
-    def variables(step: int, count: int, total: int) -> CheckEvent:
-        return CheckEvent("variables", step=step, values={"count": count, "total": total})
-
-    baseline = run(variables(7, count=7, total=3), variables(11, count=11, total=3))
-    joined = run(*JOINED, variables(7, count=1, total=1), variables(11, count=5, total=3))
+    baseline = run(variables(7, 7, 3, 0), variables(11, 11, 4, 0))
+    joined = run(*JOINED, variables(7, 1, 1, 1), variables(11, 5, 4, 1))
     result = scenarios.judge(scenarios.JOIN, joined, Comparison(baseline, baseline), baseline)
-    assert (result.status, result.suspects) == ("passed", ["count"])
-    assert result.findings == [scenarios.SUSPECTS_REMARK]
-
-
-def test_a_microbatchs_loss_in_the_output_gets_a_remedy() -> None:
-    baseline = run(line("loss 4.16"))
-    actual = run(line("loss 4.17"), CheckEvent("step", pid=2, step=1))
-    result = scenarios.judge(scenarios.TWO_WORKERS, actual, Comparison(baseline, baseline), None)
-    assert result.status == "failed"
-    assert "batch.loss" in result.findings[-1].text
+    assert result.findings == [("failure", "unregistered variables are wrong at the end: `count`")]
+    assert result.suspects == ["count", "total", "first_epoch"]
 
 
 def test_suspects_are_neither_noise_nor_a_workers_own_microbatch() -> None:
@@ -206,62 +134,6 @@ def test_faults_do_not_strike_between_two_loops_of_an_epoch() -> None:
     assert scenarios.choose_fault_step(Observation(records)) == 5
 
 
-@pytest.mark.parametrize("where", ["tensor", "metric", "output", "log", "npy", "npz", "pickle"])
-@pytest.mark.parametrize(
-    ("weight_noise", "noise", "error", "expected"),
-    [
-        (1e-6, 1e-5, 5e-5, []),
-        (1e-6, 1e-5, 5e-4, ["undecided"]),
-        (1e-6, 1e-5, 5e-3, ["failure"]),
-        (1e-6, 1e-2, 2e-2, ["undecided"]),
-        (1e-6, 0, 5e-6, []),
-        (1e-6, 0, 5e-4, ["failure"]),
-        (0, 1e-5, 5e-5, []),
-        (0, 1e-5, 5e-3, ["failure"]),
-        (0, 0, 1e-8, ["failure"]),
-    ],
-)
-def test_each_value_is_judged_by_its_own_noise(
-    where: str, weight_noise: float, noise: float, error: float, expected: list[str], tmp_path: Path
-) -> None:
-    def observe(weight: float, value: float) -> Observation:
-        if where == "metric":
-            return run(CheckEvent("metrics", values={"score": value}), weight=weight)
-        if where == "output":
-            return run(line(f"score {value:.10f}"), weight=weight)
-        if where == "tensor":
-            weights = {**run(weight=weight).weights, "other": run(weight=value).weights["w"]}
-            return replace(run(), weights=weights)
-        with (tmp_path / "file").open("wb") as file:
-            if where == "log":
-                file.write(f"score {value:.10f}".encode())
-            elif where == "pickle":
-                pickle.dump({"scores": [7.0, float(value)]}, file)
-            else:
-                save = np.save if where == "npy" else np.savez
-                save(file, value * np.arange(10_000))
-        return run(weight=weight, file=read_content(tmp_path / "file"))
-
-    repeat = observe(1 + weight_noise, 1 + noise)
-    assert severities(observe(1, 1), observe(1 - weight_noise, 1 + error), repeat) == expected
-
-
-@pytest.mark.parametrize(
-    ("first", "second", "expected"),
-    [("0.123", "0.124", []), ("0.123", "0.125", ["failure"]), ("0.001", "0.002", ["failure"])],
-)
-def test_noise_may_change_the_last_printed_digit(
-    first: str, second: str, expected: list[str]
-) -> None:
-    repeat = run(line(first), weight=1 + 1e-7)
-    assert severities(run(line(first)), run(line(second)), repeat) == expected
-
-
-def test_an_unreadable_file_that_follows_noisy_weights_is_undecided() -> None:
-    repeat = run(weight=1 + 1e-7, model=binary("=b"))
-    assert severities(run(model=binary("=a")), run(model=binary("=c")), repeat) == ["undecided"]
-
-
 def test_a_lack_of_memory_excuses_only_later_errors() -> None:
     def status(*records: CheckEvent) -> str:
         ended = Observation(records, error="ended")
@@ -270,9 +142,3 @@ def test_a_lack_of_memory_excuses_only_later_errors() -> None:
     turned_away = CheckEvent("turned_away", text="data")
     assert status(CheckEvent("out_of_memory"), turned_away) == "inconclusive"
     assert status(turned_away, CheckEvent("out_of_memory")) == "failed"
-
-
-def test_a_steady_number_that_jumps_is_not_dismissed_as_a_timer() -> None:
-    baseline = run(line("score 1.000"))
-    repeat = run(line("score 1.001"))
-    assert severities(baseline, run(line("score 1.500")), repeat) == ["undecided"]

@@ -1,14 +1,14 @@
-"""A checked script cannot overwrite the user's files, and its own are compared by their values."""
+"""A checked script cannot overwrite the user's files, and the weights of two runs are compared."""
 
-import pickle
-import zipfile
+import math
 from pathlib import Path
 
+import numpy as np
 import pytest
+from safetensors.numpy import save_file
 
 from nodes.frameworks.check import workspace
-from nodes.frameworks.check.comparison import Content
-from nodes.frameworks.check.contents import read_content
+from nodes.frameworks.check.weights import weight_differences
 from nodes.frameworks.check.workspace import Workspace
 from paramserver.errors import UserError
 
@@ -37,7 +37,7 @@ def test_relative_paths_never_reach_the_originals(root: Path) -> None:
         (copy.directory / "new").mkdir()
         for name in (*FILES, "cycle/best.pt", "new/log"):
             (copy.directory / name).write_text("changed")
-        assert set(copy.written()) == {*FILES, "new/log"}
+        assert copy.written() == {*FILES, "new/log"}
     assert {Path(name).read_text() for name in FILES} == {"original"}
 
 
@@ -52,15 +52,17 @@ def test_large_data_is_linked_only_on_request(root: Path, monkeypatch: pytest.Mo
         assert not (copy.directory / "best.pt").exists()
 
 
-@pytest.mark.parametrize("protocol", [2, 5])
-def test_an_archive_is_compared_by_its_values(protocol: int, tmp_path: Path) -> None:
-    def saved(value: object, tensor: bytes = b"1") -> Content:
-        with zipfile.ZipFile(tmp_path / "last.pt", "w") as archive:
-            archive.writestr("last/data.pkl", pickle.dumps(value, protocol))
-            archive.writestr("last/data/0", tensor)
-        return read_content(tmp_path / "last.pt")
+def test_each_tensor_that_is_not_identical_has_its_largest_difference(tmp_path: Path) -> None:
+    def saved(name: str, value: int) -> Path:
+        tensors = {
+            "same": np.array([np.nan]),
+            "masked": np.array([-np.inf, 0.5, value / 4], np.float16),
+            "unsigned": np.array(value, np.uint8),
+            "sign": np.array([0.0 * (2 - value)]),
+            "shape": np.zeros(value),
+        }
+        save_file(tensors, tmp_path / name)
+        return tmp_path / name
 
-    state = [{"epoch": 1, "best": 2}, {"best": 0.5}]
-    assert saved(state) == saved([{"best": 2, "epoch": 1}, {"BEST".lower(): 0.5}])
-    assert saved(state) != saved([{"epoch": 2, "best": 1}, {"best": 0.5}])
-    assert saved(state) != saved(state, b"2")
+    differences = weight_differences(saved("first", 1), saved("second", 3))
+    assert differences == {"masked": 0.5, "unsigned": 2, "sign": 0, "shape": math.inf}

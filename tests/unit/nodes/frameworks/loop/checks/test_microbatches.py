@@ -70,9 +70,7 @@ def test_microbatches_from_the_command_line_only_warn(caplog: pytest.LogCaptureF
 
 def test_a_rehearsal_refuses_a_later_failure_too() -> None:
     group = LocalGroup()
-    vars(group).update(
-        microbatches=2, begin_phase=mock.Mock(), undecided=mock.Mock(), cut=lambda *_: 8
-    )
+    vars(group).update(microbatches=2, begin_phase=mock.Mock(), cut=lambda *_: 8)
     with new_script(group):
         run = NumpyRun(Model(1))
         with pytest.raises(UserError, match='reduction="sum"'):
