@@ -109,7 +109,7 @@ WRONG: dict[str, Callable[..., Any]] = {
 def test_a_loss_that_depends_on_the_split_is_refused_despite_noise(name: str) -> None:
     model = mlp().insert(1, nn.Sequential(nn.BatchNorm1d(9), nn.Dropout()))
     with pytest.raises(UserError, match=r"differs by [\d.]+%.*weight=.*microbatches=N"):
-        fit(model, WRONG[name])
+        fit(model, WRONG[name], microbatches=2)
 
 
 PORTED: dict[str, tuple[Callable[..., Any], dict[str, Any]]] = {
@@ -234,7 +234,7 @@ def per_token(model: Any, x: Any, y: Any) -> Any:
 
 
 RIGHT: dict[str, Callable[[], None]] = {
-    "noisy_layers": lambda: fit(Noisy(), noisy),
+    "noisy_layers": lambda: fit(Noisy(), noisy, microbatches=2),
     "vae": lambda: fit(mlp(), lambda model, x, _: vae(model, x, len(x))),
     "diffusion": lambda: fit(mlp(), diffusion),
     "sampling": lambda: fit(mlp(), sampling),
@@ -289,7 +289,7 @@ def test_mixup_needs_whole_batches(caplog: pytest.LogCaptureFixture) -> None:
         return noisy(model, x.lerp(x.flip(0), share), targets.lerp(targets.flip(0), share))
 
     with pytest.raises(UserError, match=r"mixup.*accumulate=N.*microbatches=N"):
-        fit(Noisy(), mixup)
+        fit(Noisy(), mixup, microbatches=2)
     model = Noisy()
     run = paramserver.torch.prepare(model, microbatches=3)
     for batch in run.steps(labeled(), accumulate=3):
@@ -345,7 +345,7 @@ class Centered(nn.Module):
 
 
 def test_center_in_the_criterion_is_refused_unless_it_is_registered() -> None:
-    with pytest.raises(UserError, match=r"when it is repeated: .* prepare\(\).*`fit.loss`"):
+    with pytest.raises(UserError, match=r"when it is repeated .* prepare\(\).*`fit.loss`"):
         fit(mlp(), Centered())
 
 

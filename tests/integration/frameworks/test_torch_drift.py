@@ -167,7 +167,8 @@ def test_unlike_devices_may_compute_other_updates(
 
     def new_model() -> Any:
         model = nn.Sequential(nn.Linear(WIDTH, 128, bias=False), nn.Linear(128, WIDTH, bias=False))
-        nn.init.zeros_(model[1].weight)
+        if new_optimizer is not torch.optim.Muon:  # whose update of a zero weight is mostly noise
+            nn.init.zeros_(model[1].weight)
         return model.to(dtype)
 
     with torch.compiler.set_stance("force_eager"):

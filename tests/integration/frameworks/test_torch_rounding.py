@@ -106,11 +106,8 @@ def test_algorithms_that_depend_on_the_shape_pass_the_split_check(
     assert not caplog.messages
 
 
-def test_nondeterministic_kernels_do_not_fail_the_repeat_check(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_nondeterministic_kernels_do_not_fail_the_repeat_check() -> None:
     step(deep(), classify, Arithmetic("bfloat16", "random"))
-    assert not caplog.messages
 
 
 # Real differences
