@@ -154,7 +154,7 @@ class Changes:
             elif is_additive:
                 start, *ends = jax.device_get([old, *values])
                 new = jnp.asarray(sum((end - start for end in ends), start))
-            elif not is_metric and (are_equal(values) or script_of(JAX).agree_on(name, values)):
+            elif not is_metric and (are_equal(values) or script_of(JAX).drift.agree(name, values)):
                 new = values[0]
             else:
                 raise UserError(

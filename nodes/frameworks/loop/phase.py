@@ -28,9 +28,8 @@ class LoopHistory:
         repeat_checks: The executions of the loop that have had the repeat check. The first loop of
             a step has the number 0, and a helper function may run the same loop again as number 1.
         split_checks: Those that have had the split check.
-        warned: The kinds of message that have been shown about the loop.
-        is_declared: True if the split check has seen a loss with a weight.
-        is_sum: True if it has seen a loss that was declared to be a sum.
+        warned: The kinds of warning that have been logged about the loop.
+        assumption: What the split check has taken the loss to be, until the user has been told.
         metrics: In DiLoCo, the workers' mean metrics over the last round, once there are any.
     """
 
@@ -41,8 +40,7 @@ class LoopHistory:
     repeat_checks: list[int] = field(default_factory=list)
     split_checks: list[int] = field(default_factory=list)
     warned: list[str] = field(default_factory=list)
-    is_declared: bool = False
-    is_sum: bool = False
+    assumption: str = ""
     metrics: dict[str, float] | None = None
 
 

@@ -534,15 +534,10 @@ class Script:
         self.workers.joined_at = self.skipped_steps
         self.group.confirm()
 
-    def compare(self, *, always: bool = False) -> bool:
+    def compare(self, *, always: bool = False) -> None:
         """Check that the workers have the same objects; see `Drift.check`."""
-        if self.workers.is_alone:
-            return False
-        return self.drift.check(self.kind, self.progress.steps, always=always)
-
-    def agree_on(self, name: str, values: Sequence[Any]) -> bool:
-        """Return True if the microbatches' ``values`` of a buffer are close enough to use the first."""
-        return self.drift.agree(name, values)
+        if not self.workers.is_alone:
+            self.drift.check(self.kind, self.progress.steps, always=always)
 
     # Boundaries
 

@@ -21,8 +21,6 @@ UNIFORM = 0.55
 """The constant that replaces uniform random numbers from [0, 1)."""
 NORMAL = 0.5
 """The constant that replaces standard normal noise. Zero would hide the terms that it multiplies."""
-MAX_CHOICES = 1 << 24
-"""An integer from a larger range stays random. It may seed other noise, which must be recognized."""
 MAX_CONSTANT_DRAWS = 10_000
 """The number of draws after which numbers are random again, so that rejection sampling ends."""
 
@@ -146,7 +144,7 @@ def _make_constant(name: str, given: dict[str, Any], result: Any) -> bool:
             value = (1 - UNIFORM) * given.get("from", 0.0) + UNIFORM * given.get("to", 1.0)
         case "randn" | "normal":
             value = given.get("mean", 0.0) + NORMAL * given.get("std", 1.0)
-        case "randint" if given["high"] <= MAX_CHOICES:
+        case "randint":
             value = (given.get("low", 0) + given["high"]) // 2
         case "exponential":
             value = 1 / given.get("lambd", 1.0)

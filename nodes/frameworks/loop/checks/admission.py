@@ -72,10 +72,6 @@ def compare_if_due(probes: Probes, examples: StepExamples, place: str) -> Iterat
         return
     label = f"the admission check at {place} in step {context.step}"
     reference, failures = yield from _compare(probes, examples, label)
-    # The newcomer may have its state from a worker that has drifted from the oldest one.
-    if failures and not script.takes_local_steps and script.compare(always=True):
-        probes.forget()
-        reference, failures = yield from _compare(probes, examples, label)
     if not failures:
         return
     variables = script.exchange(label, suspects.fingerprints(script.state))

@@ -69,8 +69,7 @@ class ProbeSummary(NamedTuple):
         gradient: The sketch of the gradient.
         last_layer: The sketch of its first `FrameworkBackend.last_layer_arrays`.
         precision: The coarsest `Precision` that the body is known to use.
-        is_sum: True if the loss was declared to be a sum.
-        is_declared: True if it came with a weight, or is such a sum.
+        assumption: What the run takes the loss to be, such as "a mean over the examples".
         draws: A hash of the states of the script's own generators whose numbers were made constant.
         error: Why the backward pass has failed, or "".
     """
@@ -80,8 +79,7 @@ class ProbeSummary(NamedTuple):
     gradient: Sketch
     last_layer: Sketch
     precision: int
-    is_sum: bool
-    is_declared: bool
+    assumption: str
     draws: int
     error: str
 

@@ -8,6 +8,7 @@ leaves the run if most workers are not. Without such a majority, `WorkerExchange
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import time
@@ -54,15 +55,13 @@ class _Note(NamedTuple):
     Attributes:
         has_time: See `Budget.allows`.
         joined_at: See `WorkerExchange.joined_at`.
-        kind: See `Description.kind`.
-        kinds: The kinds of device from which its values may have come since the last comparison.
+        kinds: The kinds of device from which its values may have come.
         is_main: True in the main worker.
         has_own_code: See `MainWorker.has_own_code`.
     """
 
     has_time: bool
     joined_at: int
-    kind: str
     kinds: set[str]
     is_main: bool
     has_own_code: bool
@@ -101,7 +100,8 @@ class Drift:
         self._kinds: set[str] = set()
         self._compared_at = 0
         self._steps = 0
-        self._told: set[str] = set()
+        self._has_told_of_rounding = False
+        self._has_tolerated = False
 
     @property
     def _is_mixed(self) -> bool:
@@ -119,16 +119,13 @@ class Drift:
         """Return the `relative_distance` that rounding explains in a value of this type."""
         return TOLERANCES[Precision.BFLOAT16 if self._is_mixed else Precision.of(dtype)]
 
-    def check(self, kind: str, steps: int, *, always: bool = False) -> bool:
+    def check(self, kind: str, steps: int, *, always: bool = False) -> None:
         """Compare the workers after ``steps`` steps. All of them must call this method at one place.
 
         Args:
             kind: This worker's `Description.kind`.
             steps: The number of finished steps.
             always: Compare even if the comparisons have used up their share of the time.
-
-        Returns:
-            True if they have differed, and are equal now.
 
         Raises:
             NotAdmitted: This worker differs by more than rounding, and must leave.
@@ -139,29 +136,22 @@ class Drift:
         self._steps = steps
         has_time = always or self._budget.allows()
         self._kinds.add(kind)
-        own = _Note(has_time, workers.joined_at, kind, self._kinds, main.is_main, main.has_own_code)
+        own = _Note(has_time, workers.joined_at, self._kinds, main.is_main, main.has_own_code)
         notes: dict[str, _Note] = workers.exchange(self._label, own)
         if len(notes) == 1 or not all(note.has_time for note in notes.values()):
-            return False
+            return
         started = time.monotonic()
-        self._kinds = set().union(*(note.kinds for note in notes.values()))
-        has_differed = False
+        self._kinds.update(*(note.kinds for note in notes.values()))
         while True:  # each further round has fewer workers
             checksums = self._state.checksums()
             digest = xxhash.xxh3_64_intdigest(repr(sorted(checksums.items())).encode())
             digests = workers.exchange(self._label, digest)
-            if len(set(digests.values())) == 1:
+            with contextlib.suppress(_WorkerLeft):
+                if len(set(digests.values())) > 1:
+                    self._resynchronize({name: notes[name] for name in digests}, digests, checksums)
                 break
-            has_differed = True
-            try:
-                self._resynchronize({name: notes[name] for name in digests}, digests, checksums)
-                break
-            except _WorkerLeft:
-                continue
         self._compared_at = steps
-        self._kinds = {notes[name].kind for name in digests}
         self._budget.spend(time.monotonic() - started)
-        return has_differed
 
     def agree(self, name: str, values: Sequence[Any]) -> bool:
         """Return True if the ``values`` that microbatches give a buffer differ by rounding at most."""
@@ -177,28 +167,22 @@ class Drift:
 
     def note_rounding(self, name: str, distance: float) -> None:
         """Say once that the workers were resynchronized, because ``name`` differed by ``distance``."""
-        topic = "unlike devices" if self._is_mixed else "equal devices"
-        if topic in self._told:
+        if self._has_told_of_rounding:
             return
-        self._told.add(topic)
-        amount = f"{name} differed by {100 * distance:.2g} %"
-        if self._is_mixed:  # the result says so already
-            log.warning(
-                f"the workers' devices or libraries round differently ({amount}): the run "
-                "resynchronizes them from time to time, which needs no action"
-            )
-        else:
-            reason = f"its workers were resynchronized, because {amount}"
-            self._workers.group.report_inexact(reason)
-            log.warning(
-                f"this run will not be bit-identical to others: {reason}. Use deterministic "
-                "algorithms, and change it in all workers or in none"
-            )
+        self._has_told_of_rounding = True
+        reason = (
+            f"its workers were resynchronized, because {name} differed by {100 * distance:.2g} %"
+        )
+        self._workers.group.report_inexact(reason)
+        advice = "Use deterministic algorithms, and change it in all workers or in none"
+        if self._is_mixed:
+            advice = "Their devices or libraries round differently, which needs no action"
+        log.warning(f"this run will not be bit-identical to others: {reason}. {advice}")
 
     def tolerates(self, name: str, reason: str) -> bool:
         """Return True, and warn once, if ``--warn-only drift`` allows a real difference in ``name``."""
-        if self._only_warns and "tolerated" not in self._told:
-            self._told.add("tolerated")
+        if self._only_warns and not self._has_tolerated:
+            self._has_tolerated = True
             log.warning(f"{reason}. They are resynchronized, because of --warn-only drift")
             self._workers.group.report_inexact(
                 f"its workers were resynchronized, although {name} differed by more than rounding"

@@ -42,16 +42,14 @@ class _Findings(NamedTuple):
         repeat: The failures of the repeat check with their remedies, or "".
         split: The reason why the split check has failed, or "".
         accumulators: The unregistered variables that each microbatch changes.
-        is_declared: See `ProbeSummary`.
-        is_sum: See `ProbeSummary`.
+        assumption: See `LoopHistory`.
     """
 
     coarseness: tuple[int, int]
     repeat: str
     split: str
     accumulators: list[str]
-    is_declared: bool
-    is_sum: bool
+    assumption: str
 
 
 class LoopChecks:
@@ -136,8 +134,7 @@ class LoopChecks:
         history.repeat_checks = sorted({*history.repeat_checks, self._number})
         if self._probes.halves_sample:
             history.split_checks = sorted({*history.split_checks, self._number})
-            history.is_declared = findings.is_declared
-            history.is_sum = findings.is_sum
+            history.assumption = findings.assumption
         self._conclude(findings)
 
     def _measure(self, constants: Mapping[str, int | None]) -> Generator[Any, None, _Findings]:
@@ -165,8 +162,7 @@ class LoopChecks:
             repeat=". Also, ".join(self._repeat_failures(first, second, changed)),
             split="" if second.error else split,
             accumulators=suspects.differing(variables, suspects.fingerprints(state)),
-            is_declared=first.is_declared,
-            is_sum=first.is_sum,
+            assumption=first.assumption,
         )
 
     def _read_constants(self) -> dict[str, int | None]:
@@ -270,21 +266,16 @@ class LoopChecks:
     def state_assumption(self) -> None:
         """When the loop first splits a batch, tell the user what the run assumes about its loss."""
         history = self._history
-        if "assumption" in history.warned or not (history.split_checks and self._is_split):
+        if not (history.assumption and self._is_split):
             return
-        history.warned.append("assumption")
-        options = self._context.options
-        assumption = "a mean over the examples"
-        if history.is_sum:
-            assumption = "a sum over the examples"
-        elif history.is_declared:
-            assumption = options.assumption
         sizes = Counter(part.stop - part.start for part in self._body.pieces())
         parts = " + ".join(f"{count} x {size}" for size, count in sizes.items())
         echo(
             f"paramserver: the loop at {self._place} splits {sum(self._body.sizes)} examples into "
-            f"{parts}, and assumes that the loss is {assumption}; {options.declaration}"
+            f"{parts}, and assumes that the loss is {history.assumption}; "
+            f"{self._context.options.declaration}"
         )
+        history.assumption = ""
 
     def warn_once(self, messages: Mapping[str, str]) -> None:
         """Log the ``messages`` as one warning, but each key at most once for this loop."""

@@ -85,10 +85,6 @@ class Probes:
             self._first[key] = summary
         return self._first[key]
 
-    def forget(self) -> None:
-        """Make `first` compute its probes again, because the model has changed."""
-        self._first.clear()
-
     def halves(self, whole: Part) -> list[tuple[Part, Any]]:
         """Return the two halves of a sample, each with its collated examples.
 
@@ -136,14 +132,14 @@ class Probes:
         _, precision = max(precisions, default=(0.0, Precision.FLOAT32))
         with np.errstate(invalid="ignore"):
             gradient = sketches.sum(0) / scale
+        mean = self._context.options.assumption if probe.has_weight else "a mean over the examples"
         return ProbeSummary(
             loss=float(probe.means) + float(probe.sums) / examples,
             weight=probe.weight or 0.0,
             gradient=gradient,
             last_layer=sketches[0] / scale,
             precision=int(max(precision, probe.precision)),
-            is_sum=probe.is_sum,
-            is_declared=probe.is_declared,
+            assumption="a sum over the examples" if probe.is_sum else mean,
             draws=probe.draws,
             error=probe.error,
         )

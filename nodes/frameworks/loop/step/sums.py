@@ -153,7 +153,7 @@ class Microbatch:
         sums: The sum of the losses that are sums over the microbatch.
         metrics: Each logged mean, and its weight.
         is_sum: True if a loss was declared to be a sum.
-        is_declared: True if a loss came with a weight, or is such a sum.
+        has_weight: True if a loss came with a weight.
         is_invalid: True if an array was sent, but got a further gradient afterward.
         loss_scale: The factor that loss scaling has put on a probe's gradient.
         precision: See `ProbeSummary.precision`.
@@ -180,7 +180,7 @@ class Microbatch:
     sums: Any = 0.0
     metrics: dict[str, tuple[Any, Any]] = field(default_factory=dict)
     is_sum: bool = False
-    is_declared: bool = False
+    has_weight: bool = False
     is_invalid: bool = False
     loss_scale: float = 1.0
     precision: Precision = Precision.FLOAT32
@@ -208,7 +208,7 @@ class Microbatch:
         """
         if reduction not in ("mean", "sum") or (reduction == "sum" and weight is not None):
             raise UserError('reduction must be "mean", or "sum" without a weight')
-        self.is_declared |= weight is not None or reduction == "sum"
+        self.has_weight |= weight is not None
         self.weights.append(self.examples if weight is None else weight)
         self.calls += 1
         if reduction == "sum":

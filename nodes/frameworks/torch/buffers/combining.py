@@ -185,7 +185,7 @@ class Buffers:
             )
             if any(value is None for value in values) or not (
                 all(torch.equal(value, values[0].to(value.device)) for value in values[1:])
-                or script_of(TORCH).agree_on(key, values)
+                or script_of(TORCH).drift.agree(key, values)
             ):
                 raise UserError(
                     f"the microbatches give the buffer {key} different values, as the observers of "

@@ -187,17 +187,3 @@ def test_tensors_travel_in_buckets_and_outlast_their_source(
     results = three(tmp_path).run(script)
     assert results["b"].result() == results["c"].result()
     assert buckets == [2, 1, 2, 1]
-
-
-def test_drift_within_rounding_does_not_fail_the_admission_check(tmp_path: Path) -> None:
-    def script(name: str) -> None:
-        model = Model(1)
-        model.weights += 1
-        run = NumpyRun(model)
-        for batch in run.steps([np.ones((2, 1), np.float32)] * 2):
-            model.weights += 1e-6 * (name == "a" and not run.step)
-            for x in batch:
-                run.backward(0.0, x[0] + 1e6 * (model.weights - 1))
-
-    for result in three(tmp_path).run(script).values():
-        result.result()
