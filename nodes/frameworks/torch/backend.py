@@ -53,7 +53,6 @@ class TorchBackend(FrameworkBackend):
         # The unregistered tensors that get a gradient, each with some of its values.
         self._unknown: dict[int, tuple[Any, Any]] = {}
         self._unknown_grads: dict[Any, Any] = {}  # their gradients from before the current probe
-        self._first_node = 0  # autograd's sequence number at the start of that probe
         self._probed_loop: tuple[int, int] | None = None  # where a probe's backward last succeeded
         self._tables = tables_of(script_of(TORCH))
         self._scalers = GradScalers(given + self._helpers, self._tables)
@@ -189,21 +188,17 @@ class TorchBackend(FrameworkBackend):
     ) -> None:
         """Compute a probe's gradient, and note the unregistered tensors that it reaches."""
         probe.precision = max(probe.precision, precision_of_products(self._device()))
-        nodes = _graph_of(loss)
-        for leaf in (getattr(node, "variable", None) for node in nodes):
+        for leaf in (getattr(node, "variable", None) for node in _graph_of(loss)):
             if leaf is not None and leaf not in self._names and leaf not in self._unknown_grads:
                 self._unknown_grads[leaf] = leaf.grad
                 leaf.grad = None
                 if not context.step:
                     self._unknown[id(leaf)] = weakref.ref(leaf), _sample(leaf)
-        is_shared = any(internals.node_number(node) < self._first_node for node in nodes)
-        # It is too late to refuse, and the step needs this graph too.
-        if is_shared and context.step:
-            options = options | {"retain_graph": True}
         try:
             self._collecting.backward(loss, options)
         except RuntimeError as error:
-            if not is_shared or self._probed_loop != (context.step, context.passes):
+            # The same code has just worked, so the first pass has freed a graph from before the loop.
+            if self._probed_loop != (context.step, context.passes):
                 raise
             if find_memory_error(error) is not None:
                 raise
@@ -213,7 +208,6 @@ class TorchBackend(FrameworkBackend):
     @contextlib.contextmanager
     def probing(self, probe: Microbatch) -> Iterator[None]:
         """Let the block compute a probe, which leaves no gradient in unregistered tensors."""
-        self._first_node = internals.next_node_number()
         probe.precision = max(Precision.of(parameter.dtype) for parameter in self._names)
         try:
             with contextlib.ExitStack() as stack:

@@ -98,16 +98,6 @@ def has_gradient_hooks(tensor: Any) -> bool:
     return bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
 
 
-def next_node_number() -> int:
-    """Return the number of the next autograd node that this thread creates. The numbers increase."""
-    return int(torch.autograd._get_sequence_nr())
-
-
-def node_number(node: Any) -> int:
-    """Return the number of an autograd node. That of a leaf is larger than all others."""
-    return int(node._sequence_nr())
-
-
 def backward_pass_id() -> int:
     """Return a number that identifies the backward pass in progress."""
     return int(torch._C._current_graph_task_id())

@@ -102,13 +102,6 @@ def test_each_tensor_is_copied_and_converted() -> None:
     assert [target.tolist() for target in targets] == [[1], [2, 3]]
 
 
-def test_only_earlier_nodes_have_lower_numbers() -> None:
-    earlier = torch.ones(1, requires_grad=True).sin()
-    first = internals.next_node_number()
-    nodes = [earlier.grad_fn, earlier.cos().grad_fn, earlier.grad_fn.next_functions[0][0]]
-    assert [internals.node_number(node) < first for node in nodes] == [True, False, False]
-
-
 def test_each_backward_pass_has_its_own_id() -> None:
     ids = []
     module = nn.Linear(1, 1)

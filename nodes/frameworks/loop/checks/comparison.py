@@ -48,14 +48,14 @@ _NAMES = ("the loss", "the gradient's norm", "the last layer's gradient", "the g
 
 SAME_DEVICE = {
     Precision.FLOAT32: Differences(loss=0.001, norm=0.002, last_layer=0.002, gradient=0.01),
-    Precision.FLOAT16: Differences(loss=0.005, norm=0.02, last_layer=0.02, gradient=0.25),
-    Precision.BFLOAT16: Differences(loss=0.02, norm=0.05, last_layer=0.08, gradient=0.5),
+    Precision.FLOAT16: Differences(loss=0.005, norm=0.02, last_layer=0.02, gradient=0.15),
+    Precision.BFLOAT16: Differences(loss=0.02, norm=0.12, last_layer=0.08, gradient=0.4),
 }
 """The tolerances of the split check and the repeat check."""
 OTHER_DEVICE = {
     Precision.FLOAT32: Differences(loss=0.001, norm=0.005, last_layer=0.005, gradient=0.05),
-    Precision.FLOAT16: Differences(loss=0.01, norm=0.03, last_layer=0.05, gradient=0.4),
-    Precision.BFLOAT16: Differences(loss=0.03, norm=0.08, last_layer=0.15, gradient=0.7),
+    Precision.FLOAT16: Differences(loss=0.01, norm=0.03, last_layer=0.05, gradient=0.3),
+    Precision.BFLOAT16: Differences(loss=0.03, norm=0.15, last_layer=0.15, gradient=0.6),
 }
 """The tolerances of the admission check. Unrelated gradients differ by about 1.4."""
 

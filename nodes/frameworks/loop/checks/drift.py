@@ -259,7 +259,7 @@ class Drift:
         if pair[0] == pair[1]:
             return _Deviation(is_wrong=False, distance=0.0, name=name)
         if any(isinstance(one, tuple) for one in pair):
-            return _Deviation(RANDOM_STATE not in name, math.inf, name)
+            return _Deviation(is_wrong=True, distance=math.inf, name=name)
         if not all(isinstance(one, float) for one in pair):
             return _Deviation(is_wrong=False, distance=1.0, name=name)
         distance = relative_distance([pair])
