@@ -256,6 +256,14 @@ def test_a_right_loss_passes(name: str, caplog: pytest.LogCaptureFixture) -> Non
     assert not caplog.messages
 
 
+def test_a_dataset_with_its_own_generator_passes() -> None:
+    def simulate(examples: Any) -> Any:
+        return default_collate([(x + generator.normal(), y) for x, y in examples])
+
+    generator = np.random.default_rng(0)
+    fit(mlp(), classify, labeled(collate_fn=simulate))
+
+
 def test_random_and_padded_examples_do_not_hide_a_missing_weight() -> None:
     with pytest.raises(UserError, match="weight="):
         fit(mlp(), per_token, labeled(collate_fn=pad))

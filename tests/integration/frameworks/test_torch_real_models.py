@@ -6,6 +6,7 @@ Run this module with ``-s`` to see the largest differences, from which the toler
 from __future__ import annotations
 
 import copy
+import gc
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -87,6 +88,7 @@ CASES = [
 def test_two_unlike_workers_train_and_may_shrink_their_microbatches(
     name: str, dtype: str, seed: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    gc.collect()  # the earlier cases have left gigabytes in reference cycles
     torch.manual_seed(seed)
     initial, examples = MODELS[name]()
     size = len(examples["labels"])

@@ -150,8 +150,7 @@ class LoopChecks:
         split = ""
         if probes.halves_sample:
             split = yield from self._check_split(sample, first)
-        loaded = self._body.load(sample)
-        second = yield from probes.measure(sample, loaded, without_noise=probes.halves_sample)
+        second = yield from probes.measure(sample, without_noise=probes.halves_sample)
         changed = differing(constants, self._read_constants())
         changed += differing(attributes, self._read_attributes())
         # A quantized layer converts its bias in its first call, whatever the examples are.

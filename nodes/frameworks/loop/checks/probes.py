@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Generator, Iterator
 from typing import Any
 
@@ -41,6 +42,8 @@ class Probes:
         self.halves_sample = False
         self._context = body.context
         self._without_autocast = False
+        # A dataset with state of its own would give other examples if the sample were loaded again.
+        self._load = functools.cache(body.load)
         self._first: dict[tuple[Part, bool], ProbeSummary] = {}
 
     def sample_size(self) -> int:
@@ -77,11 +80,10 @@ class Probes:
         """
         key = (part, without_noise)
         if key not in self._first:
-            loaded = self.body.load(part)
-            summary = yield from self.measure(part, loaded, without_noise=without_noise)
+            summary = yield from self.measure(part, without_noise=without_noise)
             if not (summary.is_finite or self._without_autocast):
                 self._without_autocast = True
-                summary = yield from self.measure(part, loaded, without_noise=without_noise)
+                summary = yield from self.measure(part, without_noise=without_noise)
             self._first[key] = summary
         return self._first[key]
 
@@ -99,8 +101,10 @@ class Probes:
             collated = self._slice(whole, parts, collated)
         return list(zip(parts, collated, strict=True))
 
-    def measure(self, part: Part, loaded: Any, *, without_noise: bool) -> Probing:
-        """Probe a copy of ``loaded``, which are the collated examples ``part``."""
+    def measure(self, part: Part, loaded: Any = None, *, without_noise: bool) -> Probing:
+        """Probe a copy of the examples ``part``. ``loaded`` has them, unless they are the sample."""
+        if loaded is None:
+            loaded = self._load(part)
         body = self.body
         backend = self._context.backend
         framework = self._context.script.framework
@@ -147,7 +151,7 @@ class Probes:
     def _is_random(self, part: Part) -> bool:
         """Return True if the examples depend on the seed under which they are loaded."""
         framework = self._context.script.framework
-        expected = summarize(self.body.load(part), framework)
+        expected = summarize(self._load(part), framework)
         # A few examples may get the same augmentation twice by chance.
         seeds = range(2 * MAX_EXAMPLES // (part.stop - part.start))
         loads = (self.body.load(part._replace(seed=seed)) for seed in seeds)
@@ -158,7 +162,7 @@ class Probes:
 
         The result is ``collated`` if the whole cannot be sliced, or the script might reject the slices.
         """
-        rows = split_batch(self.body.load(whole), self._context.script.framework)
+        rows = split_batch(self._load(whole), self._context.script.framework)
         if rows.obstacle or rows.count != whole.stop - whole.start:
             return collated
         slices = [rows.load(Part(p.start - whole.start, p.stop - whole.start, 0)) for p in parts]
