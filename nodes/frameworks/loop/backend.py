@@ -49,8 +49,9 @@ class AdapterOptions:
         'pass weight= with a mean over tokens or selected targets, and reduction="sum" with a sum'
     )
     split_remedy: str = (
-        "if the loss needs whole batches, as with in-batch negatives or mixup, give the workers "
-        "several with run.steps(loader, accumulate=N) and prepare(microbatches=N)"
+        "add an auxiliary loss to the loss, instead of injecting its gradient; if the loss needs whole "
+        "batches, as with in-batch negatives or mixup, give the workers several with "
+        "run.steps(loader, accumulate=N) and prepare(microbatches=N)"
     )
     repeat_remedy: str = (
         "pass the random generators and the modules that the loop uses to prepare(), and update "

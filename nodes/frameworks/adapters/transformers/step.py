@@ -30,9 +30,7 @@ from paramserver.errors import UserError
 OPTIONS = AdapterOptions(
     falls_back_to_whole_batches=True,
     saves_after_last_step=True,
-    assumption=(
-        "divided by the number that loss_weight= returns, or else by that of the labels or examples"
-    ),
+    assumption="a mean over the examples or the labels, or over what loss_weight= counts",
     declaration=(
         "if the loss has another divisor, as with class weights, pass prepare() a function that "
         "returns it, as loss_weight="
