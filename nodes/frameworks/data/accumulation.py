@@ -29,14 +29,12 @@ class JoinedBatches:
 
     def load(self, part: Part) -> Any:
         """Return a collated microbatch."""
-        start, stop, seed = part
         for batch in self._batches:
-            if start < batch.count:
+            if part.start < batch.count:
                 break
-            start = start - batch.count
-            stop = stop - batch.count
-        assert stop <= batch.count
-        return batch.load(Part(start, stop, seed))
+            part = part._replace(start=part.start - batch.count, stop=part.stop - batch.count)
+        assert part.stop <= batch.count
+        return batch.load(part)
 
     def probe(self, seed: int) -> BatchSummary:
         """Summarize the first batch, with which workers check that they have the same data."""

@@ -22,11 +22,16 @@ _SCALARS = (str, bytes, numbers.Number, enum.Enum, os.PathLike, type(None))
 
 
 class Part(NamedTuple):
-    """The examples ``[start, stop)`` of a step's batch, and the seed under which they are loaded."""
+    """The examples ``[start, stop)`` of a step's batch, and the seed under which they are loaded.
+
+    A loader first draws and drops the ``lead`` examples before them. They then get the augmentation
+    that they would have in a part that begins so much earlier.
+    """
 
     start: int
     stop: int
     seed: int
+    lead: int = 0
 
 
 class StepExamples(Protocol):

@@ -48,12 +48,15 @@ class LoopHistory:
 class PhaseState:
     """The state of one `Run`, which joining workers and checkpoints receive.
 
+    Checkpoints store the attributes by name.
+
     Attributes:
         seed: The root of `derive_seed`.
         seeds: The roots of the global generators' seeds; see `Script.seed`.
         step: The number of finished steps.
         loops: The history of each loop over microbatches, by its place in the script.
-        whole_batches: True if a failed split check has made each batch one microbatch.
+        whole_batches: True if each batch is one microbatch, since a split has failed or its check has.
+        has_size_limits: True if a worker has had a ``max_microbatch_size`` with fixed microbatches.
         statistics_until: The step before which the model counts as using batch statistics, or None
             until a loop over microbatches has shown whether it does.
         marked_step: While this worker catches up, the step that the others had at its current
@@ -65,6 +68,7 @@ class PhaseState:
     step: int = 0
     loops: dict[str, LoopHistory] = field(default_factory=dict)
     whole_batches: bool = False
+    has_size_limits: bool = False
     statistics_until: int | None = None
     marked_step: int | None = None
 
@@ -73,24 +77,11 @@ class PhaseState:
         return xxhash.xxh3_64_intdigest(repr((self.seed, keys)).encode()) >> 2
 
     def save(self) -> dict[str, Any]:
-        """Return the state as plain data, under the keys that checkpoints store."""
-        return {
-            "seed": self.seed,
-            "seeds": list(self.seeds),
-            "step": self.step,
-            "loops": {place: asdict(history) for place, history in self.loops.items()},
-            "whole_batches": self.whole_batches,
-            "statistics_until": self.statistics_until,
-        }
+        """Return the state as plain data."""
+        return asdict(self) | {"seeds": list(self.seeds), "marked_step": None}
 
     @staticmethod
     def load(saved: dict[str, Any]) -> PhaseState:
         """Return the state that `save` has stored."""
-        return PhaseState(
-            seed=saved["seed"],
-            seeds=Seeds(*saved["seeds"]),
-            step=saved["step"],
-            loops={place: LoopHistory(**history) for place, history in saved["loops"].items()},
-            whole_batches=saved["whole_batches"],
-            statistics_until=saved["statistics_until"],
-        )
+        loops = {place: LoopHistory(**history) for place, history in saved["loops"].items()}
+        return PhaseState(**saved | {"seeds": Seeds(*saved["seeds"]), "loops": loops})

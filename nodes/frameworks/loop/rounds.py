@@ -27,7 +27,7 @@ from nodes.frameworks.data import StepExamples
 from nodes.frameworks.group import Total
 from nodes.frameworks.loop.backend import ModelTensors
 from nodes.frameworks.loop.checks.admission import compare_examples, note_examples
-from nodes.frameworks.loop.checks.distance import relative_distance
+from nodes.frameworks.loop.checks.distance import distance_between
 from nodes.frameworks.loop.checks.drift import OVERRIDE, differing
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.loop.step.sums import add_metrics, means_of
@@ -383,7 +383,7 @@ class LocalRounds:
         packed = script.workers.from_oldest(label, partial(encode, start[name], NUMPY))
         assert packed is not None
         values = decode(packed, NUMPY)
-        distances = script.exchange(label, relative_distance([(start[name], values)]))
+        distances = script.exchange(label, distance_between([(start[name], values)]).relative)
         wrong = max(distances, key=distances.__getitem__)
         right = min(distances, key=distances.__getitem__)
         if distances[wrong] <= script.drift.tolerance(script.framework.layout(tensor).dtype):

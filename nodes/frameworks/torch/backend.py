@@ -211,7 +211,7 @@ class TorchBackend(FrameworkBackend):
         probe.precision = max(Precision.of(parameter.dtype) for parameter in self._names)
         try:
             with contextlib.ExitStack() as stack:
-                stack.enter_context(running_statistics(self._modules.values()))
+                stack.enter_context(running_statistics(self._modules.values(), self._device()))
                 if probe.without_autocast:
                     stack.enter_context(without_autocast(self._device()))
                 if probe.without_noise:

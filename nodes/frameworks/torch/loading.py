@@ -42,21 +42,23 @@ def open_source(
 
 
 class _Microbatches:
-    """A dataset that loads the microbatch with the key ``(indices, seed, count)`` repeatedly."""
+    """A dataset that loads the microbatch ``(indices, part, count)`` as often as ``count`` says."""
 
     def __init__(self, loader: Any, generators: Generators) -> None:
         self.dataset = loader.dataset
         self._collate = loader.collate_fn
         self._generators = generators
 
-    def __getitem__(self, key: tuple[Any, int, int]) -> list[Any]:
+    def __getitem__(self, key: tuple[Any, Part, int]) -> list[Any]:
         return [self._load(*key[:2]) for _ in range(key[2])]
 
-    def _load(self, indices: Any, seed: int) -> Any:
-        with self._generators.seeded(seed):
+    def _load(self, indices: Any, part: Part) -> Any:
+        with self._generators.seeded(part.seed):
             if getattr(self.dataset, "__getitems__", None):
-                return self._collate(self.dataset.__getitems__(indices))
-            return self._collate([self.dataset[index] for index in indices])
+                if part.lead:  # its result may be collated already, and cannot be cut
+                    self.dataset.__getitems__(indices[: part.lead])
+                return self._collate(self.dataset.__getitems__(indices[part.lead :]))
+            return self._collate([self.dataset[index] for index in indices][part.lead :])
 
 
 def _identity(batch: Any) -> Any:
@@ -70,7 +72,7 @@ def _initialize_worker(user_function: Any, worker: int) -> None:
         user_function(worker)
 
 
-def _keys(wanted: deque[_Request], sent: deque[_Request | None]) -> Iterator[tuple[Any, int, int]]:
+def _keys(wanted: deque[_Request], sent: deque[_Request | None]) -> Iterator[tuple[Any, Part, int]]:
     """Act as the inner loader's sampler: move each request from ``wanted`` to ``sent``; yield its key.
 
     A sampler cannot pause, so it yields a key that loads nothing while there is no request.
@@ -79,10 +81,10 @@ def _keys(wanted: deque[_Request], sent: deque[_Request | None]) -> Iterator[tup
         request = wanted.popleft() if wanted else None
         sent.append(request)
         if request is None:
-            yield (), 0, 0
+            yield (), Part(0, 0, 0), 0
         else:
             batch, part, times = request
-            yield batch.indices[part.start : part.stop], part.seed, times
+            yield batch.indices[part.start - part.lead : part.stop], part, times
 
 
 class _Prefetcher:

@@ -26,7 +26,7 @@ MAX_CONSTANT_DRAWS = 10_000
 
 
 @contextlib.contextmanager
-def running_statistics(modules: Iterable[Any]) -> Iterator[None]:
+def running_statistics(modules: Iterable[Any], device: Any) -> Iterator[None]:
     """Make BatchNorm use its running statistics in a block, and turn ``torch.compile`` off.
 
     An example's result then does not depend on the rest of its batch. Batch statistics would also
@@ -36,6 +36,10 @@ def running_statistics(modules: Iterable[Any]) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for module in filter(internals.is_batch_norm, modules):
             stack.enter_context(_during_forward(module, "training", value=False))
+            if module.running_mean is None:  # it tracks none, so it gets those of a new layer
+                ones = torch.ones(module.num_features, device=device)
+                stack.enter_context(_during_forward(module, "running_mean", 0 * ones))
+                stack.enter_context(_during_forward(module, "running_var", ones))
         # New shapes would make torch.compile recompile, and switch to slower, dynamic kernels.
         stack.enter_context(torch.compiler.set_stance("force_eager"))
         yield

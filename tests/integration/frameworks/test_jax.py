@@ -147,8 +147,8 @@ def test_jax_one_key_per_step(caplog: pytest.LogCaptureFixture) -> None:
     assert len(noise()) == len(noise(microbatches=2)) == 8
     assert not caplog.messages
     with pytest.raises(UserError, match=r"from run.key, not from one key per step"):
-        noise(jax.random.key(0))
-    noise(jax.random.key(0), microbatches=2)
+        noise(jax.random.key(0), microbatches=2)
+    noise(jax.random.key(0))
     assert "not from one key per step" in caplog.text
 
 
@@ -157,9 +157,9 @@ def test_noise_from_the_runs_key_does_not_hide_a_wrong_weight() -> None:
         run.accumulate(*noisy(run.state.w, x, run.key)[0], weight=x.sum())
 
     with script_with():
-        run = prepare(w=jnp.ones(()))
+        run = prepare(w=jnp.ones(()), microbatches=2)
         steps = iter(run.steps([X[:8]]))
-        with pytest.raises(UserError, match="depends on how the batch is split"):
+        with pytest.raises(UserError, match="split check has failed"):
             body(step)(run, None, next(steps))
 
 
@@ -193,7 +193,7 @@ def test_the_run_keeps_one_partial_sum_on_the_device(monkeypatch: pytest.MonkeyP
         copies = []
         for batch in run.steps([np.linspace(0, 1, 16)]):
             for x in batch:
-                run.accumulate(0.0, run.state.w * x[0])
+                run.accumulate(0.0, run.state.w * x.mean())
                 copies.append(sum(array.shape == (77,) for array in jax.live_arrays()))
             result = run.grads.tolist()
         return result, max(copies)
@@ -221,7 +221,7 @@ def body(function: Callable[[Any, Any, Any], object]) -> Callable[..., None]:
 
 
 WRONG = {
-    "when it is repeated: use run.key": splits_its_own_key,
+    "when it is repeated .*: use run.key": splits_its_own_key,
     "the same microbatch gives": body(lambda run, _, x: run.accumulate(float(next(COUNTER)), x[0])),
     "run.state.w was changed": body(lambda run, _, x: setattr(run.state, "w", x[1])),
     "Module.w was changed": body(lambda _, model, x: model.w.set_raw_value(x[1])),
@@ -234,7 +234,7 @@ WRONG = {
     "other pytrees": body(lambda run, _, x: run.accumulate(1.0, {float(x[0]): x[0]})),
     "of type int32": body(lambda run, _, x: run.accumulate(1.0, jnp.array(1))),
     "as a scalar": body(lambda run, _, x: run.accumulate(x, x[0])),
-    "aux= is averaged": body(lambda run, _, x: run.accumulate(1.0, x[0], aux=x)),
+    "aux= is averaged": body(lambda run, _, x: run.accumulate(1.0, x.mean(), aux=x)),
     "read run.grads after": body(lambda run, _, x: run.grads),
     r"evaluate\(\) has changed Module.m2": lambda run, model, _: run.evaluate(
         [X], lambda x: model.m2.set_raw_value(jnp.asarray(x[1]))

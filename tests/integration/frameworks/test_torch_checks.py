@@ -233,8 +233,37 @@ def per_token(model: Any, x: Any, y: Any) -> Any:
     return classify(model, x.flatten(0, 1), y.flatten())
 
 
+class Clips(torch.utils.data.Dataset):
+    """Has augmented sequences of several lengths, with one label each."""
+
+    def __len__(self) -> int:
+        return 32
+
+    def __getitem__(self, index: int) -> Any:
+        return torch.randn(1 + index % 7, 6), index % 4
+
+
+def pad_clips(examples: Any) -> Any:
+    inputs, labels = zip(*examples, strict=True)
+    return pad_sequence(list(inputs), True), torch.tensor(labels)
+
+
+def with_cache(model: Any, x: Any, y: Any) -> Any:
+    masks = vars(model).setdefault("masks", {})
+    return classify(model, x * masks.setdefault(len(x), torch.ones(len(x), 1)), y)
+
+
 RIGHT: dict[str, Callable[[], None]] = {
     "noisy_layers": lambda: fit(Noisy(), noisy, microbatches=2),
+    "augmented_clips": lambda: fit(
+        mlp(),
+        lambda model, x, y: classify(model, x.sum(1), y),
+        DataLoader(Clips(), 16, collate_fn=pad_clips),
+    ),
+    "cache_for_each_size": lambda: fit(mlp(), with_cache),
+    "untracked_statistics": lambda: fit(
+        mlp().insert(1, nn.BatchNorm1d(9, track_running_stats=False)), classify, microbatches=2
+    ),
     "vae": lambda: fit(mlp(), lambda model, x, _: vae(model, x, len(x))),
     "diffusion": lambda: fit(mlp(), diffusion),
     "sampling": lambda: fit(mlp(), sampling),
@@ -253,7 +282,7 @@ RIGHT: dict[str, Callable[[], None]] = {
 @pytest.mark.parametrize("name", RIGHT)
 def test_a_right_loss_passes(name: str, caplog: pytest.LogCaptureFixture) -> None:
     RIGHT[name]()
-    assert not caplog.messages
+    assert "in the loop" not in caplog.text
 
 
 def test_a_dataset_with_its_own_generator_passes() -> None:

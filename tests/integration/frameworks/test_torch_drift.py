@@ -145,6 +145,20 @@ def test_spectral_normalization_may_round_differently(is_unlike: bool, tmp_path:
     train(tmp_path, round_weights, is_unlike=is_unlike, new_model=new_model)
 
 
+def test_unlike_devices_do_not_excuse_a_slow_average_in_a_buffer(tmp_path: Path) -> None:
+    def average(module: Any, inputs: Any) -> None:
+        module.center.lerp_(inputs[0].mean(0), 0.01)
+
+    def new_model() -> Any:
+        model = linear()
+        model.register_buffer("center", torch.ones(WIDTH))
+        model.register_forward_pre_hook(average)
+        return model
+
+    with pytest.raises(UserError, match="center different values"):
+        train(tmp_path, lambda _: None, is_unlike=True, new_model=new_model)
+
+
 def eight_bits(parameters: Any) -> Any:
     return pytest.importorskip("torchao.optim").AdamW8bit(parameters, bf16_stochastic_round=True)
 

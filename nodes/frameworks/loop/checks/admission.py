@@ -92,7 +92,6 @@ def _compare(
     while True:  # each further round has fewer workers
         own = _Offer(script.workers.joined_at, script.kind, probes.sample_size())
         offers: dict[str, _Offer] = script.exchange(label, own)
-        script.drift.note_kinds(offer.kind for offer in offers.values())
         reference = oldest({name: offer.joined_at for name, offer in offers.items()})
         offers = {k: v for k, v in offers.items() if k == reference or v.joined_at == NEWCOMER}
         if len(offers) == 1:

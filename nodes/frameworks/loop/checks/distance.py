@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import ml_dtypes
 import numpy as np
@@ -12,39 +12,51 @@ import numpy as np
 from nodes.frameworks.state import Framework
 from nodes.frameworks.state.framework import Bytes
 
+NOT_FINITE = 1e100
+"""The difference between a number and NaN or infinity."""
+
+
+class Distance(NamedTuple):
+    """How far two tensors are apart.
+
+    Attributes:
+        relative: Their Euclidean distance, relative to the larger of their norms. It is about 1.4
+            between unrelated tensors.
+        is_one_element: True if one of several elements accounts for nearly all of it, as after a
+            flipped bit.
+    """
+
+    relative: float
+    is_one_element: bool = False
+
 
 @np.errstate(all="ignore")
-def relative_distance(pairs: Iterable[tuple[Any, Any]]) -> float:
-    """Return the Euclidean distance between two tensors, relative to the larger of their norms.
-
-    The distance between unrelated tensors is about 1.4. It is infinite if their shapes differ, or if
-    only one of them has NaN or infinity at some place.
-
-    Args:
-        pairs: Corresponding pieces of the two tensors, as NumPy arrays or numbers.
-    """
+def distance_between(pairs: Iterable[tuple[Any, Any]]) -> Distance:
+    """Compare two tensors, given ``pairs`` of their pieces as NumPy arrays or numbers."""
     squares = np.zeros(3)
+    largest = 0.0
+    size = 0
     for own, other in pairs:
         if np.shape(own) != np.shape(other):
-            return math.inf
+            return Distance(math.inf)
         dtype = np.result_type(own, other, np.float64)
         own = np.asarray(own, dtype)
         other = np.asarray(other, dtype)
         is_equal = (own == other) | (np.isnan(own) & np.isnan(other))
-        parts = (np.where(is_equal, 0, own - other), _finite(own), _finite(other))
-        squares += [np.vdot(part, part).real for part in parts]
-    difference, *norms = np.sqrt(squares).tolist()
-    if not math.isfinite(difference):
-        return math.inf
-    return float(difference and difference / max(norms))
+        errors = np.fmin(np.where(is_equal, 0, np.abs(own - other)), NOT_FINITE)
+        squares += [np.vdot(part, part).real for part in (errors, _finite(own), _finite(other))]
+        largest = errors.max(initial=largest)
+        size += errors.size
+    error, *norms = np.sqrt(squares)
+    return Distance(float(error and error / max(norms)), bool(size > 1 and largest > 0.99 * error))
 
 
-def distance_from(tensor: Any, data: Bytes, framework: Framework) -> float:
-    """Return the `relative_distance` of a tensor from the bytes of one with its type and shape."""
+def distance_from(tensor: Any, data: Bytes, framework: Framework) -> Distance:
+    """Compare a tensor with the bytes of one with its type and shape."""
     name = framework.layout(tensor).dtype
     dtype = np.dtype(getattr(ml_dtypes, name, name))
     if dtype.kind in "SUmM":  # text and times are not rounded
-        return 0.0 if np.array_equal(framework.to_bytes(tensor), data) else math.inf
+        return Distance(0.0 if np.array_equal(framework.to_bytes(tensor), data) else math.inf)
 
     def pairs() -> Iterator[tuple[Any, Any]]:
         start = 0
@@ -52,7 +64,7 @@ def distance_from(tensor: Any, data: Bytes, framework: Framework) -> float:
             yield piece.view(dtype), data[start : start + piece.size].view(dtype)
             start += piece.size
 
-    return relative_distance(pairs())
+    return distance_between(pairs())
 
 
 def _finite(values: Any) -> Any:

@@ -1,9 +1,9 @@
 """Detects that the workers' copies of the script's state have drifted apart, and makes them equal.
 
 All workers apply the same gradients to the same state, so their checksums are normally equal. If they
-are not, one worker becomes the *source*: one of the largest group with equal checksums, or else the
-oldest. The others take its values if they are within the `TOLERANCES`. A worker that is further away
-leaves the run if most workers are not. Without such a majority, `WorkerExchange.settle` decides.
+are not, one of the oldest workers becomes the *source*, from their largest group with equal checksums.
+The others take its values if they are within the `TOLERANCES`. A worker that is further away leaves the
+run if most workers are not. Without such a majority, `WorkerExchange.settle` decides.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import xxhash
 from nodes.errors import NotAdmitted
 from nodes.frameworks.loop.budget import Budget
 from nodes.frameworks.loop.checks.comparison import Precision
-from nodes.frameworks.loop.checks.distance import distance_from, relative_distance
+from nodes.frameworks.loop.checks.distance import Distance, distance_between, distance_from
 from nodes.frameworks.loop.main_worker import MainWorker
 from nodes.frameworks.loop.workers import NEWCOMER, WorkerExchange
 from nodes.frameworks.state import ScriptState, suspects
@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 CHECK_EVERY = 100
 """The workers are compared after steps 1, 2, 4, ..., 64, and then after this many steps."""
 TOLERANCES = {Precision.FLOAT32: 1e-5, Precision.FLOAT16: 0.02, Precision.BFLOAT16: 0.1}
-"""The `relative_distance` up to which two tensors differ only by rounding.
+"""The `Distance.relative` up to which two tensors differ only by rounding.
 
 Unlike devices always get that of bfloat16, since an optimizer such as Muon computes its update in it.
 """
@@ -71,7 +71,7 @@ class _Deviation(NamedTuple):
     """How far one of a worker's values is from the source's."""
 
     is_wrong: bool
-    distance: float
+    distance: Distance
     name: str
 
 
@@ -111,12 +111,8 @@ class Drift:
     def _label(self) -> str:
         return f"the comparison of the workers after {self._steps} steps"
 
-    def note_kinds(self, kinds: Iterable[str]) -> None:
-        """Record the `Description.kind` of workers whose values may reach this one."""
-        self._kinds.update(kinds)
-
     def tolerance(self, dtype: str) -> float:
-        """Return the `relative_distance` that rounding explains in a value of this type."""
+        """Return the `Distance.relative` that rounding explains in a value of this type."""
         return TOLERANCES[Precision.BFLOAT16 if self._is_mixed else Precision.of(dtype)]
 
     def check(self, kind: str, steps: int, *, always: bool = False) -> None:
@@ -154,13 +150,15 @@ class Drift:
         self._budget.spend(time.monotonic() - started)
 
     def agree(self, name: str, values: Sequence[Any]) -> bool:
-        """Return True if the ``values`` that microbatches give a buffer differ by rounding at most."""
+        """Return True if the ``values`` that microbatches give a buffer differ by rounding at most.
+
+        The tolerance is always that of float32, since a slow average of the examples differs so little.
+        """
         framework = self._state.framework
-        distance = math.inf
         if all(map(framework.is_tensor, values)):
             first, *others = map(framework.to_numpy, values)
-            distance = max(relative_distance([(first, other)]) for other in others)
-            if distance <= self.tolerance(framework.layout(values[0]).dtype):
+            distance = max(distance_between([(first, other)]).relative for other in others)
+            if distance <= TOLERANCES[Precision.FLOAT32]:
                 self.note_rounding(name, distance)
                 return True
         return self.tolerates(name, f"the microbatches give {name} different values")
@@ -212,11 +210,14 @@ class Drift:
             return self._exchange(notes, found)
 
         votes = Counter(digests.values())
-        ranking = sorted(notes, key=lambda name: (-votes[digests[name]], notes[name].joined_at))
+        ranking = sorted(notes, key=lambda name: (notes[name].joined_at, -votes[digests[name]]))
         source = ranking[0]
         deviations = compare_with(source)
-        # Among unlike devices, no two workers have equal checksums, so the source may be the outlier.
-        if len(_outliers(deviations)) == len(notes) - 1 > 1:
+        # The source itself may be faulty, if it is the only oldest worker or the only one of its kind.
+        opponents = _outliers(deviations)
+        if len(opponents) == len(notes) - 1 > 1 and _may_outvote(
+            notes[ranking[1]], notes[source], opponents[ranking[1]]
+        ):
             source = ranking[1]
             deviations = compare_with(source)
         outliers = _outliers(deviations)
@@ -224,7 +225,7 @@ class Drift:
             self._settle(notes, source, outliers)
         else:
             worst = max(one for own in deviations.values() for one in own)
-            self.note_rounding(worst.name, worst.distance)
+            self.note_rounding(worst.name, worst.distance.relative)
         self._adopt_copies(source, tensors)
         # Plain numbers, such as a scheduler's best score, are the main worker's, as variables are.
         self._adopt_objects(max(ranking, key=lambda name: notes[name].is_main), others)
@@ -257,13 +258,13 @@ class Drift:
         """
         pair = (own.get(name, ()), expected.get(name, ()))
         if pair[0] == pair[1]:
-            return _Deviation(is_wrong=False, distance=0.0, name=name)
+            return _Deviation(is_wrong=False, distance=Distance(0.0), name=name)
         if any(isinstance(one, tuple) for one in pair):
-            return _Deviation(is_wrong=True, distance=math.inf, name=name)
+            return _Deviation(is_wrong=True, distance=Distance(math.inf), name=name)
         if not all(isinstance(one, float) for one in pair):
-            return _Deviation(is_wrong=False, distance=1.0, name=name)
-        distance = relative_distance([pair])
-        is_wrong = ".param_groups." in name and distance > self.tolerance("float32")
+            return _Deviation(is_wrong=False, distance=Distance(1.0), name=name)
+        distance = distance_between([pair])
+        is_wrong = ".param_groups." in name and distance.relative > self.tolerance("float32")
         return _Deviation(is_wrong, distance, name)
 
     def _adopt_tensors(self, source: str, names: Sequence[str]) -> list[_Deviation]:
@@ -285,8 +286,10 @@ class Drift:
             adopted = []
             for name, data in self._transfer(source, tensors, sizes).items():
                 tensor = tensors[name]
-                distance = 0.0 if name in exempt else distance_from(tensor, data, framework)
-                is_wrong = distance > self.tolerance(framework.layout(tensor).dtype)
+                distance = (
+                    Distance(0.0) if name in exempt else distance_from(tensor, data, framework)
+                )
+                is_wrong = distance.relative > self.tolerance(framework.layout(tensor).dtype)
                 deviations.append(_Deviation(is_wrong, distance, name))
                 if not is_wrong or self._only_warns:
                     adopted.append((tensor, data))
@@ -341,12 +344,7 @@ class Drift:
     def _settle(
         self, notes: dict[str, _Note], source: str, outliers: dict[str, list[_Deviation]]
     ) -> None:
-        """Make a worker leave or the run fail, unless ``--warn-only drift`` tolerates the outliers.
-
-        A majority cannot overrule code that only the main worker runs. For example, that worker alone
-        loads the best weights, and the others are wrong, however many they are. Such code changes
-        several tensors, whereas a fault of the memory changes one.
-        """
+        """Make a worker leave or the run fail, unless ``--warn-only drift`` is given."""
         workers = self._workers
         outlier = max(outliers, key=lambda name: notes[name].joined_at)
         wrong = outliers[outlier]
@@ -354,32 +352,41 @@ class Drift:
         more = f" and {len(wrong) - 1} more values" if len(wrong) > 1 else ""
         reason = (
             f"{source} and {outlier} differ in {wrong[0].name}{more} after {self._steps} steps, by "
-            f"{100 * wrong[0].distance:.2g} %, which is more than rounding. Unless the hardware is "
-            "faulty, each worker must change it alike: not in a microbatch, not only in the main "
-            "worker, and not from the clock or a microbatch's loss"
+            f"{100 * wrong[0].distance.relative:.2g} %, which is more than rounding. Unless the "
+            "hardware is faulty, each worker must change it alike: not in a microbatch, not only in "
+            "the main worker, and not from the clock or a microbatch's loss"
             + suspects.advice(variables.get(source, {}), variables.get(outlier, {}))
         )
         if self.tolerates(wrong[0].name, reason):
             return
-        note = notes[outlier]
-        moments = _optimizer_state(self._state.leaves())
-        changed = [one for one in wrong if one.name not in moments]
-        may_be_script = note.is_main and note.has_own_code and len(changed) > 1
         loser = outlier
-        if may_be_script or 2 * len(outliers) >= len(notes):
+        has_majority = 2 * len(outliers) < len(notes)
+        if not (has_majority and _may_outvote(notes[source], notes[outlier], wrong)):
             joined = {name: note.joined_at for name, note in notes.items()}
             winner, loser = sorted((source, outlier), key=joined.__getitem__)
             workers.settle(joined, winner, loser, reason + OVERRIDE)
         elif workers.group.name == outlier:
             raise NotAdmitted(reason + OVERRIDE)
         if notes[loser].joined_at != NEWCOMER:
-            first = max(self._compared_at, notes[loser].joined_at)
+            first = min(max(self._compared_at, notes[loser].joined_at), self._steps - 1)
             log.warning(
                 f"{loser} differs from the other workers in {wrong[0].name}, and leaves the run. Its "
                 f"part of the steps {first} to {self._steps - 1} may have been wrong: to undo them, "
                 "resume from an earlier checkpoint"
             )
         raise _WorkerLeft
+
+
+def _may_outvote(voter: _Note, outlier: _Note, wrong: Sequence[_Deviation]) -> bool:
+    """Return True if a majority, whose oldest worker is ``voter``, proves that an outlier is wrong.
+
+    Workers that have all skipped some code agree with each other, and are wrong together. For example,
+    the main worker alone loads the best weights, or two newcomers lack the counter from which an older
+    worker computes its learning rate. Against such a worker, a majority counts only for what code does
+    not do: a change to a single element.
+    """
+    has_run_more = (outlier.is_main and outlier.has_own_code) or outlier.joined_at < voter.joined_at
+    return not has_run_more or all(one.distance.is_one_element for one in wrong)
 
 
 def _is_tensor_in_all(name: str, forms: Iterable[Mapping[str, Any]]) -> bool:

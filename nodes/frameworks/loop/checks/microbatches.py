@@ -76,10 +76,17 @@ class LoopChecks:
     def plan(self, obstacle: str) -> None:
         """Decide which checks are due, before any probe. ``obstacle`` is that of the step's batch."""
         script = self._script
-        self._context.splitter.has_obstacle = bool(obstacle)
-        if obstacle and not self._is_plain:
-            advice = "to split it, give every array one row per example"
-            self.warn_once({"obstacle": f"a batch stays whole, because {obstacle}: {advice}"})
+        phase = self._context.phase
+        splitter = self._context.splitter
+        # This lasts, because the lengths in a later batch of this kind may be equal only by chance.
+        if obstacle and not splitter.keeps_batches_whole:
+            phase.whole_batches = True
+            advice = "to split them, give every array one row per example"
+            self.warn_once({"obstacle": f"the batches stay whole, because {obstacle}: {advice}"})
+        # Only a worker's own limit splits a fixed microbatch, and the others do not know that limit.
+        if splitter.is_fixed and not self._is_plain and (self._is_first or script.has_newcomers):
+            has_limit = splitter.max_examples is not None
+            phase.has_size_limits |= any(script.exchange(self._label, has_limit).values())
         is_repeated = script.rehearsal is not None and is_due(self._context.step)
         # DiLoCo's workers must not wait for each other within a round.
         is_repeated &= not script.takes_local_steps
@@ -104,21 +111,14 @@ class LoopChecks:
 
         A sole worker counts, so that the check is done before a join or a lack of memory needs it.
         """
-        script = self._script
         splitter = self._context.splitter
         sizes = self._body.sizes
         if splitter.keeps_batches_whole or max(sizes) < 2 * splitter.min_examples:
             return False
         if self._is_plain:
             return self._is_split
-        if not splitter.is_fixed or len(splitter.spans(sizes)) > len(sizes):
-            return True
-        # Only a worker's own limit splits a fixed microbatch, and the others do not know that limit.
-        if script.workers.is_alone:
-            return self._is_split
-        if self._is_first or script.has_newcomers:
-            return any(script.exchange(self._label, splitter.max_examples is not None).values())
-        return False
+        has_parts = len(splitter.spans(sizes)) > len(sizes)
+        return has_parts or not splitter.is_fixed or self._context.phase.has_size_limits
 
     def run_if_due(self) -> Iterator[Any]:
         """Yield the probes of the checks that are due, and act on the result.
@@ -143,16 +143,14 @@ class LoopChecks:
         size = probes.sample_size()
         sample = probes.sample(size)
         first = yield from probes.first(sample, without_noise=probes.halves_sample)
-        # The first probe may fill caches, and set attributes such as `self.loss`. They count as state
-        # only if the same examples change them again.
-        attributes = self._read_attributes()
-        variables = suspects.fingerprints(state)
+        snapshots = [self._read_variables()]
         split = ""
         if probes.halves_sample:
             split = yield from self._check_split(sample, first)
+            snapshots.append(self._read_variables())
         second = yield from probes.measure(sample, without_noise=probes.halves_sample)
-        changed = differing(constants, self._read_constants())
-        changed += differing(attributes, self._read_attributes())
+        attributes, variables = zip(*snapshots, self._read_variables(), strict=True)
+        changed = differing(constants, self._read_constants()) + _accumulating(*attributes)
         # A quantized layer converts its bias in its first call, whatever the examples are.
         converted = state.frozen.converted(state.named_objects())
         changed = [name for name in dict.fromkeys(changed) if name not in converted]
@@ -160,7 +158,7 @@ class LoopChecks:
             coarseness=(-size, first.precision),
             repeat=". Also, ".join(self._repeat_failures(first, second, changed)),
             split="" if second.error else split,
-            accumulators=suspects.differing(variables, suspects.fingerprints(state)),
+            accumulators=_accumulating(*variables),
             assumption=first.assumption,
         )
 
@@ -170,8 +168,11 @@ class LoopChecks:
         variables = state.variable_checksums().items()
         return {k: v for k, v in variables if k.startswith("run.state.")} | state.checksums()
 
-    def _read_attributes(self) -> dict[str, int | None]:
-        return self._script.state.variable_checksums() | self._context.backend.attribute_checksums()
+    def _read_variables(self) -> tuple[Mapping[str, int | None], Mapping[str, int]]:
+        """Return the hashes of the saved attributes, and those of the unregistered variables."""
+        state = self._script.state
+        attributes = state.variable_checksums() | self._context.backend.attribute_checksums()
+        return attributes, suspects.fingerprints(state)
 
     def _check_split(self, sample: Part, whole: ProbeSummary) -> Generator[Any, None, str]:
         """Probe the sample's halves, and return why they do not agree with the ``whole``, or ""."""
@@ -284,3 +285,13 @@ class LoopChecks:
             log.warning(
                 f"in the loop at {self._place}, {'. Also, '.join(messages[k] for k in new)}"
             )
+
+
+def _accumulating(*snapshots: Mapping[str, int | None]) -> list[str]:
+    """Return the names that have a new value in the last of the snapshots that follow the probes.
+
+    A value that depends only on the latest examples, such as ``self.loss``, is again as after the first
+    probe. A cache is still as after the halves. Only a value such as a count is neither.
+    """
+    *earlier, last = snapshots
+    return [name for name in last if all(one.get(name) != last[name] for one in earlier)]

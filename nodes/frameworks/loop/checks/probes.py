@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Generator, Iterator
 from typing import Any
@@ -13,6 +14,7 @@ import xxhash
 from nodes.frameworks.data import Part, children, copy_batch, split_batch, summarize
 from nodes.frameworks.loop.checks.comparison import Precision, ProbeSummary
 from nodes.frameworks.loop.step.body import Body
+from nodes.frameworks.loop.step.sums import SubtreeAccumulator
 from nodes.frameworks.state.sketch import BUCKETS, sketch, sketch_rows
 
 Probing = Generator[Any, None, ProbeSummary]
@@ -95,7 +97,10 @@ class Probes:
         """
         size = whole.stop - whole.start
         middle = whole.start + (max(3 * size // 16 * 2, 2) if size >= 4 else 1)
-        parts = [whole._replace(stop=middle), whole._replace(start=middle)]
+        parts = [
+            whole._replace(stop=middle),
+            whole._replace(start=middle, lead=middle - whole.start),
+        ]
         collated = [self.body.load(part) for part in parts]
         if self._is_random(whole):
             collated = self._slice(whole, parts, collated)
@@ -126,7 +131,9 @@ class Probes:
                     sketches[int(index >= backend.last_layer_arrays)] += own
                 precisions.append((np.abs(own).max(), _original_precision(values)))
 
-        tree = yield from body.probe(copy_batch(loaded, framework), probe, add)
+        with contextlib.closing(self._context.new_gradients()) as gradients:
+            sums = SubtreeAccumulator(1, gradients, add)
+            tree = yield from body.execute(copy_batch(loaded, framework), probe, sums, gradients)
         for name, (ids, rows) in backend.row_gradients(tree).items():
             sketches[1] += sketch_rows(ids, rows, xxhash.xxh32_intdigest(name.encode()))
         examples = max(probe.examples, 1)
@@ -158,7 +165,9 @@ class Probes:
         return any(summarize(loaded, framework) != expected for loaded in loads)
 
     def _slice(self, whole: Part, parts: list[Part], collated: list[Any]) -> list[Any]:
-        """Return the ``parts`` as slices of the collated whole, so that they share its augmentation.
+        """Return the ``parts`` as slices of the collated whole, so that they share its random numbers.
+
+        That matters if the collate function draws them, or if the dataset has a generator of its own.
 
         The result is ``collated`` if the whole cannot be sliced, or the script might reject the slices.
         """

@@ -7,9 +7,8 @@ discarded.
 
 from __future__ import annotations
 
-import contextlib
 from bisect import bisect
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Generator, Sequence
 from itertools import accumulate
 from typing import Any
 
@@ -21,7 +20,7 @@ from nodes.frameworks.loop.step.sums import Gradients, Microbatch, SubtreeAccumu
 class Body:
     """Executes the body of the script's ``for x, y in batch:`` loop, for training or as a probe.
 
-    `execute` and `probe` are generators. The body runs while they yield a microbatch to the script.
+    `execute` is a generator. The body runs while it yields a microbatch to the script.
 
     Attributes:
         context: The step.
@@ -73,11 +72,3 @@ class Body:
                 yield loaded
             microbatch.read_weights()
             return gradients.stop(microbatch, sums)
-
-    def probe(
-        self, loaded: Any, probe: Microbatch, send: Callable[[int, Any], None]
-    ) -> Generator[Any, None, Any]:
-        """Execute a probe, and pass each array of its gradient to ``send``; see `execute`."""
-        with contextlib.closing(self.context.new_gradients()) as gradients:
-            sums = SubtreeAccumulator(1, gradients, send)
-            return (yield from self.execute(loaded, probe, sums, gradients))

@@ -38,7 +38,6 @@ class StepSplitter:
         is_fixed: True if the user has chosen the number of microbatches, in the script or for the run.
         min_examples: The fewest examples with which the model can compute at all.
         accumulate: The number of batches in a step of the current loop.
-        has_obstacle: True if the current step's batch cannot be split; see `StepExamples.obstacle`.
     """
 
     def __init__(
@@ -60,7 +59,6 @@ class StepSplitter:
         self.is_fixed = bool(self._requested or (settings and settings.train.microbatches))
         self.min_examples = 1 + description.uses_batch_statistics
         self.accumulate = 1
-        self.has_obstacle = False
         self._uses_batch_statistics = description.uses_batch_statistics
         self._requested_size = max_examples
         self._has_reported_limit = False
@@ -83,7 +81,7 @@ class StepSplitter:
     @property
     def keeps_batches_whole(self) -> bool:
         """True if each batch is one microbatch."""
-        return not self._splits_batches or self._phase.whole_batches or self.has_obstacle
+        return not self._splits_batches or self._phase.whole_batches
 
     @property
     def follows_workers(self) -> bool:

@@ -190,7 +190,8 @@ class Buffers:
                 raise UserError(
                     f"the microbatches give the buffer {key} different values, as the observers of "
                     "quantization-aware training and queues of examples do, and no combination of "
-                    f"them is right: {remedy}"
+                    f"them is right: {remedy}. If unlike devices only round it differently, pass "
+                    "--warn-only drift"
                 )
             if len(values) > 1 and _is_count(old, values[0]):
                 raise UserError(

@@ -23,8 +23,8 @@ from paramserver.errors import UserError
 LEFT_OUT = "left out"
 """What a state has in place of such a gradient."""
 REMEDY = (
-    "call zero_grad() before the loop over the batch, use .grad only in the step that computes it, and "
-    "keep in run.state what later steps need"
+    "call zero_grad() on every model that the loss reaches before the loop over the batch, use .grad "
+    "only in the step that computes it, and keep in run.state what later steps need"
 )
 
 

@@ -84,10 +84,22 @@ def test_no_majority_undoes_the_code_of_the_main_worker(tmp_path: Path) -> None:
     def load_best(name: str, run: NumpyRun, extra: Any) -> None:
         if run.step == 5 and run.is_main:
             extra += 1
-            run._model.weights += 1
 
     for result in train(three(tmp_path), load_best).values():
         assert type(result.exception()) is UserError
+
+
+@pytest.mark.parametrize("is_flip", [False, True])
+def test_newcomers_outvote_an_older_worker_only_for_one_element(
+    is_flip: bool, tmp_path: Path
+) -> None:
+    def change(name: str, run: NumpyRun, extra: Any) -> None:
+        if (name, run.step) == ("a", 3):
+            extra[: 1 if is_flip else None] = 2
+
+    results = train(Threads(tmp_path, b=("step", 2), c=("step", 2)), change)
+    turned_away = [name for name, one in results.items() if one.exception()]
+    assert turned_away == (["a"] if is_flip else ["b", "c"])
 
 
 @pytest.mark.parametrize(("step", "warns"), [(2, False), (5, True)])
@@ -127,8 +139,8 @@ def test_checks_keep_to_their_share_of_the_time(tmp_path: Path) -> None:
 @pytest.mark.parametrize("dtype", [np.float32, ml_dtypes.bfloat16, np.int8, np.complex64])
 def test_unrelated_tensors_are_far_apart(dtype: Any, rng: np.random.Generator) -> None:
     own, other = (20 * rng.standard_normal((2, 1000))).astype(dtype)
-    assert distance_from(own, NUMPY.to_bytes(other), NUMPY) == pytest.approx(1.4, abs=0.15)
-    assert distance_from(own, NUMPY.to_bytes(own), NUMPY) == 0
+    assert distance_from(own, NUMPY.to_bytes(other), NUMPY).relative == pytest.approx(1.4, abs=0.15)
+    assert distance_from(own, NUMPY.to_bytes(own), NUMPY).relative == 0
 
 
 @pytest.mark.parametrize(

@@ -106,6 +106,21 @@ def test_a_limit_of_one_worker_triggers_the_check_in_all(tmp_path: Path) -> None
         assert "split check has failed" in str(worker.exception())
 
 
+def test_the_limit_of_a_newcomer_also_triggers_the_check_of_a_later_loop(tmp_path: Path) -> None:
+    def script(name: str) -> bool:
+        run = NumpyRun(Model(1), microbatches=1, max_microbatch_size=4 if name == "b" else None)
+        for batch in run.steps([X] * 4):
+            for x in batch:
+                run.backward(0.0, x.mean(0))
+            if run.step in (0, 3):
+                for x in batch:
+                    run.backward(0.0, x.sum(0))
+        return run._context.phase.whole_batches
+
+    workers = Threads(tmp_path, b=("step", 1)).run(script)
+    assert [one.result() for one in workers.values()] == [True, True]
+
+
 def test_a_rehearsal_repeats_the_checks() -> None:
     group = LocalGroup()
     vars(group).update(begin_phase=mock.Mock(), cut=lambda *_: 8)
@@ -122,15 +137,15 @@ def test_an_adapter_keeps_its_batches_whole(sizes: dict[str, int]) -> None:
         assert train(NumpyRun(Model(1), options=options, **sizes), lambda: True) == [1] * 4
 
 
-def test_a_batch_that_cannot_be_split_stays_whole(caplog: pytest.LogCaptureFixture) -> None:
+def test_batches_stay_whole_once_one_cannot_be_split(caplog: pytest.LogCaptureFixture) -> None:
     counts = []
     with in_two_parts():
         run = NumpyRun(Model(1))
-        for batch in run.steps([(X, X[:4]), (X, X), (X, X[:4])]):
+        for batch in run.steps([(X, X), (X, X[:4]), (X, X)]):
             for x, _ in batch:
                 run.backward(0.0, x.mean(0))
             counts.append(len(batch.outputs))
-    assert counts == [1, 2, 1]
+    assert counts == [2, 1, 1]
     assert "batch[1] has 4 rows instead of 16" in caplog.text
 
 
