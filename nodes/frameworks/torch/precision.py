@@ -19,7 +19,7 @@ def precision_of_products(device: Any) -> Precision:
     """
     factor = 1 + 2**-9 + 2**-14
     matrix = torch.full((64, 64), factor, dtype=torch.float32, device=device)
-    product = float((matrix @ torch.eye(64, dtype=torch.float32, device=device))[0, 0])
+    product = float((matrix @ torch.full_like(matrix, 1 / 64))[0, 0])
     if product == 1:
         return Precision.BFLOAT16
     if product != factor or device.type == "cuda":  # where convolutions use TF32 by default
