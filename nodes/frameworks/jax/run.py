@@ -23,6 +23,7 @@ from nodes.frameworks.state import contents
 from paramserver.errors import UserError
 
 _OPTIONS = AdapterOptions(
+    declaration=AdapterOptions.declaration.replace("run.backward", "run.accumulate"),
     split_remedy=(
         "draw random numbers from run.key, not from one key per step; a batch normalization other "
         f"than Flax's cannot be checked; {AdapterOptions.split_remedy}"

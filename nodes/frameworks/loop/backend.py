@@ -46,7 +46,7 @@ class AdapterOptions:
     saves_after_last_step: bool = False
     assumption: str = "a mean over the terms that weight= counts"
     declaration: str = (
-        'pass weight= with a mean over tokens or selected targets, and reduction="sum" with a sum'
+        'give run.backward() the weight= of a mean over tokens, or reduction="sum" with a sum'
     )
     split_remedy: str = (
         "add an auxiliary loss to the loss, instead of injecting its gradient; if the loss needs whole "
@@ -58,7 +58,7 @@ class AdapterOptions:
         "running values after the loop"
     )
     metrics_remedy: str = (
-        "pass values to run.log() or run.output(), and use batch.metrics or batch.outputs afterward"
+        "use batch.loss after the loop, or pass values to run.log() or run.output()"
     )
 
 

@@ -31,10 +31,7 @@ OPTIONS = AdapterOptions(
     falls_back_to_whole_batches=True,
     saves_after_last_step=True,
     assumption="a mean over the examples or the labels, or over what loss_weight= counts",
-    declaration=(
-        "if the loss has another divisor, as with class weights, pass prepare() a function that "
-        "returns it, as loss_weight="
-    ),
+    declaration="give prepare() a loss_weight= that returns its divisor, as class weights need",
     split_remedy="to use several workers with whole batches, raise gradient_accumulation_steps",
     metrics_remedy="pass values to self.log(), or append them to a list of the trainer",
     repeat_remedy="use the global random generators, and update state in a callback",

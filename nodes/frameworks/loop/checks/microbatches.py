@@ -236,7 +236,8 @@ class LoopChecks:
         if findings.split:
             is_split = any(script.exchange(self._label, self._is_split).values())
             consequence = ""
-            remedy = f"{options.declaration}; {options.split_remedy}"
+            remedy = f"If the loss is not {findings.assumption}, {options.declaration}"
+            remedy += f"; {options.split_remedy}"
             if "split" in script.warn_only:
                 context.note_override("split")
                 consequence = ", so the result depends on the microbatches"
@@ -247,7 +248,7 @@ class LoopChecks:
                 consequence = ", so each batch stays whole, and keeps only one worker busy"
                 remedy += "; to split regardless, pass --warn-only split"
             messages["split"] = (
-                f"the split check has failed ({findings.split}){consequence}: {remedy}"
+                f"the split check has failed ({findings.split}){consequence}. {remedy}"
             )
         if findings.accumulators:
             messages["accumulators"] = (
@@ -258,8 +259,8 @@ class LoopChecks:
         if fatal:
             flags = " ".join(f"--warn-only {check}" for check in fatal)
             raise UserError(
-                f"in the loop at {self._place}, {'. Also, '.join(messages.values())}; to train on "
-                f"regardless, pass {flags} to `paramserver run`"
+                f"in the loop at {self._place}, {'. Also, '.join(messages.values())}. To train on "
+                f"despite a failed check, pass {flags} to `paramserver run`"
             )
         self.warn_once(messages)
 
@@ -273,7 +274,7 @@ class LoopChecks:
         echo(
             f"paramserver: the loop at {self._place} splits {sum(self._body.sizes)} examples into "
             f"{parts}, and assumes that the loss is {history.assumption}; "
-            f"{self._context.options.declaration}"
+            f"if it is not, {self._context.options.declaration}"
         )
         history.assumption = ""
 
