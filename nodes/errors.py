@@ -56,4 +56,4 @@ class InvalidPoint(UserError):
 
 
 class FaultyWorker(NotReady):
-    """A script's worker has computed NaN or infinity where the others have not, and is quarantined."""
+    """A script's worker is quarantined, because it alone has NaN, infinity or other weights."""

@@ -241,7 +241,7 @@ def test_the_run_rolls_back_if_a_large_state_of_rank_zero_is_lost(
 ) -> None:
     def short_budget() -> Any:
         allowed = itertools.chain([True] * 5, itertools.repeat(False))
-        return mock.Mock(allows=lambda _: next(allowed))
+        return mock.Mock(allows=lambda: next(allowed))
 
     monkeypatch.setattr(decisions, "Budget", short_budget)
     threads = Threads(tmp_path, b=("prepare", 1))

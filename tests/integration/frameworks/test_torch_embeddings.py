@@ -333,7 +333,7 @@ LOOPS: dict[str, Callable[[Any], Any]] = {
     "not part of the model, or is a copy": lambda model: partial(
         lambda teacher, ids, _: (model(ids) - teacher(ids).detach()).sum(), copy.deepcopy(model)
     ),
-    r"instead of loss\.backward": lambda model: (
+    "leave the backward pass to": lambda model: (
         lambda ids, _: model(ids).sum().backward() or model(ids).sum()
     ),
     "returned before this microbatch": lambda model: partial(one_behind, model, []),

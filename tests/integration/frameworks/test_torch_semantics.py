@@ -128,7 +128,7 @@ def test_an_unregistered_tensor_that_is_trained_by_hand_is_refused() -> None:
 
 
 def test_divergence_names_a_parameter() -> None:
-    data = DataLoader(torch.full((16, 6), torch.nan), 4)
+    data = DataLoader(torch.cat([torch.ones(4, 6), torch.full((12, 6), torch.nan)]), 4)
     with pytest.raises(ParamserverError, match=r"diverged: Sequential.0.weight"):
         train(prepare, mlp(), data, loss=lambda model, x: model(x).mean())
 

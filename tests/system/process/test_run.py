@@ -58,6 +58,14 @@ def advance(running: Running, home: Path, workers: int) -> None:
     running.wait_until(lambda: len(events(home, "epoch")) > epochs + 2)
 
 
+def test_a_flipped_bit_costs_a_worker_and_not_the_run(home: Path) -> None:
+    (home / "flip").touch()
+    done = complete(home, "--workers=3", "--shards=1", "--output=out", "code/fit.py")
+    assert done.returncode == 0, done.stderr
+    assert "differs from the other workers in Model.weights" in done.stderr
+    assert (home / "weights.npy").read_bytes() == alone(home)
+
+
 def test_the_result_is_that_of_one_process_whatever_is_killed(home: Path) -> None:
     (home / "slow").touch()
     options = ("--workers=3", "--shards=2", "--output=out", "--set=checkpoint.every=1")

@@ -21,7 +21,7 @@ import msgpack
 import numpy as np
 import xxhash
 
-from nodes.errors import NotAdmitted
+from nodes.errors import FaultyWorker
 from nodes.frameworks.loop.budget import Budget
 from nodes.frameworks.loop.checks.comparison import Precision
 from nodes.frameworks.loop.checks.distance import Distance, distance_between, distance_from
@@ -124,7 +124,8 @@ class Drift:
             always: Compare even if the comparisons have used up their share of the time.
 
         Raises:
-            NotAdmitted: This worker differs by more than rounding, and must leave.
+            FaultyWorker: A majority has outvoted this worker.
+            NotAdmitted: This worker differs from an older one by more than rounding.
             UserError: The workers differ by more than rounding, and the run must fail.
         """
         workers = self._workers
@@ -359,14 +360,17 @@ class Drift:
         )
         if self.tolerates(wrong[0].name, reason):
             return
-        loser = outlier
+        joined = {name: note.joined_at for name, note in notes.items()}
+        winner, loser = sorted((source, outlier), key=joined.__getitem__)
         has_majority = 2 * len(outliers) < len(notes)
-        if not (has_majority and _may_outvote(notes[source], notes[outlier], wrong)):
-            joined = {name: note.joined_at for name, note in notes.items()}
-            winner, loser = sorted((source, outlier), key=joined.__getitem__)
+        # A worker that has joined later probably lacks some state, which a restart would not cure.
+        may_be_faulty = has_majority and joined[outlier] <= joined[source]
+        if may_be_faulty and _may_outvote(notes[source], notes[outlier], wrong):
+            loser = outlier
+            if workers.group.name == outlier:
+                raise FaultyWorker(f"quarantined: {reason}")
+        else:
             workers.settle(joined, winner, loser, reason + OVERRIDE)
-        elif workers.group.name == outlier:
-            raise NotAdmitted(reason + OVERRIDE)
         if notes[loser].joined_at != NEWCOMER:
             first = min(max(self._compared_at, notes[loser].joined_at), self._steps - 1)
             log.warning(

@@ -181,7 +181,7 @@ class LoopChecks:
         if size < needed:
             return f"the check needs {needed} examples at a time, and no worker may compute as many"
         if not whole.is_finite:
-            return f"the loss or the gradient of {size} examples is not finite"
+            return f"the loss or the gradient of {size} examples is not finite, so check the data"
         halves = []
         try:
             for part, loaded in self._probes.halves(sample):

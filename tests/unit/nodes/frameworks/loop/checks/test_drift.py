@@ -12,7 +12,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from nodes.errors import NotAdmitted
+from nodes.errors import FaultyWorker, NotAdmitted
 from nodes.frameworks.group import LocalGroup
 from nodes.frameworks.loop.checks.distance import distance_from
 from nodes.frameworks.loop.checks.drift import Drift, is_due
@@ -66,7 +66,7 @@ def test_a_majority_turns_a_faulty_worker_away(
             extra[1] = value if name == faulty else 1
 
     results = train(three(tmp_path), change, **dict(zip("abc", kinds, strict=True)))
-    assert isinstance(results.pop(faulty).exception(), NotAdmitted)
+    assert isinstance(results.pop(faulty).exception(), FaultyWorker)
     (final,) = {one.result() for one in results.values()}
     assert np.frombuffer(final, np.float16)[1] == 1
     assert f"{faulty} differs from the other workers in ndarray" in caplog.text
