@@ -9,7 +9,7 @@ UserError                 exit code 2
 ├── NotAdmitted           a worker that joins a script's run does not compute what the others do
 └── InvalidPoint          the values that a search chose for a trial give no valid recipe
 NotReady                  exit code 3
-└── FaultyWorker          one worker of a script computes NaN or infinity
+└── FaultyWorker          one worker of a script has NaN, infinity or other weights
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ All workers have the same values, because they change them only on results that 
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 import xxhash
@@ -84,4 +84,4 @@ class PhaseState:
     def load(saved: dict[str, Any]) -> PhaseState:
         """Return the state that `save` has stored."""
         loops = {place: LoopHistory(**history) for place, history in saved["loops"].items()}
-        return PhaseState(**saved | {"seeds": Seeds(*saved["seeds"]), "loops": loops})
+        return replace(PhaseState(**saved), seeds=Seeds(*saved["seeds"]), loops=loops)

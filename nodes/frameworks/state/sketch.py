@@ -30,7 +30,7 @@ def sketch(array: npt.NDArray[Any], seed: int) -> Sketch:
     sums = np.einsum("r,rb->b", signs[BUCKETS:], values[rest:].reshape(rows, BUCKETS))
     sums[:rest] += values[:rest]
     # Without the rotation, all small arrays would share the first buckets.
-    return np.roll(sums * signs[:BUCKETS], 97 * seed % BUCKETS).astype(np.float64)
+    return np.asarray(np.roll(sums * signs[:BUCKETS], 97 * seed % BUCKETS), np.float64)
 
 
 @np.errstate(all="ignore")

@@ -3,9 +3,9 @@
 ``slow`` delays each microbatch from step 5 on, and more with every step, so that the run outlasts the
 disturbances of a test even on a busy machine. ``start`` holds every worker before it joins, and
 ``finish`` holds the main worker after the loop. While ``bug`` exists, step 20 raises. ``flip`` flips a
-bit in the main worker's weights just before a comparison. Each main worker that passes the loop adds its PID
-to ``passed``, and each worker that sets up adds its hash of a string and its first random number to
-``set_up``. The main worker of each epoch adds its PID to ``main``.
+bit in the main worker's weights just before a comparison. Each main worker that passes the loop adds
+its PID to ``passed``, and each worker that sets up adds its hash of a string and its first random
+number to ``set_up``. The main worker of each epoch adds its PID to ``main``.
 """
 
 import argparse

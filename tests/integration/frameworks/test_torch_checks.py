@@ -91,10 +91,17 @@ def masked(model: Any, x: Any, _: Any) -> Any:
     return (softplus(model(x)) * mask).sum() / mask.sum() + 0.01 * model[0].weight.square().sum()
 
 
+def dice(model: Any, x: Any, y: Any) -> Any:
+    probabilities = model(x).softmax(1)
+    targets = one_hot(y, 4)
+    return 1 - (2 * (probabilities * targets).sum(0) / (probabilities + targets).sum(0)).mean()
+
+
 WRONG: dict[str, Callable[..., Any]] = {
     "vae_mean_plus_sum": lambda model, x, _: vae(model, x, 16),
     "in_batch_negatives": contrastive,
     "masked_mean_plus_penalty": masked,
+    "dice": dice,
     "summed_loss": lambda *all: classify(*all, reduction="sum"),
     "class_weights": lambda *all: classify(*all, weight=torch.tensor([0.1, 1, 3, 9])),
     "normalized_advantages": lambda model, x, y: ppo(model, x, y, x[:, 0] - x[:, 0].mean()),
