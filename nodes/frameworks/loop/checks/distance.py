@@ -16,7 +16,7 @@ NOT_FINITE = 1e100
 """The difference between a number and NaN or infinity."""
 
 
-class Distance(NamedTuple):
+class TensorDistance(NamedTuple):
     """How far two tensors are apart.
 
     Attributes:
@@ -31,14 +31,14 @@ class Distance(NamedTuple):
 
 
 @np.errstate(all="ignore")
-def distance_between(pairs: Iterable[tuple[Any, Any]]) -> Distance:
+def distance_between(pairs: Iterable[tuple[Any, Any]]) -> TensorDistance:
     """Compare two tensors, given ``pairs`` of their pieces as NumPy arrays or numbers."""
     squares = np.zeros(3)
     largest = 0.0
     size = 0
     for own, other in pairs:
         if np.shape(own) != np.shape(other):
-            return Distance(math.inf)
+            return TensorDistance(math.inf)
         dtype = np.result_type(own, other, np.float64)
         own = np.asarray(own, dtype)
         other = np.asarray(other, dtype)
@@ -48,15 +48,17 @@ def distance_between(pairs: Iterable[tuple[Any, Any]]) -> Distance:
         largest = errors.max(initial=largest)
         size += errors.size
     error, *norms = np.sqrt(squares)
-    return Distance(float(error and error / max(norms)), bool(size > 1 and largest > 0.99 * error))
+    return TensorDistance(
+        float(error and error / max(norms)), bool(size > 1 and largest > 0.99 * error)
+    )
 
 
-def distance_from(tensor: Any, data: Bytes, framework: Framework) -> Distance:
+def distance_from(tensor: Any, data: Bytes, framework: Framework) -> TensorDistance:
     """Compare a tensor with the bytes of one with its type and shape."""
     name = framework.layout(tensor).dtype
     dtype = np.dtype(getattr(ml_dtypes, name, name))
     if dtype.kind in "SUmM":  # text and times are not rounded
-        return Distance(0.0 if np.array_equal(framework.to_bytes(tensor), data) else math.inf)
+        return TensorDistance(0.0 if np.array_equal(framework.to_bytes(tensor), data) else math.inf)
 
     def pairs() -> Iterator[tuple[Any, Any]]:
         start = 0

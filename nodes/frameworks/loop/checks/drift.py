@@ -24,7 +24,7 @@ import xxhash
 from nodes.errors import FaultyWorker
 from nodes.frameworks.loop.budget import Budget
 from nodes.frameworks.loop.checks.comparison import Precision
-from nodes.frameworks.loop.checks.distance import Distance, distance_between, distance_from
+from nodes.frameworks.loop.checks.distance import TensorDistance, distance_between, distance_from
 from nodes.frameworks.loop.main_worker import MainWorker
 from nodes.frameworks.loop.workers import NEWCOMER, WorkerExchange
 from nodes.frameworks.state import ScriptState, suspects
@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 CHECK_EVERY = 100
 """The workers are compared after steps 1, 2, 4, ..., 64, and then after this many steps."""
 TOLERANCES = {Precision.FLOAT32: 1e-5, Precision.FLOAT16: 0.02, Precision.BFLOAT16: 0.1}
-"""The `Distance.relative` up to which two tensors differ only by rounding.
+"""The `TensorDistance.relative` up to which two tensors differ only by rounding.
 
 Unlike devices always get that of bfloat16, since an optimizer such as Muon computes its update in it.
 """
@@ -71,7 +71,7 @@ class _Deviation(NamedTuple):
     """How far one of a worker's values is from the source's."""
 
     is_wrong: bool
-    distance: Distance
+    distance: TensorDistance
     name: str
 
 
@@ -112,7 +112,7 @@ class Drift:
         return f"the comparison of the workers after {self._steps} steps"
 
     def tolerance(self, dtype: str) -> float:
-        """Return the `Distance.relative` that rounding explains in a value of this type."""
+        """Return the `TensorDistance.relative` that rounding explains in a value of this type."""
         return TOLERANCES[Precision.BFLOAT16 if self._is_mixed else Precision.of(dtype)]
 
     def check(self, kind: str, steps: int, *, always: bool = False) -> None:
@@ -259,11 +259,11 @@ class Drift:
         """
         pair = (own.get(name, ()), expected.get(name, ()))
         if pair[0] == pair[1]:
-            return _Deviation(is_wrong=False, distance=Distance(0.0), name=name)
+            return _Deviation(is_wrong=False, distance=TensorDistance(0.0), name=name)
         if any(isinstance(one, tuple) for one in pair):
-            return _Deviation(is_wrong=True, distance=Distance(math.inf), name=name)
+            return _Deviation(is_wrong=True, distance=TensorDistance(math.inf), name=name)
         if not all(isinstance(one, float) for one in pair):
-            return _Deviation(is_wrong=False, distance=Distance(1.0), name=name)
+            return _Deviation(is_wrong=False, distance=TensorDistance(1.0), name=name)
         distance = distance_between([pair])
         is_wrong = ".param_groups." in name and distance.relative > self.tolerance("float32")
         return _Deviation(is_wrong, distance, name)
@@ -288,7 +288,9 @@ class Drift:
             for name, data in self._transfer(source, tensors, sizes).items():
                 tensor = tensors[name]
                 distance = (
-                    Distance(0.0) if name in exempt else distance_from(tensor, data, framework)
+                    TensorDistance(0.0)
+                    if name in exempt
+                    else distance_from(tensor, data, framework)
                 )
                 is_wrong = distance.relative > self.tolerance(framework.layout(tensor).dtype)
                 deviations.append(_Deviation(is_wrong, distance, name))

@@ -13,7 +13,7 @@ from paramserver.errors import UserError
 
 MAX_COPIED_ELEMENTS = 1 << 22
 """A larger buffer is copied only if it is a counter. Otherwise no change to it can be undone."""
-_COUNTERS = "_paramserver_counters"
+_COUNTERS = "paramserver_counters"
 """The attribute of a module with the names of its counters. A copy of the module has it too."""
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 

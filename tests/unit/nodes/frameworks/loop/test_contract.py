@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import random
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -66,7 +67,7 @@ def test_trainer_in_site_packages(three: Threads, monkeypatch: pytest.MonkeyPatc
             self.host = host
             self.iteration = 0
             self.meter = Meter()
-            self.lines = iter([])
+            self.log = io.StringIO()
 
         def fit(self) -> Any:
             self.run = run = NumpyRun(model := Model(1), self)
