@@ -101,7 +101,7 @@ def test_invariants_hold_for_many_more_seeds_with_sparse_tables(first: int) -> N
     assert failures_of(range(first, first + 50), rows=True) == ""
 
 
-@pytest.mark.system
+@pytest.mark.long  # it tests the reach of the simulation, and not the product
 @pytest.mark.parametrize(
     ("slow_network", "paths"),
     [(False, OVERLAP_PATHS | REPLAY_PATHS), (True, COMPRESSED_REPLAY_PATHS)],

@@ -50,6 +50,7 @@ def fresh_script() -> Iterator[None]:
     script_of.cache_clear()
 
 
+@pytest.mark.long  # test_torch_runs.py shows this for the loop that JAX shares
 def test_a_run_is_bit_identical_through_a_kill_and_a_resume(tmp_path: Path) -> None:
     """There are three workers for two microbatches, so at first one of them gets none."""
     env = {**os.environ, "PJRT_NPROC": "1", "PYTHONPATH": str(ROOT)}

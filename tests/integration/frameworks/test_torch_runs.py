@@ -113,6 +113,7 @@ def memory_of(pid: int) -> int:
 
 
 @pytest.mark.usefixtures("no_orphans")
+@pytest.mark.long  # system/process/test_without_linux.py covers this
 def test_a_kill_changes_no_bit_without_what_macos_lacks(tmp_path: Path) -> None:
     gate = Gate(tmp_path / "gate", 4)
     command = ("run", "--json", *THREADS, "--peers", "2", str(SCRIPT), "loader_process")

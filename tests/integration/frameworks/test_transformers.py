@@ -348,6 +348,7 @@ def test_sharding_is_refused(flag: str, name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("no_orphans")
+@pytest.mark.long  # another test starts at each boundary, and test_torch_runs.py kills workers
 def test_kills_a_newcomer_and_a_resume_change_no_bit_and_no_file(tmp_path: Path) -> None:
     gate = Gate(tmp_path / "gate", 7)
     output = tmp_path / "out"

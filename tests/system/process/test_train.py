@@ -159,6 +159,7 @@ def test_losing_the_last_replica_names_the_peer(tmp_path: Path) -> None:
     assert "of 5 slices" in result["error"]
 
 
+@pytest.mark.long  # test_documents.py trains it with the README's commands
 def test_digits_reaches_its_accuracy_with_the_defaults(tmp_path: Path) -> None:
     done = run("paramserver", "train", "digits", "--json", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
