@@ -57,6 +57,17 @@ def lower_thread_priority(niceness: int) -> None:
             os.setpriority(os.PRIO_PROCESS, thread, current + niceness)
 
 
+def idle_seconds() -> float:
+    """Return the time for which the `allowed_cores` have been idle since the machine started."""
+    if not IS_LINUX:
+        import psutil  # a dependency only on other systems
+
+        return float(psutil.cpu_times().idle)
+    names = {f"cpu{core}" for core in allowed_cores()}
+    rows = [line.split() for line in read_system_file("/proc/stat").splitlines()]
+    return sum(int(row[4]) for row in rows if row[0] in names) / os.sysconf("SC_CLK_TCK")
+
+
 def apple_chip() -> str:
     """Return the name of a Mac's processor, such as "Apple M2 Pro", or "" on another machine."""
     if platform.system() != "Darwin":

@@ -294,6 +294,7 @@ class Group(Protocol):
         stream: str = "",
         dtypes: Sequence[FloatType] = (),
         exact: int = 0,
+        any_order: bool = False,
     ) -> Collective:
         """Begin the next collective.
 
@@ -307,6 +308,8 @@ class Group(Protocol):
                 to the next collective with this name and these sizes. Otherwise, the sums are exact.
             dtypes: The type of each array's total. By default, all are float32.
             exact: The number of arrays at the end that are never compressed.
+            any_order: True if the total's last bits may depend on the workers. The parts of each host
+                are then added first, and a sum of bfloat16 arrays leaves the host in 16 bits.
         """
 
     def report_step(self, summary: StepSummary) -> None:
@@ -374,6 +377,7 @@ class LocalGroup:
         stream: str = "",
         dtypes: Sequence[FloatType] = (),
         exact: int = 0,
+        any_order: bool = False,
     ) -> Collective:
         """Begin a collective whose arrays are returned as they are, so they may stay on a device."""
         return _LocalCollective(parts, len(sizes), note)

@@ -67,6 +67,8 @@ class ScriptConfig(RunSettings):
             step of their loop. The result names those steps.
         warn_only: The checks that only warn, instead of refusing the script or turning a worker away:
             any of `"admission"`, `"repeat"`, `"split"` and `"drift"`. The result names a failed one.
+        lossless_compression: Whether gradients are compressed without loss between hosts, which never
+            changes the result. By default they are while the link limits the steps and a core is idle.
         train: Microbatches, local steps, compression and restarts.
         diloco: The outer optimizer of the mode `"diloco"`.
         cluster: The peers, replication and timeouts. Each worker runs the script.
@@ -80,12 +82,15 @@ class ScriptConfig(RunSettings):
     """
 
     LOCATION_KEYS: ClassVar[str] = rf"{RunSettings.LOCATION_KEYS}|project\."
-    MUTABLE_KEYS: ClassVar[str] = rf"{RunSettings.MUTABLE_KEYS}|wait_for_main$|warn_only$"
+    MUTABLE_KEYS: ClassVar[str] = (
+        rf"{RunSettings.MUTABLE_KEYS}|wait_for_main$|warn_only$|lossless_compression$"
+    )
 
     mode: Literal["gradient", "diloco"] = "gradient"
     seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
     wait_for_main: bool = True
     warn_only: list[CheckName] = Field(default_factory=list)
+    lossless_compression: bool | None = None
     project: ProjectConfig = Field(default_factory=ProjectConfig)
 
     @property

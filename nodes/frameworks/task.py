@@ -92,6 +92,7 @@ class ScriptTask:
             elastic_microbatches=not fixed,
             microbatches=microbatches,
             compression=settings.train.build_compression(),
+            lossless_compression=settings.lossless_compression,
             uses_diloco=settings.mode == "diloco",
             waits_for_main=settings.wait_for_main,
             min_in_use=settings.cluster.min_in_use,

@@ -222,7 +222,7 @@ class Peer:
         self.shard: Shard | None = None
         self._replicator: Replicator | None = None
         self._checkpoints: CheckpointService | None = None
-        self._reducer = Reducer(me, memory=self._shard_memory, wait=LONG_POLL_FRACTION * timeout)
+        self._reducer = Reducer(me, self.pool, memory=self._shard_memory, timeout=timeout)
         self.requests.add(collect_handlers(self._reducer))
         if shard:
             if open_optimizer_device is None:
@@ -340,6 +340,7 @@ class Peer:
         raise_open_file_limit()
         for pool in (self.pool, self._probe_pool, self.blob_pool):
             stack.push_async_callback(pool.close)
+        stack.push_async_callback(self._reducer.close)
         if self._applier is not None:
             if self.storage is not None:
                 await asyncio.get_running_loop().run_in_executor(None, self.storage.check)

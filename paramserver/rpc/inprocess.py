@@ -128,9 +128,10 @@ class LoopbackChannel:
         try:
             if pending is None:
                 return
+            size = sum(len(byte_view(piece)) for piece in response.body)
             if isinstance(response.message, Failure):
                 pending.future.set_exception(from_failure(response.message))
-            elif not fill(pending.into or (), response.body):
+            elif not fill(pending.buffers_for(size), response.body):
                 name = type(response.message).__name__
                 pending.future.set_exception(BadMessage(f"{name} has a body of the wrong length"))
             else:

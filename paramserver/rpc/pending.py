@@ -13,7 +13,7 @@ from paramserver.errors import BadMessage, ParamserverError
 from paramserver.rpc.wire.frames import Flags, Header
 from paramserver.rpc.wire.messages import Progress
 from paramserver.rpc.wire.receiver import BodySink, Discard, Frame
-from paramserver.rpc.wire.registry import PROGRESS, decode, reply_kinds
+from paramserver.rpc.wire.registry import PROGRESS, RequestMessage, decode, reply_kinds
 
 MAX_REQUEST_ID = 0xFFFFFFFF
 
@@ -45,12 +45,23 @@ class PendingRequest:
     future: asyncio.Future[Any]
     into: Sequence[memoryview] | None
     on_progress: Callable[[int], None] | None
-    name: str
+    message: type[RequestMessage[Any]]
     reply_kinds: tuple[int, ...]
     timeout: float
     started: float
     deadline: float
     reply_by: float
+
+    @property
+    def name(self) -> str:
+        """The name of the request's class."""
+        return self.message.__name__
+
+    def buffers_for(self, size: int) -> Sequence[memoryview]:
+        """Return the buffers for a reply's body of ``size`` bytes. The caller checks their length."""
+        if self.into and self.message.accepts_shorter_reply:
+            return [self.into[0][:size]]
+        return self.into or ()
 
     def extend(self, size: int, now: float) -> None:
         """Postpone the deadline by the time that ``size`` bytes take at `MIN_TRANSFER_RATE`.
@@ -93,7 +104,7 @@ class PendingRequests:
 
     def add(
         self,
-        message: type,
+        message: type[RequestMessage[Any]],
         timeout: float,
         into: Sequence[memoryview] | None,
         on_progress: Callable[[int], None] | None,
@@ -110,10 +121,9 @@ class PendingRequests:
         self._number = number
         future: asyncio.Future[Any] = self._loop.create_future()
         now = self._loop.time()
-        name = message.__name__
         deadline = now + timeout
         self._pending[number] = PendingRequest(
-            future, into, on_progress, name, kinds, timeout, now, deadline, deadline
+            future, into, on_progress, message, kinds, timeout, now, deadline, deadline
         )
         if deadline < self._timer_at:
             self._set_timer(deadline)
@@ -137,7 +147,7 @@ class PendingRequests:
         pending = self._pending.get(header.request)
         if pending is None or pending.future.done():
             return Discard(size)
-        views = () if pending.into is None or header.flags & _INTERIM else pending.into
+        views = () if header.flags & _INTERIM else pending.buffers_for(size)
         expected = sum(map(len, views))
         if expected != size:
             raise BadMessage(

@@ -50,7 +50,15 @@ if TYPE_CHECKING:
         load_snapshot,
     )
     from paramserver.shard.reducer.chunks import check_gathered
-    from paramserver.shard.reducer.payloads import compress, decompress, payload_size
+    from paramserver.shard.reducer.payloads import (
+        OutgoingSum,
+        compress,
+        decode_total,
+        decompress,
+        encode_sums,
+        payload_size,
+        total_room,
+    )
     from paramserver.shard.reducer.precision import (
         STORAGE_TYPES,
         Elements,

@@ -139,6 +139,7 @@ class _Worker(LocalGroup):
         stream: str = "",
         dtypes: Sequence[FloatType] = (),
         exact: int = 0,
+        any_order: bool = False,
     ) -> Collective:
         self._number += 1
         shared = self._threads.collectives.setdefault(self._number, _Shared())

@@ -408,7 +408,9 @@ class LocalRounds:
         """
         group = self._script.group
         sizes = [change.size for change in changes]
-        collective = group.begin("the sum of a round", group.microbatches, sizes, stream="rounds")
+        collective = group.begin(
+            "the sum of a round", group.microbatches, sizes, stream="rounds", any_order=True
+        )
         work = collective.next()
         while not isinstance(work, Total):
             for index, change in enumerate(changes):

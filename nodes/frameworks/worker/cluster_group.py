@@ -328,13 +328,16 @@ class ClusterGroup:
         stream: str = "",
         dtypes: Sequence[FloatType] = (),
         exact: int = 0,
+        any_order: bool = False,
     ) -> ClusterGroup:
         """See `Group.begin`."""
         if sizes:  # the first gradient
             self.erasures.end_setup()
 
         def begin() -> None:
-            self._collective = self._member.begin(label, parts, sizes, note, stream, dtypes, exact)
+            self._collective = self._member.begin(
+                label, parts, sizes, note, stream, dtypes, exact, any_order
+            )
 
         self._post(begin, wake=False)
         return self

@@ -77,6 +77,10 @@ class SumTree(Generic[T]):
         self.sums: dict[int, T] = {}
         self._stops: dict[int, int] = {}
 
+    def items(self) -> list[tuple[Span, T]]:
+        """Return each stored sum with its subtree."""
+        return [(Span(start, self._stops[start]), value) for start, value in self.sums.items()]
+
     def covers(self, subtree: Span) -> bool:
         """Return True if a stored sum already includes all microbatches of ``subtree``."""
         start = subtree.start

@@ -392,6 +392,7 @@ class ScriptRunSpec(RunSpec):
     Attributes:
         microbatches: The number of microbatches per step with which the run starts.
         compression: How the workers compress what they send to the reducers, if at all.
+        lossless_compression: Whether they compress it without loss; None lets each of them decide.
         uses_diloco: True if the workers train on their own between rounds of DiLoCo.
         waits_for_main: False if the workers train on while the main worker's role is vacant.
     """
@@ -402,6 +403,7 @@ class ScriptRunSpec(RunSpec):
     task: Literal["script"] = SCRIPT_TASK
     microbatches: Annotated[int, Field(gt=0, le=MAX_TABLE_MICROBATCHES)] = 1
     compression: Compression | None = None
+    lossless_compression: bool | None = None
     uses_diloco: bool = False
     waits_for_main: bool = True
 

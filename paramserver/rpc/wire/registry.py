@@ -56,6 +56,12 @@ class RequestMessage(Generic[A_co]):
     accepts_pieces = False
     """True if the handler reads the body with `Request.floats`, so that it need not be contiguous."""
 
+    accepts_shorter_reply = False
+    """True if the reply's body may fill only the start of the request's single buffer.
+
+    The reply message must then say how long its body is.
+    """
+
     control = False
     """True if requests of this class use the control connection even when they have a body."""
 

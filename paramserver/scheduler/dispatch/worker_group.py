@@ -15,6 +15,7 @@ from paramserver.scheduler.dispatch.balancing import planned_shares
 from paramserver.scheduler.dispatch.microbatches import fit_microbatches
 from paramserver.scheduler.dispatch.previews import Previews
 from paramserver.scheduler.messages import (
+    LinkSpeed,
     MemberPlan,
     MemberProgress,
     Place,
@@ -93,6 +94,7 @@ class WorkerGroup:
         examples: The most examples that a step has had; 0 until the first step.
         max_microbatches: The most microbatches into which the script would divide such a step.
         unused: The names of the workers that were disabled or spares when the plan was made.
+        link: See `PlanState`.
         lost: True if the attempt has failed in a way that the next attempt repairs.
     """
 
@@ -116,6 +118,7 @@ class WorkerGroup:
     examples: int = 0
     max_microbatches: int = MAX_TABLE_MICROBATCHES
     unused: list[str] = field(default_factory=list)
+    link: LinkSpeed | None = None
     lost: bool = False
 
     @property
@@ -156,7 +159,7 @@ class WorkerGroup:
 
         That worker starts from the last checkpoint, or else from the beginning of the script.
         """
-        self.plan = MemberPlan(1, [first], [microbatches], main=first, source=first)
+        self.plan = MemberPlan(1, [first], [microbatches], [0], main=first, source=first)
         self.starts[first] = self.plan
 
     def admit(self) -> bool:
@@ -342,7 +345,26 @@ class WorkerGroup:
         shares = planned_shares(usable, count, (self.examples or count) / count)
         by_peer = {worker.id: share for worker, share in zip(usable, shares, strict=True)}
         shares = [by_peer.get(peer, 0) for peer in draft.members]
-        self.plan = draft._replace(generation=self.plan.generation + 1, shares=shares)
+        hosts = _host_ranks(draft.members, workers)
+        self.plan = draft._replace(generation=self.plan.generation + 1, shares=shares, hosts=hosts)
+
+    def update_link(self, workers: Workers) -> None:
+        """Set `link` from the latest measurements of the hosts that share the steps."""
+        hosts = {worker.host for worker in self.usable(workers)}
+        links = [workers.links[host] for host in hosts if host in workers.links]
+        self.link = None
+        if links and len(hosts) > 1:
+            byte = max(link.byte for link in links)
+            self.link = LinkSpeed(byte, max(link.round_trip for link in links))
+
+
+def _host_ranks(members: list[PeerId], workers: Workers) -> list[int]:
+    """Return `MemberPlan.hosts`. A member that has just been evicted counts as a host of its own."""
+    first_ranks: dict[object, int] = {}
+    return [
+        first_ranks.setdefault(workers.active[peer].host if peer in workers.active else peer, rank)
+        for rank, peer in enumerate(members)
+    ]
 
 
 def _usable(members: list[PeerId], workers: Workers) -> list[Worker]:

@@ -13,7 +13,7 @@ from paramserver.config import METRIC_LIMIT, MetricName, RateValue, encoded_size
 from paramserver.rpc import RequestMessage, message
 from paramserver.scheduler.gaps import MAX_GAPS
 from paramserver.scheduler.messages.common import Duration, Increment
-from paramserver.scheduler.messages.speeds import Speed
+from paramserver.scheduler.messages.speeds import LinkSpeed, Speed
 
 Place = Literal["prepare", "epoch_start", "step", "loop_end"]
 """Where a script's boundary is: at its first ``prepare``, before an epoch's opening code, between two
@@ -42,6 +42,7 @@ class MemberPlan(NamedTuple):
         generation: The plan's number within the attempt, from 1.
         members: The workers, the oldest first. The first is never a newcomer.
         shares: The microbatches that each member gets per step.
+        hosts: For each member, the rank of the first member on its host.
         main: The main worker, or None while that role is vacant.
         source: The member that saves the state and reports the progress. It is the main worker if that
             is confirmed, and otherwise the oldest member.
@@ -56,6 +57,7 @@ class MemberPlan(NamedTuple):
     generation: Increment
     members: list[PeerId]
     shares: list[Increment]
+    hosts: list[Increment]
     main: PeerId | None = None
     source: PeerId | None = None
     hold: Place | None = None
@@ -277,6 +279,7 @@ class CheckIn:
         plan: A newer plan, if it knows one. All workers adopt the newest at their next boundary.
         role: What it says about the main worker's role.
         hosts: The number of hosts that have a reducer in its cluster map.
+        in_flight: The bytes that the slowest link should have in flight; 0 if that is unknown.
     """
 
     rank: Increment
@@ -284,6 +287,7 @@ class CheckIn:
     plan: MemberPlan | None = None
     role: RoleNote = RoleNote()
     hosts: Annotated[int, Field(gt=0, le=1 << 16)] = 1
+    in_flight: Increment = 0
 
 
 @message(3009)
@@ -305,6 +309,7 @@ class PlanState:
         fell_behind: True if an earlier process of this worker could not catch up within an epoch.
         preview_request: The number of the preview that this member must save, or 0.
         previews_in_use: The numbers of the previews that must not be deleted yet.
+        link: The lowest rate and the longest round trip of the links of the plan's hosts, if known.
     """
 
     plan: MemberPlan | None = None
@@ -321,6 +326,7 @@ class PlanState:
     fell_behind: bool = False
     preview_request: int = 0
     previews_in_use: list[int] = field(default_factory=list)
+    link: LinkSpeed | None = None
 
     @property
     def key(self) -> list[int]:

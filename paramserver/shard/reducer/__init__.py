@@ -2,11 +2,13 @@
 
 It keeps nothing durable: after any change of the run's reducers, the workers send again what it needs.
 
-    messages   the requests of workers
-    chunks     the open sums and the last totals of one run; no I/O
-    payloads   the bytes of a compressed chunk
-    precision  the 16-bit types, and how a total is rounded to them
-    service    the request handlers
+    messages    the requests of workers
+    chunks      the open sums and the last totals of one run; no I/O
+    aggregator  adds the sums of one host's workers, and sends them to a reducer on another host
+    payloads    the bytes of a chunk on the network
+    lossless    their compression without loss
+    precision   the 16-bit types, and how a total is rounded to them
+    service     the request handlers
 
 The protocol is described in docs/concepts/scripts.md.
 """

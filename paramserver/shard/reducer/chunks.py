@@ -16,20 +16,27 @@ drops those that all members have, so it holds only a few chunks of a large coll
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
 from paramserver.base import Span
-from paramserver.config import SumTree
+from paramserver.config import SumTree, is_subtree
 from paramserver.errors import BadMessage, OutOfMemory, UserError
 from paramserver.rpc import size_class
 from paramserver.shard.dense.sums import HeldBody
 from paramserver.shard.memory import ArrayPool
-from paramserver.shard.reducer.messages import MAX_GATHERED_BYTES, ChunkRef, Weighting, frame
+from paramserver.shard.reducer.messages import (
+    MAX_GATHERED_BYTES,
+    ChunkRef,
+    Subtree,
+    Weighting,
+    frame,
+)
 from paramserver.shard.reducer.precision import STORAGE_TYPES, factor_of, round_into, widen
 
 Values = npt.NDArray[Any]
@@ -50,6 +57,18 @@ class ChunkSum(NamedTuple):
 
     values: Values | None
     body: HeldBody | None = None
+
+    @property
+    def is_writable(self) -> bool:
+        """True if another sum may be added to these values in place."""
+        if self.body is not None or self.values is None:
+            return False
+        return self.values.dtype == np.float32 and self.values.flags.writeable
+
+    def acquire(self) -> None:
+        """Add a reference to the request body that holds this sum's values, if there is one."""
+        if self.body is not None:
+            self.body.acquire()
 
     def release(self) -> None:
         """Drop this sum's reference to the request body that holds its values, if there is one."""
@@ -89,28 +108,38 @@ class ReducedChunk:
 
     Attributes:
         size: The number of elements; 0 if the chunk gathers bytes.
-        parts: The number of parts; 0 until the first contribution.
-        tree: The sums of the parts that have arrived.
-        weightings: The weighting of each contribution in ``tree`` that has one, by its first part.
+        groups: The number of groups of parts, or 0 until the first sum has arrived; see `Subtree`.
+        parts: The number of parts in each group of which a sum has arrived.
+        trees: For each such group, the sums of its parts while it is incomplete.
+        top: The sums of the complete groups.
+        weightings: The weighting of each subtree in these sums that came with one.
         first_lacking: The least `AwaitTotal.first_lacking` of all check-ins.
         members: The ranks that every check-in has listed; None until the first.
         notes: The note of each rank that has checked in.
         restored: The total that each rank has restored.
         total: Set once the chunk has closed.
+        compressed: Once a reply has needed it, the total after lossless compression; empty if that
+            does not shrink it.
         additions: The arithmetic that must run, in order, before the values may be read.
         adding: True while the first of ``additions`` are running.
         memory: The bytes that the chunk is charged for.
     """
 
+    adds_groups: ClassVar[bool] = True
+    """False if complete groups stay in `trees`."""
+
     size: int
-    parts: int = 0
-    tree: SumTree[ChunkSum] = field(default_factory=SumTree)
-    weightings: dict[int, Weighting] = field(default_factory=dict)
+    groups: int = 0
+    parts: dict[int, int] = field(default_factory=dict)
+    trees: dict[int, SumTree[ChunkSum]] = field(default_factory=dict)
+    top: SumTree[ChunkSum] = field(default_factory=SumTree)
+    weightings: dict[Subtree, Weighting] = field(default_factory=dict)
     first_lacking: float = np.inf
     members: set[int] | None = None
     notes: dict[int, bytes] = field(default_factory=dict)
     restored: dict[int, ChunkSum] = field(default_factory=dict)
     total: ChunkSum | None = None
+    compressed: bytes | None = None
     additions: list[Addition] = field(default_factory=list)
     adding: bool = False
     memory: int = 0
@@ -120,29 +149,58 @@ class ReducedChunk:
         """True if the total may be read."""
         return self.total is not None and not self.additions
 
-    def add(self, span: Span, new: ChunkSum, spare: Values | None, *, may_borrow: bool) -> None:
-        """Add ``new``, a worker's sum of the parts ``span``, to this chunk.
+    @property
+    def is_complete(self) -> bool:
+        """True if the sum of all parts is in `top`."""
+        return bool(self.groups) and self.top.covers(Span(0, self.groups))
+
+    def covers(self, subtree: Subtree) -> bool:
+        """Return True if the stored sums already include all parts of ``subtree``."""
+        tree = self.trees.get(subtree.group)
+        is_in_tree = tree is not None and tree.covers(subtree.span)
+        return is_in_tree or self.top.covers(Span(subtree.group, subtree.group + 1))
+
+    def weightings_within(self, subtree: Subtree) -> dict[Subtree, Weighting]:
+        """Return the entries of `weightings` whose parts lie in ``subtree``."""
+        return {
+            other: weighting
+            for other, weighting in self.weightings.items()
+            if other.group == subtree.group and subtree.start <= other.start < subtree.stop
+        }
+
+    def add(
+        self, subtree: Subtree, new: ChunkSum, spare: Values | None, *, may_borrow: bool
+    ) -> None:
+        """Add ``new``, the sum of ``subtree``, to this chunk.
 
         The chunk must not have all those parts yet. Stored sums of some of them are replaced. ``spare``
         is an array for the result, in case it needs one. If ``may_borrow`` is True, a partial sum may
         stay in its request body instead of being copied.
         """
-        for replaced in self.tree.remove_within(span):
+        self.groups = subtree.groups
+        self.parts[subtree.group] = subtree.parts
+        tree = self.trees.setdefault(subtree.group, SumTree())
+        for replaced in tree.remove_within(subtree.span):
             replaced.release()
-        for part in [part for part in self.weightings if span.start <= part < span.stop]:
-            del self.weightings[part]
-        start = self.tree.add(span, new, self.parts, partial(self._combine, spare=spare))
-        if not may_borrow or self.tree.covers(Span(0, self.parts)):
-            self.tree.sums[start] = self.own(self.tree.sums[start], spare)
+        for other in self.weightings_within(subtree):
+            del self.weightings[other]
+        combine = partial(self._combine, spare=spare)
+        start = tree.add(subtree.span, new, subtree.parts, combine)
+        if self.adds_groups and tree.covers(Span(0, subtree.parts)):
+            whole = self.trees.pop(subtree.group).sums[0]
+            tree = self.top
+            start = tree.add(Span(subtree.group, subtree.group + 1), whole, self.groups, combine)
+        if not may_borrow or self.is_complete:
+            tree.sums[start] = self.own(tree.sums[start], spare)
 
     def _combine(self, left: ChunkSum, right: ChunkSum, spare: Values | None) -> ChunkSum:
         if left.values is None or right.values is None:
             return right if left.values is None else left
         if spare is None:
             return ChunkSum(np.concatenate((left.values, right.values)))
-        if left.body is None:
+        if left.is_writable:
             out = left.values
-        elif right.body is None:
+        elif right.is_writable:
             out = right.values
         else:
             out = spare
@@ -172,8 +230,8 @@ class ReducedChunk:
         # An evicted worker may hold an older total, which the members have since replaced.
         if holders := [rank for rank in members if rank in self.restored]:
             self.total = self.restored[holders[0]]
-        elif self.parts and self.tree.covers(Span(0, self.parts)):
-            self.total = self.tree.sums[0]
+        elif self.is_complete:
+            self.total = self.top.sums[0]
             if not self.size:
                 notes = np.frombuffer(frame(self.notes[rank] for rank in members), np.uint8)
                 self.total = self._combine(self.total, ChunkSum(notes), None)
@@ -190,16 +248,21 @@ class ReducedChunk:
 
     def clear(self) -> None:
         """Free everything but the total."""
-        for term in self.tree.sums.values():
+        for term in self._sums():
             term.release()
-        self.tree = SumTree()
+        self.trees = {}
+        self.top = SumTree()
         self.notes = {}
         self.restored = {}
         self.weightings = {}
 
+    def _sums(self) -> Iterator[ChunkSum]:
+        for tree in (self.top, *self.trees.values()):
+            yield from tree.sums.values()
+
     def measure(self) -> int:
         """Return the bytes that the chunk holds."""
-        terms = [*self.tree.sums.values(), *self.restored.values()]
+        terms = [*self._sums(), *self.restored.values()]
         terms += [self.total] if self.total is not None else []
         held = sum([term.values.nbytes for term in terms if term.values is not None])
         held += sum([32 * len(one.weights) for one in self.weightings.values()])
@@ -207,28 +270,33 @@ class ReducedChunk:
         return held + sum(map(len, self.notes.values())) + REQUEST_BYTES * requests
 
 
-class Reduction:
-    """The chunks of one run's collectives that a reducer is adding up or still serving.
+C = TypeVar("C", bound=ReducedChunk)
 
-    The reducer replaces this object whenever the run's reducers change.
+
+class Reduction(Generic[C]):
+    """The chunks of one run's collectives that a reducer or an aggregator is adding up or serving.
+
+    The shard replaces this object whenever the run's reducers change.
 
     Args:
+        chunk_class: The class of the chunks.
         limit: The most bytes that the chunks may hold.
 
     Attributes:
         oldest: The newest collective of which a chunk has closed. All earlier ones are dropped.
     """
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, chunk_class: type[C], limit: int) -> None:
+        self._chunk_class = chunk_class
         self.oldest = 0
         self._first_needed = 0.0  # all members have the earlier chunks of elements of `oldest`
         self._limit = limit
         self._memory = 0
-        self._chunks: dict[tuple[int, int, int, int], ReducedChunk] = {}
+        self._chunks: dict[tuple[int, int, int], C] = {}
         self._labels: dict[tuple[int, int], tuple[int, str]] = {}  # by collective and rank
         self._pool = ArrayPool(np.inf)  # it never holds more than the chunks once did
 
-    def chunk(self, ref: ChunkRef, arriving: int) -> ReducedChunk | None:
+    def chunk(self, ref: ChunkRef, arriving: int) -> C | None:
         """Find or create the chunk ``ref``, and check that ``arriving`` more bytes fit in memory.
 
         The result is None if the chunk has been dropped, because all members have its total.
@@ -237,11 +305,10 @@ class Reduction:
             BadMessage: Another request gave the chunk a different size.
             OutOfMemory: The request does not fit.
         """
-        if self._is_dropped(ref.collective, ref.number):
+        if self.has_dropped(ref):
             return None
-        key = (ref.collective, ref.signature, ref.number, ref.hosts)
-        chunk = self._chunks.get(key)
-        chunk = chunk or ReducedChunk(ref.size)
+        key = (ref.collective, ref.signature, ref.number)
+        chunk = self._chunks.get(key) or self._chunk_class(ref.size)
         if chunk.size != ref.size or bool(ref.size) != bool(ref.number):
             raise BadMessage(f"chunk {ref.number} cannot have {ref.size} elements")
         if arriving:
@@ -255,43 +322,29 @@ class Reduction:
         return chunk
 
     def contribute(
-        self,
-        chunk: ReducedChunk,
-        span: Span,
-        parts: int,
-        term: ChunkSum,
-        weighting: Weighting | None = None,
+        self, chunk: C, subtree: Subtree, term: ChunkSum, weighting: Weighting | None = None
     ) -> None:
         """Add a subtree's sum to an open chunk, unless it is a duplicate.
 
         Raises:
-            BadMessage: Another request had a different number of parts.
+            BadMessage: The subtree is invalid, or another request has divided the parts otherwise.
             OutOfMemory: The allocation failed; nothing has changed.
         """
-        if chunk.parts not in (0, parts):
-            raise BadMessage(f"the collective has {chunk.parts} parts, not {parts}")
-        if not chunk.tree.covers(span):
-            spare = self._spare(chunk)
-            chunk.parts = parts
+        groups = chunk.groups or subtree.groups
+        parts = chunk.parts.get(subtree.group, subtree.parts)
+        fits = (subtree.groups, subtree.parts) == (groups, parts) and subtree.group < groups
+        if not fits or not is_subtree(subtree.span, parts):
+            raise BadMessage(f"{subtree} is not a subtree of {parts} parts in {groups} groups")
+        if not chunk.covers(subtree):
+            spare = self.spare(chunk)
             may_borrow = term.body is None or not term.body.bodies.over_limit
-            if term.body is not None:
-                term.body.acquire()
-            chunk.add(span, term, spare, may_borrow=may_borrow)
+            term.acquire()
+            chunk.add(subtree, term, spare, may_borrow=may_borrow)
             if weighting is not None:
-                chunk.weightings[span.start] = weighting
+                chunk.weightings[subtree] = weighting
 
-    def restore(self, chunk: ReducedChunk, rank: int, total: ChunkSum) -> None:
-        """Store the chunk's total that worker ``rank`` received before the reducers changed.
-
-        The chunk will serve that total instead of computing another. Call `check_in` for the worker
-        next.
-        """
-        spare = self._spare(chunk)
-        if total.body is not None:
-            total.body.acquire()
-        chunk.restored[rank] = chunk.own(total, spare)
-
-    def _spare(self, chunk: ReducedChunk) -> Values | None:
+    def spare(self, chunk: ReducedChunk) -> Values | None:
+        """Return an uninitialized float32 array for a chunk's elements, or None if it has none."""
         size = chunk.size  # few size classes keep the pool small, whatever the collectives' sizes
         return self._pool.empty(size_class(4 * size) // 4)[:size] if size else None
 
@@ -315,10 +368,10 @@ class Reduction:
         """Detect that a worker has begun another collective than the oldest worker, rank ``oldest``.
 
         Returns the label of the oldest worker's collective if that has the number of ``ref`` but
-        another signature, and otherwise None.
+        another signature, and otherwise None. Only chunk 0 reports that.
         """
         signature, label = self._labels.get((ref.collective, oldest), (ref.signature, ""))
-        return label if signature != ref.signature else None
+        return label if signature != ref.signature and not ref.number else None
 
     def settle(self, ref: ChunkRef, chunk: ReducedChunk) -> None:
         """Close a chunk if it is now complete, and update the count of used memory.
@@ -341,6 +394,10 @@ class Reduction:
         self._labels = {key: one for key, one in self._labels.items() if key[0] >= collective}
         self._first_needed = 1
         self._drop()
+
+    def has_dropped(self, ref: ChunkRef) -> bool:
+        """Return True if a chunk has been freed, because all members have its total."""
+        return self._is_dropped(ref.collective, ref.number)
 
     def _is_dropped(self, collective: int, number: int) -> bool:
         if collective == self.oldest:

@@ -1,11 +1,17 @@
-"""The bytes of a compressed chunk, in both directions. No I/O.
+"""The bytes of a chunk on the network, in both directions. No I/O.
 
-A payload with four bytes per element is plain float32. That form carries what a codec cannot, such as
-the infinities that a GradScaler must see, and chunks so small that a codec would enlarge them. Any
-shorter payload is the codec's. The length of a top-k payload tells how many values each block keeps.
+A chunk travels as it is, compressed without loss, or in the form of a lossy codec.
+
+With a codec, a payload with four bytes per element is plain float32. That form carries what the codec
+cannot, such as the infinities that a GradScaler must see, and chunks so small that it would enlarge
+them. Any shorter payload is the codec's. The length of a top-k payload tells how many values each block
+keeps.
 """
 
 from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -13,9 +19,57 @@ from paramserver.base import Floats
 from paramserver.errors import BadMessage
 from paramserver.rpc import Buffer
 from paramserver.shard.compression.slices import Bytes
+from paramserver.shard.reducer.lossless import compress_lossless, decompress_lossless
+from paramserver.shard.reducer.messages import ChunkRef, ChunkTotal, Subtree, SumHeader, Weighting
+from paramserver.shard.reducer.precision import STORAGE_TYPES
 from paramserver_kernels.codec import REFERENCE, Codec, CodecName
 from paramserver_kernels.engine.magnitude import is_bounded
 from paramserver_kernels.errors import KernelError, MalformedPayload, NotFinite
+
+
+class OutgoingSum(NamedTuple):
+    """One chunk of a subtree's sum. ``pieces`` has its bytes, and is empty for zeros."""
+
+    subtree: Subtree
+    weighting: Weighting | None
+    pieces: Sequence[Buffer]
+
+
+def encode_sums(
+    ref: ChunkRef, sums: Sequence[OutgoingSum], *, compresses: bool
+) -> tuple[list[SumHeader], list[Buffer]]:
+    """Return the headers and the body of a `ReduceChunk` that carries ``sums``."""
+    headers = []
+    body: list[Buffer] = []
+    for subtree, weighting, pieces in sums:
+        size = sum(map(len, pieces))
+        if compresses and size and (payload := compress_lossless(pieces, ref.size)):
+            headers.append(SumHeader(subtree, len(payload), weighting, size))
+            body.append(payload)
+        else:
+            headers.append(SumHeader(subtree, size, weighting))
+            body += pieces
+    return headers, body
+
+
+def total_room(ref: ChunkRef) -> int:
+    """Return the most bytes that the total of a chunk of elements can have."""
+    return ref.size * STORAGE_TYPES["float32" if ref.codec else ref.dtype].itemsize
+
+
+def decode_total(ref: ChunkRef, reply: ChunkTotal, into: memoryview) -> memoryview:
+    """Undo any lossless compression of the total that a reply has left in ``into``, and return it.
+
+    Raises:
+        BadMessage: The total is invalid.
+    """
+    total = into[: reply.size]
+    if reply.is_compressed:
+        decompress_lossless(total, into, ref.size)
+        return into
+    if ref.size and not ref.codec and reply.size not in (0, len(into)):
+        raise BadMessage(f"a reducer's total has {reply.size} bytes, not {len(into)}")
+    return total
 
 
 def payload_size(codec: Codec, size: int) -> int:

@@ -37,6 +37,7 @@ MUTABLE_ON_RESUME = (
     *("workers", "min_workers", "min_shards", "timeout", "recovery_timeout", "recipe"),
     *("elastic_microbatches", "max_workers", "pause_timeout", "tenure", "diloco", "uses_diloco"),
     "waits_for_main",
+    "lossless_compression",
     "min_in_use",
 )
 """Fields of a specification that a resumed run takes from its task instead of from its checkpoint."""

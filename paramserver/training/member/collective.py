@@ -1,28 +1,32 @@
-"""One worker's side of a collective: its contributions to the reducers, and the totals that return.
+"""One worker's side of a collective: its sums for the reducers, and the totals that return.
 
-Everything that a worker has sent is valid only under one version of the run's reducers. When that
-changes, the worker cancels its requests and starts over. For each chunk, it then either contributes and
-waits again, or restores the total that it holds; see `paramserver.shard.reducer.chunks`.
+A worker sends one request for each chunk, as soon as it has all its sums of that chunk, and the reply
+brings the total. If the worker shares its host with others, a request for a reducer on another host
+goes through an aggregator; see `paramserver.shard.reducer.aggregator`.
+
+When a worker is evicted or the reducers change, the others cancel their requests and start over. New
+reducers know nothing, so the workers also restore the totals that they hold; see
+`paramserver.shard.reducer.chunks`.
 
 The script owns the totals of a large collective, and may clip them in place, so they cannot be restored
 afterward. A worker therefore checks in to chunk 0 of such a collective only when it has all other
 totals. Once that chunk has closed, no member needs them again.
 
-The chunks are cut so that each host with a reducer gets an equal share. All workers must cut alike, but
-may have different cluster maps. So each names its number of such hosts when it checks in, and the
-oldest worker's number applies to the next collective. The first one under a plan assumes a host for
-each worker, because a newcomer has seen no check-in. If the reducers change, the chunks stay as they
-are.
+The chunks are cut so that each host with a reducer gets an equal share, and so that they suit the
+slowest link. All workers must cut alike, but may know different cluster maps and links. So each gives
+its figures when it checks in, and those of the oldest worker apply to the next collective. The first
+one under a plan relies on the plan alone, because a newcomer has seen no check-in. If the reducers
+change, the chunks stay as they are.
 
-With compression, a worker encodes each chunk with error feedback (Seide et al. 2014): it keeps the
-error of the encoding as a *residual*, and adds that to the same chunk of its next contribution.
+With lossy compression, a worker encodes each chunk with error feedback (Seide et al. 2014): it keeps
+the error of the encoding as a *residual*, and adds that to the same chunk of its next contribution.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import cache, partial
 from typing import NamedTuple, TypeVar
 
@@ -30,40 +34,48 @@ import numpy as np
 import xxhash
 
 from paramserver.base import Backoff, Floats, PauseAwareClock, PeerId, Span, pluralize
+from paramserver.cluster import Member
 from paramserver.config import ScriptRunSpec
-from paramserver.errors import BadMessage, UserError
+from paramserver.errors import UserError
 from paramserver.rpc import Buffer, RequestMessage, decode, encode
 from paramserver.scheduler.messages import CheckIn, MemberPlan, RoleNote
 from paramserver.shard import (
     STORAGE_TYPES,
     Elements,
+    OutgoingSum,
     check_gathered,
     compress,
+    decode_total,
     decompress,
+    encode_sums,
     payload_size,
     round_into,
+    total_room,
     widen,
 )
 from paramserver.shard.reducer.messages import (
     MAX_CHUNK_SIZE,
     MAX_LABEL_CHARS,
-    AwaitTotal,
     ChunkRef,
-    Contribute,
     FloatType,
+    ReduceChunk,
     RestoreTotal,
+    Route,
+    Subtree,
     Weighting,
     frame,
     unframe,
 )
 from paramserver.training.member.interface import Total
 from paramserver.training.member.layout import (
-    addresses_by_host,
+    Deal,
     first_subtree,
     layout_of,
     parts_of,
     reducer_of,
+    reducers_by_host,
 )
+from paramserver.training.member.pacing import Pacing, bytes_in_flight
 from paramserver.training.member.session import SchedulerSession
 from paramserver.training.member.totals import TotalWindow, bytes_of
 from paramserver.training.worker.reporter import TRANSIENT_ERRORS
@@ -74,12 +86,8 @@ A = TypeVar("A")
 Body = list[Buffer] | Callable[[], list[Buffer]]
 """A request's body, or a function that encodes it when its turn comes."""
 
-MAX_UPLOADS = 4
-MAX_POLLS = 64
-"""The most chunks of a collective that are being sent at once, and that are awaited at once. A poll
-queues behind the uploads on its connection, so their limit keeps the other direction busy. With more
-hosts than that, a worker sends a chunk for each, or else the links of the others would be idle.
-"""
+GATHER_ROOM = 64 << 10
+"""The bytes for which a worker has room when it first asks for chunk 0. More cost a round trip."""
 END_LABEL = "the end of the script"
 
 
@@ -91,9 +99,10 @@ class CollectiveCall(NamedTuple):
     parts: int
     sizes: tuple[int, ...]
     dtypes: tuple[FloatType, ...]
+    exact: int
+    any_order: bool
     note: bytes
     role: RoleNote
-    exact: int = 0
 
     def describe(self) -> str:
         """Return the label and the sizes, for the error that says that the members have diverged."""
@@ -101,6 +110,11 @@ class CollectiveCall(NamedTuple):
         if set(self.dtypes) - {"float32"}:
             arrays += f" in {'/'.join(sorted(set(self.dtypes)))}"
         return f"{self.label[: MAX_LABEL_CHARS - 130]} ({pluralize(self.parts, 'part')}, {arrays})"
+
+    def signature(self, *extra: object) -> int:
+        """Return a hash of the arguments that must be equal in all workers, and of ``extra``."""
+        shared = (self.label, self.parts, self.sizes, self.dtypes, self.exact, self.any_order)
+        return xxhash.xxh3_64_intdigest(repr((shared, extra)).encode()) >> 1
 
     def payload(self, spec: ScriptRunSpec, *, is_compressible: bool) -> int:
         """Return about how many bytes the total of the arrays would have on the network."""
@@ -114,7 +128,7 @@ class CollectiveCall(NamedTuple):
 class _Contribution(NamedTuple):
     """One chunk of a subtree's sum, which a worker keeps until it has the chunk's total."""
 
-    subtree: Span
+    subtree: Subtree
     weighting: Weighting | None
     body: Body
 
@@ -141,7 +155,7 @@ class MemberCollective:
         plan: The plan that the workers have adopted.
         call: What the workers compute.
         buffer: Receives the totals. It may be that of ``previous``; see `paramserver.shard.reducer`.
-        shares: The proportion in which the workers divide the parts.
+        dealt: How the workers divide the parts.
         previous: The last collective, whose totals others may lack until a chunk of this one closes.
         residual: The error of earlier compression, which is added to what this worker sends; float32
             [sum of the sizes]. If it is None, the chunks are not compressed.
@@ -157,7 +171,7 @@ class MemberCollective:
         plan: MemberPlan,
         call: CollectiveCall,
         buffer: Floats,
-        shares: Sequence[int],
+        dealt: Deal,
         previous: MemberCollective | None,
         residual: Floats | None,
         on_result: Callable[[dict[PeerId, RoleNote]], None],
@@ -165,7 +179,7 @@ class MemberCollective:
         lossy = session.spec.compression if residual is not None else None
         self._codec = Codec(lossy.codec, lossy.density) if lossy else None
         self._residual = residual
-        self._shares = shares
+        self._dealt = dealt
         self._session = session
         self._plan = plan
         self._call = call
@@ -173,35 +187,46 @@ class MemberCollective:
         self._live = session.live(plan)
         self._is_alone = len(self._live) == 1
         self._previous = None if self._is_alone else previous
-        self._hosts: int = len(plan.members)
+        # The oldest worker's `CheckIn.hosts` and `CheckIn.in_flight`, for the next collective.
+        self._figures: tuple[int, int] = (len(set(plan.hosts)), 0)
         if previous is not None and previous._plan.generation == plan.generation:
-            self._hosts = previous._next_hosts
-        self._next_hosts: int = self._hosts
+            self._figures = previous._figures
+        hosts, in_flight = self._figures
+        payload = call.payload(session.spec, is_compressible=bool(lossy))
+        pacing = Pacing(hosts, in_flight * sum(call.sizes) // max(payload, 1))
         apart = call.exact if self._codec else 0
-        self._layout = layout_of(call.sizes, call.dtypes, len(plan.members), self._hosts, apart)
-        self._window = TotalWindow(self._layout, buffer)
-        self._signature = xxhash.xxh3_64_intdigest(repr(call[1:5]).encode()) >> 1
+        self._layout = layout_of(
+            call.sizes, call.dtypes, len(plan.members), hosts, apart, pacing.chunk_size
+        )
+        largest = max(map(len, self._layout.chunks))
+        self._window = TotalWindow(self._layout, buffer, pacing.open_chunks(largest))
+        self._signatures = (
+            call.signature(),
+            call.signature(pacing),
+        )  # of chunk 0, and of the others
+        self._groups = [Span(0, call.parts)]
+        if call.any_order and not self._is_alone:
+            self._groups = dealt.groups
+        own_host = plan.hosts[self._rank]
+        self._neighbors = [rank for rank, host in enumerate(plan.hosts) if host == own_host]
+        self._host = session.peer.address.rpartition(":")[0]
         self.offered = plan
         self._roles = {session.me: call.role}
         self._on_result = on_result
-        self._computed: set[int] = set()
-        self._subtree: Span | None = None
+        self._taken: set[int] = set()  # the parts that the script has computed, or is computing
+        self._subtree: Subtree | None = None
+        self._next_subtree = self._first_untaken()
         self._arrays: dict[int, Elements | None] = {}  # of the current subtree
         self._weighting: Weighting | None = None  # of the current subtree
-        self._missing: list[int] = []  # for each chunk, the arrays that the subtree has yet to send
-        self._sent: dict[int, list[_Contribution]] = {}  # by chunk
+        self._missing: list[int] = []  # for each chunk, what the current subtree has yet to send
+        self._sums: dict[int, list[_Contribution]] = {}  # by chunk
         self._result: Total | None = None
         self._has_overflowed = False
         self._version = -1
-        self._addresses: list[list[str]] = []  # of the reducers, by host
-        self._uploads: list[asyncio.Task[None]] = []
-        self._polls: dict[int, asyncio.Task[None]] = {}  # by chunk
-        self._poll_slots = asyncio.Semaphore(MAX_POLLS)
-        self._upload_slots = asyncio.Semaphore(max(MAX_UPLOADS, self._hosts))
-        if self._window.is_large and self._unassigned() is None:
-            for chunk in range(len(self._layout.chunks)):
-                self._window.enqueue(chunk)
-        self._window.advance()
+        self._reducers: list[Member] = []
+        self._reducers_by_host: dict[str, list[int]] = {}
+        self._exchanges: dict[int, asyncio.Task[None]] = {}  # by chunk
+        self._restores: list[asyncio.Task[None]] = []
         self.follow()
 
     # The script's side
@@ -217,7 +242,7 @@ class MemberCollective:
         layout = self._layout
         session.set_activity("ending" if self._call.label == END_LABEL else "waiting")
         try:
-            await session.until(lambda: self._result or self._unassigned())
+            await session.until(lambda: self._result or self._next_subtree)
         finally:
             session.observe()
         if self._result is not None:
@@ -226,18 +251,21 @@ class MemberCollective:
             result = self._result
             self._result = result._replace(arrays=())  # so that the script can free them
             return result
-        self._subtree = self._unassigned()
-        self._arrays = {}
+        subtree = self._subtree = self._next_subtree
+        assert subtree is not None
+        offset = self._groups[subtree.group].start
+        parts = Span(offset + subtree.start, offset + subtree.stop)
+        self._taken.update(range(parts.start, parts.stop))
+        self._next_subtree = self._first_untaken()
         self._weighting = None
-        self._missing = [len(pieces) for pieces in layout.pieces]
+        self._missing = [max(len(pieces), 1) for pieces in layout.pieces]  # chunk 0 awaits `finish`
         session.set_activity("computing")
-        assert self._subtree is not None
-        return self._subtree
+        return parts
 
-    def _unassigned(self) -> Span | None:
+    def _first_untaken(self) -> Subtree | None:
         """Return the next subtree of parts that this worker has to compute, or None if none is left."""
-        own = parts_of(self._rank, self._shares, self._live, self._call.parts)
-        return first_subtree((part for part in own if part not in self._computed), self._call.parts)
+        own = parts_of(self._rank, self._dealt, self._live)
+        return first_subtree((part for part in own if part not in self._taken), self._groups)
 
     def weigh(self, weighting: Weighting) -> None:
         """Give the current subtree's weights, by which the reducers scale the 16-bit totals.
@@ -262,7 +290,7 @@ class MemberCollective:
                 raise ValueError(f"array {index} must have {size} {dtype} elements")
             array = array.reshape(-1)
         self._arrays[index] = array
-        if self._is_alone or self._result is not None:
+        if self._is_alone:
             return
         if array is not None and self._window.is_large:
             self._window.offer(index, array)
@@ -312,7 +340,7 @@ class MemberCollective:
         """
         subtree = self._subtree
         indices = range(len(self._call.sizes))
-        if subtree is None or len(parts) != len(subtree):
+        if subtree is None or len(parts) != len(subtree.span):
             raise ValueError(f"{len(parts)} parts do not finish the subtree {subtree}")
         for index in indices:
             if index not in self._arrays:
@@ -326,9 +354,9 @@ class MemberCollective:
             notes = {self._session.me.name: self._call.note}
             arrays = [self._arrays[index] for index in indices]
             self._result = Total(arrays, [*parts], notes, is_borrowed=False)
-        elif self._result is None:
+        else:
+            self._missing[0] = 0
             self._contribute(0, [frame(parts)])
-        self._computed.update(range(subtree.start, subtree.stop))
         self._subtree = None
         self._arrays = {}
         self._session.set_activity("script", examples)
@@ -338,8 +366,8 @@ class MemberCollective:
     def follow(self) -> None:
         """Update this collective's requests after a change of the cluster map or of the live workers.
 
-        If the reducers have changed, they have discarded their state, so the worker sends its sums and
-        the totals that it has received again.
+        The worker sends its sums again. If the reducers have changed, they have discarded their state,
+        so it also sends the totals that it has received.
         """
         session = self._session
         cluster_map = session.peer.view.map
@@ -354,137 +382,158 @@ class MemberCollective:
         if not has_moved and live == self._live:
             return
         self._live = live
+        self._next_subtree = self._first_untaken()
         self._version = run.script.reducers_version
-        self._addresses = addresses_by_host(cluster_map.reducers(run.name))
-        for chunk in range(len(self._layout.chunks)):
-            if chunk in self._window:
-                self._poll(chunk)
-        if not has_moved:
+        self._reducers = cluster_map.reducers(run.name)
+        self._reducers_by_host = reducers_by_host(self._reducers)
+        _cancel(self._exchanges.values())
+        self._exchanges = {}
+        if not self._reducers:
+            _cancel(self._restores)
             return
-        _cancel(self._uploads)
-        for chunk, total in self._window.held.items():
-            self._upload(RestoreTotal(self._ref(chunk), self._rank, live), total)
-        for chunk, contributions in self._sent.items():
-            self._upload_sums(chunk, contributions)
+        if has_moved:
+            _cancel(self._restores)
+            held = self._window.held.items()
+            self._restores = [session.spawn(self._restore(chunk, total)) for chunk, total in held]
+        if self._result is None:
+            for chunk in range(1, len(self._layout.chunks)):
+                self._offer(chunk)
+            self._offer(0)
 
-    def _poll(self, chunk: int) -> None:
-        """Wait for a chunk's total in a task, which replaces any earlier one."""
-        if chunk in self._polls:
-            self._polls[chunk].cancel()
-        if self._addresses:
-            self._polls[chunk] = self._session.spawn(self._await_total(chunk))
+    def _contribute(self, chunk: int, body: Body) -> None:
+        """Keep the current subtree's sum of a chunk for sending, unless the total has arrived."""
+        assert self._subtree is not None
+        if chunk not in self._window.held:
+            weighting = None if self._layout.chunk_types[chunk] == "float32" else self._weighting
+            self._sums.setdefault(chunk, []).append(_Contribution(self._subtree, weighting, body))
+            self._offer(chunk)
 
-    def _advance(self) -> None:
-        """Start the requests of the chunks for which the window has room now."""
-        for chunk in self._window.advance():
-            self._poll(chunk)
-            self._upload_sums(chunk, self._sent.get(chunk, ()))
+    def _is_ready(self, chunk: int) -> bool:
+        """Return True if this worker has all its sums of a chunk."""
+        return self._next_subtree is None and not (self._missing and self._missing[chunk])
+
+    def _offer(self, chunk: int) -> None:
+        """Send a chunk if it is ready, as soon as the window has room for it."""
+        if self._is_ready(chunk):
+            self._window.enqueue(chunk)
+            self._start([*self._window.advance(), chunk])
+
+    def _start(self, chunks: Iterable[int]) -> None:
+        """Start the exchange of each of these chunks that is ready and in the window."""
+        for chunk in chunks:
+            is_due = (
+                chunk in self._window and chunk not in self._exchanges and self._is_ready(chunk)
+            )
+            if is_due and self._reducers:
+                self._exchanges[chunk] = self._session.spawn(self._exchange(chunk))
 
     def _ref(self, chunk: int) -> ChunkRef:
         """Return the reference by which a request names a chunk to its reducer."""
-        run = self._session.spec.name
-        size = len(self._layout.chunks[chunk])
         lossy = self._codec_of(chunk)
-        codec = lossy.name if lossy else None
-        dtype = self._layout.chunk_types[chunk]
-        hosts = self._hosts if chunk else 0
         return ChunkRef(
-            run, self._version, self._call.number, self._signature, chunk, size, codec, dtype, hosts
+            run=self._session.spec.name,
+            reducers_version=self._version,
+            collective=self._call.number,
+            signature=self._signatures[bool(chunk)],
+            number=chunk,
+            size=len(self._layout.chunks[chunk]),
+            codec=lossy.name if lossy else None,
+            dtype=self._layout.chunk_types[chunk],
         )
 
-    def _contribute(self, chunk: int, body: Body) -> None:
-        """Queue the current subtree's sum of a chunk for sending, unless the total has arrived."""
-        assert self._subtree is not None
-        if chunk in self._window.held:
-            return
-        weighting = None if self._layout.chunk_types[chunk] == "float32" else self._weighting
-        contribution = _Contribution(self._subtree, weighting, body)
-        self._sent.setdefault(chunk, []).append(contribution)
-        self._upload_sums(chunk, [contribution])
-        self._window.enqueue(chunk)
-        self._advance()
+    def _reducer(self, chunk: int, host: str | None = None) -> int:
+        """Return the position of a chunk's reducer, or of its aggregator on ``host``."""
+        return reducer_of(self._layout.turns[chunk], self._reducers_by_host, host)
 
-    def _upload_sums(self, chunk: int, contributions: Sequence[_Contribution]) -> None:
-        if chunk in self._window and self._addresses:
-            ref = self._ref(chunk)
-            for subtree, weighting, body in contributions:
-                message = Contribute(ref, subtree.start, subtree.stop, self._call.parts, weighting)
-                self._upload(message, body)
+    def _route(self, chunk: int) -> Route | None:
+        """Return the route through this host's aggregator, or None if a chunk goes to its reducer."""
+        if not chunk or len(self._neighbors) == 1 or self._host not in self._reducers_by_host:
+            return None
+        reducer = self._reducer(chunk)
+        if reducer == self._reducer(chunk, self._host):
+            return None
+        return Route(reducer, self._neighbors, may_round=self._call.any_order)
 
-    def _upload(self, message: Contribute | RestoreTotal, body: Body) -> None:
-        async def upload() -> None:
-            async with self._upload_slots:
-                if isinstance(message, Contribute) and message.chunk.number not in self._window:
-                    return  # the total has arrived, and may have overwritten the body
-                await self._request(message, message.chunk, body() if callable(body) else body)
+    async def _restore(self, chunk: int, total: list[Buffer]) -> None:
+        """Send a new reducer a total that this worker holds."""
+        message = RestoreTotal(self._ref(chunk), self._rank, self._live)
+        await self._request(self._reducer(chunk), message, total)
+        if route := self._route(chunk):
+            await self._request(self._reducer(chunk, self._host), replace(message, route=route), [])
 
-        self._uploads.append(self._session.spawn(upload()))
-
-    async def _await_total(self, chunk: int) -> None:
-        """Check in to a chunk, and poll its reducer until the total arrives.
+    async def _exchange(self, chunk: int) -> None:
+        """Send this worker's sums of a chunk, and poll until the total arrives.
 
         Chunk 0 has no array elements. It gathers the parts' bytes and each member's `CheckIn`.
         """
-        call = self._call
-        session = self._session
-        span = self._layout.chunks[chunk]
         window = self._window
-        into = bytes_of(window.room(chunk))
-        label = ""
-        body: list[Buffer] = []
+        ref = self._ref(chunk)
+        route = self._route(chunk)
+        crosses_network = self._reducers[self._reducer(chunk)].host != self._host
+        may_compress = bool(chunk) and crosses_network and not ref.codec
+        compresses = may_compress and self._session.compression.is_on
+        sums = [
+            OutgoingSum(subtree, weighting, body() if callable(body) else body)
+            for subtree, weighting, body in self._sums.get(chunk, ())
+        ]
+        headers, body = encode_sums(ref, sums, compresses=compresses and not route)
         checks_in = bool(chunk) or not window.is_large or window.has_arrays
-        codec = self._codec_of(chunk)
-        if codec:
-            into = memoryview(bytearray(payload_size(codec, len(span))))
-        if not chunk:
-            label = call.describe()
-            if checks_in:
-                body = self._check_in_body()
-        # A large collective's window is its limit. A second one could keep out the first chunk.
-        async with contextlib.nullcontext() if window.is_large else self._poll_slots:
-            while True:
-                message = AwaitTotal(
-                    self._ref(chunk),
-                    self._rank,
-                    self._live,
-                    len(into),
-                    label,
-                    window.first_lacking,
-                    checks_in,
-                )
-                try:
-                    reply = await self._request(message, message.chunk, body, into)
-                except UserError as error:
-                    return session.fail(error)
-                if reply.oldest_label is not None and not chunk:
-                    oldest = self._plan.members[self._live[0]].name
-                    mismatch = UserError(
-                        f"the workers' scripts have diverged: {session.me.name} is at {label}, but "
-                        f"{oldest} is at {reply.oldest_label}: every worker must take the same path"
-                    )
-                    return session.fail(mismatch, differs=True)
-                if reply.oldest_label is not None:  # chunk 0 reports it
-                    return None
-                if reply.size is None:
-                    continue
-                if reply.inline or reply.size in (0, len(into)):
-                    return self._received(chunk, reply.inline or into[: reply.size])
-                if chunk and not codec:
-                    raise BadMessage(f"a reducer's total has {reply.size} bytes, not {len(into)}")
-                into = memoryview(bytearray(reply.size))
+        note = self._check_in_body() if checks_in and not chunk else []
+        if chunk and not ref.codec:
+            into = bytes_of(window.room(chunk))
+        else:
+            into = np.empty(total_room(ref) or GATHER_ROOM, np.uint8).data
+        receiver = self._reducer(chunk, self._host if route else None)
+        while True:
+            message = ReduceChunk(
+                chunk=ref,
+                ranks=[self._rank],
+                live=self._live,
+                room=len(into),
+                sums=headers,
+                first_lacking=window.first_lacking,
+                compresses=compresses,
+                route=route,
+                label="" if chunk else self._call.describe(),
+                checks_in=checks_in,
+            )
+            try:
+                reply = await self._request(receiver, message, [*body, *note], into)
+            except UserError as error:
+                return self._session.fail(error)
+            headers = []
+            body = []
+            if reply.oldest_label is not None:
+                return self._report_divergence(reply.oldest_label)
+            if reply.size is not None and reply.size > len(into) and not chunk:
+                into = np.empty(reply.size, np.uint8).data
+            elif reply.size is not None:
+                return self._received(chunk, decode_total(ref, reply, into))
+
+    def _report_divergence(self, oldest_label: str) -> None:
+        """Fail this worker, because the oldest one has begun another collective."""
+        session = self._session
+        oldest = self._plan.members[self._live[0]].name
+        mismatch = UserError(
+            f"the workers' scripts have diverged: {session.me.name} is at {self._call.describe()}, "
+            f"but {oldest} is at {oldest_label}: every worker must take the same path"
+        )
+        session.fail(mismatch, differs=True)
 
     def _check_in_body(self) -> list[Buffer]:
         """Encode this worker's `CheckIn`, which tells the other members of any newer plan."""
         latest = self._session.latest
         newer = latest if latest.generation > self._plan.generation else None
         call = self._call
-        check_in = CheckIn(self._rank, call.note, newer, call.role, len(self._addresses))
+        hosts = len(self._reducers_by_host)
+        in_flight = bytes_in_flight(self._session.state.link)
+        check_in = CheckIn(self._rank, call.note, newer, call.role, hosts, in_flight)
         return [encode(check_in)[1]]
 
     def _received(self, chunk: int, total: Buffer) -> None:
         """Store a chunk's total, and then request further chunks or complete the collective."""
         if self._previous is not None:  # a chunk has closed, so everybody has the earlier totals
-            _cancel(self._previous._uploads)
+            _cancel(self._previous._restores)
             self._previous = None
         window = self._window
         codec = self._codec_of(chunk)
@@ -495,14 +544,17 @@ class MemberCollective:
             self._has_overflowed |= not is_bounded(values)
             if values is not room:
                 round_into(room, values)
-        window.store(chunk, total, is_compressed=codec is not None)
-        self._sent.pop(chunk, None)
+        window.store(chunk, total, is_lossy=codec is not None)
+        self._sums.pop(chunk, None)
+        del self._exchanges[chunk]
         if not window.has_arrays:
-            self._advance()
+            self._start(window.advance())
         elif 0 in window.held:
             self._complete()
-        elif window.is_large:
-            self._poll(0)
+        elif window.is_large:  # the first exchange of chunk 0 has not checked in
+            _cancel(self._exchanges.values())
+            self._exchanges = {}
+            self._start([0])
 
     def _complete(self) -> None:
         """Set the result, now that all totals have arrived."""
@@ -516,7 +568,7 @@ class MemberCollective:
         check_ins: list[CheckIn] = [decode(kind, one, max_size=len(one)) for one in items[parts:]]
         plans = [self._plan, *(one.plan for one in check_ins if one.plan is not None)]
         self.offered = max(plans, key=lambda plan: plan.generation)
-        self._next_hosts = check_ins[0].hosts
+        self._figures = (check_ins[0].hosts, check_ins[0].in_flight)
         self._roles = {self._plan.members[one.rank]: one.role for one in check_ins}
         notes = {self._plan.members[one.rank].name: one.note for one in check_ins}
         self._result = Total(window.take_arrays(), items[:parts], notes, not window.is_large)
@@ -524,16 +576,16 @@ class MemberCollective:
 
     async def _request(
         self,
+        reducer: int,
         message: RequestMessage[A],
-        ref: ChunkRef,
         body: list[Buffer],
         into: memoryview | None = None,
     ) -> A:
-        """Send a request to a chunk's reducer, and retry for up to ``recovery_timeout`` seconds."""
+        """Send a request to the reducer at a position, and retry for up to ``recovery_timeout``."""
         session = self._session
         spec = self._session.spec
         backoff = Backoff()
-        address = reducer_of(self._layout.turns[ref.number], self._addresses)
+        address = self._reducers[reducer].address
         clock: PauseAwareClock | None = None
         try:
             while True:
@@ -557,6 +609,6 @@ class MemberCollective:
             session.failing.pop(backoff, None)
 
 
-def _cancel(tasks: list[asyncio.Task[None]]) -> None:
-    while tasks:
-        tasks.pop().cancel()
+def _cancel(tasks: Iterable[asyncio.Task[None]]) -> None:
+    for task in tasks:
+        task.cancel()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from itertools import accumulate, groupby, pairwise, product
@@ -16,7 +17,7 @@ from paramserver.base import Span
 from paramserver.cluster import Member
 from paramserver.config import MIN_SPREAD_BYTES, subtrees
 from paramserver.shard import STORAGE_TYPES
-from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE, FloatType
+from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE, FloatType, Subtree
 
 CHUNK_OVERHEAD = 1 << 17
 """The fixed cost of one more chunk, as the elements that take as long to transfer and add."""
@@ -54,11 +55,17 @@ class ChunkLayout(NamedTuple):
 
 @lru_cache(maxsize=16)
 def layout_of(
-    sizes: tuple[int, ...], dtypes: tuple[FloatType, ...], workers: int, hosts: int, apart: int = 0
+    sizes: tuple[int, ...],
+    dtypes: tuple[FloatType, ...],
+    workers: int,
+    hosts: int,
+    apart: int = 0,
+    limit: int = 0,
 ) -> ChunkLayout:
     """Cut arrays of these sizes and types into chunks, for ``workers`` and reducers on ``hosts``.
 
-    The last ``apart`` arrays share no chunk with the others.
+    The last ``apart`` arrays share no chunk with the others. Unless ``limit`` is 0, no chunk has more
+    elements than that.
     """
     widths = [STORAGE_TYPES[dtype].itemsize for dtype in dtypes]
     total_bytes = sum(size * width for size, width in zip(sizes, widths, strict=True))
@@ -78,7 +85,7 @@ def layout_of(
         if end > start:
             shares = hosts * (end - start) * STORAGE_TYPES[dtype].itemsize / total_bytes
             spread = min(math.ceil(shares / NEGLIGIBLE_SHARE), hosts)
-            spans += _cut(Span(start, end), workers, spread)
+            spans += _cut(Span(start, end), workers, spread, limit or MAX_CHUNK_SIZE)
     stops = [span.stop for span in spans]
     pieces: list[list[tuple[int, int, int]]] = [[] for _ in spans]
     for index, array in enumerate(arrays):
@@ -100,16 +107,16 @@ def layout_of(
     return layout
 
 
-def _cut(elements: Span, workers: int, hosts: int) -> list[Span]:
+def _cut(elements: Span, workers: int, hosts: int, limit: int) -> list[Span]:
     """Cut the elements of one type into chunks that can be divided evenly among ``hosts``.
 
-    More chunks overlap sending with receiving better, and spread over more shards, but each costs two
-    requests. So their number grows with the square root of the size, within the limits on their size.
+    More chunks overlap sending with receiving better, and spread over more shards, but each costs a
+    request. So their number grows with the square root of the size, within the limits on their size.
     No computation hides the round trip of the last chunks, so those are halved if they are large.
     """
     total = len(elements)
     usual = min(-(-total // USUAL_CHUNK_SIZE), CHUNKS_PER_WORKER * workers)
-    count = max(math.isqrt(total // CHUNK_OVERHEAD), usual, -(-total // MAX_CHUNK_SIZE))
+    count = max(math.isqrt(total // CHUNK_OVERHEAD), usual, -(-total // min(limit, MAX_CHUNK_SIZE)))
     chunks = [*elements.split(-(-count // hosts) * hosts)]
     last = max(hosts, 2)
     if len(chunks) > last and len(chunks[-1]) > USUAL_CHUNK_SIZE:
@@ -117,24 +124,29 @@ def _cut(elements: Span, workers: int, hosts: int) -> list[Span]:
     return chunks
 
 
-def addresses_by_host(reducers: Iterable[Member]) -> list[list[str]]:
-    """Return the addresses of the reducers on each host."""
-    hosts: dict[str, list[str]] = {}
-    for reducer in reducers:
-        hosts.setdefault(reducer.host, []).append(reducer.address)
-    return [*hosts.values()]
+def reducers_by_host(reducers: Sequence[Member]) -> dict[str, list[int]]:
+    """Return the positions in ``reducers`` of those on each host."""
+    hosts: dict[str, list[int]] = {}
+    for position, reducer in enumerate(reducers):
+        hosts.setdefault(reducer.host, []).append(position)
+    return hosts
 
 
-def reducer_of(turn: int, hosts: Sequence[Sequence[str]]) -> str:
-    """Return the address of a chunk's reducer, chosen round-robin by host and then within the host."""
-    addresses = hosts[turn % len(hosts)]
-    return addresses[turn // len(hosts) % len(addresses)]
+def reducer_of(turn: int, hosts: dict[str, list[int]], host: str | None = None) -> int:
+    """Return the position of a chunk's reducer, chosen round-robin by host and then within the host.
+
+    With ``host``, the result is that host's aggregator for the chunk. On the reducer's own host, that
+    is the reducer itself.
+    """
+    positions = hosts[host or [*hosts][turn % len(hosts)]]
+    return positions[turn // len(hosts) % len(positions)]
 
 
-def merged_shares(shares: Sequence[int], initial: int) -> list[int]:
+def merged_shares(shares: Sequence[int], hosts: Sequence[int], initial: int) -> list[int]:
     """Return each worker's number of microbatches, if the workers merge theirs into one part each.
 
-    Workers without microbatches are left out, and the list is empty if the run does not merge.
+    The workers are in the order of their parts, and those without microbatches are left out. The list
+    is empty if the run does not merge.
 
     A worker that merges sends one sum, and can overlap that with its whole backward pass. The total
     then depends on the shares, so a run merges only if it has left its ``initial`` number of
@@ -142,47 +154,78 @@ def merged_shares(shares: Sequence[int], initial: int) -> list[int]:
     """
     if sum(shares) == initial:
         return []
-    return [share for share in shares if share]
+    order = _order([min(share, 1) for share in shares], hosts)
+    return [shares[rank] for rank in order if shares[rank]]
 
 
-def parts_of(rank: int, shares: Sequence[int], live: Sequence[int], parts: int) -> list[int]:
-    """Return the numbers of the parts, such as microbatches, that a worker computes in a collective.
+class Deal(NamedTuple):
+    """How a plan divides the parts of a collective, such as microbatches, if no worker is evicted.
 
-    They are its own parts, plus its share of the parts of evicted workers.
-
-    Args:
-        rank: The worker.
-        shares: The microbatches of each rank in the plan.
-        live: The ranks that have not been evicted, in order.
-        parts: The number of parts in the collective.
+    Attributes:
+        shares: The proportion of each rank.
+        hosts: The host of each rank.
+        own: The parts of each rank.
+        groups: The parts of each host that has any, in order. They are consecutive.
     """
-    own = _deal(range(parts), shares)
-    if len(live) == len(shares):
+
+    shares: Sequence[int]
+    hosts: Sequence[int]
+    own: dict[int, range]
+    groups: list[Span]
+
+
+def deal(parts: int, shares: Sequence[int], hosts: Sequence[int]) -> Deal:
+    """Divide a number of parts among the ranks of a plan, in proportion to their shares."""
+    order = _order(shares, hosts)
+    ends = accumulate((shares[rank] for rank in order), initial=0)
+    total = sum(shares)
+    edges = pairwise(-(-end * parts // total) for end in ends)
+    own = {rank: range(*pair) for rank, pair in zip(order, edges, strict=True)}
+    stops = {hosts[rank]: own[rank].stop for rank in order if own[rank]}
+    groups = [Span(*pair) for pair in pairwise([0, *stops.values()])]
+    return Deal(shares, hosts, own, groups)
+
+
+def _order(shares: Sequence[int], hosts: Sequence[int]) -> list[int]:
+    """Return the ranks in the order in which they get their parts, which is host by host.
+
+    Large shares come first, both of hosts and within a host, because that needs fewer subtrees.
+    """
+    of_host = Counter[int]()
+    for share, host in zip(shares, hosts, strict=True):
+        of_host[host] += share
+    ranks = range(len(shares))
+    return sorted(ranks, key=lambda rank: (-of_host[hosts[rank]], hosts[rank], -shares[rank]))
+
+
+def parts_of(rank: int, dealt: Deal, live: Sequence[int]) -> list[int]:
+    """Return the numbers of the parts that a worker computes in a collective.
+
+    They are its own parts, plus its share of the parts of evicted workers. ``live`` has the ranks that
+    have not been evicted, in order.
+    """
+    own = dealt.own
+    if len(live) == len(own):
         return [*own[rank]]
     orphans = sorted(part for other, theirs in own.items() if other not in live for part in theirs)
-    left = [shares[other] for other in live]
+    left = [dealt.shares[other] for other in live]
     if not any(left):  # only workers without microbatches have survived
         left = [1] * len(live)
-    taken = _deal(orphans, left)[live.index(rank)]
-    return sorted([*own[rank], *taken])
+    taken = deal(len(orphans), left, [dealt.hosts[other] for other in live]).own[live.index(rank)]
+    return sorted([*own[rank], *orphans[taken.start : taken.stop]])
 
 
-def _deal(parts: Sequence[int], shares: Sequence[int]) -> dict[int, Sequence[int]]:
-    """Divide parts in proportion to shares. Large shares come first, which needs fewer subtrees."""
-    order = sorted(range(len(shares)), key=lambda rank: -shares[rank])
-    total = sum(shares)
-    ends = accumulate((shares[rank] for rank in order), initial=0)
-    edges = pairwise(-(-end * len(parts) // total) for end in ends)
-    return {rank: parts[start:stop] for rank, (start, stop) in zip(order, edges, strict=True)}
-
-
-def first_subtree(remaining: Iterable[int], parts: int) -> Span | None:
-    """Return the next range of parts that a worker should compute as one sum, or None if it is done.
+def first_subtree(remaining: Iterable[int], groups: Sequence[Span]) -> Subtree | None:
+    """Return the next parts that a worker should compute as one sum, or None if it is done.
 
     That is the largest subtree at the start of ``remaining``, which lists the worker's unfinished parts
-    in ascending order. ``parts`` is the number of parts in the collective.
+    in ascending order. ``groups`` divides the collective's parts; see `Subtree`.
     """
     for _, run in groupby(enumerate(remaining), key=lambda item: item[1] - item[0]):
         numbers = [part for _, part in run]
-        return subtrees(Span(numbers[0], numbers[-1] + 1), parts)[0]
+        position = bisect_right(groups, numbers[0], key=lambda group: group.stop)
+        group = groups[position]
+        stop = min(numbers[-1] + 1, group.stop)
+        first = subtrees(Span(numbers[0] - group.start, stop - group.start), len(group))[0]
+        return Subtree(first.start, first.stop, len(group), position, len(groups))
     return None

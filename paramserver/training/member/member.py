@@ -35,7 +35,7 @@ from paramserver.training.member.interface import (
     Total,
 )
 from paramserver.training.member.joining import JoinProtocol, Start
-from paramserver.training.member.layout import merged_shares, parts_of
+from paramserver.training.member.layout import deal, merged_shares, parts_of
 from paramserver.training.member.main_role import MainRole
 from paramserver.training.member.rows import MemberRows
 from paramserver.training.member.session import SchedulerSession
@@ -213,7 +213,7 @@ class ScriptMember:
         empty. Workers without microbatches are left out. A collective with ``len(merged)`` parts gives
         one part to each of the listed workers, in order.
         """
-        return merged_shares(self._plan.shares, self.spec.microbatches)
+        return merged_shares(self._plan.shares, self._plan.hosts, self.spec.microbatches)
 
     @property
     def out_of_memory_at(self) -> int | None:
@@ -234,7 +234,7 @@ class ScriptMember:
         """
         rank = self._plan.members.index(self._session.me)
         live = self._session.live(self._plan)
-        return parts_of(rank, self._shares(parts), live, parts)
+        return parts_of(rank, deal(parts, self._shares(parts), self._plan.hosts), live)
 
     def confirm(self) -> None:
         """Tell the scheduler that this worker is no longer a newcomer.
@@ -625,6 +625,7 @@ class ScriptMember:
         stream: str = "",
         dtypes: Sequence[FloatType] = (),
         exact: int = 0,
+        any_order: bool = False,
     ) -> MemberCollective:
         """Begin the next collective.
 
@@ -638,6 +639,8 @@ class ScriptMember:
                 to the next collective with this name and these sizes. Otherwise, the sums are exact.
             dtypes: The type of each array's total. By default, all are float32.
             exact: The number of arrays at the end that are never compressed.
+            any_order: True if the total's last bits may depend on the workers. The parts of each host
+                are then added first, and a sum of bfloat16 arrays leaves the host in 16 bits.
         """
         session = self._session
         plan = self._plan
@@ -656,13 +659,21 @@ class ScriptMember:
         role = self.main_role.check_in(leaving=self._leaving)
         dtypes = dtypes or ["float32" for _ in sizes]
         call = CollectiveCall(
-            session.collective, label, parts, tuple(sizes), tuple(dtypes), note, role, exact
+            session.collective,
+            label,
+            parts,
+            tuple(sizes),
+            tuple(dtypes),
+            exact,
+            any_order,
+            note,
+            role,
         )
         session.costs.payload += call.payload(self.spec, is_compressible=bool(stream))
         residual = self._residual(stream, call.sizes) if stream else None
-        shares = self._shares(parts)
+        dealt = deal(parts, self._shares(parts), plan.hosts)
         self._current = MemberCollective(
-            session, plan, call, self._buffer, shares, previous, residual, self._receive_roles
+            session, plan, call, self._buffer, dealt, previous, residual, self._receive_roles
         )
         return self._current
 

@@ -42,6 +42,7 @@ from paramserver.scheduler.messages import (
 from paramserver.training.context import PeerContext
 from paramserver.training.member.costs import StepCosts
 from paramserver.training.member.join_status import JoinStatus
+from paramserver.training.member.pacing import CompressionSwitch
 from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
 from paramserver.training.worker.speed import SpeedMeter
 
@@ -100,10 +101,11 @@ class SchedulerSession:
         self.clock = precise_clock()
         self.meter = SpeedMeter()
         self.costs = StepCosts()
+        self.compression = CompressionSwitch(spec.lossless_compression)
         self._speed: Speed | None = None  # as of the last microbatch
         self._has_stepped = False  # since the last report
         self.state = PlanState()
-        self.latest = MemberPlan(0, [], [])
+        self.latest = MemberPlan(0, [], [], [])
         self.error: ParamserverError | None = None
         self.acts_as_main = False
         self.join_status = join_status
@@ -335,6 +337,8 @@ class SchedulerSession:
         self.meter.end_microbatch(now, typical=True)
         self.costs.seconds -= seconds
         self.costs.end_step(now)
+        hosts = len(set(self.latest.hosts))
+        self.compression.review(self.state.link, hosts, self.costs.add_to(Speed()), now)
         self._has_stepped = True
         self._examples += self._step_examples
         self._step_examples = 0

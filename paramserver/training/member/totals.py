@@ -1,11 +1,11 @@
 """Where a worker receives the totals of a collective, and which chunks it has in flight. No I/O.
 
-A worker has one buffer of bounded size. The totals of a small collective arrive there, and stay until
-the next collective, in case a new reducer needs them.
+A worker has only a *window* of chunks in flight: it sends another one when a total has arrived. That
+keeps the queue of a slow link short, and bounds the sums that are open in the reducers.
 
-A large collective passes through the buffer, a *window* of chunks at a time. A total that has arrived
-completely replaces the worker's own part, which is needed only until then. The worker sends only the
-chunks in its window, so that also bounds the sums that are open in the reducers.
+A worker has one buffer of bounded size. The totals of a small collective arrive there, and stay until
+the next collective, in case a new reducer needs them. A large collective passes through the buffer. A
+total that has arrived completely replaces the worker's own part, which is needed only until then.
 
 Chunks enter the window as their arrays become ready, and that order may differ between workers. For
 example, A fills its window with chunks 2 and 3, and B with 4 and 5, and neither pair can close. So the
@@ -40,13 +40,18 @@ def bytes_of(array: Elements) -> memoryview:
 class TotalWindow:
     """The totals of one collective that a worker has received, and the room for the next ones.
 
+    Args:
+        layout: The collective's chunks.
+        buffer: The worker's buffer.
+        limit: The most chunks of elements in the window.
+
     Attributes:
         is_large: True if the totals do not fit in the buffer together.
         held: For each chunk whose total has arrived, the body that restores it; empty for zeros.
         first_lacking: The first chunk of elements that is not in `held`, or the number of chunks.
     """
 
-    def __init__(self, layout: ChunkLayout, buffer: Floats) -> None:
+    def __init__(self, layout: ChunkLayout, buffer: Floats, limit: int) -> None:
         self._layout = layout
         self._buffer = buffer
         sizes = [len(chunk) for chunk in layout.chunks]
@@ -55,14 +60,15 @@ class TotalWindow:
         self.first_lacking = 1
         self._arrays: dict[int, Elements] = {}  # of a large collective
         self._ready: list[int] = []  # a heap of the chunks that wait for a slot
-        self._slots: dict[int, Floats] = {}  # by chunk
-        self._free: list[Floats] = []
+        self._slots: dict[int, int] = {}  # the position of each chunk in the window
+        self._slot_size = max(sizes)
         if self.is_large:
-            self._free = np.array_split(buffer, WINDOW_SIZE // max(sizes))
+            limit = min(limit, WINDOW_SIZE // self._slot_size)
+        self._free = [*range(limit)]
 
     def __contains__(self, chunk: int) -> bool:
         """Return True if the worker may now send a chunk, and wait for its total."""
-        return chunk not in self.held and (not self.is_large or not chunk or chunk in self._slots)
+        return chunk not in self.held and (not chunk or chunk in self._slots)
 
     @property
     def has_arrays(self) -> bool:
@@ -75,7 +81,7 @@ class TotalWindow:
             self._arrays.setdefault(index, array)
 
     def enqueue(self, chunk: int) -> None:
-        """Let a chunk enter the window when there is room, because this worker's part is ready."""
+        """Let a chunk enter the window when there is room, because this worker's sums are ready."""
         if chunk not in self:
             heapq.heappush(self._ready, chunk)
 
@@ -92,24 +98,25 @@ class TotalWindow:
         return entered
 
     def room(self, chunk: int) -> Elements:
-        """Return the memory that receives the total of a chunk in the window."""
+        """Return the memory that receives the total of a chunk of elements in the window."""
         span = self._layout.chunks[chunk]
         dtype = STORAGE_TYPES[self._layout.chunk_types[chunk]]
-        if chunk in self._slots:
-            return self._slots[chunk].view(dtype)[: len(span)]
+        if self.is_large:
+            return self._buffer[self._slots[chunk] * self._slot_size :].view(dtype)[: len(span)]
         # The 16-bit elements come first, so views of different types do not overlap.
         return self._buffer.view(dtype)[span.start : span.stop]
 
-    def store(self, chunk: int, total: Buffer, *, is_compressed: bool) -> None:
+    def store(self, chunk: int, total: Buffer, *, is_lossy: bool) -> None:
         """Record that a chunk's total has arrived. Its elements must already be in `room`.
 
-        ``total`` has the bytes as they were received, and is empty if the total is zero.
+        ``total`` has its bytes, which are a codec's if ``is_lossy``. It is empty if the total is zero.
         """
         self.held[chunk] = [total] if total else []
-        if chunk in self._slots:
-            pieces = self._move(chunk) if total else []
-            if not is_compressed:
+        if chunk and total and self.is_large:
+            pieces = self._move(chunk)
+            if not is_lossy:
                 self.held[chunk] = pieces
+        if chunk:
             self._free.append(self._slots.pop(chunk))
         while self.first_lacking in self.held:
             self.first_lacking += 1

@@ -235,6 +235,7 @@ class _Pending:
     future: asyncio.Future[Any]
     into: list[memoryview]
     kinds: tuple[int, ...]
+    accepts_shorter_reply: bool
     extend: Callable[[int], None]
     arrives: float = 0.0
 
@@ -288,6 +289,7 @@ class ClientEnd(End):
             future,
             [*map(byte_view, into or ())],
             reply_kinds(type(message)),
+            message.accepts_shorter_reply,
             extend,
         )
         kind, meta = encode(message)
@@ -333,6 +335,8 @@ class ClientEnd(End):
         if pending is None or pending.future.done():
             return
         message = decode(kind, meta)
+        if body and pending.accepts_shorter_reply:
+            pending.into = [pending.into[0][: len(body)]]
         if isinstance(message, Progress):
             pending.extend(message.size)
         elif isinstance(message, Failure):

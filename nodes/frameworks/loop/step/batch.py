@@ -321,7 +321,14 @@ class Batch:
         compared = self._examples if self._compares_content else None
         note = encode(note_examples(self._context, compared), script.framework)
         return script.group.begin(
-            label, parts, gradients.sizes, note, stream, gradients.dtypes, gradients.statistics
+            label,
+            parts,
+            gradients.sizes,
+            note,
+            stream,
+            gradients.dtypes,
+            gradients.statistics,
+            any_order=self._context.splitter.follows_workers,
         )
 
     def _diagnose(

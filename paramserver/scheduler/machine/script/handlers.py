@@ -105,6 +105,7 @@ def _tick(run: ScriptRun, tick: Tick, now: float) -> None:
     membership.tick(run, now, shards_in_doubt=tick.shards_in_doubt)
     fail_without_workers(run, tick, now)
     record_stragglers(run, now)
+    run.group.update_link(run.workers)
     review_speed(run, now)
 
 

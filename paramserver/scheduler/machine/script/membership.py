@@ -60,6 +60,7 @@ def plan_state(run: ScriptRun, peer: PeerId) -> PlanState:
         fell_behind=peer.name in group.behind,
         preview_request=requested.number if requested and requested.source == peer else 0,
         previews_in_use=previews.in_use,
+        link=group.link,
     )
 
 

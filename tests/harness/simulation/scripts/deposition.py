@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodes.frameworks.messages import CommitState
 from paramserver.scheduler.messages import AwaitPlan, Report
-from paramserver.shard.reducer.messages import AwaitTotal, Contribute, RestoreTotal
+from paramserver.shard.reducer.messages import ReduceChunk, RestoreTotal
 from tests.harness.simulation.scripts.worker import WorkerProcess
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 MAX_FREEZE = 12.0
 """The seconds after which the worker wakes up even without a new main worker."""
-REVEALING = (AwaitPlan, Report, AwaitTotal, Contribute, RestoreTotal)
+REVEALING = (AwaitPlan, Report, ReduceChunk, RestoreTotal)
 """The requests whose replies would tell the worker that it was evicted."""
 NEWS_DELAY = 1.0
 """The seconds by which they are delayed after it has woken up."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodes.frameworks.messages import ReadState
 from paramserver.errors import Evicted
-from paramserver.shard.reducer.messages import AwaitTotal
+from paramserver.shard.reducer.messages import ReduceChunk
 from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.loop import Process
 from tests.harness.simulation.scripts.deposition import Deposition
@@ -111,7 +111,7 @@ class Triggers:
         send = pool.request
 
         async def request(address: str, message: Any, *args: Any, **options: Any) -> Any:
-            is_chosen = isinstance(message, AwaitTotal) and message.chunk.number == 1
+            is_chosen = isinstance(message, ReduceChunk) and message.chunk.number == 1
             if is_chosen and self._is_first("lost totals"):
                 await send(address, message, *args, **options)
                 await asyncio.sleep(1.0)

@@ -6,6 +6,7 @@ The script itself checks each total, and that all workers have the same state.
 from __future__ import annotations
 
 import json
+from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -16,6 +17,7 @@ from paramserver.checkpoint.tensor_files import TensorFile
 from paramserver.errors import Fenced, NoWorkers, ParamserverError, SlicesLost, UserError
 from paramserver.rpc.wire.messages import Failure
 from paramserver.scheduler.messages import Place
+from paramserver.shard.reducer.messages import ChunkRef, ChunkTotal, ReduceChunk
 from tests.harness.simulation.loop import InvariantViolation, Process
 from tests.harness.simulation.scripts.scenario import EXAMPLES, STEPS_PER_EPOCH
 from tests.harness.simulation.scripts.script import LATEST_FILE, STEP_FILE, State, expected_weights
@@ -37,6 +39,8 @@ class ScriptInvariants:
         self._returned: list[int] = []  # the last content of the user's `LATEST_FILE`
         self._checkpoint = (0, 0)  # the attempt and the step of the newest one
         self._offered: set[str] = set()  # the names of the states that workers have offered
+        self._hosts = dict(zip((peer.name for peer in run.peers), run.scenario.hosts, strict=False))
+        self._crossings = Counter[tuple[str, ChunkRef]]()  # of each total, into each host
 
     def term_of(self, worker: WorkerProcess) -> tuple[int, int, int]:
         """Return a value that is greater for each later main worker."""
@@ -83,6 +87,21 @@ class ScriptInvariants:
             events["concurrent joins"] += len(reply.holders) > 1
         elif isinstance(request, ReadState) and request.name in self._offered:
             events["relayed ranges" if server.name == "host" else "direct ranges"] += 1
+
+    def on_chunk(
+        self, client: Process, server: Process, request: ReduceChunk, reply: object
+    ) -> None:
+        """Count the totals that enter a host that has an aggregator."""
+        host = self._hosts.get(client.name)
+        if not (isinstance(reply, ChunkTotal) and reply.size is not None and request.chunk.size):
+            return
+        self._run.events["aggregated chunks"] += len(request.ranks) > 1
+        self._run.events["compressed totals"] += reply.is_compressed
+        driver = self._run.cluster.host.peer
+        if host is None or host == self._hosts.get(server.name) or driver is None:
+            return
+        if any(one.host == host for one in driver.view.map.reducers(request.chunk.run)):
+            self._crossings[host, request.chunk] += 1
 
     def _check_returned_file(self) -> None:
         """Check that a deposed main worker has not overwritten the file of its replacement."""
@@ -190,6 +209,9 @@ class ScriptInvariants:
         evicted = {name for name, why in state["eviction_causes"].items() if why != "not_admitted"}
         if state["attempt"] != attempts or evicted - run.expelled:
             raise InvariantViolation(f"attempt {state['attempt']} has evicted {state['evicted']}")
+        repeated = [key for key, count in self._crossings.items() if count > 1]
+        if repeated and not (state["evicted"] or attempts > 1 or self._scenario.joins):
+            raise InvariantViolation(f"a total has entered a host more than once: {repeated[0]}")
         if run.events["relayed ranges"] and not (
             self._scenario.firewall or state["evicted"] or attempts > 1
         ):

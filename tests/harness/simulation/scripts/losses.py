@@ -50,11 +50,17 @@ class HostLosses:
     async def _inject(self, loss: HostLoss) -> None:
         run = self._run
         await asyncio.sleep(loss.delay)
-        placed = zip(run.peers, run.scenario.hosts, strict=True)
-        lost = [peer for peer, host in placed if host in loss.hosts and not peer.down]
+        lost: list[LaunchedPeer] = []
+        for name in loss.hosts:
+            placed = zip(run.peers, run.scenario.hosts, strict=True)
+            peers = [peer for peer, host in placed if host == name and not peer.down]
+            if loss.only is not None:
+                peers = [peer for peer in peers if (peer.shard, peer.worker) == loss.only][-1:]
+            lost += peers
         run.cluster.record(f"fault: {loss}")
         self._judge(lost)
-        has_other_host = any(not peer.is_lost and peer not in lost for peer in run.peers)
+        left = {peer.worker for peer in run.peers if not peer.is_lost and peer not in lost}
+        has_other_host = len(left) == 2  # a shard and a worker
         for peer in lost:
             peer.crash(silently=loss.is_silent)
             peer.is_lost = loss.seconds is None and has_other_host

@@ -71,6 +71,10 @@ def simulated_system(loop: SimulatedLoop, directory: Path) -> Iterator[None]:
         "nodes.frameworks.task.export_model": export_model,
         "nodes.run.cache.MIN_FREE_BYTES": 0,
         "nodes.run.driver.session.nonblocking_echo": contextlib.nullcontext,
+        # The simulated links are fast. These figures make the chunks change between collectives.
+        "paramserver.training.member.collective.bytes_in_flight": lambda _: loop.random.choice(
+            (0, 0, 256, 1024)
+        ),
         "paramserver.launch.supervisor.time": SimpleNamespace(monotonic=loop.time),
     }
     with contextlib.ExitStack() as stack:

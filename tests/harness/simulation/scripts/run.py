@@ -15,6 +15,7 @@ from paramserver.monitor.events.progress import ProgressDisplay
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.machine.script.run import ScriptRun as SchedulerState
 from paramserver.scheduler.run_document import RunDocument
+from paramserver.shard.reducer.messages import ReduceChunk
 from paramserver.training.events import Event
 from paramserver.training.member.member import ScriptMember
 from paramserver.training.result import Result
@@ -112,7 +113,9 @@ class ScriptRun:
         shard.is_launched = all(name != late for _, late in self.scenario.joins)
         return shard
 
-    def _on_reply(self, _client: Process, server: Process, request: object, reply: object) -> None:
+    def _on_reply(self, client: Process, server: Process, request: object, reply: object) -> None:
+        if isinstance(request, ReduceChunk):
+            self.invariants.on_chunk(client, server, request, reply)
         self.invariants.on_reply(server, request, reply)
         self.triggers.on_reply(server, request)
 

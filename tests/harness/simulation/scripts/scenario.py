@@ -39,9 +39,10 @@ LIMITS = (
     ("paramserver.training.member.layout.CHUNK_OVERHEAD", 10),
     ("paramserver.training.member.layout.MIN_SPREAD_BYTES", 200),
     ("paramserver.shard.reducer.service.MAX_INLINE_SIZE", 20),
-    ("paramserver.shard.reducer.service.MAX_INLINE_BYTES", 150),
-    ("paramserver.training.member.collective.MAX_POLLS", 3),
-    ("paramserver.training.member.collective.MAX_UPLOADS", 2),
+    ("paramserver.training.member.collective.GATHER_ROOM", 150),
+    ("paramserver.training.member.pacing.MIN_CHUNK_SIZE", 16),
+    ("paramserver.training.member.pacing.MAX_OPEN_CHUNKS", 3),
+    ("paramserver.training.member.pacing.ROUNDS", 1),
 )
 """Small limits. With the last two, a worker that gets no replies would not reach every chunk."""
 SMALL_WINDOW = ("paramserver.training.member.totals.WINDOW_SIZE", 200)
@@ -52,7 +53,8 @@ class HostLoss(NamedTuple):
     """The loss of the shards and workers of ``hosts``, ``delay`` seconds after ``step`` has begun.
 
     They lose power if ``is_silent``, and are killed otherwise. They come back after ``seconds``, or
-    with None only if no other host is left.
+    with None only if no other host is left. If ``only`` is `SHARD` or `WORKER`, each host loses just
+    one such process.
     """
 
     step: int
@@ -60,6 +62,7 @@ class HostLoss(NamedTuple):
     hosts: tuple[str, ...]
     is_silent: bool
     seconds: float | None = None
+    only: tuple[bool, bool] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,11 +153,32 @@ class ScriptScenario:
             scenario = cls._with_host_losses(seed, rng)
         else:
             scenario = cls._with_random_faults(seed, rng)._with_transfers_and_claims(rng)
+        if seed % 2 == 1:
+            scenario = scenario._with_shared_hosts(Random(f"hosts {seed}"))
         if seed % 5 == 1:
             scenario = replace(scenario, mixes_types=True, limits=(*scenario.limits, SMALL_WINDOW))
         if seed % 7 < 3 and scenario.members.count(WORKER) > 1:
             scenario = scenario._with_spares(rng)
         return scenario
+
+    def _with_shared_hosts(self, rng: Random) -> ScriptScenario:
+        """Put several workers on a host, so that their chunks pass through aggregators."""
+        if not self.losses:
+            shards = self.members.count(SHARD)
+            workers = [rng.randrange(2) for _ in self.members[shards:]]
+            hosts = [f"host-{index}" for index in (*range(shards), *workers)]
+            return replace(self, hosts=tuple(hosts))
+        added = [*[WORKER] * rng.choice((1, 2, 3)), *[SHARD] * rng.randrange(2)]
+        workers = self.members.count(WORKER) + added.count(WORKER)
+        kinds = (None, SHARD, WORKER)
+        return replace(
+            self,
+            members=(*self.members, *added),
+            hosts=(*self.hosts, *(f"host-{rng.randrange(2)}" for _ in added)),
+            microbatches=self.microbatches and rng.choice((workers, workers + 1)),
+            min_workers=self.min_workers + added.count(WORKER),
+            losses=tuple(loss._replace(only=rng.choice(kinds)) for loss in self.losses),
+        )
 
     def _with_spares(self, rng: Random) -> ScriptScenario:
         """Set random workers aside and recall them, in a run that lasts long enough for that."""
@@ -308,6 +332,7 @@ class ScriptScenario:
             {
                 "seed": self.seed,
                 "wait_for_main": self.waits_for_main,
+                "lossless_compression": self.seed // 2 % 2 == 0,
                 "train": {
                     "microbatches": self.microbatches,
                     "compression": self.codec,

@@ -353,7 +353,8 @@ class Script:
         edges = [EXAMPLES * end // ends[-1] for end in ends]
         own = group.share(parts)
         self._run.triggers.before_collective(self._worker, state.step)
-        collective = group.begin(label, parts, sizes, note)
+        any_order = self._scenario.microbatches is None
+        collective = group.begin(label, parts, sizes, note, any_order=any_order)
         while not isinstance(total := collective.next(), Total):
             examples = Span(edges[total.start], edges[total.stop])
             self._run.events["takeovers"] += total.start not in own
@@ -369,19 +370,19 @@ class Script:
                 [b"%d" % i * 9 for i in range(total.start, total.stop)], len(examples)
             )
         exact, unused, ordered, noise, rare = total.arrays
-        assert exact is not None and noise is not None  # noqa: PT018
+        assert exact is not None and ordered is not None and noise is not None  # noqa: PT018
         checks = {
             "state": set(total.workers.values()) == {note},
             "gradient": np.array_equal(exact, integers(state.weights, Span(0, EXAMPLES), sizes[0])),
             "unused array": unused is None or not unused.any(),
-            "order of additions": ordered is not None and (ordered == floats(Span(0, parts))).all(),
+            "order of additions": any_order or (ordered == floats(Span(0, parts))).all(),
             "rare array": rare is not None and (rare == 1).all(),
             "bytes": [*total.parts] == [b"%d" % i * 9 for i in range(parts)],
         }
         if wrong := [name for name, is_right in checks.items() if not is_right]:
             self._fail(f"wrong {wrong[0]} in step {state.step}: {total.workers}")
         state.weights = zlib.crc32(exact.tobytes(), state.weights)
-        state.noise = zlib.crc32(noise.tobytes(), state.noise)
+        state.noise = zlib.crc32(noise.tobytes() + ordered.tobytes(), state.noise)
         self._run.triggers.after_collective(self._worker, [*total.workers])
 
     def _mixed(self) -> None:

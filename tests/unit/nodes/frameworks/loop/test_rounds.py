@@ -98,6 +98,7 @@ class Worker(LocalGroup):
         stream: str = "",
         dtypes: Sequence[FloatType] = (),
         exact: int = 0,
+        any_order: bool = False,
     ) -> Worker:
         self.label = label
         self.note = note
