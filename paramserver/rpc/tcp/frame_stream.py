@@ -43,12 +43,10 @@ log = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT = 0.5
 """Seconds to wait for buffered bytes to be sent when closing."""
-MIN_WATERMARK = 64 << 10
+MIN_WATERMARK = 4 << 10
 """The smallest receive low watermark that is worth setting, in bytes; see `MAX_WATERMARK`."""
 MAX_WATERMARK = 448 << 10
 """The most bytes of a large body that the kernel collects before it wakes the event loop."""
-MAX_PARTIAL_RECORD = 32 << 10
-"""An upper bound on the bytes that TLS has taken from the socket, but cannot decrypt yet."""
 
 _NONE = int(Flags.NONE)
 
@@ -272,13 +270,15 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
             self._update_watermark()
 
     def _update_watermark(self) -> None:
-        """Let the kernel collect a large body in large pieces, which saves most wake-ups and reads.
+        """Let the kernel collect a body in large pieces, which saves most wake-ups and reads.
 
-        The bytes that the kernel waits for must be certain to come, so the end of a body is read as it
-        arrives. They also must not hide a slow link's progress from the liveness checks. So each check
-        lowers the watermark, and it never exceeds the bytes that have arrived since that check.
+        The bytes that the kernel waits for must be certain to come, so they exclude what TLS has taken
+        from the socket already. They also must not hide a slow link's progress from the liveness
+        checks. So each check lowers the watermark, and it never exceeds the bytes that have arrived
+        since that check.
         """
-        size = min(MAX_WATERMARK, self._received, self._receiver.body_left - MAX_PARTIAL_RECORD)
+        coming = self._receiver.body_left - (self._tls.undecrypted if self._tls else 0)
+        size = min(MAX_WATERMARK, self._received, coming)
         watermark = size if size >= MIN_WATERMARK else 1
         if watermark != self._watermark and not self.closed and self._transport is not None:
             self._watermark = watermark

@@ -30,7 +30,14 @@ from paramserver.rpc.send_budget import SendQuota
 from paramserver.rpc.tcp.arena import ARENA
 from paramserver.rpc.tcp.shared_memory import ShmWriter
 from paramserver.rpc.tcp.tls.session import TlsSession
-from paramserver.rpc.wire.frames import Flags, Limits, check_size, compute_checksum, serialize
+from paramserver.rpc.wire.frames import (
+    HEADER_SIZE,
+    Flags,
+    Limits,
+    check_size,
+    compute_checksum,
+    serialize,
+)
 from paramserver.rpc.wire.messages import OfferMemory
 from paramserver.rpc.wire.registry import encode
 
@@ -129,29 +136,32 @@ class Sender:
                 flags |= _CHECKED_BODY
             checksum = compute_checksum(meta, covered)
             header = serialize(kind, flags, number, attempt, size, length, checksum)
-            if length <= MAX_INLINE_BODY:
-                head = b"".join((header, meta, *pieces))
-                pieces = []
-            else:
-                head = header + meta
+            head = header + meta
+            if length > MAX_INLINE_BODY:
                 if on_sent is not None:
                     self._unsent.append((self._written + len(head) + length, on_sent))
                     on_sent = None
+            elif length and isinstance(self.output, TlsSession):
+                pieces = [memoryview(b"".join(pieces))]
+            else:
+                head = b"".join((head, *pieces))
+                pieces = []
         finally:
             if on_sent is not None:
                 on_sent()
         try:
-            self._written += len(head)
-            self.output.write(head)
-            for piece in pieces:
-                self._written += len(piece)
-                self.output.write(piece)
+            self._written += HEADER_SIZE + size + length
+            if isinstance(self.output, TlsSession):
+                self.output.writelines([head, *pieces])
+            else:  # before Python 3.12, asyncio's `writelines` would copy the body
+                for piece in (head, *pieces):
+                    self.output.write(piece)
         except BaseException:
             self.abort()  # a partly written frame would corrupt the stream
             raise
         if self.quota is not None and self.buffered:
             self._unsent.append((self._written, self.quota.charge([head, *pieces])))
-        if pieces:
+        if length > MAX_INLINE_BODY:
             self.release_sent()
 
     def made_progress(self) -> bool:

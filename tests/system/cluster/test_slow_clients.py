@@ -104,7 +104,7 @@ async def test_half_sent_uploads_do_not_block_other_readers(
         connected(server.address, secret=credential, idle_timeout=10 * SECONDS) as stalled,
         connected(server.address, secret=credential) as healthy,
     ):
-        stalled._tls.write(frame(Query("x"), 1, announce=MIB))
+        stalled._tls.writelines([frame(Query("x"), 1, announce=MIB)])
         await until(lambda: server._readers.receive_budget.held == MIB)
         await healthy.request(Query("small"), [bytes(20_000)], timeout=SECONDS)
         assert len(server.connections) == 2

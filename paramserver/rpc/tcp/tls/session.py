@@ -13,7 +13,7 @@ import asyncio
 import ssl
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from paramserver.rpc.wire.receiver import HANDSHAKE_SCRATCH_SIZE
 
@@ -28,6 +28,8 @@ SMALL_BUFFER_SIZE = 48 << 10
 """Replaces `CHUNK_SIZE` and `READ_SIZE` after `TlsSession.use_small_buffers`."""
 MAX_BURST = 4 << 20
 """The bytes that a session encrypts before it yields to the event loop."""
+MAX_RECORD_SIZE = (16 << 10) + 2048 + 5
+"""The most bytes of a TLS record on the network; RFC 5246, section 6.2.3."""
 
 _FIRST_RECORD_TYPES = (21, 22)  # alert and handshake; RFC 8446, section 5.1
 
@@ -60,6 +62,7 @@ class TlsSession:
         authenticated: The owner sets this to True once the remote end has authenticated. Until then,
             reads are small, and stop after each record.
         incomplete: True if a record has been partially received.
+        undecrypted: An upper bound on the bytes that have been received, but not decrypted.
     """
 
     def __init__(self, transport: asyncio.Transport, on_writable: Callable[[], None]) -> None:
@@ -78,6 +81,7 @@ class TlsSession:
         self._closing = self._discarding = False
         self.remote_speaks_tls: bool | None = None
         self.established = self.authenticated = self.incomplete = False
+        self.undecrypted = 0
 
     def use_small_buffers(self) -> None:
         """Read and encrypt less at a time, because OpenSSL's buffers keep their largest size."""
@@ -145,6 +149,7 @@ class TlsSession:
         if self.remote_speaks_tls is None and count:
             self.remote_speaks_tls = view[0] in _FIRST_RECORD_TYPES
         self._incoming.write(view[:count])
+        self.undecrypted += count
 
     def read_into(self, view: memoryview) -> int:
         """Decrypt received bytes into ``view``; return their number, or 0 if there are none.
@@ -175,22 +180,28 @@ class TlsSession:
             self._send_records()
             self.discard()
             raise
+        # The difference alone would grow by the overhead of every record.
+        partial = MAX_RECORD_SIZE if self.incomplete else tls.pending()
+        self.undecrypted = min(self.undecrypted - filled, incoming.pending + partial)
         return filled
 
     # Writing
 
-    def write(self, data: bytes | memoryview) -> None:
-        """Send ``data``, which must not change while `get_write_buffer_size` includes it.
+    def writelines(self, pieces: Iterable[bytes | memoryview]) -> None:
+        """Send ``pieces``, which must not change while `get_write_buffer_size` includes them.
+
+        Each piece starts a record, so a frame's header can be decrypted before its body has arrived.
 
         Before the session is established, the only data that is ever written is the reason for
         closing the connection. It is sent in plaintext if the TLS handshake has not begun, and is
         dropped otherwise.
         """
         if self._ssl is None:
-            self._transport.write(data)
-        elif self.established and not self._discarding and len(data):
-            self._queue.append(memoryview(data))
-            self._queued += len(data)
+            self._transport.writelines(pieces)
+        elif self.established and not self._discarding:
+            for piece in filter(len, pieces):
+                self._queue.append(memoryview(piece))
+                self._queued += len(piece)
             self._send_queued()
 
     def get_write_buffer_size(self) -> int:
