@@ -18,7 +18,14 @@ from nodes.frameworks.project.messages import ReturnFiles
 from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.runner import simulate_scenario
 from tests.harness.simulation.scripts.run import ScriptRun
-from tests.harness.simulation.scripts.scenario import SHARD, WORKER, HostLoss, ScriptScenario
+from tests.harness.simulation.scripts.scenario import (
+    LIMITS,
+    SHARD,
+    SMALL_WINDOW,
+    WORKER,
+    HostLoss,
+    ScriptScenario,
+)
 from tests.harness.simulation.scripts.worker import current_worker
 
 
@@ -42,6 +49,27 @@ def events_of(hosts: str, **changes: Any) -> dict[str, int]:
 @pytest.mark.parametrize("lost", [*combinations("abc", 2)], ids="".join)
 def test_any_one_host_carries_the_run_on(lost: tuple[str, ...], is_silent: bool) -> None:
     events = events_of("abc", uses_main=False, losses=(HostLoss(5, 0.02, lost, is_silent),))
+    assert events["harmless losses"] == 1
+
+
+@pytest.mark.parametrize("microbatches", [None, 5])
+@pytest.mark.parametrize("only", [WORKER, SHARD, None], ids=["worker", "aggregator", "host"])
+def test_hosts_with_several_workers_lose_no_step(
+    only: tuple[bool, bool] | None, microbatches: int | None
+) -> None:
+    events = events_of(
+        "ab",
+        members=(SHARD, SHARD, *[WORKER] * 5),
+        hosts=tuple("ababaab"),
+        min_workers=5,
+        microbatches=microbatches,
+        mixes_types=True,
+        uses_main=False,
+        steps=4,
+        limits=(*LIMITS, SMALL_WINDOW),
+        losses=(HostLoss(2, 0.1, ("a",), is_silent=False, only=only),),
+    )
+    assert events["aggregated chunks"]
     assert events["harmless losses"] == 1
 
 
