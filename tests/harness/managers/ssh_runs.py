@@ -17,6 +17,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -198,14 +199,18 @@ class Lab:
         wait_for(lambda: not any(one.peers() for one in self.hosts), self.processes, START_TIMEOUT)
         wait_for(lambda: not self.processes(), self.processes, CLEANUP_TIMEOUT)
 
-    def finish(self, command: Running) -> None:
-        """Assert that a command brings home the results of a local run, and leaves no process."""
+    def finish(self, command: Running) -> dict[str, Any]:
+        """Assert that a command brings home the results of a local run, and leaves no process.
+
+        The result is what the command has printed.
+        """
         code, result = command.finish(START_TIMEOUT)
         assert (code, result["status"], result["steps"]) == (0, "done", STEPS), command.stderr
         wait_for(lambda: not self.processes(), self.processes, CLEANUP_TIMEOUT)
         wait_for(lambda: not self.laptop.processes(), self.laptop.processes, CLEANUP_TIMEOUT)
         for name, expected in zip(RESULTS, local_results(self.framework), strict=True):
             assert (self.laptop.project / name).read_bytes() == expected, name
+        return dict(result)
 
     def assert_undisturbed(self) -> None:
         """Assert that every host has taken each step once, and that the whole log has come home."""

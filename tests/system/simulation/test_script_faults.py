@@ -29,7 +29,7 @@ from tests.harness.simulation.scripts.scenario import (
 from tests.harness.simulation.scripts.worker import current_worker
 
 
-def events_of(hosts: str, **changes: Any) -> dict[str, int]:
+def events_of(hosts: str, /, **changes: Any) -> dict[str, int]:
     """Simulate a shard and a worker on each host, which has a letter as its name."""
     scenario = ScriptScenario(
         (SHARD, WORKER) * len(hosts),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.harness.managers.ssh_runs import STEPS, open_lab, release, steps_of
+from tests.harness.managers.ssh_runs import open_lab, release
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
@@ -28,7 +28,7 @@ def test_losing_a_worker_an_aggregator_and_a_host_costs_no_step(
     with open_lab(len(layout)) as lab:
         first, second, *_ = lab.hosts
         places = [host for host, count in zip(lab.hosts, layout, strict=True) for _ in range(count)]
-        options = ["--driver", "localhost", "--peers", str(len(places))]
+        options = ["--driver", first.name, "--peers", str(len(places))]
         options += ["--set", f"lossless_compression={str(compresses).lower()}"]
         with lab.start(*options, hosts=",".join(host.name for host in places)) as command:
             for role in ("worker", "shard"):
@@ -38,7 +38,4 @@ def test_losing_a_worker_an_aggregator_and_a_host_costs_no_step(
             lab.wait_for_steps(second, 10 * layout[1])
             second.power_off()
             release(*lab.hosts)
-            lab.finish(command)
-        assert steps_of(first).count(0) == layout[0]
-        assert "starting attempt" not in command.stderr
-        assert steps_of(first)[-1] == STEPS - 1
+            assert lab.finish(command)["restarts"] == 0
