@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any
 
 from nodes.frameworks.description import ROW_SLICES
@@ -60,6 +60,14 @@ class AdapterRun(TorchRun):
         """
         if not self._script.is_catching_up:
             self._context.phase.step = step
+
+    def limit_batches(self, batches_left: Callable[[], int]) -> None:
+        """Let each step accumulate at most ``batches_left()`` batches, for an epoch that ends early."""
+        self._reader.batches_left = batches_left
+
+    def keep_batches_whole(self) -> None:
+        """Make each batch one microbatch from now on. All workers must call this method."""
+        self._context.phase.whole_batches = True
 
     def synchronize(self) -> None:
         """In DiLoCo, give all workers the same model, before the library evaluates or saves it."""

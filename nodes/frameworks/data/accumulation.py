@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Any
 
@@ -42,11 +42,15 @@ class JoinedBatches:
 
 
 class AccumulatingSource:
-    """Wraps a `BatchSource` for gradient accumulation, so that each step gets ``batches`` batches."""
+    """Wraps a `BatchSource` for gradient accumulation, so that each step gets ``batches`` batches.
 
-    def __init__(self, source: BatchSource, batches: int) -> None:
+    A step draws no more than ``batches_left()``, since even a draw past the end may advance a sampler.
+    """
+
+    def __init__(self, source: BatchSource, batches: int, batches_left: Callable[[], int]) -> None:
         self._source = source
         self._batches = batches
+        self._batches_left = batches_left
         self.length = None if source.length is None else -(-source.length // batches)
         self.data = source.data
         self.state = source.state
@@ -59,5 +63,6 @@ class AccumulatingSource:
 
     def next(self) -> JoinedBatches | None:
         """Draw the next step's batches, or return None at the end. The last step may have fewer."""
-        batches = list(islice(iter(self._source.next, None), self._batches))
+        count = min(self._batches, self._batches_left())
+        batches = list(islice(iter(self._source.next, None), count))
         return JoinedBatches(batches) if batches else None

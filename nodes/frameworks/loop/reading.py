@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from nodes.frameworks.data import AccumulatingSource, BatchSource, Part
@@ -13,12 +13,17 @@ from nodes.frameworks.state import decode, encode
 
 
 class DataReader:
-    """Opens the data of each loop over steps of one `Run`."""
+    """Opens the data of each loop over steps of one `Run`.
+
+    Attributes:
+        batches_left: Returns the most batches that the next step may accumulate.
+    """
 
     def __init__(self, context: StepContext) -> None:
         self._context = context
         self._script = context.script
         self._opened: set[Position] = set()  # the loops whose data this worker has read
+        self.batches_left: Callable[[], int] = lambda: END
 
     def catch_up(self, loop: Loop, data: Iterable[Any]) -> BatchSource | None:
         """In a worker that has only a preview, follow the members until it has their state.
@@ -60,7 +65,7 @@ class DataReader:
         self._opened.add(loop.position[::2])
         accumulate = self._context.splitter.accumulate
         if accumulate > 1:
-            return AccumulatingSource(source, accumulate)  # type: ignore[return-value]
+            return AccumulatingSource(source, accumulate, self.batches_left)  # type: ignore[return-value]
         return source
 
     def _new_source(self, loop: Loop, data: Iterable[Any]) -> BatchSource:

@@ -159,6 +159,42 @@ def _gate(trainer: Any, *_: Any) -> None:
     gate(trainer.fit_loop.total_batch_idx)
 
 
+class Accumulating(Classifier):
+    """Has no hook between two batches, and depends on each batch's place in its epoch."""
+
+    on_train_batch_end = pl.LightningModule.on_train_batch_end
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.accuracy = torchmetrics.Accuracy("multiclass", num_classes=4)
+        self.seen = []
+
+    def training_step(self, batch: Any, batch_idx: int) -> Any:
+        if batch_idx == 3:
+            return None
+        self.accuracy(self(batch), batch[1])
+        self.log("accuracy", self.accuracy, on_epoch=True)
+        self.seen.append(batch[2])
+        factor = 1 + batch_idx / 8 + self.trainer.is_last_batch
+        return super().training_step(batch, batch_idx) * factor
+
+    def on_before_optimizer_step(self, optimizer: Any) -> None:
+        self.history.append((self.net[0].weight.grad.clone(), {**self.trainer.callback_metrics}))
+
+    def on_validation_end(self) -> None:
+        self.history.append(
+            (torch.cat([torch.zeros(0), *self.seen]), {**self.trainer.callback_metrics})
+        )
+
+
+@pattern
+def accumulation(strategy: Any) -> Any:
+    """Validate within a window, change its size, and end each epoch with a short one."""
+    windows = callbacks.GradientAccumulationScheduler({0: 3, 2: 5})
+    options = {"callbacks": [windows], "val_check_interval": 4, "gradient_clip_val": 0.3}
+    return fit(strategy, Accumulating(), loader(64, 8, shuffle=True), **options)
+
+
 @pattern
 def early_stopping_and_a_plateau(strategy: Any) -> Any:
     class Model(Classifier):
@@ -187,7 +223,7 @@ def a_stream(strategy: Any) -> Any:
             data = loader().dataset
             return (data[index] for index in torch.randperm(len(data), generator=self.generator))
 
-    return fit(strategy, Classifier(), DataLoader(Stream(), 15), accumulate_grad_batches=2)
+    return fit(strategy, Accumulating(), DataLoader(Stream(), 15), accumulate_grad_batches=2)
 
 
 @pattern
@@ -268,7 +304,7 @@ def a_scaler(strategy: Any) -> Any:
 
     scaler = torch.amp.GradScaler("cpu", growth_interval=2)
     options = {"accumulate_grad_batches": 2, "gradient_clip_val": 0.3}
-    result = fit(strategy, Classifier(), plugins=[Float32("16-mixed", "cpu", scaler)], **options)
+    result = fit(strategy, Accumulating(), plugins=[Float32("16-mixed", "cpu", scaler)], **options)
     return result, scaler.get_scale()
 
 

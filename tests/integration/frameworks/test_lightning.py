@@ -36,7 +36,13 @@ from tests.harness.previews import long_except, results_of_newcomers
 from tests.harness.script_threads import Threads
 from tests.harness.scripts import SavingGroup, new_script, train_with_faults
 from tests.integration.frameworks import lightning_patterns
-from tests.integration.frameworks.lightning_patterns import PATTERNS, Classifier, fit, loader
+from tests.integration.frameworks.lightning_patterns import (
+    PATTERNS,
+    Accumulating,
+    Classifier,
+    fit,
+    loader,
+)
 
 # Lightning gives much advice, such as to use more processes for loading.
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
@@ -127,6 +133,7 @@ def test_the_older_package_and_a_summed_loss(caplog: pytest.LogCaptureFixture) -
 
     def script(strategy: Any) -> Any:
         options = {"max_epochs": 2, "accelerator": "cpu", "logger": False}
+        options["accumulate_grad_batches"] = 2
         pytorch_lightning.Trainer(strategy=strategy, **options).fit(model := Model(), loader())
         return model.state_dict()
 
@@ -197,6 +204,60 @@ def test_lightning_hook_cuts_collated_batch(caplog: pytest.LogCaptureFixture) ->
     assert_stays_whole(
         lambda strategy: fit(strategy, Reward(), loader(32, 16, collate_fn=stack)), caplog
     )
+
+
+def exchanged(threads: Threads) -> list[str]:
+    """Return the labels of the collectives that have added up gradients."""
+    calls = [next(iter(one.calls.values()))[0] for one in threads.collectives.values()]
+    return [label for label, _, sizes in calls if sizes]
+
+
+@pytest.mark.usefixtures("several_runs")
+@pytest.mark.parametrize(("has_hook", "exchanges"), [(False, 6), (True, 14)])
+def test_accumulated_batches_share_an_exchange_unless_a_hook_runs_between_them(
+    has_hook: bool, exchanges: int, tmp_path: Path
+) -> None:
+    """An epoch has windows of 3, 3 and 1 batches. One worker joins, and one dies within a window."""
+
+    class Model(Accumulating):
+        fails = False
+
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            if self.fails and (self.current_epoch, batch_idx) == (1, 1):
+                raise ConnectionError
+            return super().training_step(batch, batch_idx)
+
+    def shrink(_: Any, module: Any) -> None:
+        module.net[0].bias.data.mul_(0.9)
+
+    def script(strategy: Any, worker: str = "") -> Any:
+        torch.manual_seed(0)
+        model = Model()
+        model.fails = worker == "b"
+        own = [callbacks.LambdaCallback(on_after_backward=shrink)] if has_hook else []
+        options = {"accumulate_grad_batches": 3, "max_epochs": 2, "gradient_clip_val": 0.3}
+        return fit(strategy, model, loader(53, 8), callbacks=own, **options)
+
+    threads = Threads(tmp_path, b=("prepare", 1), c=("step", 1))
+    workers = threads.run(lambda name: script(Strategy(microbatches=9), name))
+    assert isinstance(workers["b"].exception(), ConnectionError)
+    torch.testing.assert_close([workers[name].result() for name in "ac"], [script("auto")] * 2)
+    assert len(exchanged(threads)) == exchanges
+    assert all(threads.computed.values())
+
+
+def test_accumulated_batches_with_unequal_weights_stay_whole(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The script's hooks only observe, so each batch is logged as in one process."""
+    (plain := tmp_path / "plain").mkdir()
+    with contextlib.chdir(plain):
+        expected = execute(lightning_patterns.everything, strategy="auto")
+    strategy = Strategy(microbatches=6, sync_each_batch=False)
+    found = execute(lightning_patterns.everything, strategy=strategy)
+    assert "at most 3 workers" in caplog.text
+    torch.testing.assert_close(found, expected, rtol=2e-5, atol=2e-5)
+    torch.testing.assert_close(rows(tmp_path / "logs"), rows(plain / "logs"), rtol=1e-4, atol=0)
 
 
 class Average(callbacks.Callback):

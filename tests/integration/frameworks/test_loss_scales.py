@@ -190,7 +190,7 @@ def with_trainer(scale: float | None) -> Any:
     return trainer.model.state_dict()
 
 
-def with_lightning(scale: float | None) -> Any:
+def with_lightning(scale: float | None, *, sync_each_batch: bool = True) -> Any:
     class Steeper(lightning_patterns.Classifier):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             return super().training_step(batch, batch_idx) * 2**batch_idx
@@ -201,11 +201,17 @@ def with_lightning(scale: float | None) -> Any:
     precision = MixedPrecision("16-mixed", "cpu", scaler_of(scale))
     precision.autocast_context_manager = contextlib.nullcontext
     options = {"plugins": scale and [precision], "accumulate_grad_batches": 2, "max_epochs": 1}
-    return lightning_patterns.fit(Strategy(), model, **options)[0]
+    return lightning_patterns.fit(Strategy(sync_each_batch=sync_each_batch), model, **options)[0]
+
+
+def with_lightning_ahead(scale: float | None) -> Any:
+    return with_lightning(scale, sync_each_batch=False)
 
 
 @EITHER_OLDEST
-@pytest.mark.parametrize("script", [with_accelerate, with_trainer, with_lightning])
+@pytest.mark.parametrize(
+    "script", [with_accelerate, with_trainer, with_lightning, with_lightning_ahead]
+)
 @pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")  # Lightning's advice
 def test_a_library_has_a_scaler_in_one_worker(tmp_path: Path, script: Script, scales: Any) -> None:
     accelerate_patterns.reset()

@@ -8,6 +8,7 @@ except ``training_step``, which runs once for each of a worker's microbatches.
 
 from __future__ import annotations
 
+import logging
 import math
 import weakref
 from collections.abc import Callable, Iterator
@@ -24,6 +25,8 @@ from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import Attributes, Placement, encode
 from nodes.frameworks.state.framework import LOCAL
 from nodes.frameworks.torch.state.conversion import TORCH
+
+log = logging.getLogger(__name__)
 
 MAX_EPOCHS = 1_000_000
 """Stands for ``max_epochs=-1``."""
@@ -67,6 +70,7 @@ class Fit:
         update_rank: Is called wherever the main worker may have changed.
         reduction: See `Strategy`.
         hooks_use_batch: See `Strategy`.
+        sync_each_batch: See `Strategy`.
         **sizes: The number and the size of the microbatches, as for `AdapterRun`.
 
     Attributes:
@@ -81,6 +85,7 @@ class Fit:
         *,
         reduction: str,
         hooks_use_batch: bool,
+        sync_each_batch: bool | None,
         **sizes: int | None,
     ) -> None:
         self._trainer = trainer
@@ -95,11 +100,21 @@ class Fit:
         self._owners = {f"{type(one).__name__} {i}": one for i, one in enumerate(owners)}
         objects = [self._module, *trainer.optimizers]
         objects += [config.scheduler for config in trainer.lr_scheduler_configs]
-        hooks_use_batch = hooks_use_batch and hooks.receive_batches(trainer)
+        self._has_hooks = hooks.run_between_batches(trainer)
+        self._syncs_each_batch = self._has_hooks if sync_each_batch is None else sync_each_batch
+        if self._has_hooks and sync_each_batch is None and trainer.accumulate_grad_batches > 1:
+            log.warning(
+                "the workers exchange the gradient of each accumulated batch, because a hook runs "
+                "between those: if it affects no training_step, pass Strategy(sync_each_batch=False)"
+            )
+        hooks_use_batch = (
+            hooks_use_batch and self._syncs_each_batch and hooks.receive_batches(trainer)
+        )
         options = adapter_options(hooks_use_batch=hooks_use_batch)
         self.run = AdapterRun(
             *objects, self, *self._attributes(), scaler=trainer.scaler, options=options, **sizes
         )
+        self.run.limit_batches(self._loops.batches_left)
         self._script.preload()  # the set-up needs the run's directories and its first epoch
         self.steps = LightningSteps(trainer, self.run, reduction, hooks_use_batch=hooks_use_batch)
         callbacks = [one for one in trainer.callbacks if not hooks.is_from_lightning(type(one))]
@@ -171,18 +186,22 @@ class Fit:
         is_one_loader = combined.iterables is combined.flattened[0]
         if is_one_loader and length < math.inf and not self.steps.hooks_use_batch:
             data = combined.iterables  # each worker then loads only its own microbatches
-        for count, batch in enumerate(self.run.steps(data, until=loops.is_epoch_done)):
+        accumulate = 1 if self._syncs_each_batch else self._trainer.accumulate_grad_batches
+        steps = self.run.steps(data, accumulate=accumulate, until=loops.is_epoch_done)
+        for count, step in enumerate(steps):
             self._update_rank()
             if not count:
-                self._report_length()
-            if batch.index + 1 == self._script.loops[-1].stop:  # `paramserver check` cuts it here
-                loops.end_epoch_after_next_batch()
-            is_last = (
-                batches.is_last or loops.batches_begun + 1 >= self._trainer.num_training_batches
-            )
-            loops.train_batch(
-                self.steps.begin(batch), is_last=is_last, after_hooks=self._follow_main
-            )
+                self._report_length(accumulate)
+            if step.index + 1 == self._script.loops[-1].stop:  # `paramserver check` cuts it here
+                loops.end_epoch_after(len(step.sizes))
+            ends_epoch = batches.is_last or len(step.sizes) >= loops.batches_left()
+            for batch, is_last in self.steps.batches(step, ends_epoch=ends_epoch):
+                loops.train_batch(batch, is_last=is_last, after_hooks=self._after_hooks)
+
+    def _after_hooks(self) -> None:
+        """Follow the main worker, unless only Lightning's code has run since the last exchange."""
+        if self._has_hooks or not self.steps.is_ahead:
+            self._follow_main()
 
     def _follow_main(self) -> None:
         """Copy ``trainer.should_stop``, and the attributes that hooks change, from the main worker."""
@@ -190,14 +209,17 @@ class Fit:
         self._trainer.should_stop = self._decisions.follow(label, bool(self._trainer.should_stop))
         self._update_rank()
 
-    def _report_length(self) -> None:
+    def _report_length(self, accumulate: int) -> None:
+        """Report the expected totals of steps, each of ``accumulate`` batches, and of epochs."""
         trainer = self._trainer
         progress = self._script.progress
         length = trainer.num_training_batches
-        ready = self._loops.batches_begun
+        if length < math.inf:
+            length = -(-length // accumulate)
+        ready = -(-self._loops.batches_begun // accumulate)
         epochs = trainer.max_epochs - trainer.current_epoch if trainer.max_epochs >= 0 else math.inf
         steps = trainer.max_steps - trainer.global_step if trainer.max_steps >= 0 else math.inf
-        left = min(epochs * length - ready, steps * trainer.accumulate_grad_batches)
+        left = min(epochs * length - ready, steps * trainer.accumulate_grad_batches / accumulate)
         epochs = min(epochs, -(-(left + ready) // length))
         totals = progress.steps + left, progress.epochs + epochs
         self._script.group.report_length(*(int(n) if math.isfinite(n) else None for n in totals))

@@ -27,6 +27,7 @@ BATCH_HOOKS = (
     "on_train_batch_start",
     "on_train_batch_end",
 )
+BACKWARD_HOOKS = ("on_before_zero_grad", "on_before_backward", "on_after_backward")
 
 
 def is_from_lightning(definition: Any) -> bool:
@@ -63,6 +64,11 @@ def receive_batches(trainer: Any) -> bool:
     """Return True if a hook may use a training batch, or its outputs."""
     measures_batches = any(is_a(callback, "ThroughputMonitor") for callback in trainer.callbacks)
     return measures_batches or bool(defined_by_script(trainer, BATCH_HOOKS))
+
+
+def run_between_batches(trainer: Any) -> bool:
+    """Return True if a hook may act between two batches whose gradients are accumulated."""
+    return receive_batches(trainer) or bool(defined_by_script(trainer, BACKWARD_HOOKS))
 
 
 def surround_next_call(

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import csv
 import math
+import sys
 import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -71,6 +73,26 @@ class Loops:
         """The number of batches that this epoch has begun."""
         return int(self._batches.batch_progress.current.ready)
 
+    def batches_left(self) -> int:
+        """Return the most batches that this epoch may still draw, if `is_epoch_done` is false."""
+        left = min(self._trainer.num_training_batches - self.batches_begun, sys.maxsize)
+        return max(int(left), 1)  # after ckpt_path, only a validation may be left
+
+    @contextlib.contextmanager
+    def ahead(self, batches: int, *, is_last: bool) -> Iterator[None]:
+        """Let a block see the loop's progress as it will be so many ``batches`` later."""
+        progress = self._batches.batch_progress
+        was_last = progress.is_last_batch
+        progress.increment_by(batches, is_last)
+        try:
+            yield
+        finally:
+            progress.increment_by(-batches, was_last)
+
+    def only_accumulates(self) -> bool:
+        """Return True if neither a step of the optimizer nor a validation follows the current batch."""
+        return self._batches._should_accumulate() and not self._batches._should_check_val_fx(self)
+
     def has_nothing_to_do(self) -> bool:
         """Return True if the fit would end before its first epoch."""
         return bool(self._epochs.skip)
@@ -105,12 +127,12 @@ class Loops:
         self._epochs.on_advance_start()
         self._batches.reset()
 
-    def end_epoch_after_next_batch(self) -> None:
-        """Make the next batch the last of its epoch, without skipping the epoch's validation.
+    def end_epoch_after(self, batches: int) -> None:
+        """End the epoch after so many further ``batches``, without skipping its validation.
 
         This shortens the epochs as ``limit_train_batches`` would.
         """
-        length = self.batches_begun + 1
+        length = self.batches_begun + batches
         self._epochs.max_batches = length
         self._trainer.val_check_batch = min(self._trainer.val_check_batch, length)
 

@@ -1,7 +1,7 @@
 """Makes ``self.log`` and torchmetrics in a ``training_step`` count every example once, in all workers.
 
 A worker executes ``training_step`` only for its own microbatches. `StepLogs` therefore holds back what
-each microbatch logs. Once the step is complete, every worker logs the values of the whole step, so
+each microbatch logs. Once the step is complete, every worker logs the values of each batch, so
 callbacks and loggers see what they would see in one process.
 """
 
@@ -53,12 +53,17 @@ class StepLogs:
         self._module = module
         self._metrics = metrics_of(module)
         self._names = {id(metric): name for name, metric in self._metrics.items()}
-        self._before = {name: state_of(metric) for name, metric in self._metrics.items()}
         self._signature = inspect.signature(module.log)
         self._calls = list[Any]()
+        self._before = self._take_states()
+        vars(module)["log"] = torch.compiler.disable(self._log)
+
+    def _take_states(self) -> dict[str, Any]:
+        """Clear the metrics, and return the states that they had."""
+        states = {name: state_of(metric) for name, metric in self._metrics.items()}
         for metric in self._metrics.values():
             _clear(metric)
-        vars(module)["log"] = torch.compiler.disable(self._log)
+        return states
 
     def _log(self, *arguments: Any, **keywords: Any) -> None:
         options = self._signature.bind(*arguments, **keywords).arguments
@@ -89,11 +94,13 @@ class StepLogs:
         return calls, states, None if loss is None else loss.item(), examples
 
     def close(self) -> None:
-        """Stop intercepting the module's calls of ``self.log``."""
+        """Stop intercepting the module's calls of ``self.log``, and restore its metrics."""
         del vars(self._module)["log"]
+        for name, metric in self._metrics.items():
+            vars(metric).update(self._before[name])
 
     def apply(self, records: Sequence[Any], loss: float) -> None:
-        """Log the whole step, given the result of `take_back` for each microbatch."""
+        """After `close`, log a batch, given the result of `take_back` for each of its microbatches."""
         self._apply_metrics([states for _, states, _, _ in records])
         calls: dict[str, list[Any]] = {}
         for own_calls, _, own_loss, examples in records:
@@ -106,13 +113,14 @@ class StepLogs:
                 value = self._metrics[values[0]]
             elif combine := {"sum": sum, "max": max, "min": min}.get(options["reduce_fx"]):
                 value = combine(values)  # type: ignore[operator]
-            else:  # the run knows the weights of the loss, which may be a mean over tokens
+            else:  # the loss has its own weights, since it may be a mean over tokens
                 value = loss if all(are_losses) else weighted_mean(values, weights)
             size = {"batch_size": sum(weights)} if options.get("batch_size") else {}
             self._module.log(name, value, **options | size)
 
     def _apply_metrics(self, records: Sequence[dict[str, Any]]) -> None:
         """Merge the microbatches' states as a metric's ``forward`` merges those of batches."""
+        earlier = self._take_states()
         steps = {name: [one[name] for one in records if name in one] for name in self._metrics}
         for name, states in steps.items():
             for index, state in enumerate(states):
@@ -125,7 +133,7 @@ class StepLogs:
         }
         for name, metric in self._metrics.items():
             step = state_of(metric)
-            before = self._before[name]
+            before = earlier[name]
             vars(metric).update(before)
             if steps[name]:
                 _add(name, metric, step, is_first=not before["_update_count"])

@@ -1,14 +1,22 @@
-"""Computes a batch in microbatches, and gives Lightning the result that one process would have had."""
+"""Computes batches in microbatches, and gives Lightning the results that one process would have had.
+
+A step of the run may consist of several batches that Lightning accumulates. When Lightning asks for the
+first one's result, the workers compute the later ones *ahead*, and exchange one gradient for all. Each
+batch's loss, logged values and other effects are held back until Lightning comes to that batch.
+"""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping
-from typing import Any
+import logging
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
 
 import torch
 
-from nodes.frameworks.adapters.lightning import logs
+from nodes.frameworks.adapters.lightning import internals, logs
 from nodes.frameworks.adapters.run import AdapterRun
 from nodes.frameworks.adapters.tallies import Tallies
 from nodes.frameworks.data import Part
@@ -16,7 +24,35 @@ from nodes.frameworks.loop import AdapterOptions, Batch
 from nodes.frameworks.state.trees import is_user_defined
 from paramserver.errors import UserError
 
+log = logging.getLogger(__name__)
+
+TrainingStep = Callable[[Any, int], Any]
+"""Calls ``training_step`` with a microbatch, whose batch follows Lightning's current one by so many."""
 _MISSING = object()
+
+
+class _Result(NamedTuple):
+    """All effects of a microbatch other than its gradient.
+
+    Attributes:
+        batch: The index of its batch in the step.
+        examples: The number of its examples.
+        loss: Its loss, or None if ``training_step`` has returned None.
+        weight: The number by which its summed loss was divided, or 0 without a loss.
+        extra: The rest of its output, if a hook uses that.
+        logged: The result of `StepLogs.take_back`.
+        changes: The result of `Tallies.take_back`.
+        should_stop: The value of ``trainer.should_stop`` after it.
+    """
+
+    batch: int
+    examples: int
+    loss: float | None
+    weight: float
+    extra: Any
+    logged: Any
+    changes: Any
+    should_stop: bool
 
 
 def adapter_options(*, hooks_use_batch: bool) -> AdapterOptions:
@@ -58,70 +94,139 @@ class LightningSteps:
         self._trainer = trainer
         self._module = trainer.lightning_module
         self._scaler = trainer.scaler
+        self._loops = internals.Loops(trainer)
         self._run = run
         self._reduction = reduction
         self.hooks_use_batch = hooks_use_batch
+        self._results: dict[int, list[_Result]] = {}  # by batch, until Lightning comes to it
 
-    def begin(self, batch: Batch) -> Any:
-        """Begin a step, and return the batch that Lightning passes to its hooks."""
-        self._batch = batch
-        if self.hooks_use_batch:
-            return batch.load(Part(0, batch.size, 0))
-        return torch.empty(batch.size, 0)  # which still tells self.log() the size of the batch
+    @property
+    def is_ahead(self) -> bool:
+        """True if the next batch has already been computed."""
+        return bool(self._results)
 
-    def compute(self, batch: Any, training_step: Callable[[Any], Any]) -> Any:
-        """Compute a batch in microbatches, and return the output that one process would have had.
+    def batches(self, step: Batch, *, ends_epoch: bool) -> Iterator[tuple[Any, bool]]:
+        """Yield what Lightning's hooks get for each batch of a step, and True with the epoch's last."""
+        self._step = step
+        self._last = len(step.sizes) - 1 if ends_epoch else None
+        self._results = {}
+        for number, size in enumerate(step.sizes):
+            self._number = number
+            # An empty tensor still tells self.log() the size of the batch.
+            batch = step.load(Part(0, size, 0)) if self.hooks_use_batch else torch.empty(size, 0)
+            yield batch, number == self._last
 
-        Lightning clears the gradients between ``training_step`` and its backward pass. So the batch's
-        gradient is set aside here, and the backward pass of the returned loss adds it to ``.grad``.
+    def compute(self, batch: Any, training_step: TrainingStep) -> Any:
+        """Return the output that one process would have had for the current batch.
+
+        Lightning clears the gradients between ``training_step`` and its backward pass. So the gradient
+        is set aside here, and the backward pass of the first returned loss adds it to ``.grad``.
         """
+        if self._number not in self._results:
+            step = self._run.split(batch) if self.hooks_use_batch else self._step
+            self._compute_ahead(step, training_step)
+        results = self._results.pop(self._number)
+        value = self._loss_of(results)
+        self._logs.apply([one.logged for one in results], value)
+        self._tallies.apply(change for one in results for change in one.changes)
+        self._trainer.should_stop |= any(one.should_stop for one in results)
+        extras = [(one.examples, one.extra) for one in results if one.loss is not None]
+        if not extras:
+            return None
+        loss = torch.tensor(
+            value, dtype=torch.float32, device=self._module.device, requires_grad=True
+        )
+        loss.register_hook(
+            lambda factor: _add_gradients(self._gradients, float(factor) * self._factor)
+        )
+        return {**_merge(*zip(*extras, strict=True)), "loss": loss}
+
+    def _loss_of(self, results: Sequence[_Result]) -> float:
+        """Return a batch's loss, given the results of its microbatches."""
+        terms = [(one.loss or 0.0, one.weight) for one in results if one.weight]
+        if self._reduction == "sum" or not terms:
+            return sum(loss for loss, _ in terms)
+        return float(logs.weighted_mean(*zip(*terms, strict=True)))
+
+    def _progress_at(self, number: int) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which Lightning seems to be at the step's batch ``number``."""
+        return self._loops.ahead(number - self._number, is_last=number == self._last)
+
+    def _batches_ahead(self) -> range:
+        """Return the step's batches from the current one until the optimizer or a validation runs."""
+        for number in range(self._number, len(self._step.sizes)):
+            with self._progress_at(number):
+                if not self._loops.only_accumulates():
+                    break
+        return range(self._number, number + 1)
+
+    def _compute_ahead(self, step: Batch, training_step: TrainingStep) -> None:
+        """Compute the `_batches_ahead` with the other workers, and keep their results and gradient."""
         run = self._run
-        step = run.split(batch) if self.hooks_use_batch else self._batch
+        trainer = self._trainer
+        numbers = self._batches_ahead()
         helpers = {k: v for k, v in vars(self._module).items() if _is_plain_object(v)}
-        for index, config in enumerate(self._trainer.lr_scheduler_configs):
+        for index, config in enumerate(trainer.lr_scheduler_configs):
             helpers[f"lr_schedulers()[{index}]"] = config.scheduler
         earlier_scale = self._loss_scale()
         earlier = _swap_gradients(dict.fromkeys(run.parameters))
-        trainer = self._trainer
-        should_stop = self._trainer.should_stop
+        should_stop = trainer.should_stop
+        averages = len(numbers) > 1 and self._reduction == "mean"
+        accepts = partial(self._accepts, numbers if averages else range(0))
+        self._logs = logs.StepLogs(self._module)
         with (
-            contextlib.closing(logs.StepLogs(self._module)) as held,
-            contextlib.closing(step.microbatches("training_step")) as microbatches,
+            contextlib.closing(self._logs),
+            contextlib.closing(step.microbatches("training_step", accepts=accepts)) as microbatches,
         ):
-            tallies = Tallies({type(self._module).__name__: self._module} | helpers, ())
-            for microbatch in microbatches:
-                examples = run.microbatch.examples
-                loss, extra = self._compute(microbatch, training_step)
-                extra = (examples, extra) if loss is not None else None
-                # The output has all effects of the microbatch, and the run discards that of a probe.
-                logged = held.take_back(loss, examples)
-                run.output((logged, tallies.take_back(), trainer.should_stop, extra))
-                trainer.should_stop = should_stop
-        gradients = _swap_gradients(dict.fromkeys(earlier))
+            self._tallies = Tallies({type(self._module).__name__: self._module} | helpers, ())
+            for loaded in microbatches:
+                is_probe = run.microbatch.is_probe
+                number = self._number if is_probe else run.microbatch.batch
+                if number in numbers:
+                    with self._progress_at(number):
+                        output = self._call(loaded, number, training_step)
+                    result = self._backward(output, number, averages=averages and not is_probe)
+                    run.output(tuple(result))  # the run discards that of a probe
+                    trainer.should_stop = should_stop
+        self._gradients = _swap_gradients(dict.fromkeys(earlier))
         scale = self._loss_scale()  # which the run may have changed; see `LossScaling`
         _add_gradients(earlier, scale / earlier_scale)
-        logged, changes, stops, extras = zip(*step.outputs, strict=True)
-        held.apply(logged, step.metrics["loss"])
-        tallies.apply(change for own in changes for change in own)
-        self._trainer.should_stop = any(stops)
-        if not any(extras):
-            return None
-        loss = step.loss.to(torch.float32).to(self._module.device).requires_grad_()
-        loss.register_hook(lambda factor: _add_gradients(gradients, float(factor) / scale))
-        return {**_merge(*zip(*filter(None, extras), strict=True)), "loss": loss}
+        self._results = _by_batch(step.outputs, numbers)
+        # The run has averaged the batches that have a loss, whereas Lightning adds them up.
+        counted = sum(any(one.weight for one in own) for own in self._results.values())
+        self._factor = (counted if averages else 1) / scale
+
+    def _accepts(self, numbers: range, outputs: Sequence[Any]) -> bool:
+        """Return True if each microbatch of the batches ``numbers`` has had the right share.
+
+        Its right share is its weight over that of its batch. But that total is known only after the
+        gradients have been added up, so `_backward` uses the share of the examples. If the two differ,
+        the step is computed again with whole batches, whose share is always 1.
+        """
+        for results in _by_batch(outputs, numbers).values():
+            densities = [one.weight / one.examples for one in results if one.examples]
+            if not all(math.isclose(one, densities[0], rel_tol=1e-6) for one in densities):
+                self._run.keep_batches_whole()
+                log.warning(
+                    'the examples differ in their "loss_weight", so accumulated batches stay whole, '
+                    f"and at most {len(self._step.sizes)} workers compute: to split the batches, and "
+                    "exchange a gradient for each, pass Strategy(sync_each_batch=True)"
+                )
+                return False
+        return True
 
     def _loss_scale(self) -> float:
         return float(self._scaler.get_scale()) if self._scaler else 1.0
 
-    def _compute(self, microbatch: Any, training_step: Callable[[Any], Any]) -> tuple[Any, Any]:
-        """Return a microbatch's loss, and the rest of its output if a hook uses that."""
+    def _call(self, microbatch: Any, number: int, training_step: TrainingStep) -> Any:
+        """Return the output of ``training_step`` for a microbatch of the step's batch ``number``."""
         strategy = self._trainer.strategy
         before = dict(vars(self._module))
         if not self.hooks_use_batch:
             microbatch = strategy.batch_to_device(
                 strategy.precision_plugin.convert_input(microbatch)
             )
-        output = training_step(microbatch)
+        output = training_step(microbatch, number - self._number)
         for name, value in vars(self._module).items():
             old = before.get(name, _MISSING)
             is_equal = type(value) is type(old) and type(old) in (int, float, str) and value == old
@@ -130,11 +235,41 @@ class LightningSteps:
                     f"training_step sets self.{name}, but each worker computes only some of the "
                     "examples: append to a list instead, or set it in a hook such as on_train_batch_end"
                 )
+        return output
+
+    def _backward(self, output: Any, number: int, *, averages: bool) -> _Result:
+        """Compute a microbatch's gradient, and take back its other effects.
+
+        If the step ``averages`` several batches, those count alike, whatever their sizes and weights.
+        """
+        microbatch = self._run.microbatch
         extra = dict(output) if isinstance(output, Mapping) else {"loss": output}
+        declared = extra.get("loss_weight")
+        terms = microbatch.examples if declared is None else declared
         if (loss := extra.pop("loss")) is not None:
+            weight = declared
+            if averages:  # the weights add up to the examples, so that float16 keeps its range
+                weight = microbatch.fraction * self._step.size / len(self._step.sizes) * (terms > 0)
             scaled = self._scaler.scale(loss) if self._scaler else loss
-            self._run.backward(scaled, weight=extra.get("loss_weight"), reduction=self._reduction)
-        return loss, extra if self.hooks_use_batch else {}
+            self._run.backward(scaled, weight=weight, reduction=self._reduction)
+        return _Result(
+            batch=number,
+            examples=microbatch.examples,
+            loss=None if loss is None else loss.item(),
+            weight=0.0 if loss is None else float(torch.as_tensor(terms).item()),
+            extra=extra if self.hooks_use_batch else {},
+            logged=self._logs.take_back(loss, microbatch.examples),
+            changes=self._tallies.take_back(),
+            should_stop=bool(self._trainer.should_stop),
+        )
+
+
+def _by_batch(outputs: Sequence[Any], numbers: range) -> dict[int, list[_Result]]:
+    """Return the results of each of the batches ``numbers``, given the outputs of a step."""
+    results: dict[int, list[_Result]] = {number: [] for number in numbers}
+    for result in (_Result(*output) for output in outputs if output is not None):
+        results.get(result.batch, []).append(result)
+    return results
 
 
 def _is_plain_object(value: Any) -> bool:

@@ -79,6 +79,7 @@ class _Hooks:
         max_microbatch_size: int | None = None,
         reduction: str = "mean",
         hooks_use_batch: bool = True,
+        sync_each_batch: bool | None = None,
     ) -> None:
         super().__init__()
         if OLD in sys.modules and pl.__name__ != OLD:  # its trainer checks the class at once
@@ -88,6 +89,7 @@ class _Hooks:
             "max_microbatch_size": max_microbatch_size,
             "reduction": reduction,
             "hooks_use_batch": hooks_use_batch,
+            "sync_each_batch": sync_each_batch,
         }
         self._preparing = contextlib.ExitStack()
         self._surrounded = contextlib.ExitStack()
@@ -236,7 +238,11 @@ class _Hooks:
 
     def training_step(self, batch: Any, *index: int) -> Any:
         assert self._fit is not None
-        output = self._fit.steps.compute(batch, lambda part: self._base.training_step(part, *index))
+
+        def training_step(microbatch: Any, ahead: int) -> Any:
+            return self._base.training_step(microbatch, *(one + ahead for one in index))
+
+        output = self._fit.steps.compute(batch, training_step)
         self._update_rank()
         return output
 
@@ -324,13 +330,18 @@ class Strategy(_Hooks, pl.strategies.SingleDeviceStrategy):
     one process, however many workers there are.
 
     Args:
-        microbatches: The number of parts in which a batch is computed; by default the run chooses it. A
-            fixed number makes the result bit-identical for any number of workers.
+        microbatches: The number of parts in which the batches of one exchange are computed, rounded up
+            to a multiple of their number; by default the run chooses it. A fixed number makes the
+            result bit-identical for any number of workers.
         max_microbatch_size: The most examples that this worker computes at a time.
         reduction: "mean", or "sum" if the loss is a sum over the examples.
         hooks_use_batch: False if hooks such as ``on_train_batch_end`` use neither the batch nor any
             output but the loss. They then get an empty tensor, and each worker loads only its own
             microbatches, as it does if the script has no such hook.
+        sync_each_batch: True to exchange the gradient of each accumulated batch, and False to exchange
+            one for each step of the optimizer. By default, it is True only if the script has a hook
+            that runs between two batches. With False, such hooks get an empty tensor for the batch,
+            and must change neither the gradients nor anything that ``training_step`` uses.
 
     Raises:
         UserError: In ``Trainer.fit``, if the module or a setting is not supported. The message names

@@ -42,6 +42,8 @@ from paramserver.shard.reducer.messages import Weighting
 
 Count = Callable[[Any], Sequence[float]]
 """Maps a collated microbatch to some numbers, such as that of its tokens."""
+Accepts = Callable[[Sequence[Any]], bool]
+"""Maps the outputs of a step's microbatches to False if the step must be computed again."""
 
 MAX_TRIES = 4
 """How often a step is computed if its gradient is not finite, although each worker's own is."""
@@ -134,7 +136,9 @@ class Batch:
         collate = self._body.collate
         self._body.collate = lambda part: function(collate(part))
 
-    def microbatches(self, place: str, count: Count | None = None) -> Generator[Any]:
+    def microbatches(
+        self, place: str, count: Count | None = None, accepts: Accepts = lambda _: True
+    ) -> Generator[Any]:
         """Yield this worker's microbatches, and then add up the gradients of all workers.
 
         A ``for`` loop over the batch calls this method. An adapter calls it directly, to name the loop
@@ -145,6 +149,7 @@ class Batch:
             place: Names the loop, such as "train.py:31".
             count: Counts something in a microbatch, such as its tokens. The totals over all workers
                 are stored in `counts` after the probes, and before the first real microbatch.
+            accepts: Judges the `outputs` before the step has any effect, alike in all workers.
         """
         context = self._context
         self._metrics = None
@@ -158,14 +163,20 @@ class Batch:
         yield from checks.run_if_due()
         is_done = False
         while not is_done:
-            is_done = yield from self._try_loop(place, count, history, checks)
+            is_done = yield from self._try_loop(place, count, accepts, history, checks)
 
     def _try_loop(
-        self, place: str, count: Count | None, history: LoopHistory, checks: LoopChecks
+        self,
+        place: str,
+        count: Count | None,
+        accepts: Accepts,
+        history: LoopHistory,
+        checks: LoopChecks,
     ) -> Generator[Any, None, bool]:
         """Execute the loop after its checks; return False if it needs larger microbatches.
 
-        That happens when a script turns batch statistics on, and leaves no trace in the model.
+        That happens when a script turns batch statistics on, or if ``accepts`` says so. It leaves no
+        trace in the model.
         """
         context = self._context
         self._spans = context.splitter.spans(self.sizes)
@@ -192,6 +203,9 @@ class Batch:
             context.splitter.note_statistics(are_used=normalizes)
             if normalizes and context.splitter.spans(self.sizes) != self._spans:
                 return False
+            self.outputs = [context.outputs.decode(record.output) for record in records]
+            if not accepts(self.outputs):
+                return False
             counted = _with_losses(records)
             unit = 0.0 if any(record.is_sum for record in records) else self.size * history.unit
             scale = factor_of([Weighting(unit, [record.weight for record in counted])], whole)
@@ -213,7 +227,7 @@ class Batch:
         history: LoopHistory,
         checks: LoopChecks,
     ) -> None:
-        """Set `outputs` and `metrics` from a finished loop's records, and update its history.
+        """Set `metrics` from a finished loop's records, and update its history.
 
         ``examples`` is the number of examples in those records. In DiLoCo, they are only this worker's.
         """
@@ -222,7 +236,6 @@ class Batch:
         whole = self._sum_factor
         counted = _with_losses(records)
         weight = sum(record.weight for record in counted)
-        self.outputs = [context.outputs.decode(record.output) for record in records]
         loss = weighted_means(({"loss": r.means}, r.weight) for r in counted).get("loss", 0.0)
         if math.isnan(loss) and any(math.isfinite(record.means) for record in counted):
             checks.warn_once({"nan": _PARTLY_NAN.format(self._step)})
