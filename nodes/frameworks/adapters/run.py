@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Generator, Iterable
 from typing import Any
 
 from nodes.frameworks.description import ROW_SLICES
@@ -68,6 +68,13 @@ class AdapterRun(TorchRun):
     def keep_batches_whole(self) -> None:
         """Make each batch one microbatch from now on. All workers must call this method."""
         self._context.phase.whole_batches = True
+
+    def outputs(self, data: Iterable[Any], function: Callable[[Any], Any]) -> Generator[Any]:
+        """Yield the outputs of `evaluate`. If one is too large to send, each worker computes the rest.
+
+        The models stay in evaluation mode, without gradients, until the generator ends or is closed.
+        """
+        return self._evaluate(data, function, sends_all=False)
 
     def synchronize(self) -> None:
         """In DiLoCo, give all workers the same model, before the library evaluates or saves it."""

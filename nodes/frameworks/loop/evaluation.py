@@ -5,17 +5,21 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
+from itertools import takewhile
 from typing import Any
 
 from nodes.frameworks.group import Total
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.memory import find_memory_error
 from nodes.frameworks.state import Placement, encode
+from nodes.frameworks.state.trees import Packer
 from paramserver.errors import ModelTooLarge
 
 log = logging.getLogger(__name__)
 
 _REMEDY = "lower the batch size of its data"
+_UNSENT = b"\xc1"
+"""Stands for an output that is too large to send. MessagePack never uses this byte."""
 
 
 class SharedEvaluation:
@@ -30,21 +34,34 @@ class SharedEvaluation:
         self._has_warned = False
 
     def outputs(
-        self, label: str, batches: range, compute: Callable[[int], Any], placement: Placement
+        self,
+        label: str,
+        batches: range,
+        compute: Callable[[int], Any],
+        placement: Placement,
+        max_bytes: int | None,
     ) -> list[Any]:
         """Return the result of ``compute`` for each of the indices ``batches``, in every worker.
+
+        The list ends before the first output that has more than ``max_bytes``.
 
         Raises:
             ModelTooLarge: No worker has the memory for one of the batches.
         """
         script = self._script
         too_large = set[int]()
+        unsent = batches.stop
 
         def attempt(index: int) -> bytes:
+            nonlocal unsent
+            if index > unsent:
+                return _UNSENT
             try:
                 output = compute(index)
                 placement.observe(output)
-                return encode(output, script.framework)
+                data = self._encode(output, max_bytes)
+                unsent = index if data == _UNSENT else unsent
+                return data
             except Exception as error:
                 if script.is_local or find_memory_error(error) is None:
                     raise
@@ -68,11 +85,23 @@ class SharedEvaluation:
                 results[index] = result
         if not all(work.parts):
             self._warn_once(script.exchange(label, bool(too_large)))
-        outputs = [placement.decode(result) for result in results.values()]
+        sent = list(takewhile(lambda result: result != _UNSENT, results.values()))
+        outputs = [placement.decode(result) for result in sent]
         if placement.has_guessed and not batches.start:
             attempt(0)  # a worker without a batch has yet to see its devices
-            outputs = [placement.decode(result) for result in results.values()]
+            outputs = [placement.decode(result) for result in sent]
         return outputs
+
+    def _encode(self, output: Any, max_bytes: int | None) -> bytes:
+        """Return an output's bytes, or `_UNSENT`. Large tensors are not copied only to measure them."""
+        framework = self._script.framework
+        if max_bytes is None:
+            return encode(output, framework)
+        leaves = Packer(framework, lambda *_: None).leaves(output, "the output")
+        if sum(getattr(leaf, "nbytes", 0) for _, leaf in leaves) > max_bytes:
+            return _UNSENT
+        data = encode(output, framework)
+        return data if len(data) <= max_bytes else _UNSENT
 
     def _warn_once(self, has_failed: dict[str, bool]) -> None:
         names = ", ".join(name for name in has_failed if has_failed[name])

@@ -8,7 +8,7 @@ import logging
 import math
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -35,6 +35,7 @@ from nodes.frameworks.state import Placement
 from paramserver.base import to_scalar
 from paramserver.config import MAX_MICROBATCHES
 from paramserver.errors import UserError
+from paramserver.shard.reducer.messages import MAX_GATHERED_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +45,8 @@ COMPARE_DATA_EVERY = 200
 """The workers compare the content of a loop's first batch, and then that of one batch in this many."""
 EVALUATED_PER_MICROBATCH = 8
 """A collective of `Run.evaluate` has this many batches for each microbatch of a step."""
+MAX_EVALUATED_BYTES = MAX_GATHERED_BYTES // 2
+"""The most bytes of outputs in a collective of an adapter's evaluation, which leaves room to spare."""
 CHECKPOINT_AFTER = 30.0
 """Outside `Run.epochs`, a loop over steps ends with a checkpoint if it has lasted this many seconds."""
 
@@ -284,19 +287,32 @@ class Run:
         Returns:
             The output of each batch, in order and in every worker.
         """
+        return list(self._evaluate(data, function, sends_all=True))
+
+    def _evaluate(
+        self, data: Iterable[Any], function: Callable[[Any], T], *, sends_all: bool
+    ) -> Generator[T]:
+        """Yield the outputs of `evaluate`, and hold only those of one collective at a time.
+
+        Unless it ``sends_all``, each worker computes the batches itself from the first one on whose
+        output is too large for its part of a collective.
+        """
         self._context.require_whole_step("run.evaluate()")
         self._end_round()
         script = self._script
-        outputs = list[T]()
+        indices = range(0)
+        is_shared = True
         if not self._rounds:  # a score must not mix two models
             script.compare(always=len(script.loops) == 1)
         limit = EVALUATED_PER_MICROBATCH * script.group.microbatches
+        max_bytes = None if sends_all else MAX_EVALUATED_BYTES // limit
 
         def part(index: int, count: int) -> Part:
             return Part(0, count, self._context.phase.derive_seed("evaluate", index))
 
         def predict(index: int, count: int) -> list[Part]:
-            return [part(index, count)] if index % limit in script.group.share(limit) else []
+            is_own = not is_shared or index % limit in script.group.share(limit)
+            return [part(index, count)] if is_own else []
 
         placement = Placement(script.framework)
 
@@ -315,10 +331,16 @@ class Run:
                 checksum = (
                     self._context.phase.derive_seed(*(batch.checksum for batch in batches)) % 16**8
                 )
-                label = f"run.evaluate() from batch {len(outputs)}, on the batches {checksum:08x}"
-                indices = range(len(outputs), len(outputs) + len(batches))
-                outputs += self._evaluation.outputs(label, indices, compute, placement)
-        return outputs
+                label = f"run.evaluate() from batch {indices.stop}, on the batches {checksum:08x}"
+                indices = range(indices.stop, indices.stop + len(batches))
+                outputs = []
+                if is_shared:
+                    outputs = self._evaluation.outputs(
+                        label, indices, compute, placement, max_bytes
+                    )
+                    is_shared = len(outputs) == len(indices)
+                yield from outputs
+                yield from map(compute, indices[len(outputs) :])
 
     def _epochs(self, values: Sequence[int]) -> Iterator[int]:
         script = self._script

@@ -6,6 +6,7 @@ import gc
 import json
 import re
 import signal
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -15,11 +16,13 @@ from unittest import mock
 
 import pytest
 import torch
+from accelerate.state import GradientState, ThreadLocalSharedDict
 from safetensors.torch import load_file
 from transformers import Trainer, TrainerCallback, TrainingArguments
 from transformers.integrations import TensorBoardCallback
 
 import paramserver.transformers
+from nodes.frameworks.loop import run as run_module
 from paramserver.errors import UserError
 from tests.harness.gate import Gate
 from tests.harness.previews import results_of_newcomers
@@ -263,6 +266,75 @@ def test_trainer_sampler_longer_than_its_length(tmp_path: Path) -> None:
 
     workers = Threads(tmp_path, b=("step", 3), c=("loop_end", 1), d=("epoch_start", 2)).run(work)
     assert [one.result() for one in workers.values()] == [12] * 4
+
+
+class Evaluated(Trainer):
+    """Lists its examples as TRL lists its metrics. ``on_batch`` sees this worker's own batches."""
+
+    def __init__(self, directory: Path, on_batch: Callable[[], None], **options: Any) -> None:
+        options |= {"eval_strategy": "steps", "eval_steps": 1, "max_steps": 2}
+        args = cases.arguments(directory, per_device_eval_batch_size=2, **options)
+        super().__init__(
+            cases.llama(),
+            args,
+            cases.pad,
+            cases.texts(),
+            {"long": cases.texts(37), "short": cases.texts(5)},
+            compute_metrics=self.record,
+            preprocess_logits_for_metrics=lambda logits, _: logits[..., :30],
+        )
+        self.on_batch = on_batch
+        self.seen: list[Any] = []
+        self.predictions: list[Any] = []
+
+    def compute_loss(self, model: Any, inputs: Any, **options: Any) -> Any:
+        if not model.training:
+            self.on_batch()
+            self.seen += inputs["input_ids"][:, :2].tolist()
+        return super().compute_loss(model, inputs, **options)
+
+    def record(self, output: Any, compute_result: bool = True) -> dict[str, float]:
+        inputs = output.inputs["input_ids"] if isinstance(output.inputs, dict) else output.inputs
+        self.predictions.append((output.predictions, output.label_ids, inputs, compute_result))
+        return {"largest": float(output.predictions.max())}
+
+
+@pytest.mark.usefixtures("several_runs")
+@pytest.mark.parametrize("way", ["shared", "by_batch", "too_large"])
+def test_an_evaluation_is_shared_also_if_a_worker_dies_in_it(
+    way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each evaluation has 19 + 3 batches. The main worker dies in the first one."""
+    # It tells the trainer which batch is the last, and would be common to the workers' threads.
+    monkeypatch.setattr(GradientState, "_shared_state", ThreadLocalSharedDict())
+    computed = Counter[str]()
+    options = {}
+    if way == "by_batch":
+        options = {"batch_eval_metrics": True, "include_for_metrics": ["inputs"]}
+    elif way == "too_large":  # only batches of short texts fit
+        monkeypatch.setattr(run_module, "MAX_EVALUATED_BYTES", 16 * 2600)
+
+    def work(name: str) -> Any:
+        def on_batch() -> None:
+            if (name, computed[name]) == ("a", 6):
+                raise ConnectionError
+            computed[name] += 1
+
+        trainer = Evaluated(tmp_path / "out", on_batch, **options)
+        return train(prepare(trainer) if name else trainer), trainer.predictions
+
+    workers = Threads(tmp_path, b=("prepare", 1), c=("prepare", 1)).run(work)
+    assert isinstance(workers["a"].exception(), ConnectionError)
+    found = [workers[name].result() for name in "bc"]
+    expected = work("")
+    for result, _ in (*found, expected):
+        del result["log"][-1]["total_flos"]  # smaller batches have less padding
+    torch.testing.assert_close(found, [expected] * 2, rtol=1e-4, atol=1e-4)
+    assert computed[""] == 44
+    if way == "too_large":
+        assert min(computed["b"], computed["c"]) > 30
+    else:
+        assert computed["a"] + computed["b"] + computed["c"] == 44
 
 
 def test_trainer_newcomer_overwrites_fold(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ The trainer keeps its own loop, and every worker executes it. `prepare` changes 
 - `trainer` has `prepare`, and overrides the trainer's public methods. Start reading there.
 - `training` follows the trainer's loop through its events, and draws its steps from the run.
 - `step` computes this worker's microbatches, and weights their losses.
+- `evaluation` shares the batches of an evaluation among the workers.
 - `ranks` answers the questions whether this process is the main one.
 - `internals` has every use of the private names of transformers and TRL.
 """

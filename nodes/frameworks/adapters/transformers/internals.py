@@ -77,8 +77,12 @@ class PrivateOverrides(Trainer):
             self._training.follow_main()
 
     def _evaluate(self, *arguments: Any, **options: Any) -> Any:
+        if self.is_in_train and isinstance(self.eval_dataset, dict):
+            # The first dataset's evaluation clears control.should_evaluate.
+            self._training.due_prefixes = {f"eval_{name}" for name in self.eval_dataset}
         metrics = super()._evaluate(*arguments, **options)
         if self.is_in_train:
+            self._training.due_prefixes = set()
             self._training.follow_main()
         return metrics
 

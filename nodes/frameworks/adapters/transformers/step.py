@@ -42,6 +42,11 @@ LossWeight = Callable[[Any], Any]
 """Maps a collated batch to the number by which its summed loss is divided."""
 
 
+def tallies_of(trainer: Any) -> Tallies:
+    """Begin to track the lists and counters of a trainer and of its state."""
+    return Tallies({type(trainer).__name__: trainer, "state": trainer.state}, internals.COUNTERS)
+
+
 class TrainerSteps:
     """Computes each step of a ``Trainer.train`` call in microbatches, with the other workers.
 
@@ -52,7 +57,8 @@ class TrainerSteps:
         loss_weight: See `prepare`.
 
     Attributes:
-        logs: In a microbatch, what the trainer has logged in it, and otherwise None.
+        logs: In a microbatch or a shared batch of an evaluation, what the trainer has logged in it,
+            and otherwise None.
     """
 
     def __init__(
@@ -73,8 +79,7 @@ class TrainerSteps:
         # schedule-free optimizer. That must happen in every worker, and not within a microbatch.
         model.train()
         trainer.optimizer.train()
-        owners = {type(trainer).__name__: trainer, "state": trainer.state}
-        tallies = Tallies(owners, internals.COUNTERS)
+        tallies = tallies_of(trainer)
         microbatches = batch.microbatches("Trainer.training_step", count=self._count)
         with contextlib.closing(microbatches):
             for loaded in microbatches:

@@ -23,7 +23,7 @@ from transformers.integrations.integration_utils import TensorBoardCallback, def
 from nodes.frameworks.adapters.checks import check_whole_model, refuse_sharding
 from nodes.frameworks.adapters.files import continue_directories, staged
 from nodes.frameworks.adapters.run import AdapterRun
-from nodes.frameworks.adapters.transformers import internals, ranks
+from nodes.frameworks.adapters.transformers import evaluation, internals, ranks
 from nodes.frameworks.adapters.transformers.step import OPTIONS, LossWeight, TrainerSteps
 from nodes.frameworks.adapters.transformers.training import (
     Placeholder,
@@ -213,11 +213,21 @@ class _ElasticTrainer(internals.PrivateOverrides):
             super().log(logs, *arguments, **options)
 
     def evaluation_loop(self, *arguments: Any, **options: Any) -> Any:
-        """Give all workers the main one's metrics, so that unlike devices decide alike on them."""
-        if self._training is None or not (self.is_in_train and self.control.should_evaluate):
+        """Share an evaluation that the training loop has begun. Only there, all workers surely come.
+
+        All get the main worker's metrics, so that unlike devices decide alike on them.
+        """
+        training = self._training
+        prefix = options.get("metric_key_prefix")
+        if not (
+            training
+            and self.is_in_train
+            and (self.control.should_evaluate or prefix in training.due_prefixes)
+        ):
             return super().evaluation_loop(*arguments, **options)
-        self._training.run.synchronize()
-        output = super().evaluation_loop(*arguments, **options)
+        training.due_prefixes.discard(prefix)
+        training.run.synchronize()
+        output = evaluation.share(self, training, super().evaluation_loop, *arguments, **options)
         script = script_of(TORCH)
         numbers = {k: v for k, v in output.metrics.items() if isinstance(v, int | float)}
         numbers = script.from_main(f"evaluating step {self.state.global_step}", numbers)

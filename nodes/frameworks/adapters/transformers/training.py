@@ -86,6 +86,7 @@ class Training:
             before there is one, and empty once it has been loaded.
         all_workers_log: True if the next call of ``log`` is the loop's own, which all workers make.
         has_saved: True if a checkpoint has followed the latest step or epoch.
+        due_prefixes: While the loop evaluates a dict of datasets, the prefixes of those that are left.
     """
 
     def __init__(
@@ -105,6 +106,7 @@ class Training:
         self.best: dict[str, Any] | None = None
         self.all_workers_log = False
         self.has_saved = False
+        self.due_prefixes: set[str] = set()
         self._epochs: Generator[int] | None = None
         self._batches: Generator[Batch] | None = None
         self._has_joined = False
