@@ -61,6 +61,11 @@ class AdapterRun(TorchRun):
         if not self._script.is_catching_up:
             self._context.phase.step = step
 
+    @property
+    def step_seed(self) -> int:
+        """A seed that all workers share, and that differs from step to step."""
+        return self._context.phase.derive_seed("step", self.step)
+
     def limit_batches(self, batches_left: Callable[[], int]) -> None:
         """Let each step accumulate at most ``batches_left()`` batches, for an epoch that ends early."""
         self._reader.batches_left = batches_left

@@ -206,6 +206,18 @@ def test_lightning_hook_cuts_collated_batch(caplog: pytest.LogCaptureFixture) ->
     )
 
 
+def test_the_batches_that_hooks_get_differ_in_their_augmentation() -> None:
+    class Model(Classifier):
+        def on_train_batch_end(self, outputs: Any, batch: Any, batch_idx: int) -> None:
+            self.history.append(float(batch[0][0, 0]))
+
+    def noise(examples: list[Any]) -> Any:
+        return torch.rand(len(examples), 6), torch.zeros(len(examples), dtype=torch.long)
+
+    _, history = execute(lambda strategy: fit(strategy, Model(), loader(collate_fn=noise)))
+    assert len({one for one in history if isinstance(one, float)}) == 9
+
+
 def exchanged(threads: Threads) -> list[str]:
     """Return the labels of the collectives that have added up gradients."""
     calls = [next(iter(one.calls.values()))[0] for one in threads.collectives.values()]

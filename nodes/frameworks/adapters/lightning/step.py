@@ -112,8 +112,9 @@ class LightningSteps:
         self._results = {}
         for number, size in enumerate(step.sizes):
             self._number = number
+            whole = Part(0, size, self._run.step_seed)
             # An empty tensor still tells self.log() the size of the batch.
-            batch = step.load(Part(0, size, 0)) if self.hooks_use_batch else torch.empty(size, 0)
+            batch = step.load(whole) if self.hooks_use_batch else torch.empty(size, 0)
             yield batch, number == self._last
 
     def compute(self, batch: Any, training_step: TrainingStep) -> Any:
