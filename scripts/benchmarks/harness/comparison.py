@@ -143,12 +143,20 @@ def _check_results_match(case: str, mine: float | None, name: str, theirs: float
 
 
 async def alternate(
-    reporter: Reporter, runs: Mapping[str, Callable[[], Awaitable[T]]], rounds: int
+    reporter: Reporter,
+    runs: Mapping[str, Callable[[], Awaitable[T]]],
+    rounds: int,
+    describe: Callable[[T], str] | None = None,
 ) -> dict[str, list[T]]:
-    """Call each of ``runs`` once per round, for runs that yield the figures of several cases."""
+    """Call each of ``runs`` once per round, for runs that yield the figures of several cases.
+
+    With ``describe``, each result is printed as it comes.
+    """
     results: dict[str, list[T]] = {name: [] for name in runs}
     for number in range(1, rounds + 1):
         for name, run in runs.items():
             reporter.show_progress(name, number, rounds)
             results[name].append(await run())
+            if describe is not None:
+                reporter.note(f"round {number}, {name}: {describe(results[name][-1])}")
     return results

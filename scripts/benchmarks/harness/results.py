@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 GEOMEAN = "geomean"
-COST_UNITS = {"s": 1.0, "ms": 1e3, "µs": 1e6, "MB": 1.0, "nats": 1.0, "calls": 1.0}
-"""Conversion factors from seconds, megabytes, nats or calls. Any unit not listed here is a rate."""
+COST_UNITS = {"s": 1.0, "ms": 1e3, "µs": 1e6, "MB": 1.0, "models": 1.0, "nats": 1.0, "calls": 1.0}
+"""Conversion factors from seconds, megabytes, model sizes, nats or calls. Any other unit is a rate."""
 
 
 @dataclass(frozen=True)

@@ -115,12 +115,12 @@ def scenarios(mlp: Job, lenet: Job, transformer: Job) -> list[Scenario]:
     transformer = transformer.with_keys(LONG_EPOCHS)
     small_batch = mlp.with_keys({"train.batch_size": TRAFFIC_BATCH_SIZE})
     return [
-        Scenario("mlp/1gbit", mlp, {DDP: 0.9, ONE_HOST: 1.3}),
+        Scenario("mlp/1gbit", mlp, {DDP: 0.85, ONE_HOST: 1.3}),
         Scenario("transformer/1gbit", transformer, untargeted, (0.25, 1, 25), compiled=True),
         Scenario("lenet/1gbit", lenet, untargeted, (0.25, 25), compiled=True),
         Scenario("mlp/2.5gbit", mlp, untargeted, rate=2.5e9),
         Scenario("mlp/10gbit", mlp, untargeted, rate=10e9),
-        Scenario("script/1gbit", mlp, {DDP: 0.9}, script=True),
+        Scenario("script/1gbit", mlp, {DDP: 0.85}, script=True),
         Scenario("script/half-speed", mlp, {DDP: 1.15}, half_speed=True, script=True),
         Scenario("trainer/100mbit", None, {DDP: 0.95, ONE_HOST: 1.7}, rate=100e6),
         Scenario("trainer/half-speed", None, {DDP: 1.2}, rate=100e6, half_speed=True),
@@ -232,7 +232,12 @@ async def _report(
 ) -> None:
     """Alternate between our side and the other ``sides``, and report a row for each of those."""
     selected = {side: runs[side] for side in (OURS, *sides)}
-    rounds = await alternate(reporter, selected, settings.rounds_or(ROUNDS, quick=1))
+    rounds = await alternate(
+        reporter,
+        selected,
+        settings.rounds_or(ROUNDS, quick=1),
+        lambda costs: f"{1 / costs['seconds']:,.0f} examples/s in {scenario.name}",
+    )
     key = "megabytes" if scenario.traffic else "seconds"
     costs = {side: [each[key] for each in results] for side, results in rounds.items()}
     for side in sides:

@@ -14,8 +14,8 @@ from scripts.benchmarks.harness.frameworks import is_installed
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case
 from scripts.benchmarks.harness.suite import Settings, Suite
+from scripts.benchmarks.suites.hosts import layouts, outage
 from scripts.benchmarks.suites.hosts.runs import (
-    BATCH_SIZE,
     GIGABIT,
     WARMUP,
     Kind,
@@ -23,23 +23,33 @@ from scripts.benchmarks.suites.hosts.runs import (
     StepCosts,
     training,
 )
+from scripts.benchmarks.suites.hosts.script import BATCH_SIZE
 from scripts.benchmarks.suites.slowlink.network import Link
 from scripts.benchmarks.suites.steady_run import Period
+from scripts.benchmarks.suites.torch.runs import DDP
 
 ROUNDS = 3
 SETTLING = Period(60.0, 0)
 """The time that a run gets to choose its hosts."""
 BALANCING = Period(15.0, 12)
 """The time that a run gets to adapt its shares."""
-DDP_WINDOW = Period(6.0, 3)
-"""One round of a comparison with DDP."""
+DDP_WINDOWS = (Period(6.0, 3),) * ROUNDS
+"""The rounds of a comparison with DDP."""
+LINK_WINDOWS = (Period(3.0, 3),) * 5
+"""The same where the link limits the step, so that the speed of the cores matters less."""
 LIKE_CNN = Setup("ddp", (1,), megabytes=2.2, seconds=3.5)
 """The size of the CNN of the suite ``torch``, and its time for this batch on one core of 2 GHz."""
+LIKE_MLP = Setup("ddp", (1, 1), megabytes=49.5, seconds=1.0)
+"""The size of the MLP of the suite ``lan``, and about its time for a batch."""
+MAX_CPU_PER_HOST = 3.5
+"""Each of eight hosts should use at most this multiple of DDP's CPU time in a step."""
+MAX_TRANSPORT_CPU = 3.0
+"""The transport should use at most this multiple of DDP's CPU time for each MB."""
 SLOW_LINK = Link(50e6)
 MIN_GAIN_ALONE = 1.25
 """A run promises to go down to one host only for this gain."""
 MAX_BYTES = 1.25
-"""The busiest host should send at most this multiple of the bytes of ring all-reduce."""
+"""The busiest link should carry at most this multiple of the bytes of ring all-reduce."""
 
 
 def _first_hosts(setup: Setup, count: int) -> Setup:
@@ -151,7 +161,7 @@ class Comparisons:
             self._add(name, costs["ours"], costs["7 hosts"], "7 hosts")
 
     async def traffic(self, name: str, setup: Setup) -> None:
-        """Compare the bytes of the busiest host with those of ring all-reduce."""
+        """Compare the bytes of the busiest link with those of ring all-reduce."""
         hosts = len(setup.speeds)
         case = Case(name, "MB", target=1 / MAX_BYTES)
         if not self.reporter.selects(case):
@@ -176,34 +186,80 @@ class Comparisons:
             workers=[one.workers for one in costs],
         )
 
-    async def against_ddp(self, name: str, setup: Setup, target: float | None = None) -> None:
-        """Compare a built-in model and a script with DDP, whose run ``setup`` describes."""
-        kinds: tuple[Kind, ...] = ("builtin", "script")
-        selected = [kind for kind in kinds if self._selects(f"{name}/{kind}")]
+    async def against_ddp(
+        self,
+        name: str,
+        setup: Setup,
+        target: float | None = None,
+        *,
+        windows: Sequence[Period] = DDP_WINDOWS,
+        cpu_target: float | None = None,
+    ) -> None:
+        """Compare a script and a built-in model with DDP, whose run ``setup`` describes.
+
+        With a ``cpu_target``, the same runs also give a row for the CPU time of a host in a step.
+        """
+        kinds: tuple[Kind, ...] = ("builtin", "script") if setup.dtype == "float32" else ("script",)
+        rows = [f"ddp/{name}", f"cpu/{name}"] if cpu_target else [f"ddp/{name}"]
+        selected = [kind for kind in kinds if self._selects(*(f"{row}/{kind}" for row in rows))]
         if not selected:
             return
-        setup = replace(setup, keeps_all=True, checkpoints=False)
         warmup = BALANCING if len(set(setup.speeds)) > 1 else WARMUP
-        ddp = await self._time_windows(setup, WARMUP)
+        ddp = await self._time_windows(name, setup, WARMUP, windows)
         for kind in selected:
-            ours = await self._time_windows(replace(setup, kind=kind), warmup)
-            case = Case(f"{name}/{kind}", "examples/s", BATCH_SIZE, target=target)
-            self.reporter.add_costs(case, ours, ddp, "torch DDP")
+            ours = await self._time_windows(name, replace(setup, kind=kind), warmup, windows)
+            self.reporter.add_costs(
+                Case(f"ddp/{name}/{kind}", "examples/s", BATCH_SIZE, target=target),
+                [costs.seconds for costs in ours],
+                [costs.seconds for costs in ddp],
+                DDP,
+                workers=[costs.workers for costs in ours],
+            )
+            if cpu_target:
+                self.reporter.add_costs(
+                    Case(f"cpu/{name}/{kind}", "ms", target=cpu_target),
+                    [costs.cpu_seconds for costs in ours],
+                    [costs.cpu_seconds for costs in ddp],
+                    DDP,
+                )
 
-    async def _time_windows(self, setup: Setup, warmup: Period) -> list[float]:
-        """Start one run, and return its seconds per step in one window for each round.
+    async def link_limited(self, name: str, setup: Setup, target: float) -> None:
+        """Compare with DDP where a step is only the exchange, under BBR and under CUBIC."""
+        for suffix, congestion in (("", "bbr"), ("-cubic", "cubic")):
+            link = replace(setup.link, congestion=congestion)
+            await self.against_ddp(
+                name + suffix, replace(setup, link=link), target, windows=LINK_WINDOWS
+            )
+
+    async def transport_cpu(self) -> None:
+        """Compare the CPU time that a host spends beside its script, for each MB of the model."""
+        case = Case("cpu/per-MB/script", "ms", target=1 / MAX_TRANSPORT_CPU)
+        if not self.reporter.selects(case):
+            return
+        per_megabyte = []
+        for setup in (LIKE_MLP, replace(LIKE_MLP, kind="script")):
+            rounds = await self._time_windows("per-MB", setup, WARMUP, DDP_WINDOWS)
+            per_megabyte.append([costs.transport_seconds / setup.megabytes for costs in rounds])
+        ddp, ours = per_megabyte
+        self.reporter.add_costs(case, ours, ddp, DDP)
+
+    async def _time_windows(
+        self, name: str, setup: Setup, warmup: Period, windows: Sequence[Period]
+    ) -> list[StepCosts]:
+        """Start one run, and return its costs in one window for each round.
 
         Starting eight hosts takes much longer than timing them, so the rounds share a run. The run
         has the machine to itself, because a second one would compete for the cores in its transfers.
         """
-        seconds = []
-        async with training(setup, self.settings) as run:
-            for number in range(1, self._rounds + 1):
-                self.reporter.show_progress(setup.kind, number, self._rounds)
-                costs = await run.measure(warmup, DDP_WINDOW)
-                seconds.append(costs.seconds)
-                warmup = Period(0.0, 0)
-        return seconds
+        async with training(
+            replace(setup, keeps_all=True, checkpoints=False), self.settings
+        ) as run:
+            warmups = itertools.chain([warmup], itertools.repeat(Period(0.0, 0)))
+            side = f"{name}/{setup.kind}"
+            lengths = itertools.cycle(windows)
+            runs = {side: lambda: run.measure(next(warmups), next(lengths))}
+            rounds = self.settings.rounds_or(len(windows), quick=1)
+            return (await alternate(self.reporter, runs, rounds, StepCosts.describe))[side]
 
 
 async def run(settings: Settings, reporter: Reporter) -> None:
@@ -230,14 +286,26 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         joined = Setup(kind, (1,) * 12, megabytes=3, seconds=3.0, late=10)
         await compare.traffic(f"bytes/3MB/ten-join-two/{kind}", joined)
     if has_torch:
-        for hosts in (1, 2, 4, 8):
-            await compare.against_ddp(f"ddp/{hosts}-hosts", replace(LIKE_CNN, speeds=(1,) * hosts))
-        eight = Setup("ddp", (1,) * 8, megabytes=2.7, seconds=0.0)
-        await compare.against_ddp("ddp/20mbit", replace(eight, link=Link(20e6)), 0.9)
-        distant = replace(eight, megabytes=0.01, link=Link(rtt=0.01))
-        await compare.against_ddp("ddp/20ms", distant, 2.0)
-        unequal = replace(eight, speeds=(*[1] * 7, 0.5), megabytes=1, seconds=8.0)
-        await compare.against_ddp("ddp/half-speed", unequal, 1.5)
+        await layouts.compare_traffic(settings, reporter)
+        await _compare_with_ddp(compare)
+        await outage.compare_goodput(replace(LIKE_CNN, speeds=(1,) * 4), settings, reporter)
+
+
+async def _compare_with_ddp(compare: Comparisons) -> None:
+    """Measure the selected rows for the speed and the CPU time against DDP's."""
+    for hosts in (1, 2, 4, 8):
+        setup = replace(LIKE_CNN, speeds=(1,) * hosts)
+        cpu_target = 1 / MAX_CPU_PER_HOST if hosts == 8 else None
+        await compare.against_ddp(f"{hosts}-hosts", setup, cpu_target=cpu_target)
+    await compare.transport_cpu()
+    two = Setup("ddp", (1, 1), megabytes=8, seconds=0.0, link=Link(100e6))
+    await compare.link_limited("100mbit-bf16", replace(two, dtype="bfloat16"), 1.2)
+    await compare.link_limited("100mbit-2+2", replace(two, layout=(2, 2)), 1.4)
+    eight = Setup("ddp", (1,) * 8, megabytes=2.7, seconds=0.0)
+    await compare.link_limited("20mbit", replace(eight, link=Link(20e6)), 0.95)
+    await compare.against_ddp("20ms", replace(eight, megabytes=0.01, link=Link(rtt=0.01)), 2.0)
+    unequal = replace(eight, speeds=(*[1] * 7, 0.5), megabytes=1, seconds=8.0)
+    await compare.against_ddp("half-speed", unequal, 1.5)
 
 
 SUITE = Suite(
@@ -246,7 +314,9 @@ SUITE = Suite(
     (
         "EMULATED: hosts are network namespaces, and their devices wait, except for lenet",
         "ours runs with --on ssh, two replicas and TLS; DDP uses Gloo without TLS",
-        "ddp: each side starts once, and its rounds are consecutive windows of that run",
+        "gradients are synthetic, and compress like those of distilgpt2",
+        "ddp, cpu: each side starts once, and its rounds are consecutive windows of that run",
+        "the rows at 20 and 100 Mbit/s use BBR, unless they say cubic",
     ),
     run,
 )

@@ -110,10 +110,17 @@ class Machines:
 
     def _environment(self, host: Host, home: Path) -> dict[str, str]:
         folders = dict.fromkeys(("HOME", "TMPDIR", "XDG_STATE_HOME"), str(home))
-        return {**folders, "PARAMSERVER_CACHE_DIR": str(home / "cache"), **self._variables[host]}
+        variables = {
+            **folders,
+            "PARAMSERVER_CACHE_DIR": str(home / "cache"),
+            **self._variables[host],
+        }
+        # Without this checkout in front, a machine would import whichever one is installed.
+        paths = str(ROOT), os.environ.get("PYTHONPATH"), variables.get("PYTHONPATH")
+        return variables | {"PYTHONPATH": ":".join(filter(None, paths))}
 
     def ssh_options(self, hosts: Sequence[Host]) -> list[str]:
-        """Return the options of a run on ``hosts``."""
+        """Return the options of a run with one worker for each of ``hosts``, which may repeat."""
         names = ["localhost" if host == self.network.hosts[0] else host.name for host in hosts]
         return [
             "--on=ssh",
@@ -129,19 +136,18 @@ class Machines:
         env = environments.for_ours(1) | self._environment(user, self.project.parent)
         env.setdefault("XDG_CACHE_HOME", str(Path.home() / ".cache"))  # has the compiled kernels
         env["PATH"] = f"{self._directory}:{env['PATH']}"
-        env["PYTHONPATH"] = f"{ROOT}:{env.get('PYTHONPATH', ROOT)}"
         prefix = [*user.prefix, "env", f"--chdir={self.project}"]
         return running(arguments, self._cores, env, prefix=prefix)
 
-    def cpu_seconds(self) -> float:
-        """Return the CPU time that the live processes of all machines have used."""
-        spaces = {os.readlink(f"/proc/{host.pid}/ns/net") for host in self.network.hosts}
-        total = 0.0
+    def cpu_seconds(self) -> dict[Host, float]:
+        """Return the CPU time that the live processes of each machine have used."""
+        hosts = {os.readlink(f"/proc/{host.pid}/ns/net"): host for host in self.network.hosts}
+        seconds = dict.fromkeys(self.network.hosts, 0.0)
         for process in psutil.process_iter():
             with contextlib.suppress(OSError, psutil.Error):
-                if os.readlink(f"/proc/{process.pid}/ns/net") in spaces:
-                    total += sum(process.cpu_times()[:2])
-        return total
+                if host := hosts.get(os.readlink(f"/proc/{process.pid}/ns/net")):
+                    seconds[host] += sum(process.cpu_times()[:2])
+        return seconds
 
 
 @contextlib.asynccontextmanager

@@ -4,33 +4,52 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import math
 import shutil
 import time
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Literal, NamedTuple
 
 import numpy as np
 
+from paramserver.errors import NotReady
+from paramserver.training.events import EVENTS_FILE
 from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.commands import OUTPUT, Command, Event, running
+from scripts.benchmarks.harness.records import ROOT
 from scripts.benchmarks.harness.suite import Settings
+from scripts.benchmarks.suites.hosts import script
 from scripts.benchmarks.suites.hosts.machines import Machines, open_machines
+from scripts.benchmarks.suites.hosts.script import BATCH_SIZE
 from scripts.benchmarks.suites.jobs import SGD, Job, image_keys
 from scripts.benchmarks.suites.slowlink.network import INTERFACE, Host, Link
 from scripts.benchmarks.suites.steady_run import EPOCHS, Period, Periods, slope, steady_progress
 from scripts.benchmarks.suites.torch.hosts import TORCHRUN_PORT
+from scripts.benchmarks.suites.torch.runs import TORCHRUN_ENVIRONMENT, advances
 
-Kind = Literal["builtin", "script", "lenet", "ddp"]
-"""What a run trains. Only ``lenet`` computes, and it has the size and the batch of its recipe."""
+Kind = Literal["builtin", "script", "lenet", "ddp", "elastic"]
+"""What a run trains. Only ``lenet`` computes, and it has the size and the batch of its recipe.
 
-BATCH_SIZE = 672
-"""A batch that 2, 3, 4, 7, 8, 12, 16 and 32 hosts divide."""
+``ddp`` starts its ranks directly, and ``elastic`` under a torchrun that can do without one host.
+"""
+
+COMPRESSION_KEY = "transport.compression"
+"""The key that switches the lossless compression of what hosts send to each other."""
+ELASTIC_OPTIONS = (
+    "--rdzv-backend=c10d",
+    "--rdzv-id=bench",
+    "--max-restarts=1000",
+    "--monitor-interval=0.1",
+)
+RENDEZVOUS_TIMEOUTS = "last_call_timeout=1,keep_alive_interval=1,keep_alive_max_attempt=3"
+"""By default, torchrun would wait 30 s for further hosts, and 15 s for one that is silent."""
 STEPS_PER_EPOCH = 200
-MAX_RESPONSIVE_HOSTS = 8
-"""More hosts can keep each other off the shared cores for seconds, which would look like failures."""
+MAX_RESPONSIVE_WORKERS = 8
+"""More workers can keep each other off the shared cores for seconds, which would look like failures."""
 GIGABIT = Link(1e9)
 WINDOW = Period(10.0, 10)
 WARMUP = Period(3.0, 5)
@@ -51,6 +70,10 @@ class Setup:
         late: The number of hosts that are switched off at the start.
         keeps_all: True to pass ``--peers``, so that the run sets no host aside.
         checkpoints: False to postpone all checkpoints.
+        layout: The number of workers on each host; by default, one.
+        dtype: The type of a script's weights and gradients.
+        microbatches: Their fixed number, with which a script logs its hash; None for the default.
+        compression: The value of `COMPRESSION_KEY`; None for its default.
     """
 
     kind: Kind
@@ -63,15 +86,32 @@ class Setup:
     late: int = 0
     keeps_all: bool = False
     checkpoints: bool = True
+    layout: tuple[int, ...] = ()
+    dtype: Literal["float32", "bfloat16"] = "float32"
+    microbatches: int | None = None
+    compression: Literal["on", "off"] | None = None
 
     @property
     def weights(self) -> int:
-        """The number of float32 weights."""
-        return round(self.megabytes * 1e6 / 4)
+        """The number of weights."""
+        return round(self.megabytes * 1e6 / (4 if self.dtype == "float32" else 2))
 
-    def variables(self, speed: float) -> dict[str, str]:
-        """Return the environment variables that emulate a device of this speed."""
+    def places(self, hosts: Sequence[Host]) -> list[Host]:
+        """Return the host of each worker."""
+        counts = self.layout or [1] * len(hosts)
+        return [host for host, count in zip(hosts, counts, strict=True) for _ in range(count)]
+
+    def script_argument(self, checkpoint: str = "") -> str:
+        """Return the argument of `script`."""
+        is_ddp = self.kind != "script"
+        logs_hash = self.microbatches is not None
+        settings = script.Settings(is_ddp, self.weights, self.dtype, logs_hash, checkpoint)
+        return json.dumps(settings._asdict())
+
+    def variables(self, speed: float, log: Path) -> dict[str, str]:
+        """Return the variables that emulate a device of this speed; ``log`` is a script's folder."""
         variables = {
+            "BENCH_LOG": str(log / EVENTS_FILE),
             "BENCH_EXAMPLE_SECONDS": str(self.seconds / BATCH_SIZE / speed),
             "BENCH_UPDATE_SECONDS": str(self.update_seconds / speed),
         }
@@ -85,71 +125,138 @@ class StepCosts(NamedTuple):
 
     Attributes:
         seconds: Its duration.
-        megabytes: What the busiest host sends.
+        megabytes: What the busiest link carries in its busier direction.
         cpu_seconds: The CPU time of the average host.
+        transport_seconds: The CPU time of the last host, which has no driver, outside the thread
+            that runs its script; 0 for a built-in model. The host must have one worker.
         workers: Each change of the workers in use since the warm-up began, as (seconds, number).
     """
 
     seconds: float
     megabytes: float
     cpu_seconds: float
+    transport_seconds: float
     workers: list[tuple[int, int]]
+
+    def describe(self) -> str:
+        """Return the main figures in one line."""
+        cpu = f"{1e3 * self.cpu_seconds:.0f} ms of CPU per host"
+        return f"{self.seconds:.3f} s, {self.megabytes:.2f} MB, {cpu}"
 
 
 @dataclass(frozen=True)
 class Training:
-    """A ``command`` that trains on the ``hosts`` among some ``machines``."""
+    """A run on some of the ``machines``.
+
+    Attributes:
+        command: The user's command, or the first of DDP's.
+        script_log: The same command with the log that a script's workers write; None without a script.
+            Its times are those of the steps, whereas the driver reports progress once a second.
+        machines: All machines.
+        hosts: Those that train.
+        settings: The options of the benchmark.
+    """
 
     command: Command
+    script_log: Command | None
     machines: Machines
     hosts: Sequence[Host]
     settings: Settings
 
-    def _progress(self, since: float) -> list[Event]:
+    def _reports(self, since: float) -> list[Event]:
         events = self.command.events
         return [e for e in events if e["kind"] == "progress" and e["step"] and e["time"] > since]
+
+    def progress(self, since: float = 0.0) -> list[Event]:
+        """Return the events after the Unix time ``since`` that show further steps."""
+        if self.script_log is None:
+            return self._reports(since)
+        return [event for event in advances(self.script_log.events) if event["time"] > since]
 
     async def until_workers(self, count: int) -> None:
         """Wait until that many workers have taken a step; raises like `Command.until`."""
         await self.command.until(
-            lambda: any(event.get("workers", count) == count for event in self._progress(0)),
-            f"train on {count} hosts",
+            lambda: any(event["workers"] == count for event in self._reports(0)),
+            f"train with {count} workers",
         )
 
     async def measure(self, warmup: Period = WARMUP, window: Period = WINDOW) -> StepCosts:
         """Return the costs of the steps in the ``window`` after ``warmup``, which begins now."""
         start = time.time()
         periods = Periods(warmup, window).under(self.settings)
-        steps = self._progress(0)[-1]["step"] + periods.warmup.steps
+        steps = self.progress()[-1]["step"] + periods.warmup.steps
         await asyncio.sleep(periods.warmup.seconds)
-        await self.command.until(lambda: self._progress(0)[-1]["step"] >= steps, "warm up")
+        await self.command.until(lambda: self.progress()[-1]["step"] >= steps, "warm up")
         cpu_before = self.machines.cpu_seconds()
         times: list[float] = []
         counters: list[list[int]] = []
+        # A script's log is prompt, so the step that has just ended can open the window.
+        opening = self.progress()[-1:] if self.script_log else []
 
         def sample() -> list[Event] | None:
             times.append(time.time())
-            counters.append([host.sent for host in self.hosts])
-            return steady_progress(self._progress(times[0]), Periods(Period(0, 0), periods.window))
+            counters.append([count for host in self.hosts for count in (host.sent, host.received)])
+            events = opening + self.progress(times[0])
+            return steady_progress(events, Periods(Period(0, 0), periods.window))
 
         events = await self.command.until(sample, "train long enough")
-        cpu_load = (self.machines.cpu_seconds() - cpu_before) / (times[-1] - times[0])
+        cpu_after = self.machines.cpu_seconds()
         # Events reach the user's machine late, so the counters are looked up by the events' times.
         busiest = max(np.transpose(counters), key=np.ptp)
-        events = [e | {"sent": float(np.interp(e["time"], times, busiest))} for e in events]
+        counted = [
+            event | {"bytes": float(np.interp(event["time"], times, busiest))}
+            for event in events[len(opening) :]
+        ]
         seconds = slope(events, "time", "step")
-        megabytes = slope(events, "sent", "step") / 1e6
-        cpu_seconds = cpu_load * seconds / len(self.hosts)
-        return StepCosts(seconds, megabytes, cpu_seconds, self.worker_changes(start))
+        steps_taken = (times[-1] - times[0]) / seconds
+        cpu = {host: (cpu_after[host] - cpu_before[host]) / steps_taken for host in cpu_after}
+        return StepCosts(
+            seconds=seconds,
+            megabytes=slope(counted, "bytes", "step") / 1e6,
+            cpu_seconds=sum(cpu.values()) / len(self.hosts),
+            transport_seconds=self._beside_script(cpu[self.hosts[-1]], times[0]),
+            workers=self.worker_changes(start),
+        )
+
+    def _beside_script(self, cpu_seconds: float, since: float) -> float:
+        """Return `StepCosts.transport_seconds`, given all ``cpu_seconds`` of that host in a step."""
+        lines = self.script_log.events if self.script_log else []
+        own = [
+            line for line in lines if line["host"] == self.hosts[-1].name and line["time"] > since
+        ]
+        if len({line["pid"] for line in own}) != 1 or len(own) < 2:
+            return 0.0
+        return cpu_seconds - slope(own, "thread_time", "step")
+
+    async def weights_hash(self) -> str:
+        """Return the SHA-256 of a run with fixed microbatches; raises like `Command.until`."""
+        log = self.script_log
+        assert log is not None
+        hashes = await log.until(
+            lambda: [e["sha256"] for e in log.events if "sha256" in e], "train"
+        )
+        return str(hashes[0])
+
+    async def check_places(self, places: Sequence[Host]) -> None:
+        """Raise `NotReady` unless a script's workers are on these hosts, one for each entry."""
+        if (log := self.script_log) is None:
+            return
+
+        def found() -> list[str] | None:
+            hosts = {line["pid"]: line["host"] for line in log.events}
+            return sorted(hosts.values()) if len(hosts) >= len(places) else None
+
+        names = await log.until(found, "train with all its workers")
+        if names != sorted(host.name for host in places):
+            raise NotReady(f"the workers are not where they should be, but on {', '.join(names)}")
 
     def worker_changes(self, since: float | None = None) -> list[tuple[int, int]]:
         """Return `StepCosts.workers` from the Unix time ``since``, or from the first step."""
-        since = since or self._progress(0)[0]["time"]
+        since = since or self._reports(0)[0]["time"]
         changes: list[tuple[int, int]] = []
-        for event in self._progress(since):
-            count = event.get("workers", len(self.hosts))
-            if not changes or count != changes[-1][1]:
-                changes.append((round(event["time"] - since), count))
+        for event in self._reports(since):
+            if not changes or event["workers"] != changes[-1][1]:
+                changes.append((round(event["time"] - since), event["workers"]))
         return changes
 
 
@@ -157,44 +264,59 @@ class Training:
 async def training(setup: Setup, settings: Settings) -> AsyncIterator[Training]:
     """Start a run on new machines, and wait until all that are switched on train."""
     speeds = [setup.laptop or 1.0, *setup.speeds]
-    variables = [setup.variables(speed) for speed in speeds]
-    async with open_machines([setup.link] * len(speeds), settings.cores, variables) as machines:
+    async with contextlib.AsyncExitStack() as stack:
+        log = Path(stack.enter_context(TemporaryDirectory(prefix="bench-")))
+        variables = [setup.variables(speed, log) for speed in speeds]
+        opened = open_machines([setup.link] * len(speeds), settings.cores, variables)
+        machines = await stack.enter_async_context(opened)
         hosts = machines.network.hosts if setup.laptop else machines.network.hosts[1:]
-        present = len(hosts) - setup.late
-        for host in hosts[present:]:
+        for host in hosts[len(hosts) - setup.late :]:
             await machines.switch_off(host)
-        started: contextlib.AbstractAsyncContextManager[Command]
-        if setup.kind == "ddp":
-            started = _ddp_ranks(setup, hosts, settings)
+        shutil.copy(script.__file__, machines.project)
+        places = setup.places(hosts)
+        is_baseline = setup.kind in ("ddp", "elastic")
+        if is_baseline:
+            starts = [ddp_node(setup, machines, rank, log, settings) for rank in range(len(places))]
         else:
-            started = machines.running(_arguments(setup, machines, hosts, settings))
-        async with started as command:
-            run = Training(command, machines, hosts, settings)
-            await run.until_workers(present)
-            yield run
+            starts = [machines.running(_arguments(setup, machines, places, settings))]
+        command, *_ = [await stack.enter_async_context(start) for start in starts]
+        script_log = None if setup.kind in ("builtin", "lenet") else replace(command, output=log)
+        if is_baseline and script_log:
+            command = script_log
+        run = Training(command, script_log, machines, hosts, settings)
+        await run.until_workers(len(places) - setup.late)
+        if setup.layout:
+            await run.check_places(places)
+        if setup.link.congestion:
+            for host in hosts:
+                await host.check_congestion(setup.link.congestion)
+        yield run
 
 
 def _arguments(
-    setup: Setup, machines: Machines, hosts: Sequence[Host], settings: Settings
+    setup: Setup, machines: Machines, places: Sequence[Host], settings: Settings
 ) -> list[str]:
-    """Write the files of a run to the user's project, and return its command."""
-    options = machines.ssh_options(hosts)
-    if len(hosts) > MAX_RESPONSIVE_HOSTS:
+    """Write the data of a run to the user's project, and return its command."""
+    options = machines.ssh_options(places)
+    if len(places) > MAX_RESPONSIVE_WORKERS:
         options += ["--set=cluster.failure_timeout=10", "--set=cluster.recovery_timeout=300"]
     if setup.keeps_all and setup.late:  # with --peers, the start would wait for all hosts
-        options.append(f"--set=cluster.min_in_use={len(hosts)}")
+        options.append(f"--set=cluster.min_in_use={len(places)}")
     elif setup.keeps_all:
-        options.append(f"--peers={len(hosts)}")
-    if not setup.checkpoints:
-        options.append("--set=checkpoint.every=86400")
+        options.append(f"--peers={len(places)}")
+    every = script.CHECKPOINT_INTERVAL if setup.checkpoints else 86400
+    options.append(f"--set=checkpoint.every={every:g}")
+    if setup.microbatches:
+        options.append(f"--microbatches={setup.microbatches}")
+    if setup.compression:
+        options.append(f"--set={COMPRESSION_KEY}={setup.compression}")
     if setup.kind == "lenet":
         job = Job("lenet", image_keys(machines.project, quick=settings.quick))
         return job.command(*options, f"--epochs={EPOCHS}", f"--device={settings.device}")
     options.append("--set=device.select=numpy")
     if setup.kind == "builtin":
         return _mlp(setup.weights, machines.project).command(*options)
-    shutil.copy(Path(__file__).with_name("script.py"), machines.project)
-    program = ["script.py", str(setup.weights), str(BATCH_SIZE)]
+    program = ["script.py", setup.script_argument()]
     return ["paramserver", "run", f"--output={OUTPUT}", *options, *program]
 
 
@@ -215,22 +337,34 @@ def _mlp(weights: int, directory: Path) -> Job:
     return Job("mnist", keys).with_keys(SGD)
 
 
-@contextlib.asynccontextmanager
-async def _ddp_ranks(
-    setup: Setup, hosts: Sequence[Host], settings: Settings
-) -> AsyncIterator[Command]:
-    """Start one rank on each host, and yield the first."""
-    shared = environments.for_baseline() | {
-        "GLOO_SOCKET_IFNAME": INTERFACE,
-        "MASTER_ADDR": hosts[0].address,
-        "MASTER_PORT": str(TORCHRUN_PORT),
-        "WORLD_SIZE": str(len(hosts)),
-    }
-    arguments = [f"{__package__}.script", str(setup.weights), str(BATCH_SIZE), OUTPUT]
-    async with contextlib.AsyncExitStack() as stack:
-        ranks = []
-        for rank, host in enumerate(hosts):
-            env = shared | setup.variables(setup.speeds[rank]) | {"RANK": str(rank)}
-            started = running(arguments, settings.cores, env, prefix=host.prefix)
-            ranks.append(await stack.enter_async_context(started))
-        yield ranks[0]
+def ddp_node(
+    setup: Setup, machines: Machines, rank: int, log: Path, settings: Settings
+) -> contextlib.AbstractAsyncContextManager[Command]:
+    """Start one rank of DDP, or the torchrun of one host. All of them share the folder ``log``."""
+    hosts = machines.network.hosts[1:]
+    places = setup.places(hosts)
+    host = places[rank]
+    env = environments.for_baseline() | TORCHRUN_ENVIRONMENT
+    env |= setup.variables(setup.speeds[hosts.index(host)], log)
+    env["GLOO_SOCKET_IFNAME"] = INTERFACE
+    # As a module of this package, the script would import the whole suite.
+    env["PYTHONPATH"] = f"{machines.project}:{ROOT}"
+    if setup.kind == "elastic":
+        arguments = [
+            "torch.distributed.run",
+            *ELASTIC_OPTIONS,
+            f"--nnodes={len(hosts) - 1}:{len(hosts)}",
+            f"--rdzv-endpoint={hosts[0].address}:{TORCHRUN_PORT}",
+            f"--rdzv-conf={RENDEZVOUS_TIMEOUTS},is_host={rank == 0}",
+            f"--local-addr={host.address}",
+            "--module",
+            "script",
+            setup.script_argument(str(log / "checkpoint.pt")),
+        ]
+    else:
+        env["MASTER_ADDR"] = hosts[0].address
+        env["MASTER_PORT"] = str(TORCHRUN_PORT)
+        env["WORLD_SIZE"] = str(len(places))
+        env["RANK"] = str(rank)
+        arguments = ["script", setup.script_argument()]
+    return running(arguments, settings.cores, env, prefix=host.prefix)

@@ -13,7 +13,7 @@ import shutil
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from subprocess import PIPE, STDOUT
 from tempfile import TemporaryDirectory
@@ -25,6 +25,7 @@ from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.commands import Command, running
 
 INTERFACE = "eth0"
+SUBNET = "10.77.0.0/24"
 QUEUE_SECONDS = 0.1
 """A link drops what would wait longer than this, as a router's buffer does."""
 BURST_SECONDS = 0.002
@@ -42,10 +43,12 @@ class Link:
     Attributes:
         rate: Bits per second in each direction, including headers; None for no limit.
         rtt: Seconds to the switch and back. Between two hosts, those of their links add up.
+        congestion: TCP's congestion control for what the host sends; None for the kernel's default.
     """
 
     rate: float | None = None
     rtt: float = 0.0
+    congestion: str | None = None
 
 
 def equal_links(count: int, rate: float | None = None, rtt: float = 0.0) -> list[Link]:
@@ -91,6 +94,19 @@ class Host:
         """
         return int(_counters(self.pid)[INTERFACE][8])
 
+    @property
+    def received(self) -> int:
+        """Bytes that the interface has received, counted like `sent`."""
+        return int(_counters(self.pid)[INTERFACE][0])
+
+    async def check_congestion(self, name: str) -> None:
+        """Raise `NotReady` unless all connections to other hosts use this congestion control."""
+        others = f"dst {SUBNET} and not dst {self.address}"
+        listing = await _run(self.pid, f"ss -HOtin state established {others}")
+        connections = listing.splitlines()
+        if not connections or any(name not in line.split() for line in connections):
+            raise NotReady(f"not all connections of {self.name} use {name}")
+
 
 @dataclass(frozen=True)
 class Network:
@@ -110,6 +126,11 @@ class Network:
         """Change the rate of a link that has no delay, in both directions."""
         await _run(self.switch, _shape(f"port{self.hosts.index(host)}", link))
         await _run(host.pid, _shape(INTERFACE, link))
+
+    async def plug(self, host: Host, *, connected: bool) -> None:
+        """Plug a host's cable in, or pull it, so that the others get no answer at all."""
+        state = "up" if connected else "down"
+        await _run(self.switch, f"ip link set port{self.hosts.index(host)} {state}")
 
     @property
     def traffic(self) -> int:
@@ -142,13 +163,17 @@ async def open_network(links: Sequence[Link], cores: Sequence[int]) -> AsyncIter
             host = Host(name, f"10.77.0.{index + 1}", (cores[index % len(cores)],), pid)
             if link.rtt and not has_netem:
                 delays.append(await _start_wirefilter(stack, switch, port, link.rtt / 2))
-                link = Link(link.rate)
+                link = replace(link, rtt=0.0)
             else:
                 await _run(switch, f"ip link add {port} type veth peer name {INTERFACE}")
             attach = f"ip link set {INTERFACE} netns {pid} && ip link set {port} master switch"
             await _run(switch, f"{attach} && {_shape(port, link)} && {_up(port)}")
             address = f"ip addr add {host.address}/24 dev {INTERFACE}"
             await _run(pid, f"{address} && {_shape(INTERFACE, link)} && {_up(INTERFACE)}")
+            if link.congestion:  # a namespace's sysctl takes only what the machine's allows
+                await _run(
+                    pid, f"ip route replace {SUBNET} dev {INTERFACE} congctl {link.congestion}"
+                )
             hosts.append(host)
         yield Network(tuple(hosts), tuple(delays), switch)
 
@@ -223,8 +248,8 @@ async def _hold(stack: AsyncExitStack, unshare: Sequence[str], name: str) -> int
     return process.pid
 
 
-async def _run(pid: int, script: str) -> None:
-    """Run a shell script in the namespaces of a process; raise `NotReady` if it fails."""
+async def _run(pid: int, script: str) -> str:
+    """Return the output of a shell script in a process's namespaces; raise `NotReady` if it fails."""
     async with AsyncExitStack() as stack:
         process = await _spawn(stack, [*_enter(pid), "sh", "-c", script])
         output = b"timed out"
@@ -232,6 +257,7 @@ async def _run(pid: int, script: str) -> None:
             output, _ = await asyncio.wait_for(process.communicate(), SETUP_TIMEOUT)
         if process.returncode != 0:
             raise NotReady(f"`{script}` failed: {' '.join(output.decode().split())}")
+        return output.decode()
 
 
 async def _spawn(stack: AsyncExitStack, command: Sequence[str]) -> asyncio.subprocess.Process:

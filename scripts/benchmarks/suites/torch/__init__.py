@@ -36,6 +36,8 @@ SPEED_TARGET = 0.97
 """The target for the throughput, as a fraction of DDP's."""
 MEMORY_TARGET = 1 / 1.3
 """The target for memory: all processes together may use 1.3 times as much as with DDP."""
+FIRST_STEP_TARGET = 1 / 1.4
+"""The target for the start: the first step may take 1.4 times as long to come as with torchrun."""
 FINE_TUNING_TARGET = 0.95
 """The target for the throughput of distilgpt2, whose steps exchange 150 times the CNN's bytes."""
 
@@ -70,6 +72,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
             await _steady_state(model, Path(name), settings, reporter)
         await bfloat16.compare_with_ddp(Path(name), settings, reporter)
         await _one_worker(Path(name), settings, reporter)
+        await _first_step(Path(name), settings, reporter)
         await _kills(Path(name), settings, reporter)
 
 
@@ -129,6 +132,19 @@ async def _one_worker(directory: Path, settings: Settings, reporter: Reporter) -
     results = await alternate(reporter, runs, settings.rounds_or(ROUNDS, quick=1))
     ours, other = ([result["seconds"] for result in results[name]] for name in systems)
     reporter.add_costs(case, ours, other, PYTHON)
+
+
+async def _first_step(directory: Path, settings: Settings, reporter: Reporter) -> None:
+    """Report the time from the command to the first step against torchrun's."""
+    case = Case("cnn/first-step", "s", target=FIRST_STEP_TARGET)
+    if not reporter.selects(case):
+        return
+    workload = prepare_script(CNN, directory, settings, faults=False)
+    systems = {OURS: workload, TORCHRUN: workload._replace(system="ddp")}
+    runs = {name: System(one).first_step for name, one in systems.items()}
+    rounds = settings.rounds_or(ROUNDS, quick=1)
+    seconds = await alternate(reporter, runs, rounds, "first step after {:.1f} s".format)
+    reporter.add_costs(case, seconds[OURS], seconds[TORCHRUN], TORCHRUN)
 
 
 async def _kills(directory: Path, settings: Settings, reporter: Reporter) -> None:
@@ -205,7 +221,7 @@ SUITE = Suite(
     "torch",
     "one PyTorch script under `paramserver run`, vs. DDP, torchrun and torchft",
     (
-        "two workers of one thread; all processes share two cores; startup is not timed",
+        "two workers of one thread; all processes share two cores; only first-step times the startup",
         f"cnn: {CNN.batch} images per step, SGD with momentum",
         f"distilgpt2, lora: {FULL.batch} × {TOKENS} tokens per step, AdamW, clipping",
         "DDP: Gloo, fused optimizer, bucket views, static graph, pinned ranks",

@@ -148,6 +148,17 @@ class System:
                 "total": sum(megabytes(process.pid, "VmHWM") for process in run.family()),
             }
 
+    async def first_step(self) -> float:
+        """Return the seconds from the command until every worker has completed a step."""
+        start = time.time()
+        async with self._running() as run:
+
+            def seconds() -> float | None:
+                times = {line["pid"]: line["time"] for line in reversed(run.events) if line["step"]}
+                return max(times.values()) - start if len(times) == self.peers else None
+
+            return await run.until(seconds, "train with all its workers")
+
     async def with_kills(self, *, quick: bool) -> UnderKills:
         """Kill a random worker every `KILL_INTERVAL` seconds; if ``quick``, only once."""
         self._rounds += 1

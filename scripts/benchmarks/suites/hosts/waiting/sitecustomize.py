@@ -4,6 +4,7 @@ Python imports this module at startup if its directory is in PYTHONPATH. A gradi
 ``$BENCH_EXAMPLE_SECONDS`` for each example, and none of that time overlaps with its transfer.
 """
 
+import functools
 import os
 import sys
 import time
@@ -13,6 +14,9 @@ def _emulate_device(example_seconds: float) -> None:
     from nodes.builtin.worker.compute import ModelCompute
     from paramserver.base.arrays import Floats
     from paramserver.training import FULL_BATCH, MicrobatchInfo, StepResult
+    from scripts.benchmarks.harness.gradients import SyntheticGradients
+
+    gradients = functools.cache(SyntheticGradients)
 
     def gradient(
         self: ModelCompute,
@@ -27,7 +31,7 @@ def _emulate_device(example_seconds: float) -> None:
             info.transfers.wait_for_weights(0, len(weights))
         examples = stop - start
         end = time.monotonic() + examples * example_seconds
-        out[:] = 1e-6 * examples
+        out[:] = gradients(len(out)).sum(epoch + start, range(examples))
         time.sleep(max(end - time.monotonic(), 0.0))
         return StepResult(examples, {"loss": float(examples)})
 
