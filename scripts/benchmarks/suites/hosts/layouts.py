@@ -38,14 +38,12 @@ async def compare_traffic(settings: Settings, reporter: Reporter) -> None:
         name = f"layout/{'+'.join(map(str, layout))}"
         seconds = WAIT_PER_WORKER * sum(layout) ** 2
         ddp = Setup("ddp", (1,) * len(layout), MEGABYTES, seconds, layout=layout)
-        script = replace(ddp, kind="script", keeps_all=True, checkpoints=False, compression="off")
+        script = replace(ddp, kind="script", keeps_all=True, checkpoints=False, compresses=False)
         setups = {
             f"{name}/script": script,
             f"{name}/fixed": replace(script, microbatches=MICROBATCHES),
-            f"{name}/fixed-compressed": replace(
-                script, microbatches=MICROBATCHES, compression="on"
-            ),
-            f"{name}/builtin": replace(script, kind="builtin"),
+            f"{name}/fixed-compressed": replace(script, microbatches=MICROBATCHES, compresses=True),
+            f"{name}/builtin": replace(script, kind="builtin", compresses=None),
         }
         selected = [row for row in setups if reporter.selects(Case(row, "models"))]
         if not selected:

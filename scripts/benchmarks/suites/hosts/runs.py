@@ -37,8 +37,6 @@ Kind = Literal["builtin", "script", "lenet", "ddp", "elastic"]
 ``ddp`` starts its ranks directly, and ``elastic`` under a torchrun that can do without one host.
 """
 
-COMPRESSION_KEY = "transport.compression"
-"""The key that switches the lossless compression of what hosts send to each other."""
 ELASTIC_OPTIONS = (
     "--rdzv-backend=c10d",
     "--rdzv-id=bench",
@@ -73,7 +71,7 @@ class Setup:
         layout: The number of workers on each host; by default, one.
         dtype: The type of a script's weights and gradients.
         microbatches: Their fixed number, with which a script logs its hash; None for the default.
-        compression: The value of `COMPRESSION_KEY`; None for its default.
+        compresses: A script's setting ``lossless_compression``.
     """
 
     kind: Kind
@@ -89,7 +87,7 @@ class Setup:
     layout: tuple[int, ...] = ()
     dtype: Literal["float32", "bfloat16"] = "float32"
     microbatches: int | None = None
-    compression: Literal["on", "off"] | None = None
+    compresses: bool | None = None
 
     @property
     def weights(self) -> int:
@@ -308,8 +306,8 @@ def _arguments(
     options.append(f"--set=checkpoint.every={every:g}")
     if setup.microbatches:
         options.append(f"--microbatches={setup.microbatches}")
-    if setup.compression:
-        options.append(f"--set={COMPRESSION_KEY}={setup.compression}")
+    if setup.compresses is not None:
+        options.append(f"--set=lossless_compression={json.dumps(setup.compresses)}")
     if setup.kind == "lenet":
         job = Job("lenet", image_keys(machines.project, quick=settings.quick))
         return job.command(*options, f"--epochs={EPOCHS}", f"--device={settings.device}")
