@@ -43,6 +43,7 @@ NVIDIA_SMI = ("nvidia-smi", "/usr/lib/wsl/lib/nvidia-smi")  # in WSL 2, it is no
 NVIDIA_SMI_TIMEOUT = 20.0
 INTEL_INTEGRATED_GPU = "0000:00:02.0"
 """The PCI address of the graphics in Intel's processors, which is too slow to get a worker."""
+DEVICE_CLASSES = Path("/sys/class")
 
 
 def lower_thread_priority(niceness: int) -> None:
@@ -70,19 +71,13 @@ def apple_chip() -> str:
 
 def gpu_counts() -> dict[str, int]:
     """Return the numbers of "amd", "nvidia" and "intel" GPUs that Linux's drivers list."""
-
-    def values(pattern: str) -> list[str]:
-        texts = [read_system_file(file).strip() for file in Path("/sys/class").glob(pattern)]
-        return [text for text in texts if text]
-
     intel = [
         device
-        for device in Path("/sys/class").glob("drm/renderD*/device")
+        for device in DEVICE_CLASSES.glob("drm/renderD*/device")
         if read_system_file(device / "vendor").strip() == "0x8086"
     ]
     return {
-        # To ROCm, a CPU is a node with the ID 0.
-        "amd": sum(gpu != "0" for gpu in values("kfd/kfd/topology/nodes/*/gpu_id")),
+        "amd": len(_amd_gpus()),
         "nvidia": _count_nvidia_gpus(),
         "intel": sum(device.resolve().name != INTEL_INTEGRATED_GPU for device in intel),
     }
@@ -101,12 +96,30 @@ def find_gpus() -> tuple[str, list[str] | None]:
         "CUDA_VISIBLE_DEVICES": gpus["nvidia"],
         "ZE_AFFINITY_MASK": gpus["intel"],
     }
-    if "ROCR_VISIBLE_DEVICES" in os.environ and not gpus["nvidia"]:  # Slurm sets it for any vendor
-        counts["HIP_VISIBLE_DEVICES"] = len(_visible_gpus("ROCR_VISIBLE_DEVICES"))  # HIP renumbers
     for variable in filter(os.environ.__contains__, counts):
         return variable, _visible_gpus(variable)
-    variable = max(sorted(counts), key=counts.__getitem__)  # not a lone integrated GPU
-    return variable, list(map(str, range(counts[variable]))) or None
+    ids = {variable: list(range(count)) for variable, count in counts.items()}
+    # Only an integrated Radeon has a northbridge's voltage. It counts if it is the only kind of GPU.
+    integrated = [i for i, one in enumerate(_amd_gpus()) if any(one.glob("hwmon/*/in1_input"))]
+    if "ROCR_VISIBLE_DEVICES" in os.environ and not gpus["nvidia"]:  # Slurm sets it for any vendor
+        # HIP renumbers those GPUs.
+        ids["HIP_VISIBLE_DEVICES"] = list(range(len(_visible_gpus("ROCR_VISIBLE_DEVICES"))))
+    elif len(integrated) < sum(gpus.values()):
+        ids["HIP_VISIBLE_DEVICES"] = [i for i in range(gpus["amd"]) if i not in integrated]
+    variable = max(sorted(ids), key=lambda name: len(ids[name]))
+    return variable, list(map(str, ids[variable])) or None
+
+
+def _amd_gpus() -> list[Path]:
+    """Return the driver's folder for each of AMD's GPUs, in ROCm's order."""
+    nodes = DEVICE_CLASSES.glob("kfd/kfd/topology/nodes/*")
+    folders = []
+    for node in sorted(nodes, key=lambda node: int(node.name)):
+        if read_system_file(node / "gpu_id").strip() not in ("", "0"):  # a CPU has the ID 0
+            _, _, rest = read_system_file(node / "properties").partition("drm_render_minor ")
+            minor, _, _ = rest.partition("\n")
+            folders.append(DEVICE_CLASSES / f"drm/renderD{minor}/device")
+    return folders
 
 
 def _visible_gpus(variable: str) -> list[str]:

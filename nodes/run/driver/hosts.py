@@ -235,10 +235,14 @@ class _Planner:
             # A trial does not know how many others will share its hosts.
             if settings.device.cores is None and slot is None:
                 command = _with_share_of_cores(command, host, taken.count(host))
-            if len(host.gpus) > 1 or host.name in settings.launch.ssh.gpus_by_host:
+            is_chosen = host.name in settings.launch.ssh.gpus_by_host
+            if is_chosen or any(gpu != "0" for gpu in host.gpus):
                 command = _with_gpu(
                     command, host, taken[:index].count(host), script=self._is_script
                 )
+            if is_chosen:  # by the numbers of nvidia-smi, whereas CUDA puts the fastest card first
+                variables = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID", **command.environment}
+                command = replace(command, environment=variables)
             if host.name in outbound and not self._is_dedicated:
                 command = _with_value(command, "--roles", "worker")
             workers.append(add(name, command, host.name))

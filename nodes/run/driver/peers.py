@@ -386,7 +386,8 @@ def _script_gpus(workers: int, share: float) -> list[dict[str, str]]:
     """
     variable, found = find_gpus()
     if not share:
-        if workers <= 1 or found is None or len(found) <= 1:
+        # A sole GPU with another number may follow an integrated one, which must be hidden.
+        if not found or found == ["0"] or workers <= 1 < len(found):
             return []
         return [{variable: gpu} for gpu in islice(cycle(found), workers)]
     per_gpu = workers_per_gpu(share)

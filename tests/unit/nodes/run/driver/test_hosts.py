@@ -112,8 +112,18 @@ def test_a_late_host_gets_workers_for_its_gpus_within_the_users_number() -> None
 def test_the_user_chooses_a_hosts_gpus(script: bool) -> None:
     peers = place([BIG, DOWN], 'launch.ssh.gpus=["big=3", "down=1"]', script=script)
     assert workers(peers) == [("big", "3", "16"), ("down", "1", None)]
+    for placed, order in ((peers, "PCI_BUS_ID"), (place([BIG], script=script), None)):
+        variables = [placed.job.commands[name].environment for name in placed.workers]
+        assert {one.get("CUDA_DEVICE_ORDER") for one in variables} == {order}
     with pytest.raises(UserError, match="big has no GPU 0"):
         place([BIG], 'launch.ssh.gpus=["big=0"]', script=script)
+
+
+def test_a_sole_gpu_is_selected_if_it_is_not_the_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert workers(place([replace(BIG, gpus=("1",))], script=True)) == [("big", "1", "16")]
+    monkeypatch.setattr("nodes.run.driver.peers.find_gpus", lambda: ("HIP_VISIBLE_DEVICES", ["1"]))
+    local = plan_peers(load_script_config(["cluster.peers=1"], {}), "run", Path(), script=["a.py"])
+    assert local.job.commands["worker-0"].environment["HIP_VISIBLE_DEVICES"] == "1"
 
 
 def test_resume_command_names_the_hosts() -> None:
