@@ -2,8 +2,9 @@
 
 An exception in the body of ``for x in batch:`` unwinds the script, and the loop cannot catch it. So the
 loop leaves a note of what it is computing, which the worker's process reads once the script has failed.
-The worker reports a `SizeLimit` of half that size to the driver, and starts its script again. The
-driver repeats all limits in its replies, so they outlive the worker's process under any launcher.
+The worker reports a `SizeLimit` to the driver, and starts its script again: first with its partial
+sums on the host, and then with half that size. The driver repeats all limits in its replies, so they
+outlive the worker's process under any launcher.
 """
 
 from __future__ import annotations
@@ -54,13 +55,19 @@ class MemoryLimits:
         """Return the latest limit of each worker that has one."""
         return list({limit.worker: limit for limit in (*self.saved, *self.found)}.values())
 
+    def limit_of(self, worker: str, kind: str) -> SizeLimit | None:
+        """Return the limit of a worker with this ``kind`` of device, if it has run out of memory."""
+        return next(
+            (one for one in self.latest() if (one.worker, one.kind) == (worker, kind)), None
+        )
+
     def max_examples(self, worker: str, kind: str, step: int) -> int | None:
-        """Return the limit of a worker with this ``kind`` of device in a step, if it has one."""
-        for limit in self.latest():
-            if limit.worker == worker and limit.kind == kind:
-                # A run that starts from scratch again needs two examples for its split check.
-                return limit.examples if step >= limit.step else max(limit.examples, 2)
-        return None
+        """Return the most examples that such a worker computes at a time in a step, if limited."""
+        limit = self.limit_of(worker, kind)
+        if limit is None or limit.examples is None:
+            return None
+        # A run that starts from scratch again needs two examples for its split check.
+        return limit.examples if step >= limit.step else max(limit.examples, 2)
 
     def has_run_out(self, steps: range) -> bool:
         """Return True if a worker has run out of memory in one of these steps."""

@@ -47,19 +47,21 @@ class Line(NamedTuple):
 
 
 class SizeLimit(NamedTuple):
-    """A limit on the microbatches of a worker that has run out of memory.
+    """The limits of a worker that has run out of memory. Each such worker offloads its partial sums.
 
     Attributes:
         worker: The worker's name.
         kind: Its `Description.kind`. The name may pass to another device, which has no limit.
-        examples: The most examples that it computes at a time.
-        step: The run's step in which a larger microbatch did not fit.
+        examples: The most examples that it computes at a time, if that is limited.
+        step: The run's step in which it has last run out of memory.
+        probe_examples: The most examples in a probe, if only that has failed to fit.
     """
 
     worker: Name
     kind: Text
-    examples: Annotated[int, Field(gt=0)]
+    examples: Annotated[int, Field(gt=0)] | None
     step: Count
+    probe_examples: Annotated[int, Field(gt=0)] | None = None
 
 
 class ScriptEnd(NamedTuple):

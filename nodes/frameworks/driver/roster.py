@@ -324,7 +324,7 @@ class Roster:
     def _record_shortage(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
         """Handle a worker that has run out of memory.
 
-        If it reports a smaller microbatch size, it restarts with that limit. Otherwise it must leave.
+        If it reports a new `SizeLimit`, it restarts with that limit. Otherwise it must leave.
 
         A worker that has trained for long starts again all the same, because a new process cures a leak
         or fragmented memory. It leaves if that process gets no further than the last one.

@@ -123,6 +123,10 @@ class FrameworkBackend(ABC):
         """Return the largest fraction of its device's memory that the script has used; 1 if unknown."""
         return host_memory_use()
 
+    def has_uncompiled_probes(self) -> bool:
+        """Return True if only probes may run uncompiled, and so need more memory than microbatches."""
+        return False
+
     def end_step(self) -> None:  # noqa: B027 (overriding it is optional)
         """Release what was kept for the step that has ended."""
 

@@ -138,4 +138,4 @@ class SavedBoundary(TypedDict):
     iterator: str | None
     loss_scale: float
     suspects: dict[str, int]
-    size_limits: list[tuple[str, str, int, int]]
+    size_limits: list[tuple[str, str, int | None, int, int | None]]

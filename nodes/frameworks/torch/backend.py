@@ -294,6 +294,10 @@ class TorchBackend(FrameworkBackend):
         except (AttributeError, RuntimeError):  # not every kind of device tells
             return 1.0
 
+    def has_uncompiled_probes(self) -> bool:
+        """See `FrameworkBackend.has_uncompiled_probes`."""
+        return internals.uses_compiler()
+
     def tensors(self) -> ModelTensors:
         """Return the parameters and buffers that DiLoCo synchronizes."""
         self._buffers.warn_of_partial_counts(
@@ -372,8 +376,8 @@ class TorchBackend(FrameworkBackend):
         return self._models + [one for one in helpers if one not in known]
 
     def scalar(self, value: float) -> torch.Tensor:
-        """Return a number as a float64 tensor."""
-        return torch.tensor(value, dtype=torch.float64)
+        """Return a number as a float64 tensor on the CPU. The default device may lack that type."""
+        return torch.tensor(value, dtype=torch.float64, device="cpu")
 
     def learning_rate(self) -> float | None:
         """Return the learning rate of the first optimizer's first group."""

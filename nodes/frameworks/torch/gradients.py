@@ -108,9 +108,11 @@ class TorchGradients:
             for index, parameter in enumerate(self._parameters):
                 self._fresh[index] = parameter.grad
                 parameter.grad = self._earlier[index]
+        for index, grad in enumerate(self._fresh):
+            self._fresh[index] = _outside_cuda_graphs(grad)
 
     def _take(self, index: int, parameter: Any) -> None:
-        grad = parameter.grad
+        grad = _outside_cuda_graphs(parameter.grad)
         parameter.grad = None
         self._add(index, grad)
 
@@ -252,3 +254,13 @@ class TorchGradients:
         self._earlier = []
         self._microbatch = None
         self._sums = None
+
+
+def _outside_cuda_graphs(grad: Any) -> Any:
+    """Return a gradient or None, as a copy if it may be the output of a CUDA graph.
+
+    With ``torch.compile(mode="reduce-overhead")``, the next forward pass reuses that output's memory.
+    """
+    if grad is None or grad.is_cpu or not internals.may_use_cuda_graphs():
+        return grad
+    return grad.clone()

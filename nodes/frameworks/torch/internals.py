@@ -7,6 +7,7 @@ its meaning without an error.
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Sequence
 from typing import Any
 
@@ -64,6 +65,16 @@ def uncompiled(value: Any) -> Any:
 def plain_name(name: str) -> str:
     """Return the name of a tensor or a module without the wrappers that ``torch.compile`` adds."""
     return name.replace("_orig_mod.", "")
+
+
+def uses_compiler() -> bool:
+    """Return True if ``torch.compile`` has wrapped a module or a function, even one not called yet."""
+    return any(torch._dynamo.eval_frame.cached_backends.values())
+
+
+def may_use_cuda_graphs() -> bool:
+    """Return False if ``torch.compile`` has made no CUDA graph, for which it imports this module."""
+    return "torch._inductor.cudagraph_trees" in sys.modules
 
 
 # Tensors

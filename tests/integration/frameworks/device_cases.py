@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -14,10 +15,12 @@ from accelerate.state import AcceleratorState, GradientState, PartialState
 from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from nodes.frameworks.group import LocalGroup
+from nodes.frameworks.messages import SizeLimit
 from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.state import Generators, decode, encode
 from nodes.frameworks.state.variables import fingerprint
-from nodes.frameworks.torch import devices, transfers
+from nodes.frameworks.torch import devices, internals, transfers
 from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.torch import prepare
 from tests.harness.script_threads import Threads
@@ -160,14 +163,73 @@ def test_a_large_gradient_passes_through_little_pinned_memory(
     assert len(blocks) > 20
 
 
-def test_partial_sums_return_from_the_host() -> None:
-    weight = torch.ones(5, device="sim", requires_grad=True)
-    with new_script():
-        run = prepare(weight, microbatches=16)
-        for batch in run.steps([torch.arange(32.0)]):
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_partial_sums_cross_to_the_host_only_after_a_lack_of_memory(dtype: Any) -> None:
+    data = list(torch.randn(32, 2, 1024).to("sim", dtype))
+
+    def train(*, has_run_out: bool) -> tuple[list[float], list[int]]:
+        """Return the last gradient, and how many whole ones have crossed each way in its step."""
+        weight = torch.ones(1024, dtype=dtype, device="sim", requires_grad=True)
+        group = LocalGroup()
+        with new_script(group):
+            run = prepare(weight)
+            if has_run_out:
+                group.memory.found = [SizeLimit(group.name, run._script.kind, None, 0)]
+            for batch in run.steps(data, accumulate=16):
+                weight.grad = None
+                before = COUNTS.copy()
+                for x in batch:
+                    run.backward((weight * x).mean())
+                used = COUNTS - before
+        return weight.grad.tolist(), [used[f"{way}loaded bytes"] // 4096 for way in ("down", "up")]
+
+    gradient, crossed = train(has_run_out=False)
+    assert crossed == [0, 0]
+    assert train(has_run_out=True) == (gradient, [7, 7])
+
+
+@pytest.mark.parametrize("losses", [1, 2])
+def test_the_next_forward_pass_may_overwrite_a_graphs_output(
+    losses: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(internals, "may_use_cuda_graphs", lambda: True)
+    monkeypatch.setattr(internals, "shares_memory", lambda _: False)  # which causes a copy too
+
+    def script(device: str) -> list[float]:
+        outputs: list[Any] = []
+        weight = torch.ones(3, device=device, requires_grad=True)
+
+        def note_output(_: Any) -> None:
+            if is_first:  # a later gradient is added to this one
+                outputs.append(StorageWeakRef(weight.grad.untyped_storage()))
+
+        def forward(x: Any) -> Any:
+            """Overwrite the earlier gradients, to which a CUDA graph also has only weak references."""
+            for output in outputs:
+                if storage := torch.UntypedStorage._new_with_weak_ptr(output.cdata):
+                    ctypes.memset(storage.data_ptr(), 255, storage.nbytes())
+            return (weight * x.mean()).sum()
+
+        weight.register_post_accumulate_grad_hook(note_output)
+        run = prepare(weight, microbatches=2, max_microbatch_size=2)
+        for batch in run.steps([torch.arange(8.0)] * 3):
+            weight.grad = None
             for x in batch:
-                run.backward(weight.sum() * x.mean())
-    assert weight.grad.tolist() == [15.5] * 5
+                for number in range(losses):
+                    is_first = number == 0
+                    run.backward(forward(x))
+        return list(weight.grad.tolist())
+
+    found = UnlikeThreads(tmp_path, b=("prepare", 1)).results(script, "sim", "sim")
+    assert found == [[3.5 * losses] * 3] * 2
+
+
+def test_the_loss_is_on_the_cpu_because_the_default_device_may_lack_float64() -> None:
+    with training_on("sim") as run:
+        for batch in run.steps([torch.ones(1)]):
+            list(batch)
+        with torch.device("sim"):
+            assert batch.loss.is_cpu
 
 
 @contextlib.contextmanager

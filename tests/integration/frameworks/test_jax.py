@@ -22,9 +22,9 @@ jnp = jax.numpy
 
 from types import SimpleNamespace
 
-from nodes.frameworks.jax.gradients import JaxGradients
 from nodes.frameworks.jax.state import JAX, Params
 from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.loop.step.splitting import StepSplitter
 from nodes.frameworks.state import OpenState, ScriptState, export_model
 from paramserver.errors import ParamserverError, UserError
 from paramserver.jax import JaxRun, prepare
@@ -188,7 +188,7 @@ def test_only_probes_use_running_statistics(
     assert not caplog.messages
 
 
-def test_the_run_keeps_one_partial_sum_on_the_device(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_offloading_leaves_one_partial_sum_on_the_device(monkeypatch: pytest.MonkeyPatch) -> None:
     def gradient() -> tuple[list[float], int]:
         run = prepare(w=jnp.ones((7, 11)), microbatches=16)
         copies = []
@@ -199,10 +199,9 @@ def test_the_run_keeps_one_partial_sum_on_the_device(monkeypatch: pytest.MonkeyP
             result = run.grads.tolist()
         return result, max(copies)
 
-    with monkeypatch.context() as patch:
-        patch.setattr(JaxGradients, "offload", lambda _, array: lambda: array)
-        expected, copies = gradient()
+    expected, copies = gradient()
     assert copies == 4
+    monkeypatch.setattr(StepSplitter, "decide_offloading", lambda *_: True)
     assert gradient() == (expected, 1)
 
 

@@ -21,6 +21,7 @@ import paramserver.jax
 import paramserver.lightning
 import paramserver.torch
 import paramserver.transformers
+from nodes.frameworks.torch import internals
 from tests.harness.scripts import search_for_size
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -141,6 +142,26 @@ def test_batch_norm_is_halved_with_a_warning(tmp_path: Path) -> None:
     model.layer = torch.nn.Sequential(torch.nn.BatchNorm1d(5), model.layer)
     _, messages = search_for_size(lambda: with_torch(model, tmp_path))
     assert "warning: BatchNorm sees only 4 examples" in messages[-1]
+
+
+@pytest.mark.parametrize(("is_compiled", "size"), [(False, 4), (True, 16)])
+def test_uncompiled_probe_does_not_halve_compiled_microbatches(
+    is_compiled: bool, size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(internals, "uses_compiler", lambda: is_compiled)
+
+    def script() -> int:
+        weight = torch.ones((), requires_grad=True)
+        run = paramserver.torch.prepare(weight)
+        for batch in run.steps([torch.arange(16.0)]):
+            for x in batch:
+                if len(x) > 5 and (run._context.microbatch.is_probe or not is_compiled):
+                    raise MemoryError
+                run.backward(weight * x.mean())
+        return len(x)
+
+    found, messages = search_for_size(script)
+    assert (found, len(messages)) == (size, 2)
 
 
 def test_gradient_is_that_of_plain_jax() -> None:

@@ -10,6 +10,7 @@ import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
 import paramserver.torch
+from nodes.frameworks.loop.step.splitting import StepSplitter
 from nodes.frameworks.torch import backend
 from nodes.frameworks.torch.gradients import TorchGradients
 from tests.harness import process
@@ -46,7 +47,7 @@ def test_unlike_workers_train_to_the_end(options: Any, names: Any, tmp_path: Pat
     torch.testing.assert_close(first, second, rtol=1e-3, atol=1e-4, equal_nan=True)
 
 
-def test_the_device_holds_two_copies_of_the_gradient(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_offloading_leaves_two_copies_on_the_device(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tensors stand for the device's memory, and lists for the host's. The checks count too."""
     storages = []
     counts = []
@@ -72,11 +73,12 @@ def test_the_device_holds_two_copies_of_the_gradient(monkeypatch: pytest.MonkeyP
                     run.backward(sum((one * x).sin().mean() for one in parameters))
         return [one.grad.tolist() for one in parameters]
 
+    monkeypatch.setattr(TorchGradients, "offload", offload)
     expected = gradient()
-    assert max(counts) == 5 * 10  # on a CPU, nothing moves
+    assert max(counts) == 5 * 10
     storages.clear()
     counts.clear()
-    monkeypatch.setattr(TorchGradients, "offload", offload)
+    monkeypatch.setattr(StepSplitter, "decide_offloading", lambda *_: True)
     assert gradient() == expected
     assert max(counts) <= 2 * 10 + 1  # and the one array that is being added
 

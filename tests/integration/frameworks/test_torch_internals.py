@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import re
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -80,6 +81,25 @@ def test_a_compiled_module() -> None:
     assert internals.uncompiled(compiled) is internals.uncompiled(module) is module
     names = nn.Sequential(compiled).state_dict()
     assert [*map(internals.plain_name, names)] == ["0.weight", "0.bias"]
+
+
+def test_the_compiler_is_noticed_before_its_first_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("torch._dynamo.eval_frame.cached_backends", {})
+    torch.compiler.disable(print)
+    assert not internals.uses_compiler()
+    torch.compile(lambda x: x, backend="eager")
+    assert internals.uses_compiler()
+
+
+@pytest.mark.filterwarnings("ignore:.*script_method:DeprecationWarning")
+def test_cuda_graphs_have_a_module_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    from torch._inductor.compile_fx import cudagraphify
+
+    with monkeypatch.context() as patch:
+        patch.delitem(sys.modules, "torch._inductor.cudagraph_trees", raising=False)
+        assert not internals.may_use_cuda_graphs()
+    cudagraphify(print, device_index=0, stack_traces=[], is_backward=True, is_inference=False)
+    assert internals.may_use_cuda_graphs()
 
 
 def test_a_version_counts_writes_except_through_data() -> None:

@@ -52,10 +52,10 @@ class Probes:
         """Return the number of examples that this worker would probe: about those of a microbatch."""
         splitter = self._context.splitter
         size = max(part.stop - part.start for part in self.body.pieces())
-        if not self.halves_sample:
-            return size
-        size = min(max(size, 2 * splitter.min_examples), MAX_EXAMPLES)
-        return min(size, splitter.max_examples or size)
+        if self.halves_sample:
+            size = min(max(size, 2 * splitter.min_examples), MAX_EXAMPLES)
+            size = min(size, splitter.max_examples or size)
+        return min(size, splitter.max_probe_examples or size)
 
     def sample(self, size: int) -> Part:
         """Return ``size`` examples from the middle of the largest batch.

@@ -373,12 +373,13 @@ class Batch:
                 sum_factor=self._sum_factor,
                 may_round=context.splitter.follows_workers,
             )
-            sums = SubtreeAccumulator(sum(map(len, pieces)), gradients, sender.send)
+            count = sum(map(len, pieces))
+            offloads = context.splitter.decide_offloading(count)
+            sums = SubtreeAccumulator(count, gradients, sender.send, offloads=offloads)
             following = None
             if gradients.statistics and history.sums_statistics and len(indices) > 1:
                 later = [self._spans[i] for i in indices[work.stop :]]
-                following = sum(map(len, pieces))
-                following += sum(
+                following = count + sum(
                     len(context.splitter.pieces(self._step, one, self.sizes)) for one in later
                 )
             notes = []

@@ -66,7 +66,7 @@ class Body:
 
         The generator returns the result of `Gradients.stop`.
         """
-        with self.context.splitter.allocating(microbatch.examples):
+        with self.context.splitter.allocating(microbatch.examples, is_probe=microbatch.is_probe):
             gradients.start(microbatch, sums)
             with self.context.computing(microbatch):
                 yield loaded

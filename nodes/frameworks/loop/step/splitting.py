@@ -11,6 +11,7 @@ from nodes.frameworks.data import Part
 from nodes.frameworks.loop.backend import FrameworkBackend
 from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.script import Script
+from nodes.frameworks.loop.step.sums import MIN_STACKING_MICROBATCHES
 from nodes.frameworks.memory import SAVE_MEMORY, Shortage
 from nodes.frameworks.messages import SizeLimit
 from paramserver.base import Span, pluralize
@@ -62,6 +63,7 @@ class StepSplitter:
         self._uses_batch_statistics = description.uses_batch_statistics
         self._requested_size = max_examples
         self._has_reported_limit = False
+        self._could_offload = False
         self._largest_step = 0
         self._largest_piece = 0
         self._first_step: int | None = None  # in which this worker has computed a piece
@@ -77,6 +79,11 @@ class StepSplitter:
             return None
         found = self._found_size if self._may_shrink else None
         return min(filter(None, [self._requested_size, found]), default=None)
+
+    @property
+    def max_probe_examples(self) -> int | None:
+        """The most examples in a probe of this worker, if a larger one did not fit in memory."""
+        return self._limit.probe_examples if self._limit and self._may_shrink else None
 
     @property
     def keeps_batches_whole(self) -> bool:
@@ -198,6 +205,10 @@ class StepSplitter:
     # Running out of memory; see `nodes.frameworks.memory`
 
     @property
+    def _limit(self) -> SizeLimit | None:
+        return self._script.memory.limit_of(self._script.group.name, self._script.kind)
+
+    @property
     def _found_size(self) -> int | None:
         script = self._script
         return script.memory.max_examples(script.group.name, script.kind, script.progress.steps)
@@ -234,6 +245,19 @@ class StepSplitter:
             smaller += one.split(min(len(one) // self.min_examples, CAUTIOUS_PIECES) or 1)
         return self._seeded(step, smaller)
 
+    def decide_offloading(self, microbatches: int) -> bool:
+        """Return True if the partial sums of these microbatches must wait on the host.
+
+        That takes time, so it begins when this worker has run out of memory. It also applies where a
+        worker cannot afford that error: in a step that another one has failed at, and in a rehearsal.
+        """
+        script = self._script
+        is_cautious = script.group.out_of_memory_at == script.progress.steps
+        if self._limit or is_cautious or script.rehearsal is not None:
+            return True
+        self._could_offload |= microbatches >= MIN_STACKING_MICROBATCHES
+        return False
+
     def _grow(self, step: int, pieces: Sequence[Part]) -> None:
         """Allow larger pieces after these, as far as the memory certainly suffices.
 
@@ -251,21 +275,31 @@ class StepSplitter:
         self._largest_piece = max(self._largest_piece, *(one.stop - one.start for one in pieces))
 
     @contextlib.contextmanager
-    def allocating(self, examples: int) -> Iterator[None]:
+    def allocating(self, examples: int, *, is_probe: bool = False) -> Iterator[None]:
         """Attribute any out-of-memory error in the block to a microbatch of this size. Do not nest."""
         memory = self._script.memory
-        memory.diagnose = partial(self._diagnose, examples, self._script.progress.steps)
+        memory.diagnose = partial(
+            self._diagnose, examples, self._script.progress.steps, is_probe=is_probe
+        )
         yield
         memory.diagnose = None  # not after an exception, for which the note is meant
 
-    def _diagnose(self, examples: int, step: int) -> Shortage:
+    def _diagnose(self, examples: int, step: int, *, is_probe: bool) -> Shortage:
         """Describe a microbatch that has run out of memory.
 
-        If the worker may retry with half as many examples, the result has that limit. Otherwise its
-        message tells the user what to change.
+        If the worker may retry, the result has its new limit. It gives up as little as it can: first
+        the partial sums on its device, then the size of its probes, and then that of its microbatches.
+        Otherwise the message tells the user what to change.
         """
         script = self._script
         problem = f"out of memory in step {step} with {pluralize(examples, 'example')} at a time"
+        limit = self._limit or SizeLimit(script.group.name, script.kind, None, step)
+        limit = limit._replace(step=step)
+        if self._could_offload and not self._limit:
+            return Shortage(
+                f"{problem}, so it starts again, and keeps partial sums of gradients on the host",
+                limit,
+            )
         if examples < 2 * self.min_examples:
             return Shortage(
                 f"{problem}, which cannot be split: shorten the examples, turn on gradient "
@@ -273,14 +307,21 @@ class StepSplitter:
             )
         size = min(-(-examples // 2), self._found_size or examples)
         setting = f"max_microbatch_size={size}"
-        if self._may_shrink and size != self._found_size and script.rehearsal is None:
+        may_retry = self._may_shrink and script.rehearsal is None
+        is_checkable = 2 * self.min_examples <= size < (limit.probe_examples or examples)
+        if may_retry and is_probe and is_checkable and self._backend.has_uncompiled_probes():
+            return Shortage(
+                f"{problem} in an uncompiled check, so it starts again and checks at most {size}",
+                limit._replace(probe_examples=size),
+            )
+        if may_retry and size != self._found_size:
             warning = ""
             if self._normalizes and size < BATCH_NORM_EXAMPLES:
                 warning = f"; warning: {_few_examples(size)}"
             return Shortage(
                 f"{problem}, so it starts again with at most {size} "
                 f"({setting} in the script skips this restart){warning}",
-                SizeLimit(script.group.name, script.kind, size, step),
+                limit._replace(examples=size),
             )
         return Shortage(f"{problem}{self._advise(setting)}")
 

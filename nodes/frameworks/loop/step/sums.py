@@ -13,6 +13,9 @@ from paramserver.errors import UserError
 from paramserver.shard import factor_of
 from paramserver.shard.reducer.messages import FloatType, Weighting
 
+MIN_STACKING_MICROBATCHES = 4
+"""The fewest microbatches for which a `SubtreeAccumulator` has a partial sum that it could offload."""
+
 
 class SubtreeAccumulator:
     """Adds the gradients of consecutive microbatches as `paramserver.config.spec.reduction` prescribes.
@@ -21,22 +24,29 @@ class SubtreeAccumulator:
     example, the gradients a, b and c of three microbatches leave the stacks [a], [a + b] and
     [(a + b) + c]. Each array is passed on as soon as it is complete.
 
-    Only the top of a stack stays on the device, and the rest waits on the host. Together with the
-    current microbatch's gradient, the device thus holds two copies, for any number of microbatches.
+    With the current microbatch's gradient, the device holds up to 1 + log2(microbatches) copies.
     A 16-bit array is widened to float32 only when another is added to it.
 
     Args:
         microbatches: The number of microbatches.
         gradients: Widens and offloads the arrays.
         send: Called with the index and the sum of each array.
+        offloads: True if all but the top of a stack waits on the host, which leaves two copies on the
+            device. The additions still happen there, so the sums have the same bits.
     """
 
     def __init__(
-        self, microbatches: int, gradients: Gradients, send: Callable[[int, Any], None]
+        self,
+        microbatches: int,
+        gradients: Gradients,
+        send: Callable[[int, Any], None],
+        *,
+        offloads: bool = False,
     ) -> None:
         self._microbatches = microbatches
         self._gradients = gradients
         self._send = send
+        self._offloads = offloads
         self._stacks: list[list[Any]] = [[] for _ in gradients.sizes]
         self._added = [0] * len(gradients.sizes)
 
@@ -62,7 +72,7 @@ class SubtreeAccumulator:
         if is_last:
             self._send(index, array)
             return
-        if stack and stack[-1] is not None and not callable(stack[-1]):
+        if self._offloads and stack and stack[-1] is not None and not callable(stack[-1]):
             stack[-1] = self._gradients.offload(stack[-1])
         stack.append(array)
 

@@ -13,7 +13,7 @@ from nodes.frameworks.group import LocalGroup
 from nodes.frameworks.loop import AdapterOptions
 from nodes.frameworks.messages import SizeLimit
 from paramserver.errors import ModelTooLarge, UserError
-from tests.harness.numpy_scripts.adapter import Model, NumpyRun
+from tests.harness.numpy_scripts.adapter import Model, NumpyRun, _NumpyBackend
 from tests.harness.script_threads import Threads
 from tests.harness.scripts import SavingGroup, new_script, search_for_size
 
@@ -73,6 +73,47 @@ def test_setting_is_named_where_halving_is_wrong(
     assert result is None
     assert len(messages) == tries
     assert advice in messages[-1]
+
+
+@pytest.mark.parametrize(
+    ("fits", "microbatches", "last"),
+    [
+        (4, 8, "on the host"),
+        (2, 8, "microbatches=16"),
+        (4, None, "on the host"),
+        (2, None, "at most 2"),
+    ],
+)
+def test_partial_sums_go_to_the_host_before_any_halving_or_refusal(
+    fits: int, microbatches: int | None, last: str
+) -> None:
+    def script() -> None:
+        offload.reset_mock()
+        run = NumpyRun(Model(1), microbatches=microbatches)
+        for batch in run.steps(np.split(np.repeat(X, 2, 0), 8), accumulate=8):
+            for x in batch:
+                if x[0] > 8 and len(x) > (fits if offload.called else 0):
+                    raise MemoryError
+                run.backward(x.mean(), x.mean(0))
+
+    with mock.patch.object(
+        _NumpyBackend, "offload", side_effect=lambda one: lambda: one
+    ) as offload:
+        _, messages = search_for_size(script)
+    assert len(messages) == 4 // fits
+    assert "on the host" in messages[0]
+    assert last in messages[-1]
+
+
+def test_remaining_member_offloads_only_in_the_step_that_another_has_failed_at() -> None:
+    group = LocalGroup()
+    group.out_of_memory_at = 2
+    with (
+        new_script(group),
+        mock.patch.object(_NumpyBackend, "offload", side_effect=lambda one: lambda: one) as offload,
+    ):
+        train(16, microbatches=4)
+    offload.assert_called_once()
 
 
 def test_a_loop_is_stopped_if_no_worker_has_the_memory_for_its_check() -> None:
