@@ -200,7 +200,8 @@ class MemberProgress(NamedTuple):
         examples: The examples that it has computed.
         activity: What it is doing.
         seconds: For how long it has been doing that.
-        longest: The longest time that it has needed for a subtree of microbatches.
+        longest: The longest time that it has needed for a subtree of microbatches, or for its script
+            between two collectives of its first step.
         failing: For how long its requests to a reducer have been failing.
         near_driver: True if it is on the driver's host.
         speed: Its speed, if it has taken a step since its previous report.

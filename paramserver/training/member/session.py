@@ -305,6 +305,9 @@ class SchedulerSession:
         elif before == "script":
             self.costs.seconds += seconds
             self._longest_in_script = max(self._longest_in_script, seconds)
+            # JAX first compiles in a probe, and again in any microbatch that has a new shape.
+            if not self._examples:
+                self._longest = max(self._longest, seconds)
         elif before == "waiting":
             if self._step_examples and activity == "script":
                 self.meter.record_transfer(seconds, now)

@@ -111,6 +111,25 @@ def test_worker_that_keeps_others_waiting_is_named_and_only_later_evicted(
     assert ("was evicted: the other workers have waited 30 s" in text) == is_evicted
 
 
+@pytest.mark.parametrize(
+    ("slow_script", "slow_step", "is_evicted"), [(None, 0, False), (0, 2, False), (1, 2, True)]
+)
+def test_microbatch_may_compile_in_the_first_step_or_for_as_long_as_a_probe_did(
+    slow_script: int | None, slow_step: int, is_evicted: bool
+) -> None:
+    async def compile_slowly(run: ScriptRun, member: ScriptMember, step: int) -> None:
+        if step == slow_script:
+            await asyncio.sleep(5)
+        if step == slow_step and not member.is_main and not run.expelled:
+            run.expelled.add(run.loop.running().name)
+            for seconds in (0.01, 10):  # a count of tokens, and a microbatch
+                member._session.set_activity("computing")
+                await asyncio.sleep(seconds)
+                member._session.set_activity("script")
+
+    assert bool(kinds(train(compile_slowly), "evicted")) == is_evicted
+
+
 @pytest.mark.parametrize("workers", [1, 2])
 def test_silent_worker_is_evicted_only_if_another_waits(workers: int) -> None:
     async def hold_the_gil(run: ScriptRun, member: ScriptMember, step: int) -> None:

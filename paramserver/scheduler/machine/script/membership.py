@@ -421,7 +421,7 @@ def _time_limit(run: ScriptRun, peer: PeerId) -> float:
     # Nobody would repeat what only the main worker does, such as a validation. Holds have a bound.
     if own.holding or (own.activity == "script" and peer == group.plan.main):
         return math.inf
-    if own.activity == "computing" and own.longest:  # the first microbatch may be compiling
+    if own.activity == "computing" and own.examples:  # its first microbatches may be compiling
         return max(timeout, STRAGGLER_FACTOR * max(one.longest for one in reports))
     # A newcomer repeats code that may have been slow in the others too, such as an epoch's opening.
     longest = max(max(one.longest, one.longest_in_script) for one in reports)
