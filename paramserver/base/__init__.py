@@ -27,7 +27,15 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
-    from paramserver.base.arrays import Doubles, Floats, address_of, aligned, to_builtin, to_scalar
+    from paramserver.base.arrays import (
+        Doubles,
+        Floats,
+        address_of,
+        aligned,
+        numpy_dtype,
+        to_builtin,
+        to_scalar,
+    )
     from paramserver.base.clock import Clock, PauseAwareClock
     from paramserver.base.extras import import_optional
     from paramserver.base.files import (

@@ -45,3 +45,14 @@ def to_builtin(value: Any) -> Any:
     if type(value) in (list, tuple):
         return type(value)(map(to_builtin, value))
     return to_builtin(value.tolist()) if hasattr(value, "tolist") else value
+
+
+def numpy_dtype(name: str) -> np.dtype[Any]:
+    """Return the dtype with this name. One that NumPy lacks, such as bfloat16, is the one of JAX."""
+    try:
+        return np.dtype(name)
+    except TypeError:
+        import ml_dtypes  # which takes over a second, so processes without such tensors avoid it
+
+        dtype: np.dtype[Any] = np.dtype(getattr(ml_dtypes, name, name))
+        return dtype

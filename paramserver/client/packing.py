@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.base import Floats, aligned
-from paramserver.client.values import Arrays, assemble, numpy_dtype, require_shapes, split_value
+from paramserver.base import Floats, aligned, numpy_dtype
+from paramserver.client.values import Arrays, assemble, require_shapes, split_value
 from paramserver.config import (
     PackedArray,
     Shapes,

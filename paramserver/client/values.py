@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.base import Floats, aligned, join_first, to_scalar
+from paramserver.base import Floats, aligned, join_first, numpy_dtype, to_scalar
 from paramserver.config import (
     MAX_DEPTH,
     SEQUENCE_TAGS,
@@ -128,16 +128,6 @@ def _is_numbers(value: list[object] | tuple[object, ...]) -> bool:
         isinstance(item, kinds) or (isinstance(item, list | tuple) and _is_numbers(item))
         for item in value
     )
-
-
-def numpy_dtype(name: str) -> np.dtype[Any]:
-    """Return the dtype with this name. NumPy lacks bfloat16, so that is the one that JAX uses."""
-    if name != "bfloat16":
-        return np.dtype(name)
-    import ml_dtypes
-
-    dtype: np.dtype[Any] = np.dtype(ml_dtypes.bfloat16)
-    return dtype
 
 
 def to_numpy(value: object, expects: str, *, exact: bool = False) -> npt.NDArray[Any]:

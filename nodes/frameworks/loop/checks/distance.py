@@ -6,11 +6,11 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-import ml_dtypes
 import numpy as np
 
 from nodes.frameworks.state import Framework
 from nodes.frameworks.state.framework import Bytes
+from paramserver.base import numpy_dtype
 
 NOT_FINITE = 1e100
 """The difference between a number and NaN or infinity."""
@@ -55,8 +55,7 @@ def distance_between(pairs: Iterable[tuple[Any, Any]]) -> TensorDistance:
 
 def distance_from(tensor: Any, data: Bytes, framework: Framework) -> TensorDistance:
     """Compare a tensor with the bytes of one with its type and shape."""
-    name = framework.layout(tensor).dtype
-    dtype = np.dtype(getattr(ml_dtypes, name, name))
+    dtype = numpy_dtype(framework.layout(tensor).dtype)
     if dtype.kind in "SUmM":  # text and times are not rounded
         return TensorDistance(0.0 if np.array_equal(framework.to_bytes(tensor), data) else math.inf)
 
