@@ -54,9 +54,6 @@ class Joining(Protocol):
     def fetch_preview(self) -> Path:
         """Return a preview from the members' next boundary. Do not call this after `await_state`."""
 
-    def await_cursor(self, known: Cursor | None, seconds: float) -> None:
-        """Wait for at most ``seconds`` until `cursor` differs from ``known``."""
-
     def await_state(self, readiness: Readiness, known: Cursor | None) -> Path | None:
         """Ask to be admitted, and return the state, or None as soon as `cursor` differs from ``known``.
 

@@ -100,7 +100,8 @@ class FollowingGroup(LocalGroup):
 
     @property
     def cursor(self) -> Cursor | None:
-        return self._current().cursor
+        cursor = self._current().cursor
+        return cursor and cursor._replace(steps_per_second=1 / self._interval)
 
     @property
     def preview_age(self) -> float:
@@ -109,9 +110,6 @@ class FollowingGroup(LocalGroup):
     def fetch_preview(self) -> Path:
         self._next()
         return self.join(None)
-
-    def await_cursor(self, known: Cursor | None, seconds: float) -> None:
-        self.now = min(self.now + seconds, (self._index + 1) * self._interval)
 
     def await_state(self, readiness: Readiness, known: Cursor | None) -> Path | None:
         boundary = self._next()

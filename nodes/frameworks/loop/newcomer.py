@@ -26,8 +26,6 @@ from nodes.frameworks.loop.script import Script
 from nodes.frameworks.state import suspects
 from paramserver.errors import UserError
 
-WATCH_SECONDS = 1.0
-"""The time for which a newcomer measures the members' speed, before it opens their epoch."""
 MIN_SECONDS_LEFT = 5.0
 """A newcomer opens the members' epoch only if their loop is expected to last this many seconds."""
 MIN_BOUNDARIES_LEFT = 3
@@ -85,25 +83,17 @@ class Newcomer:
         return self._position[: len(epoch)] == epoch
 
     def _will_last(self) -> bool:
-        """Watch the members briefly, and return False if their loop over steps is about to end."""
+        """Return False if the members' loop over steps is about to end, judging by their speed."""
         script = self._script
         length = script.saved["length"] or END
         margin = MIN_BOUNDARIES_LEFT
         if script.takes_local_steps:
             margin *= script.settings.train.local_steps
-        first = self._position[-1]
-        deadline = time.monotonic() + WATCH_SECONDS
-        while script.saved["place"] != "loop_end":
-            cursor = self._joining.cursor
-            index = self._position[-1]
-            expected = index + (index - first) * MIN_SECONDS_LEFT / WATCH_SECONDS
-            if self._has_left_loop or expected + margin >= length:
-                break
-            seconds = deadline - time.monotonic()
-            if seconds <= 0:
-                return True
-            self._joining.await_cursor(cursor, seconds)
-        return False
+        if script.saved["place"] == "loop_end" or self._has_left_loop:
+            return False
+        cursor = self._joining.cursor
+        speed = cursor.steps_per_second if cursor is not None else 0.0
+        return self._position[-1] + speed * MIN_SECONDS_LEFT + margin < length
 
     def _find_stream(self) -> Iterator[object] | None:
         """Return the iterator from which the members draw, if the script has already made it."""

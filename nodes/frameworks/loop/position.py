@@ -31,6 +31,7 @@ class Loop:
             range, the loop goes on from there.
         variable_ids: The `ScriptState.variable_ids` at the loop's start.
         inner_lengths: The iteration at which each nested loop ended last time, by its number.
+        timed_from: The iteration and the time after this worker's first step in the loop.
     """
 
     position: Position
@@ -43,6 +44,7 @@ class Loop:
     can_grow: bool = False
     variable_ids: dict[str, int] = field(default_factory=dict)
     inner_lengths: dict[int, int] = field(default_factory=dict)
+    timed_from: tuple[int, float] | None = None
 
     @property
     def iteration(self) -> Position:

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
 from pathlib import Path
@@ -127,6 +128,7 @@ class Script:
         self.takes_local_steps = self.settings is not None and self.settings.mode == "diloco"
         self.loops = [Loop(())]
         self.skipped_steps = 0
+        self._speed = 0.0
         self._saved_suspects: dict[str, int] = {}
         self._phase_position: Position = ()
         self._position: Position | None = None
@@ -393,7 +395,16 @@ class Script:
         loop.children = 0
         loop.broadcasts = 0
         if loop.source is not None:
-            self.group.report_cursor(Cursor([*loop.iteration], loop.source.drawn))
+            self._measure_speed(loop)
+            self.group.report_cursor(Cursor([*loop.iteration], loop.source.drawn, self._speed))
+
+    def _measure_speed(self, loop: Loop) -> None:
+        """Update the steps per second. A loop's first step is left out, because it is often slow."""
+        now = time.monotonic()
+        loop.timed_from = loop.timed_from or (loop.index, now)
+        index, start = loop.timed_from
+        if now > start:
+            self._speed = (loop.index - index) / (now - start)
 
     def seed(self, position: Position) -> None:
         """Seed the global generators for the code that follows a position.

@@ -55,10 +55,6 @@ class ClusterJoining:
         self._on_file(file)
         return file
 
-    def await_cursor(self, known: Cursor | None, seconds: float) -> None:
-        """See `Joining.await_cursor`."""
-        self._call(partial(self._protocol.await_cursor, known, seconds))
-
     def await_state(self, readiness: Readiness, known: Cursor | None) -> Path | None:
         """See `Joining.await_state`."""
         file: Path | None = self._call(partial(self._member.await_state, readiness, known))

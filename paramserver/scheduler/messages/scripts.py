@@ -84,10 +84,12 @@ class Cursor(NamedTuple):
     Attributes:
         position: The number and the iteration of each of their open loops.
         batches: How many batches they have drawn from the data of the innermost loop.
+        steps_per_second: Their speed, or 0 until they have measured it.
     """
 
     position: Annotated[list[int], Field(max_length=64)]
     batches: Increment
+    steps_per_second: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
 
 
 class Preview(NamedTuple):

@@ -135,10 +135,6 @@ class JoinProtocol:
             raise TryAgain(f"could not fetch the script's state: {results[0]}") from results[0]
         return results[0]
 
-    async def await_cursor(self, known: Cursor | None, seconds: float) -> None:
-        """Wait for at most ``seconds`` until `cursor` differs from ``known``."""
-        await self._session.changes.until(lambda: self.cursor != known, seconds)
-
     async def await_start(self, readiness: Readiness, known: Cursor | None) -> None:
         """Ask to enter the plan, and wait until `start` is set or `cursor` differs from ``known``."""
         session = self._session

@@ -6,6 +6,7 @@ import contextlib
 import itertools
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -130,6 +131,32 @@ def test_short_epochs_do_not_keep_a_newcomer_out(has_plain_loop: bool, tmp_path:
         group = FollowingGroup(recording, first, interval=1 / 16)
         assert follow(group, script, group) == expected
         assert group.admitted in range(first + 32, first + 32 + 8)
+
+
+def test_the_members_speed_decides_at_once_whether_to_open_their_epoch(tmp_path: Path) -> None:
+    def script() -> None:
+        run = NumpyRun(Model(1))
+        for _ in run.epochs(2):
+            epoch(run, batches=[BATCHES[0]] * 12)
+
+    recording, _ = record(tmp_path, script)
+    for interval, admitted in ((1, 3), (1 / 2, 12)):  # the next step, or the next epoch
+        group = FollowingGroup(recording, 2, interval)
+        follow(group, script)
+        assert group.admitted == admitted
+
+
+def test_the_members_report_their_speed_without_the_first_step_of_a_loop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    times = iter([100, 100.5, 101, 200, 200.25, 200.5])
+    clock = SimpleNamespace(monotonic=lambda: next(times))
+    monkeypatch.setattr("nodes.frameworks.loop.script.time", clock)
+    speeds = []
+    group = RecordingGroup(tmp_path)
+    monkeypatch.setattr(group, "report_cursor", lambda one: speeds.append(one.steps_per_second))
+    alone(lambda _: train(Stream(3), 2), group)
+    assert speeds == [0, 2, 2, 2, 4, 4]
 
 
 def test_a_newcomer_seeks_early_in_an_iterator_that_spans_the_epochs(tmp_path: Path) -> None:
