@@ -373,7 +373,7 @@ class DeviceConfig(Section):
 
     Attributes:
         select: "auto", a device index, a substring of a device name, a type ("cpu", "gpu"), or "numpy".
-            "all" starts one worker per GPU. "host" is a CPU device, or NumPy if none works.
+            "all" starts one worker per GPU.
         cores: The number of CPU cores per worker (``--cpus``). Defaults to an equal share of the
             machine. A cluster manager reserves this many for each peer, by default 1.
         memory: The limit for one worker's arrays on an OpenCL device: in bytes, or as a fraction of

@@ -21,8 +21,6 @@ DEVICE_TYPES = ("gpu", "cpu", "accelerator")
 """The device types, in the order in which `device.select = "auto"` prefers them."""
 ALL = "all"
 """The selector that asks for one worker per GPU. A single process treats it like "auto"."""
-HOST = "host"
-"""The selector for the best CPU device, or for NumPy if none works. It never opens a GPU."""
 NO_GPU_HINT = "a GPU appears only if its vendor's OpenCL driver is installed"
 
 
@@ -38,8 +36,8 @@ def select_device(
     Args:
         select: "auto" prefers a GPU, then a CPU device, then any other, and falls back to NumPy only
             if no CPU device is installed and pip has none (anything but Linux on x86-64). Otherwise an
-            index into `devices()`, a type ("cpu", "gpu", "accelerator"), "numpy", `HOST`, or a
-            substring of a device or platform name.
+            index into `devices()`, a type ("cpu", "gpu", "accelerator"), "numpy", or a substring of a
+            device or platform name.
         target: The CPU that PoCL compiles for; see `paramserver_kernels.device.target_cpu.start`.
         on_progress: Called with a message about each slow probe and each skipped device.
 
@@ -50,8 +48,6 @@ def select_device(
     if selector == "numpy":
         return numpy_device()
     check_drivers(on_progress)
-    if selector == HOST:
-        return best_cpu(target)
     available = devices(target)
     matches = _matching(available, selector)
     if available and not matches:

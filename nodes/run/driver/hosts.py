@@ -287,7 +287,7 @@ def _places(settings: RunSettings, hosts: Sequence[SurveyedHost]) -> list[Survey
     """List the hosts round-robin, repeating each as many times as it has room for workers."""
     launch = settings.launch
     per_gpu = workers_per_gpu(launch.gpus)
-    if settings.device.select in ("cpu", "host", "numpy"):
+    if settings.device.select in ("cpu", "numpy"):
         per_gpu = 0
     columns = [
         [host] * max(len(host.gpus) * per_gpu, launch.ssh.hosts.count(host.name), 1)

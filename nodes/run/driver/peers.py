@@ -29,7 +29,7 @@ from paramserver.operating_system import (
     physical_memory,
 )
 from paramserver.peer import raise_open_file_limit
-from paramserver_kernels.device.selection import HOST, select_all, select_gpus, selects_all
+from paramserver_kernels.device.selection import select_all, select_gpus, selects_all
 
 if TYPE_CHECKING:
     from paramserver.daemon.messages import DriverEndpoint
@@ -360,8 +360,8 @@ def _worker_device(settings: RunSettings) -> str:
 
 def _shard_device(settings: RunSettings, *, script: bool) -> str:
     """Return the value of ``device.select`` for a dedicated shard, which reserves no GPU."""
-    if script:  # the GPUs are the script's
-        return HOST if settings.device.select == "auto" else settings.device.select
+    if script:  # its shards only add gradients and update rows, which needs no device
+        return "numpy" if settings.device.select == "auto" else settings.device.select
     select = _worker_device(settings)
     return select if settings.launch.on == "local" or select == "numpy" else "cpu"
 

@@ -65,6 +65,11 @@ def test_launched_peers_do_not_take_the_default_replicas_for_a_choice(tmp_path: 
     assert "cluster.replicas=3" in str(chosen.job.commands)
 
 
+def test_the_shards_of_a_script_open_no_device(tmp_path: Path) -> None:
+    job = plan_peers(digits(), "run", tmp_path, script=["train.py"]).job
+    assert "device.select=numpy" in job.commands["shard-0"].arguments
+
+
 def test_gpus_are_assigned_round_robin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cards = [DeviceInfo(index, "A card", "A platform", "gpu", 4, 8 << 30, "1") for index in (1, 2)]
     monkeypatch.setattr(peers, "select_gpus", lambda *_: cards)
