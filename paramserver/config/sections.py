@@ -117,7 +117,9 @@ FilePath = Annotated[Path, Strict(False), BeforeValidator(_expand)]
 class Section(BaseModel):
     """The base of configuration sections: immutable, strictly typed, and rejects unknown keys."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False)
+    model_config = ConfigDict(
+        frozen=True, extra="forbid", strict=True, allow_inf_nan=False, defer_build=True
+    )
 
     def _set_default(self, key: str, value: object) -> None:
         """Set a default that depends on other keys, unless the user set ``key`` explicitly."""

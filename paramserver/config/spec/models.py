@@ -8,9 +8,12 @@ from paramserver.base import did_you_mean
 
 
 class FrozenModel(BaseModel):
-    """An immutable pydantic model that rejects unknown keys, NaN and infinity."""
+    """An immutable pydantic model that rejects unknown keys, NaN and infinity.
 
-    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
+    Its validator is built on first use, which takes milliseconds, because a process uses few models.
+    """
+
+    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, defer_build=True)
 
 
 def format_spec_error(error: ValidationError, model: type[BaseModel], depth: int = 1) -> str:

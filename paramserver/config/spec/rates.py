@@ -33,7 +33,9 @@ Updates = Annotated[int, Field(gt=0, le=MAX_SAFE_INTEGER)]
 
 
 class _DecaySchedule(BaseModel):
-    model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False)
+    model_config = ConfigDict(
+        frozen=True, extra="forbid", strict=True, allow_inf_nan=False, defer_build=True
+    )
 
 
 class StepDecay(_DecaySchedule):

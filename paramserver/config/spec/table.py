@@ -64,7 +64,7 @@ MOMENTUM_OPTIMIZERS: tuple[OptimizerName, ...] = ("momentum", "nesterov")
 _NAME = re.compile(r"[A-Za-z0-9._:/-]{1,200}")
 
 
-class Schedule(BaseModel):
+class Schedule(BaseModel, defer_build=True):
     """The hyperparameters that can change from one update to the next.
 
     Attributes:

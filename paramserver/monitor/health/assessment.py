@@ -43,7 +43,7 @@ LONG_ROUND_TRIP = 0.02
 """A slow link counts as holding a run back if its round trip takes this many extra seconds."""
 
 
-class HealthReport(BaseModel):
+class HealthReport(BaseModel, defer_build=True):
     """The document that the leader keeps in the coordinator, for all peers to read.
 
     Attributes:

@@ -21,7 +21,7 @@ from paramserver.scheduler.run_document import (
 )
 
 
-class RunSummary(BaseModel):
+class RunSummary(BaseModel, defer_build=True):
     """The validated subset of a run's status that other peers read from its scheduler."""
 
     run: str
