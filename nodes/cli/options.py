@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from nodes.builtin import parse_labels
+import nodes.builtin
 from nodes.run import PEER_KEYS, RunSettings, expand_ranges, read_variables
 from paramserver.cli import Join, Json, Secret, Sets, ZooKeeper, check_single_cluster, panel_option
 from paramserver.errors import UserError
@@ -148,5 +148,5 @@ def data_flags(data: Data, label: Label) -> dict[str, object]:
     """Map ``--data`` and ``--label`` to recipe keys; None means unset."""
     return {
         "data.path": str(data) if data is not None else None,
-        "data.label": parse_labels(label) if label else None,
+        "data.label": nodes.builtin.parse_labels(label) if label else None,
     }

@@ -13,14 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from nodes.builtin import (
-    MODEL_FILE,
-    describe_baseline,
-    format_test_summary,
-    format_warnings,
-    load_recipe,
-    recipe_name,
-)
+from nodes.builtin import describe_baseline, format_test_summary, format_warnings
 from nodes.cli import options
 from nodes.run import AUTO, check_no_counts, finished_result, resume_source
 from paramserver.base import (
@@ -32,7 +25,7 @@ from paramserver.base import (
     pluralize,
     run_loop,
 )
-from paramserver.checkpoint import BEST_FILE
+from paramserver.checkpoint import BEST_FILE, MODEL_FILE
 from paramserver.cli import Signals, call_at_exit, cluster_option, interruptible
 from paramserver.errors import UserError
 from paramserver.monitor import (
@@ -97,7 +90,9 @@ def train(
     """
     from nodes.builtin import (
         TrainingSession,
+        load_recipe,
         match_recipe,
+        recipe_name,
         recipe_of,
         stored_recipe,
         without_operators_rate,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 from collections.abc import Mapping, Sequence
@@ -81,6 +82,7 @@ def worker(
             run_script,
         )
 
+        gc.freeze()  # or each collection during the script's imports would scan these modules too
         command = ScriptCommand.parse(script)
         if not launched:
             command.require_file()

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import paramserver.checkpoint
 from nodes.frameworks.description import Description
 from nodes.frameworks.settings import ScriptConfig, script_fingerprint
 from nodes.frameworks.state import export_model
 from paramserver.base import run_loop
 from paramserver.checkpoint import STATE_FILE
-from paramserver.checkpoint import export_model as export_table
 from paramserver.config import MIN_SLICE_BYTES, ScriptRunSpec, TableSpec, parse_table_spec
 from paramserver.errors import BadCheckpoint, UserError
 
@@ -36,7 +36,7 @@ def export_script_model(checkpoint: Checkpoint, path: Path) -> None:
             raise checkpoint.with_advice(error) from None
         if checkpoint.spec.table is not None:
             run_loop(
-                export_table(
+                paramserver.checkpoint.export_model(
                     checkpoint, path, lambda _, dense, __: export_model(state, dense, has_rows=True)
                 )
             )

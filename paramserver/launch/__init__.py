@@ -48,6 +48,7 @@ if TYPE_CHECKING:
         Packages,
         PeerCommand,
         PeerStatus,
+        SurveyedHost,
         describe_exit,
     )
     from paramserver.launch.lifeline import (
@@ -66,7 +67,6 @@ if TYPE_CHECKING:
     from paramserver.launch.managers.ssh.project.discovery import ProjectDependencies
     from paramserver.launch.managers.ssh.requirements import find_packages
     from paramserver.launch.managers.ssh.survey import (
-        SurveyedHost,
         describe_host,
         prepare_host,
         survey_hosts,

@@ -13,13 +13,12 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+import paramserver.peer
 from paramserver.base import new_identity
 from paramserver.config import ClusterConfig, ClusterSecret, FrozenModel, PeerConfig
 from paramserver.launch.bootstrap import BootstrapInfo
 from paramserver.launch.children import POLL_INTERVAL, Child, stop_children
-from paramserver.launch.launcher import PeerCommand
-from paramserver.launch.managers.ssh.survey import SurveyedHost
-from paramserver.peer import Peer
+from paramserver.launch.launcher import PeerCommand, SurveyedHost
 from paramserver.training import LOG_FILE, RunState
 
 log = logging.getLogger(__name__)
@@ -115,7 +114,9 @@ async def run_hosted_driver(
         return f"cannot start a driver on {job.host}: {error.strerror}"
 
 
-async def run_driver_process(peer: Peer, secret: ClusterSecret, state: RunState) -> str | None:
+async def run_driver_process(
+    peer: paramserver.peer.Peer, secret: ClusterSecret, state: RunState
+) -> str | None:
     """Start a child process that drives the stored run ``state``, and wait until it exits.
 
     The result describes what went wrong, or is None on success. Cancelling the call kills the process.
@@ -138,7 +139,7 @@ async def run_driver_process(peer: Peer, secret: ClusterSecret, state: RunState)
         return f"cannot start a driver on {peer.me.name}: {error.strerror}"
 
 
-async def _watch(peer: Peer, child: Child, name: str) -> str | None:
+async def _watch(peer: paramserver.peer.Peer, child: Child, name: str) -> str | None:
     """Wait until a driver exits, or has been out of the cluster for too long.
 
     Return a description of what went wrong, or None if the driver exited successfully.

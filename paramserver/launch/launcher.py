@@ -66,6 +66,29 @@ class PeerCommand:
 
 
 @dataclass(frozen=True, slots=True)
+class SurveyedHost:
+    """What the driver has found out about one SSH host before starting peers on it.
+
+    Attributes:
+        name: Its entry in ``launch.ssh.hosts``.
+        is_ready: False if it has not answered. The other attributes are then unknown.
+        cores: The number of its CPU cores.
+        gpu_variable: The environment variable that selects among its GPUs.
+        gpus: The values of that variable, one for each GPU.
+        driver: The address at which it reaches this machine; None if it needs a tunnel.
+        address: Its address that all other remote hosts reach; None if it accepts no connections.
+    """
+
+    name: str
+    is_ready: bool = False
+    cores: int = 0
+    gpu_variable: str = ""
+    gpus: tuple[str, ...] = ()
+    driver: str | None = None
+    address: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Packages:
     """The packages that a host must install. A URL among them may contain a password.
 

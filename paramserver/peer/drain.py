@@ -31,6 +31,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 
+import paramserver.checkpoint
 from paramserver.base import (
     LEAVE_TIMEOUT,
     MIN_RETRY_DELAY,
@@ -39,7 +40,6 @@ from paramserver.base import (
     cancel_and_wait,
     pluralize,
 )
-from paramserver.checkpoint import CheckpointService
 from paramserver.cluster import Chain, Coordinator, MapView, MemberInfo, RunEntry
 from paramserver.cluster.messages import DrainPeer, DrainStatus, Probe
 from paramserver.errors import NotReady, ParamserverError
@@ -81,7 +81,7 @@ class Drain:
     maps: MapExchange
     recovery_timeout: float
     hosts_coordinator: bool
-    durable: CheckpointService | None = None
+    durable: paramserver.checkpoint.CheckpointService | None = None
     _requested: asyncio.Event = field(default_factory=asyncio.Event, init=False)
     _role_has_left: bool = field(default=False, init=False)
 

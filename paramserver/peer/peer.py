@@ -11,6 +11,9 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from functools import partial
 from typing import Any
 
+import paramserver.checkpoint
+import paramserver.cluster
+import paramserver.shard
 from paramserver.base import (
     LONG_POLL_FRACTION,
     RECONNECT_BACKOFF_FRACTION,
@@ -21,9 +24,7 @@ from paramserver.base import (
     root_cause,
 )
 from paramserver.checkpoint import (
-    CheckpointService,
     Directory,
-    Restorer,
     coordinator_directory,
     keep_map_saved,
     read_saved_map,
@@ -34,15 +35,11 @@ from paramserver.cluster import (
     ClusterMap,
     CoordinationStore,
     Coordinator,
-    EmbeddedStore,
-    FailureDetector,
-    Leader,
     LinkMonitor,
     LocalMap,
     MapView,
     MemberInfo,
     StoredMap,
-    StoreService,
     advertised_host,
     initial_map,
     open_store,
@@ -104,7 +101,7 @@ from paramserver.rpc import (
     is_local,
 )
 from paramserver.scheduler import SchedulerHost
-from paramserver.shard import Applier, Reducer, Replicator, RowMemory, Shard, SliceStore
+from paramserver.shard import Reducer, RowMemory, SliceStore
 from paramserver.training import BlobRelay, Role
 from paramserver_kernels.engine.interface import OptimizerBackend
 
@@ -218,19 +215,21 @@ class Peer:
         self._shard_memory = config.cluster.shard_memory or default_shard_memory()
         self.store = SliceStore(RowMemory(me.name, self._shard_memory))
         monitor = LinkMonitor(clock, config.cluster.failure_timeout)
-        self._applier: Applier | None = None
-        self.shard: Shard | None = None
-        self._replicator: Replicator | None = None
-        self._checkpoints: CheckpointService | None = None
+        self._applier: paramserver.shard.Applier | None = None
+        self.shard: paramserver.shard.Shard | None = None
+        self._replicator: paramserver.shard.Replicator | None = None
+        self._checkpoints: paramserver.checkpoint.CheckpointService | None = None
         self._reducer = Reducer(me, memory=self._shard_memory, wait=LONG_POLL_FRACTION * timeout)
         self.requests.add(collect_handlers(self._reducer))
         if shard:
             if open_optimizer_device is None:
                 raise ValueError("shard=True requires open_optimizer_device")
-            self._applier = Applier(open_optimizer_device)
-            self.shard = Shard(me, self._applier, self.store, wait=LONG_POLL_FRACTION * timeout)
+            self._applier = paramserver.shard.Applier(open_optimizer_device)
+            self.shard = paramserver.shard.Shard(
+                me, self._applier, self.store, wait=LONG_POLL_FRACTION * timeout
+            )
             self.requests.add(self.shard.handlers)
-            self._replicator = Replicator(
+            self._replicator = paramserver.shard.Replicator(
                 me,
                 self.store,
                 self._applier,
@@ -243,7 +242,7 @@ class Peer:
                 clock=clock,
             )
             self.requests.add(self._replicator.handlers)
-            self._checkpoints = CheckpointService(
+            self._checkpoints = paramserver.checkpoint.CheckpointService(
                 me,
                 storage,
                 self.store,
@@ -346,11 +345,11 @@ class Peer:
             await self._applier.prepare()
         if self._role is not None:
             await self._role.prepare()
-        embedded: EmbeddedStore | None = None
+        embedded: paramserver.cluster.EmbeddedStore | None = None
         if self._hosts_coordinator:
             timeout = self.config.cluster.session_timeout
-            embedded = EmbeddedStore(session_timeout=timeout, clock=self._clock)
-            self.requests.add(StoreService(embedded.tree, self._clock).handlers)
+            embedded = paramserver.cluster.EmbeddedStore(session_timeout=timeout, clock=self._clock)
+            self.requests.add(paramserver.cluster.StoreService(embedded.tree, self._clock).handlers)
             stack.push_async_callback(embedded.close)
         await self._listen(stack)
         await self._join_coordinator(stack, embedded)
@@ -382,7 +381,7 @@ class Peer:
         stack.push_async_callback(server.close)
 
     async def _join_coordinator(
-        self, stack: contextlib.AsyncExitStack, embedded: EmbeddedStore | None
+        self, stack: contextlib.AsyncExitStack, embedded: paramserver.cluster.EmbeddedStore | None
     ) -> None:
         cluster = self.config.cluster
         store: CoordinationStore | None = embedded
@@ -481,7 +480,7 @@ class Peer:
         coordinator = self.coordinator
         cluster = self.config.cluster
         hosts = self._hosts_coordinator
-        detector = FailureDetector(
+        detector = paramserver.cluster.FailureDetector(
             coordinator,
             self._probe_pool,
             self.view,
@@ -490,7 +489,7 @@ class Peer:
             failure_timeout=cluster.failure_timeout,
             hosts_coordinator=hosts,
         )
-        leader = Leader(
+        leader = paramserver.cluster.Leader(
             coordinator,
             self.pool,
             self.view,
@@ -505,7 +504,9 @@ class Peer:
             clock=self._clock,
         )
         coordinator.changes.subscribe(leader.wake)
-        restorer = Restorer(leader, coordinator, self.pool, self.view, cluster)
+        restorer = paramserver.checkpoint.Restorer(
+            leader, coordinator, self.pool, self.view, cluster
+        )
         detector.changes.subscribe(leader.wake)
         coordinator.changes.subscribe(detector.wake)
         self.health.sources.append(restorer.problems)

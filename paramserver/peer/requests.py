@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+import paramserver.checkpoint
+import paramserver.cluster
 from paramserver.base import LONG_POLL_FRACTION, PeerId
-from paramserver.checkpoint import Restorer
-from paramserver.cluster import RESTORE_PENDING, Coordinator, Leader, MapView
+from paramserver.cluster import RESTORE_PENDING, Coordinator, MapView
 from paramserver.cluster.messages import (
     AwaitRestore,
     CreateTable,
@@ -66,8 +67,8 @@ class RequestRouter:
     timeout: float
     has_storage: bool
     coordinator: Coordinator | None = None
-    leader: Leader | None = None
-    restorer: Restorer | None = None
+    leader: paramserver.cluster.Leader | None = None
+    restorer: paramserver.checkpoint.Restorer | None = None
 
     def __post_init__(self) -> None:
         self.handlers: dict[type, Handler] = collect_handlers(self)
@@ -144,7 +145,7 @@ class RequestRouter:
         version = await self._require_leader().set_spare_hosts(request.message)
         return Response(TablesChanged(version))
 
-    def _require_leader(self) -> Leader:
+    def _require_leader(self) -> paramserver.cluster.Leader:
         if self.leader is None:
             raise NotReady(f"peer {self.me.name} is not the cluster leader")
         return self.leader

@@ -11,14 +11,15 @@ import logging
 from collections.abc import Callable
 from typing import Protocol
 
+import paramserver.cluster
+import paramserver.scheduler
+import paramserver.shard
 from paramserver.base import POLL_INTERVAL, PeerId
 from paramserver.client import Router
-from paramserver.cluster import Coordinator, LocalMap, MapView
+from paramserver.cluster import LocalMap, MapView
 from paramserver.config import PeerConfig, RunSpec, WorkerScope
 from paramserver.errors import ParamserverError
 from paramserver.rpc import ConnectionPool, Handler
-from paramserver.scheduler import SchedulerHost
-from paramserver.shard import Shard
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +56,7 @@ class PeerContext(Protocol):
         """A separate connection pool for downloading and uploading a run's data files (blobs)."""
 
     @property
-    def coordinator(self) -> Coordinator:
+    def coordinator(self) -> paramserver.cluster.Coordinator:
         """The client of the coordinator, which lists the cluster's members."""
 
     @property
@@ -67,11 +68,11 @@ class PeerContext(Protocol):
         """The object through which a component waits for a newer cluster map than that in `view`."""
 
     @property
-    def shard(self) -> Shard | None:
+    def shard(self) -> paramserver.shard.Shard | None:
         """The peer's shard, or None if it stores no slices."""
 
     @property
-    def runs(self) -> SchedulerHost:
+    def runs(self) -> paramserver.scheduler.SchedulerHost:
         """The object that looks up the cluster's active runs and the addresses of their schedulers."""
 
 

@@ -95,6 +95,31 @@ def test_state_machines_do_not_import_asyncio() -> None:
     assert done.returncode == 0, done.stderr
 
 
+START_A_SCRIPT = """
+import sys
+import nodes.cli.run, nodes.frameworks.driver.session
+assert "paramserver.peer.peer" not in sys.modules, "the driver would start its peers late"
+import nodes.cli.worker, nodes.frameworks.check.group, nodes.frameworks.loop
+import nodes.frameworks.worker.parent, nodes.frameworks.worker.process
+print(*sys.modules)
+"""
+UNNEEDED_BY_SCRIPTS = {
+    *("aiohttp", "aiozk", "cryptography", "duckdb", "ml_dtypes", "pyarrow", "pyopencl", "rich"),
+    *("nodes.builtin.data", "nodes.builtin.models", "nodes.builtin.recipe"),
+    *("paramserver.checkpoint.service", "paramserver.cluster.leader.service"),
+    *("paramserver.launch.managers.ssh", "paramserver.monitor.doctor.checks.devices"),
+    *("paramserver.shard.replication.replicator", "paramserver.shard.service"),
+}
+"""Modules that are slow to import, and that a script's driver and workers must start without."""
+
+
+def test_a_script_starts_without_the_modules_that_it_does_not_need() -> None:
+    command = [sys.executable, "-c", START_A_SCRIPT]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert not UNNEEDED_BY_SCRIPTS.intersection(done.stdout.split())
+
+
 @pytest.mark.parametrize("name", SUBPACKAGES)
 def test_public_names_resolve_and_no_module_hides_them(name: str) -> None:
     package = importlib.import_module(name)

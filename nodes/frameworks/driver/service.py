@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Callable, Sequence, Set
 
+import paramserver.peer
 from nodes.frameworks.description import ADD_PREPARE, Description
 from nodes.frameworks.driver.roster import Roster
 from nodes.frameworks.messages import (
@@ -22,7 +23,6 @@ from paramserver.config import parse_strict
 from paramserver.errors import BadMessage, InvalidDocument, Unsupported
 from paramserver.launch import Supervisor
 from paramserver.monitor import ProgressDisplay
-from paramserver.peer import Peer
 from paramserver.rpc import Request, Response, collect_handlers, handles
 
 CHECK_INTERVAL = 0.1
@@ -57,7 +57,7 @@ class ScriptService:
         self,
         roster: Roster,
         setup: ScriptSetup,
-        peer: Peer,
+        peer: paramserver.peer.Peer,
         supervisor: Supervisor,
         launched: Set[str],
         show: Callable[[Line], None],
@@ -127,8 +127,8 @@ class ScriptService:
             last = [error for name, error in gone.items() if name in self._launched][-1]
             raise self._roster.last_failure or last
 
-    async def _pause(self) -> None:
-        await asyncio.sleep(CHECK_INTERVAL)
+    async def _pause(self, is_over: Callable[[], bool] = lambda: False) -> None:
+        await self.changes.until(is_over, CHECK_INTERVAL)
         await self._flush()
 
     async def wait_for_description(self, workers: Callable[[], int]) -> Description:
@@ -144,10 +144,14 @@ class ScriptService:
         started = self._now()
         notice_at = started + FIRST_NOTICE_AFTER
         notices = 0
+
+        def is_ready() -> bool:
+            return roster.description is not None and roster.ready >= workers()
+
         while True:
             self.check()
             self._supervisor.check()
-            if roster.description is not None and roster.ready >= workers():
+            if roster.description is not None and is_ready():
                 return roster.description
             now = self._now()
             slow = [one.report for one in roster.live(now) if one.accepted_at is None]
@@ -164,7 +168,7 @@ class ScriptService:
                         "loading a model or data may take this long; but if the script is training "
                         f"already, each worker trains alone: {ADD_PREPARE}"
                     )
-            await self._pause()
+            await self._pause(is_ready)
 
     async def finish(self) -> None:
         """Wait until the workers of a completed script have exited, for at most `EXIT_TIMEOUT`."""

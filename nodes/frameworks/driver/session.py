@@ -13,6 +13,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import nodes.run
+import paramserver.monitor
+import paramserver.peer
+import paramserver.training
 from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.description import Description
 from nodes.frameworks.driver.project import DriverProject
@@ -31,13 +35,11 @@ from nodes.frameworks.settings import (
 )
 from nodes.frameworks.task import ScriptTask
 from nodes.run import (
-    LaunchedPeers,
     Peers,
     RunSettings,
     Session,
     count_script_workers,
     describe_changes,
-    existing_cluster,
     join_options,
     load_resume,
     non_default_keys,
@@ -56,19 +58,9 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.launch import BootstrapInfo, Supervisor, Verdict
-from paramserver.monitor import RunPage
-from paramserver.peer import Peer
 from paramserver.rpc import collect_handlers
 from paramserver.scheduler import RunDocument
-from paramserver.training import (
-    EVENTS_FILE,
-    RUNS,
-    EventStream,
-    Resume,
-    RunState,
-    ScriptDriver,
-    ScriptPlan,
-)
+from paramserver.training import EVENTS_FILE, RUNS, EventStream, Resume, RunState, ScriptPlan
 
 if TYPE_CHECKING:
     from nodes.frameworks.project.stored import StoredProject
@@ -200,7 +192,7 @@ class ScriptSession(Session[ScriptPlan]):
         resumed = self._checkpoint.home if self._checkpoint is not None else None
         return DriverProject(config, self._script, self.directory, resumed)
 
-    async def _train(self, stream: EventStream, page: RunPage) -> None:
+    async def _train(self, stream: EventStream, page: paramserver.monitor.RunPage) -> None:
         config = self._config
         result = self.result
         launch = self._launched
@@ -220,12 +212,12 @@ class ScriptSession(Session[ScriptPlan]):
         def review(name: str) -> Verdict | None:
             return roster.review(name)
 
-        def on_attempt(driver: ScriptDriver) -> None:
+        def on_attempt(driver: paramserver.training.ScriptDriver) -> None:
             roster.begin_attempt()
             states.begin_attempt(driver)
 
         async with states, self._cluster(page) as (peer, bootstrap):
-            peers = LaunchedPeers(
+            peers = nodes.run.LaunchedPeers(
                 config.cluster, launch, peer, bootstrap, review, own=not self._joined
             )
             roster = Roster(result.run, peers.workers, peers.preferred_to)
@@ -242,7 +234,13 @@ class ScriptSession(Session[ScriptPlan]):
                     plan = self._make_plan(description, peer)
                     async with self._stopping_on_failure(service):
                         await self._drive(
-                            ScriptDriver, plan, config, peer, on_state, peers, on_attempt
+                            paramserver.training.ScriptDriver,
+                            plan,
+                            config,
+                            peer,
+                            on_state,
+                            peers,
+                            on_attempt,
                         )
                     if result.status == "done":
                         end = ScriptEnd(0)
@@ -257,7 +255,7 @@ class ScriptSession(Session[ScriptPlan]):
                     await service.dismiss(end)
                     note_turned_away()
 
-    def _serve_project(self, peer: Peer, folder: Path) -> ProjectService | None:
+    def _serve_project(self, peer: paramserver.peer.Peer, folder: Path) -> ProjectService | None:
         if self._project is None:
             return None
         service = ProjectService(
@@ -309,16 +307,18 @@ class ScriptSession(Session[ScriptPlan]):
                 self._project.destination.report()
 
     @contextlib.asynccontextmanager
-    async def _cluster(self, page: RunPage) -> AsyncIterator[tuple[Peer, BootstrapInfo]]:
+    async def _cluster(
+        self, page: paramserver.monitor.RunPage
+    ) -> AsyncIterator[tuple[paramserver.peer.Peer, BootstrapInfo]]:
         config = self._config
         if self._joined:
-            async with existing_cluster(config, self._join, page, reachable=True) as peer:
+            async with nodes.run.existing_cluster(config, self._join, page, reachable=True) as peer:
                 yield peer, BootstrapInfo(b"", "")  # the workers' options name the cluster
         else:
             async with self._new_cluster(config, page, shared=True) as cluster:
                 yield cluster
 
-    def _make_plan(self, description: Description, peer: Peer) -> ScriptPlan:
+    def _make_plan(self, description: Description, peer: paramserver.peer.Peer) -> ScriptPlan:
         """Plan the run of the script that the workers have described, and print a summary."""
         config = self._config
         checkpoint = self._checkpoint
@@ -369,7 +369,7 @@ class ScriptSession(Session[ScriptPlan]):
         paths = {f"--{key}": project.pop(f"project.{key}", None) for key in ("include", "exclude")}
         return (*resume_options(self._config, self._join), *to_options(listener | paths | project))
 
-    def _invitation(self, peer: Peer) -> str:
+    def _invitation(self, peer: paramserver.peer.Peer) -> str:
         """Return the text that tells the user where and how to start another worker."""
         if self._daemons is not None:
             return f"with: paramserver runs add-host {self.result.run} HOST"

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
+import paramserver.training
 from nodes.frameworks.messages import (
     MAX_HOLDERS,
     CommitState,
@@ -38,7 +39,7 @@ from paramserver.base import LONG_POLL_FRACTION, POLL_INTERVAL, Notifier, cancel
 from paramserver.checkpoint import STATE_FILE, Checkpoint
 from paramserver.errors import BadMessage, BlobUnavailable, StorageFailed, WrongAttempt
 from paramserver.rpc import Request, Response, handles
-from paramserver.training import ScriptDriver, StateKey
+from paramserver.training import StateKey
 
 PREFIX = ".states-"
 
@@ -96,7 +97,7 @@ class StateService:
 
     def __init__(self, directory: Path) -> None:
         self.folder = directory.absolute() / f"{PREFIX}{secrets.token_hex(8)}"
-        self._driver: ScriptDriver | None = None
+        self._driver: paramserver.training.ScriptDriver | None = None
         self._states: dict[str, _State] = {}
         self._commits: dict[str, asyncio.Task[None]] = {}
         self._loading: asyncio.Task[StateInfo] | None = None
@@ -119,14 +120,14 @@ class StateService:
         finally:
             shutil.rmtree(self.folder, ignore_errors=True)
 
-    def begin_attempt(self, driver: ScriptDriver) -> None:
+    def begin_attempt(self, driver: paramserver.training.ScriptDriver) -> None:
         """Serve the attempt of ``driver``, and refuse the workers of earlier attempts."""
         self._driver = driver
         self._loading = None
         for name in list(self._states):
             self._drop(name)
 
-    def _driver_of(self, attempt: int) -> ScriptDriver:
+    def _driver_of(self, attempt: int) -> paramserver.training.ScriptDriver:
         if self._driver is None or self._driver.spec.attempt != attempt:
             raise WrongAttempt(f"attempt {attempt} of the run has ended")
         return self._driver
@@ -247,7 +248,7 @@ class StateService:
             self._own(self._commits[message.name])
         return Response(StateStatus(is_pending=await self._is_pending(self._commits[message.name])))
 
-    async def _keep(self, message: CommitState, driver: ScriptDriver) -> None:
+    async def _keep(self, message: CommitState, driver: paramserver.training.ScriptDriver) -> None:
         """Commit a state as a checkpoint, and keep its file until the next one is committed."""
         state = self._state(message.name)
         if not state.file.is_complete:
@@ -284,7 +285,7 @@ class StateService:
                 )
         raise BlobUnavailable(f"no worker offers the state for {message.key}")
 
-    async def _find_checkpoint(self, driver: ScriptDriver) -> StateLocation:
+    async def _find_checkpoint(self, driver: paramserver.training.ScriptDriver) -> StateLocation:
         """Locate the state from which an attempt starts."""
         if driver.plan.resume is None:
             return StateLocation()

@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+import paramserver.cluster
 from paramserver.base import (
     NEW_LEADER_HEALTH_DELAY,
     POLL_INTERVAL,
@@ -25,7 +26,7 @@ from paramserver.base import (
     PeerId,
     pluralize,
 )
-from paramserver.cluster import Coordinator, FailureDetector, Leader, MapView, MemberInfo
+from paramserver.cluster import Coordinator, MapView, MemberInfo
 from paramserver.cluster.messages import (
     PROBLEM_KINDS,
     GetHealth,
@@ -256,7 +257,10 @@ class HealthMonitor:
         self._logged = problems
 
     async def publish(
-        self, coordinator: Coordinator, leader: Leader, detector: FailureDetector
+        self,
+        coordinator: Coordinator,
+        leader: paramserver.cluster.Leader,
+        detector: paramserver.cluster.FailureDetector,
     ) -> None:
         """Publish the cluster's health report in the coordinator while this peer is the leader.
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Protocol
 
+import paramserver.shard
 from paramserver.cluster import Coordinator
 from paramserver.monitor.health.monitor import HealthMonitor
 from paramserver.monitor.status.document import (
@@ -20,7 +21,7 @@ from paramserver.monitor.status.document import (
 )
 from paramserver.monitor.status.text import summarize
 from paramserver.rpc import Traffic
-from paramserver.shard import ReplicationCounters, SliceStore
+from paramserver.shard import SliceStore
 from paramserver.training import PeerContext, Role
 
 log = logging.getLogger(__name__)
@@ -56,7 +57,7 @@ class StatusBuilder:
     peer: StatusSource
     role: Role | None
     traffic: Traffic
-    replication: ReplicationCounters | None
+    replication: paramserver.shard.ReplicationCounters | None
 
     def __post_init__(self) -> None:
         self._started = time.monotonic()

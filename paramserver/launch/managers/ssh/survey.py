@@ -7,13 +7,13 @@ import threading
 from collections.abc import Iterable, Sized
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextvars import copy_context
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import chain
 
 from paramserver.base import echo, join_first, pluralize
 from paramserver.config import SshConfig
 from paramserver.errors import NotReady, TryAgain
-from paramserver.launch.launcher import LOCALHOST, Packages
+from paramserver.launch.launcher import LOCALHOST, Packages, SurveyedHost
 from paramserver.launch.managers.local import LOOPBACK
 from paramserver.launch.managers.ssh.connection import (
     LOGIN_TIMEOUT,
@@ -26,29 +26,6 @@ from paramserver.launch.managers.ssh.requirements import (
     missing_requirements,
 )
 from paramserver.launch.managers.ssh.wheel import own_wheel
-
-
-@dataclass(frozen=True, slots=True)
-class SurveyedHost:
-    """What the driver has found out about one SSH host before starting peers on it.
-
-    Attributes:
-        name: Its entry in ``launch.ssh.hosts``.
-        is_ready: False if it has not answered. The other attributes are then unknown.
-        cores: The number of its CPU cores.
-        gpu_variable: The environment variable that selects among its GPUs.
-        gpus: The values of that variable, one for each GPU.
-        driver: The address at which it reaches this machine; None if it needs a tunnel.
-        address: Its address that all other remote hosts reach; None if it accepts no connections.
-    """
-
-    name: str
-    is_ready: bool = False
-    cores: int = 0
-    gpu_variable: str = ""
-    gpus: tuple[str, ...] = ()
-    driver: str | None = None
-    address: str | None = None
 
 
 class _CrossCheck:
