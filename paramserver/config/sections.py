@@ -117,7 +117,9 @@ FilePath = Annotated[Path, Strict(False), BeforeValidator(_expand)]
 class Section(BaseModel):
     """The base of configuration sections: immutable, strictly typed, and rejects unknown keys."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False)
+    model_config = ConfigDict(
+        frozen=True, extra="forbid", strict=True, allow_inf_nan=False, defer_build=True
+    )
 
     def _set_default(self, key: str, value: object) -> None:
         """Set a default that depends on other keys, unless the user set ``key`` explicitly."""
@@ -373,7 +375,7 @@ class DeviceConfig(Section):
 
     Attributes:
         select: "auto", a device index, a substring of a device name, a type ("cpu", "gpu"), or "numpy".
-            "all" starts one worker per GPU. "host" is a CPU device, or NumPy if none works.
+            "all" starts one worker per GPU.
         cores: The number of CPU cores per worker (``--cpus``). Defaults to an equal share of the
             machine. A cluster manager reserves this many for each peer, by default 1.
         memory: The limit for one worker's arrays on an OpenCL device: in bytes, or as a fraction of
