@@ -50,6 +50,7 @@ if TYPE_CHECKING:
         load_snapshot,
     )
     from paramserver.shard.reducer.chunks import check_gathered
+    from paramserver.shard.reducer.lossless import lossless_seconds_per_byte
     from paramserver.shard.reducer.payloads import (
         OutgoingSum,
         compress,

@@ -10,7 +10,10 @@ the unused rows of an embedding, or in the low half of a float32 gradient from b
 
 from __future__ import annotations
 
+import threading
+import time
 from collections.abc import Sequence
+from functools import cache
 
 import numpy as np
 import zstandard
@@ -25,6 +28,17 @@ _PARAMETERS = zstandard.ZstdCompressionParameters(
 """The least search for repetitions. It still finds runs, and short matches would only cost bits."""
 
 
+class _Contexts(threading.local):
+    """The zstd contexts of a thread. Creating one takes as long as coding a small chunk."""
+
+    def __init__(self) -> None:
+        self.compressor = zstandard.ZstdCompressor(compression_params=_PARAMETERS)
+        self.decompressor = zstandard.ZstdDecompressor(max_window_size=1 << _WINDOW_LOG)
+
+
+_contexts = _Contexts()
+
+
 def compress_lossless(pieces: Sequence[Buffer], elements: int) -> bytes | None:
     """Compress this many ``elements``, whose bytes are in ``pieces``.
 
@@ -33,9 +47,8 @@ def compress_lossless(pieces: Sequence[Buffer], elements: int) -> bytes | None:
     size = sum(map(len, pieces))
     width = size // elements
     rows = [np.frombuffer(piece, np.uint8).reshape(-1, width) for piece in pieces]
-    compressor = zstandard.ZstdCompressor(compression_params=_PARAMETERS)
     planes = (np.concatenate([one[:, byte] for one in rows]) for byte in range(width))
-    payload = b"".join([compressor.compress(plane.data) for plane in planes])
+    payload = b"".join([_contexts.compressor.compress(plane.data) for plane in planes])
     return payload if len(payload) < size else None
 
 
@@ -48,8 +61,7 @@ def decompress_lossless(payload: Buffer, out: memoryview, elements: int) -> None
         BadMessage: The payload is invalid, or has another size.
     """
     planes = np.empty(len(out) + 1, np.uint8)  # the last byte reveals a payload that is too long
-    decompressor = zstandard.ZstdDecompressor(max_window_size=1 << _WINDOW_LOG)
-    reader = decompressor.stream_reader(payload, read_across_frames=True)
+    reader = _contexts.decompressor.stream_reader(payload, read_across_frames=True)
     filled = 0
     try:
         while count := reader.readinto(planes[filled:].data):
@@ -63,3 +75,16 @@ def decompress_lossless(payload: Buffer, out: memoryview, elements: int) -> None
     rows = np.frombuffer(out, np.uint8).reshape(elements, -1)
     for byte, plane in enumerate(planes[:filled].reshape(-1, elements)):
         rows[:, byte] = plane
+
+
+@cache
+def lossless_seconds_per_byte() -> float:
+    """Return the CPU time in which this machine compresses a gradient's byte and decompresses it."""
+    values = np.random.default_rng(0).standard_normal(1 << 17, np.float32)
+    data = values.view(np.uint8).data
+    seconds = []
+    for _ in range(3):  # the first pass also pays for page faults
+        start = time.thread_time()
+        decompress_lossless(compress_lossless([data], values.size) or b"", data, values.size)
+        seconds.append(time.thread_time() - start)
+    return min(seconds) / len(data)

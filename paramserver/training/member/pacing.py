@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from paramserver.operating_system import idle_seconds
 from paramserver.scheduler.messages import LinkSpeed, Speed
+from paramserver.shard import lossless_seconds_per_byte
 from paramserver.training.member.totals import WINDOW_SIZE
 
 QUEUE_SECONDS = 0.1
@@ -21,8 +22,11 @@ MIN_CHUNK_SIZE = 1 << 12
 """The elements below which a chunk's fixed cost outweighs a shorter queue."""
 MAX_OPEN_CHUNKS = 64
 """The most chunks in flight, unless there are so many hosts that `ROUNDS` needs more."""
-CODEC_RATE = 200e6
-"""The bytes per second that one core can compress without loss, and decompress again."""
+MAX_CODEC_SHARE = 1 / 4
+"""The share of a core that lossless compression may need in order to keep up with the link.
+
+It runs on the event loop, which needs about twice as long again for TLS and the sockets.
+"""
 MIN_LINK_SHARE = 0.25
 """A link limits the steps if their bytes keep it busy for this fraction of the time."""
 IDLE_INTERVAL = 1.0
@@ -65,8 +69,9 @@ class Pacing(NamedTuple):
 
 
 class CompressionSwitch:
-    """Turns lossless compression on while the link limits the steps and a core has time for it.
+    """Turns lossless compression on if the link limits the steps, and a core has time for it.
 
+    It then stays on while the link limits the steps, since its own work uses that idle time up.
     Each worker decides for itself, because the results are the same either way.
 
     Args:
@@ -91,13 +96,8 @@ class CompressionSwitch:
             self._idle = None
         elif self._idle is None:
             self._idle = (now, idle_seconds())
-        elif now - self._idle[0] >= IDLE_INTERVAL:
+        elif not self.is_on and now - self._idle[0] >= IDLE_INTERVAL:
             since, before = self._idle
             self._idle = (now, idle_seconds())
             idle_cores = (self._idle[1] - before) / (now - since)
-            needed = 1 / link.byte / CODEC_RATE  # the share of a core that keeps up with the link
-            if self.is_on:
-                idle_cores += (
-                    needed / 2
-                )  # without this margin, its own work would turn it off again
-            self.is_on = needed <= min(idle_cores, 1)
+            self.is_on = lossless_seconds_per_byte() / link.byte <= min(idle_cores, MAX_CODEC_SHARE)

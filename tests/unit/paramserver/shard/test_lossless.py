@@ -8,7 +8,11 @@ import zstandard
 
 from paramserver.errors import BadMessage
 from paramserver.shard import Elements
-from paramserver.shard.reducer.lossless import compress_lossless, decompress_lossless
+from paramserver.shard.reducer.lossless import (
+    compress_lossless,
+    decompress_lossless,
+    lossless_seconds_per_byte,
+)
 
 SIZE = 200_000
 
@@ -42,6 +46,10 @@ def test_a_gradient_shrinks_and_keeps_its_bits(
     out[: len(payload)] = payload  # as a reply arrives
     decompress_lossless(out[: len(payload)], out, SIZE)
     assert out == bits.tobytes()
+
+
+def test_the_codec_has_a_cost() -> None:
+    assert lossless_seconds_per_byte() > 0
 
 
 def test_random_bytes_are_not_compressed(rng: np.random.Generator) -> None:

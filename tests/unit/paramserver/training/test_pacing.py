@@ -37,7 +37,7 @@ def test_an_unknown_link_limits_nothing() -> None:
         (None, 100e6, 10.0, 4.0, False),
         (None, 1e9, 0.2, 4.0, True),
         (None, 1e9, 0.2, 0.1, False),
-        (None, 10e9, 0.01, 4.0, False),
+        (None, 2.5e9, 0.05, 4.0, False),
         (True, 10e9, 1.0, 0.0, True),
         (False, 100e6, 1.0, 4.0, False),
     ],
@@ -51,6 +51,7 @@ def test_compression_needs_a_limiting_link_and_a_core(
     expected: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr(pacing, "lossless_seconds_per_byte", lambda: 1.5e-9)
     switch = CompressionSwitch(setting)
     for now in range(4):
         monkeypatch.setattr(pacing, "idle_seconds", lambda now=now: now * idle_cores)
