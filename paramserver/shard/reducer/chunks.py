@@ -295,6 +295,7 @@ class Reduction(Generic[C]):
         self._chunks: dict[tuple[int, int, int], C] = {}
         self._labels: dict[tuple[int, int], tuple[int, str]] = {}  # by collective and rank
         self._pool = ArrayPool(np.inf)  # it never holds more than the chunks once did
+        self._pool.shared = True  # so that a total reaches the workers of this host in one copy
 
     def chunk(self, ref: ChunkRef, arriving: int) -> C | None:
         """Find or create the chunk ``ref``, and check that ``arriving`` more bytes fit in memory.
