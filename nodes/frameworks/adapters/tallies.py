@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from nodes.frameworks.state.trees import is_user_defined
 from nodes.frameworks.state.variables import MAX_ELEMENTS, fingerprint
 from nodes.frameworks.torch.internals import CHILD_TABLE, TENSOR_TABLES
 from nodes.frameworks.torch.state.conversion import TORCH
@@ -18,6 +19,16 @@ Key = tuple[Any, ...]
 _MAX_DEPTH = 4
 _MAX_ENTRIES = 1000
 _MAX_BYTES = 1 << 20
+
+
+def helpers_of(owner: Any) -> dict[str, Any]:
+    """Return the attributes that are objects of the user's, such as meters, but no data or models."""
+    return {
+        name: value
+        for name, value in vars(owner).items()
+        if is_user_defined(type(value)) and hasattr(value, "__dict__")
+        if not any(hasattr(value, method) for method in ("__getitem__", "__iter__", "forward"))
+    }
 
 
 class Tallies:

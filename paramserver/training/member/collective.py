@@ -199,7 +199,8 @@ class MemberCollective:
             call.sizes, call.dtypes, len(plan.members), hosts, apart, pacing.chunk_size
         )
         largest = max(map(len, self._layout.chunks))
-        self._window = TotalWindow(self._layout, buffer, pacing.open_chunks(largest))
+        self._open_chunks = pacing.open_chunks(largest)
+        self._window = TotalWindow(self._layout, buffer, self._open_chunks)
         self._signatures = (
             call.signature(),
             call.signature(pacing),
@@ -393,8 +394,10 @@ class MemberCollective:
             return
         if has_moved:
             _cancel(self._restores)
-            held = self._window.held.items()
-            self._restores = [session.spawn(self._restore(chunk, total)) for chunk, total in held]
+            held = [*self._window.held.items()]
+            totals = iter(held)  # the tasks share it, so that only a window of totals is in flight
+            count = min(len(held), self._open_chunks)
+            self._restores = [session.spawn(self._restore(totals)) for _ in range(count)]
         if self._result is None:
             for chunk in range(1, len(self._layout.chunks)):
                 self._offer(chunk)
@@ -454,12 +457,14 @@ class MemberCollective:
             return None
         return Route(reducer, self._neighbors, may_round=self._call.any_order)
 
-    async def _restore(self, chunk: int, total: list[Buffer]) -> None:
-        """Send a new reducer a total that this worker holds."""
-        message = RestoreTotal(self._ref(chunk), self._rank, self._live)
-        await self._request(self._reducer(chunk), message, total)
-        if route := self._route(chunk):
-            await self._request(self._reducer(chunk, self._host), replace(message, route=route), [])
+    async def _restore(self, totals: Iterable[tuple[int, list[Buffer]]]) -> None:
+        """Send new reducers the totals of these chunks, which this worker holds."""
+        for chunk, total in totals:
+            message = RestoreTotal(self._ref(chunk), self._rank, self._live)
+            await self._request(self._reducer(chunk), message, total)
+            if route := self._route(chunk):
+                aggregator = self._reducer(chunk, self._host)
+                await self._request(aggregator, replace(message, route=route), [])
 
     async def _exchange(self, chunk: int) -> None:
         """Send this worker's sums of a chunk, and poll until the total arrives.
@@ -538,6 +543,7 @@ class MemberCollective:
         window = self._window
         codec = self._codec_of(chunk)
         if codec and total:
+            total = bytes(total)  # the buffer that has received it is much larger
             room = window.room(chunk)
             values = room if room.dtype == np.float32 else np.empty(room.size, np.float32)
             decompress(codec.name, total, values)

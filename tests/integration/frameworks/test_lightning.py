@@ -258,6 +258,23 @@ def test_accumulated_batches_share_an_exchange_unless_a_hook_runs_between_them(
     assert all(threads.computed.values())
 
 
+def test_a_limit_on_the_size_also_splits_accumulated_batches_with_unequal_weights() -> None:
+    sizes = set()
+
+    class Model(lightning_patterns.Logging):
+        on_train_batch_end = pl.LightningModule.on_train_batch_end
+
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            sizes.add(len(batch[0]))
+            return super().training_step(batch, batch_idx)
+
+    def script(strategy: Any) -> Any:
+        return fit(strategy, Model(), loader(64, 16), accumulate_grad_batches=2, max_epochs=1)
+
+    execute(script, strategy=Strategy(max_microbatch_size=4))
+    assert max(sizes) == 4
+
+
 def test_accumulated_batches_with_unequal_weights_stay_whole(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

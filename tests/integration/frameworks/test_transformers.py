@@ -337,6 +337,20 @@ def test_an_evaluation_is_shared_also_if_a_worker_dies_in_it(
         assert computed["a"] + computed["b"] + computed["c"] == 44
 
 
+def test_a_meter_that_would_count_only_a_workers_own_batches_is_refused(tmp_path: Path) -> None:
+    class Meter:
+        def __init__(self) -> None:
+            self.count = 0
+
+    def count() -> None:
+        trainer.meter.count += 1
+
+    trainer: Any = Evaluated(tmp_path, count)
+    trainer.meter = Meter()
+    with new_script(), pytest.raises(UserError, match="meter"):
+        train(prepare(trainer))
+
+
 def test_trainer_newcomer_overwrites_fold(tmp_path: Path) -> None:
     def folds(group: SavingGroup) -> Any:
         with new_script(group):

@@ -101,7 +101,9 @@ class Fit:
         objects = [self._module, *trainer.optimizers]
         objects += [config.scheduler for config in trainer.lr_scheduler_configs]
         self._has_hooks = hooks.run_between_batches(trainer)
-        self._syncs_each_batch = self._has_hooks if sync_each_batch is None else sync_each_batch
+        # Batches that share an exchange may have to stay whole, which would break a limit on the size.
+        is_needed = self._has_hooks or sizes.get("max_microbatch_size") is not None
+        self._syncs_each_batch = is_needed if sync_each_batch is None else sync_each_batch
         if self._has_hooks and sync_each_batch is None and trainer.accumulate_grad_batches > 1:
             log.warning(
                 "the workers exchange the gradient of each accumulated batch, because a hook runs "

@@ -18,10 +18,9 @@ import torch
 
 from nodes.frameworks.adapters.lightning import internals, logs
 from nodes.frameworks.adapters.run import AdapterRun
-from nodes.frameworks.adapters.tallies import Tallies
+from nodes.frameworks.adapters.tallies import Tallies, helpers_of
 from nodes.frameworks.data import Part
 from nodes.frameworks.loop import AdapterOptions, Batch
-from nodes.frameworks.state.trees import is_user_defined
 from paramserver.errors import UserError
 
 log = logging.getLogger(__name__)
@@ -166,7 +165,7 @@ class LightningSteps:
         run = self._run
         trainer = self._trainer
         numbers = self._batches_ahead()
-        helpers = {k: v for k, v in vars(self._module).items() if _is_plain_object(v)}
+        helpers = helpers_of(self._module)
         for index, config in enumerate(trainer.lr_scheduler_configs):
             helpers[f"lr_schedulers()[{index}]"] = config.scheduler
         earlier_scale = self._loss_scale()
@@ -271,12 +270,6 @@ def _by_batch(outputs: Sequence[Any], numbers: range) -> dict[int, list[_Result]
     for result in (_Result(*output) for output in outputs if output is not None):
         results.get(result.batch, []).append(result)
     return results
-
-
-def _is_plain_object(value: Any) -> bool:
-    """Return True for an object of the user's such as a meter, but not for a dataset."""
-    is_data = hasattr(value, "__getitem__") or hasattr(value, "__iter__")
-    return is_user_defined(type(value)) and hasattr(value, "__dict__") and not is_data
 
 
 def _swap_gradients(gradients: dict[Any, Any]) -> dict[Any, Any]:

@@ -339,9 +339,10 @@ class Strategy(_Hooks, pl.strategies.SingleDeviceStrategy):
             output but the loss. They then get an empty tensor, and each worker loads only its own
             microbatches, as it does if the script has no such hook.
         sync_each_batch: True to exchange the gradient of each accumulated batch, and False to exchange
-            one for each step of the optimizer. By default, it is True only if the script has a hook
-            that runs between two batches. With False, such hooks get an empty tensor for the batch,
-            and must change neither the gradients nor anything that ``training_step`` uses.
+            one for each step of the optimizer. By default, it is True only with a
+            ``max_microbatch_size``, or if the script has a hook that runs between two batches. With
+            False, such hooks get an empty tensor for the batch, and must change neither the gradients
+            nor anything that ``training_step`` uses.
 
     Raises:
         UserError: In ``Trainer.fit``, if the module or a setting is not supported. The message names

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from transformers.trainer_pt_utils import find_batch_size
 
+from nodes.frameworks.adapters.tallies import helpers_of
 from nodes.frameworks.adapters.transformers.step import tallies_of
 from nodes.frameworks.adapters.transformers.training import Training
 
@@ -104,7 +105,7 @@ class _Predictions:
     def take(self, *_: Any, **__: Any) -> Any:
         """Stand in for ``prediction_step``: repeat the next batch's effects, and return its result."""
         prediction, changes, logs = self._results.popleft()
-        tallies_of(self._trainer).apply(changes)
+        tallies_of(self._trainer, **helpers_of(self._trainer)).apply(changes)
         for entry in logs:
             self._trainer.log(entry)
         return prediction
@@ -115,7 +116,7 @@ class _Predictions:
         kept = {"examples": torch.empty(find_batch_size(inputs) or 0, 0)}
         if "inputs" in trainer.args.include_for_metrics:
             kept = dict(inputs)
-        tallies = tallies_of(trainer)
+        tallies = tallies_of(trainer, **helpers_of(trainer))
         logs = list[Any]()
         self._steps.logs = logs
         try:

@@ -42,9 +42,10 @@ LossWeight = Callable[[Any], Any]
 """Maps a collated batch to the number by which its summed loss is divided."""
 
 
-def tallies_of(trainer: Any) -> Tallies:
-    """Begin to track the lists and counters of a trainer and of its state."""
-    return Tallies({type(trainer).__name__: trainer, "state": trainer.state}, internals.COUNTERS)
+def tallies_of(trainer: Any, **others: Any) -> Tallies:
+    """Begin to track the lists and counters of a trainer, of its state, and of any ``others``."""
+    owners = {type(trainer).__name__: trainer, "state": trainer.state}
+    return Tallies(others | owners, internals.COUNTERS)
 
 
 class TrainerSteps:
