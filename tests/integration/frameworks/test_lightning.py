@@ -21,7 +21,7 @@ from unittest import mock
 import pytest
 import torch
 import torchmetrics
-from lightning.pytorch import Trainer, callbacks
+from lightning.pytorch import LightningModule, Trainer, callbacks
 from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.utilities import rank_zero_only
@@ -262,7 +262,7 @@ def test_a_limit_on_the_size_also_splits_accumulated_batches_with_unequal_weight
     sizes = set()
 
     class Model(lightning_patterns.Logging):
-        on_train_batch_end = pl.LightningModule.on_train_batch_end
+        on_train_batch_end = LightningModule.on_train_batch_end
 
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             sizes.add(len(batch[0]))

@@ -107,7 +107,8 @@ class Fit:
         if self._has_hooks and sync_each_batch is None and trainer.accumulate_grad_batches > 1:
             log.warning(
                 "the workers exchange the gradient of each accumulated batch, because a hook runs "
-                "between those: if it affects no training_step, pass Strategy(sync_each_batch=False)"
+                "between those: if it needs no batch, and changes neither the gradients nor what "
+                "training_step uses, pass Strategy(sync_each_batch=False)"
             )
         hooks_use_batch = (
             hooks_use_batch and self._syncs_each_batch and hooks.receive_batches(trainer)
