@@ -154,7 +154,8 @@ class Sender:
             if isinstance(self.output, TlsSession):
                 self.output.writelines([head, *pieces])
             else:  # before Python 3.12, asyncio's `writelines` would copy the body
-                for piece in (head, *pieces):
+                self.output.write(head)
+                for piece in pieces:
                     self.output.write(piece)
         except BaseException:
             self.abort()  # a partly written frame would corrupt the stream

@@ -24,7 +24,7 @@ import numpy as np
 from paramserver.errors import BadMessage, ParamserverError
 from paramserver.rpc import ConnectionPool
 from paramserver.shard.reducer.chunks import Addition, ChunkSum, ReducedChunk, Reduction
-from paramserver.shard.reducer.messages import ChunkRef, ReduceChunk, Subtree, Weighting
+from paramserver.shard.reducer.messages import ChunkRef, GroupSubtree, ReduceChunk, Weighting
 from paramserver.shard.reducer.payloads import (
     OutgoingSum,
     compress_total,
@@ -54,7 +54,7 @@ class AggregatedChunk(ReducedChunk):
 
     request: ReduceChunk | None = None
     restorers: set[int] = field(default_factory=set)
-    sent: set[Subtree] = field(default_factory=set)
+    sent: set[GroupSubtree] = field(default_factory=set)
     sent_live: list[int] = field(default_factory=list)
     pending: int = 0
     ended: int = 0
@@ -69,7 +69,7 @@ class AggregatedChunk(ReducedChunk):
         self.clear()
         return True
 
-    def next_request(self) -> tuple[ReduceChunk, dict[Subtree, ChunkSum]] | None:
+    def next_request(self) -> tuple[ReduceChunk, dict[GroupSubtree, ChunkSum]] | None:
         """Return the request to send to the reducer now, if any, and the sums for its body.
 
         The sums stay unchanged until the caller releases them.
@@ -82,7 +82,7 @@ class AggregatedChunk(ReducedChunk):
         if not ranks or not self.notes.keys() >= set(ranks):
             return None
         sums = {
-            Subtree(span.start, span.stop, self.parts[group], group, self.groups): term
+            GroupSubtree(span.start, span.stop, self.parts[group], group, self.groups): term
             for group, tree in self.trees.items()
             for span, term in tree.items()
         }
@@ -100,7 +100,7 @@ class AggregatedChunk(ReducedChunk):
         first_lacking = int(self.first_lacking)
         return replace(request, ranks=ranks, live=live, first_lacking=first_lacking), sums
 
-    def encode(self, request: ReduceChunk, subtree: Subtree, term: ChunkSum) -> OutgoingSum:
+    def encode(self, request: ReduceChunk, subtree: GroupSubtree, term: ChunkSum) -> OutgoingSum:
         """Return a sum in the form in which a worker with all its parts would have sent it."""
         assert request.route is not None
         weighting = None

@@ -33,7 +33,7 @@ from paramserver.shard.memory import ArrayPool
 from paramserver.shard.reducer.messages import (
     MAX_GATHERED_BYTES,
     ChunkRef,
-    Subtree,
+    GroupSubtree,
     Weighting,
     frame,
 )
@@ -108,7 +108,7 @@ class ReducedChunk:
 
     Attributes:
         size: The number of elements; 0 if the chunk gathers bytes.
-        groups: The number of groups of parts, or 0 until the first sum has arrived; see `Subtree`.
+        groups: The number of groups of parts, or 0 until the first sum has arrived; see `GroupSubtree`.
         parts: The number of parts in each group of which a sum has arrived.
         trees: For each such group, the sums of its parts while it is incomplete.
         top: The sums of the complete groups.
@@ -133,7 +133,7 @@ class ReducedChunk:
     parts: dict[int, int] = field(default_factory=dict)
     trees: dict[int, SumTree[ChunkSum]] = field(default_factory=dict)
     top: SumTree[ChunkSum] = field(default_factory=SumTree)
-    weightings: dict[Subtree, Weighting] = field(default_factory=dict)
+    weightings: dict[GroupSubtree, Weighting] = field(default_factory=dict)
     first_lacking: float = np.inf
     members: set[int] | None = None
     notes: dict[int, bytes] = field(default_factory=dict)
@@ -154,13 +154,13 @@ class ReducedChunk:
         """True if the sum of all parts is in `top`."""
         return bool(self.groups) and self.top.covers(Span(0, self.groups))
 
-    def covers(self, subtree: Subtree) -> bool:
+    def covers(self, subtree: GroupSubtree) -> bool:
         """Return True if the stored sums already include all parts of ``subtree``."""
         tree = self.trees.get(subtree.group)
         is_in_tree = tree is not None and tree.covers(subtree.span)
         return is_in_tree or self.top.covers(Span(subtree.group, subtree.group + 1))
 
-    def weightings_within(self, subtree: Subtree) -> dict[Subtree, Weighting]:
+    def weightings_within(self, subtree: GroupSubtree) -> dict[GroupSubtree, Weighting]:
         """Return the entries of `weightings` whose parts lie in ``subtree``."""
         return {
             other: weighting
@@ -169,7 +169,7 @@ class ReducedChunk:
         }
 
     def add(
-        self, subtree: Subtree, new: ChunkSum, spare: Values | None, *, may_borrow: bool
+        self, subtree: GroupSubtree, new: ChunkSum, spare: Values | None, *, may_borrow: bool
     ) -> None:
         """Add ``new``, the sum of ``subtree``, to this chunk.
 
@@ -323,7 +323,7 @@ class Reduction(Generic[C]):
         return chunk
 
     def contribute(
-        self, chunk: C, subtree: Subtree, term: ChunkSum, weighting: Weighting | None = None
+        self, chunk: C, subtree: GroupSubtree, term: ChunkSum, weighting: Weighting | None = None
     ) -> None:
         """Add a subtree's sum to an open chunk, unless it is a duplicate.
 

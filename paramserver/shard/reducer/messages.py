@@ -70,7 +70,7 @@ class ChunkRef(NamedTuple):
     dtype: FloatType = "float32"
 
 
-class Subtree(NamedTuple):
+class GroupSubtree(NamedTuple):
     """Some of a collective's parts, such as microbatches, that are added up before any others.
 
     The parts are divided into groups. Each group is added in the order of the reduction tree, and so
@@ -111,7 +111,7 @@ class SumHeader(NamedTuple):
         original_size: If the sum is compressed without loss, its bytes before that; otherwise 0.
     """
 
-    subtree: Subtree
+    subtree: GroupSubtree
     size: Count
     weighting: Weighting | None = None
     original_size: Annotated[int, Field(ge=0, le=4 * MAX_CHUNK_SIZE)] = 0

@@ -20,7 +20,13 @@ from paramserver.errors import BadMessage
 from paramserver.rpc import Buffer
 from paramserver.shard.compression.slices import Bytes
 from paramserver.shard.reducer.lossless import compress_lossless, decompress_lossless
-from paramserver.shard.reducer.messages import ChunkRef, ChunkTotal, Subtree, SumHeader, Weighting
+from paramserver.shard.reducer.messages import (
+    ChunkRef,
+    ChunkTotal,
+    GroupSubtree,
+    SumHeader,
+    Weighting,
+)
 from paramserver.shard.reducer.precision import STORAGE_TYPES
 from paramserver_kernels.codec import REFERENCE, Codec, CodecName
 from paramserver_kernels.engine.magnitude import is_bounded
@@ -30,7 +36,7 @@ from paramserver_kernels.errors import KernelError, MalformedPayload, NotFinite
 class OutgoingSum(NamedTuple):
     """One chunk of a subtree's sum. ``pieces`` has its bytes, and is empty for zeros."""
 
-    subtree: Subtree
+    subtree: GroupSubtree
     weighting: Weighting | None
     pieces: Sequence[Buffer]
 

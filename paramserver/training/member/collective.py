@@ -58,10 +58,10 @@ from paramserver.shard.reducer.messages import (
     MAX_LABEL_CHARS,
     ChunkRef,
     FloatType,
+    GroupSubtree,
     ReduceChunk,
     RestoreTotal,
     Route,
-    Subtree,
     Weighting,
     frame,
     unframe,
@@ -128,7 +128,7 @@ class CollectiveCall(NamedTuple):
 class _Contribution(NamedTuple):
     """One chunk of a subtree's sum, which a worker keeps until it has the chunk's total."""
 
-    subtree: Subtree
+    subtree: GroupSubtree
     weighting: Weighting | None
     body: Body
 
@@ -215,7 +215,7 @@ class MemberCollective:
         self._roles = {session.me: call.role}
         self._on_result = on_result
         self._taken: set[int] = set()  # the parts that the script has computed, or is computing
-        self._subtree: Subtree | None = None
+        self._subtree: GroupSubtree | None = None
         self._next_subtree = self._first_untaken()
         self._arrays: dict[int, Elements | None] = {}  # of the current subtree
         self._weighting: Weighting | None = None  # of the current subtree
@@ -263,7 +263,7 @@ class MemberCollective:
         session.set_activity("computing")
         return parts
 
-    def _first_untaken(self) -> Subtree | None:
+    def _first_untaken(self) -> GroupSubtree | None:
         """Return the next subtree of parts that this worker has to compute, or None if none is left."""
         own = parts_of(self._rank, self._dealt, self._live)
         return first_subtree((part for part in own if part not in self._taken), self._groups)

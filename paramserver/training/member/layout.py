@@ -17,7 +17,7 @@ from paramserver.base import Span
 from paramserver.cluster import Member
 from paramserver.config import MIN_SPREAD_BYTES, subtrees
 from paramserver.shard import STORAGE_TYPES
-from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE, FloatType, Subtree
+from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE, FloatType, GroupSubtree
 
 CHUNK_OVERHEAD = 1 << 17
 """The fixed cost of one more chunk, as the elements that take as long to transfer and add."""
@@ -215,11 +215,11 @@ def parts_of(rank: int, dealt: Deal, live: Sequence[int]) -> list[int]:
     return sorted([*own[rank], *orphans[taken.start : taken.stop]])
 
 
-def first_subtree(remaining: Iterable[int], groups: Sequence[Span]) -> Subtree | None:
+def first_subtree(remaining: Iterable[int], groups: Sequence[Span]) -> GroupSubtree | None:
     """Return the next parts that a worker should compute as one sum, or None if it is done.
 
     That is the largest subtree at the start of ``remaining``, which lists the worker's unfinished parts
-    in ascending order. ``groups`` divides the collective's parts; see `Subtree`.
+    in ascending order. ``groups`` divides the collective's parts; see `GroupSubtree`.
     """
     for _, run in groupby(enumerate(remaining), key=lambda item: item[1] - item[0]):
         numbers = [part for _, part in run]
@@ -227,5 +227,5 @@ def first_subtree(remaining: Iterable[int], groups: Sequence[Span]) -> Subtree |
         group = groups[position]
         stop = min(numbers[-1] + 1, group.stop)
         first = subtrees(Span(numbers[0] - group.start, stop - group.start), len(group))[0]
-        return Subtree(first.start, first.stop, len(group), position, len(groups))
+        return GroupSubtree(first.start, first.stop, len(group), position, len(groups))
     return None

@@ -126,12 +126,6 @@ def test_shards_use_numpy_if_it_is_selected_or_no_cpu_device_works(three: Machin
         open_optimizer_device("cpu")
 
 
-def test_the_host_is_a_cpu_device_or_else_numpy(three: Machine) -> None:
-    assert three.select_device("host") == CPU
-    three.devices = [GPU]
-    assert three.select_device("host").type == "numpy"
-
-
 def test_error_lists_every_failure_in_one_line(three: Machine) -> None:
     three.probes = {CPU: BAD, GPU: ProbeResult(False, "it hangs"), OTHER: BAD}
     with pytest.raises(

@@ -97,18 +97,18 @@ class LightningSteps:
         self._run = run
         self._reduction = reduction
         self.hooks_use_batch = hooks_use_batch
-        self._results: dict[int, list[_Result]] = {}  # by batch, until Lightning comes to it
+        self._held: dict[int, list[_Result]] = {}  # by batch, until Lightning comes to it
 
     @property
     def is_ahead(self) -> bool:
         """True if the next batch has already been computed."""
-        return bool(self._results)
+        return bool(self._held)
 
     def batches(self, step: Batch, *, ends_epoch: bool) -> Iterator[tuple[Any, bool]]:
         """Yield what Lightning's hooks get for each batch of a step, and True with the epoch's last."""
         self._step = step
         self._last = len(step.sizes) - 1 if ends_epoch else None
-        self._results = {}
+        self._held = {}
         for number, size in enumerate(step.sizes):
             self._number = number
             whole = Part(0, size, self._run.step_seed)
@@ -122,10 +122,10 @@ class LightningSteps:
         Lightning clears the gradients between ``training_step`` and its backward pass. So the gradient
         is set aside here, and the backward pass of the first returned loss adds it to ``.grad``.
         """
-        if self._number not in self._results:
+        if self._number not in self._held:
             step = self._run.split(batch) if self.hooks_use_batch else self._step
             self._compute_ahead(step, training_step)
-        results = self._results.pop(self._number)
+        results = self._held.pop(self._number)
         value = self._loss_of(results)
         self._logs.apply([one.logged for one in results], value)
         self._tallies.apply(change for one in results for change in one.changes)
@@ -191,9 +191,9 @@ class LightningSteps:
         self._gradients = _swap_gradients(dict.fromkeys(earlier))
         scale = self._loss_scale()  # which the run may have changed; see `LossScaling`
         _add_gradients(earlier, scale / earlier_scale)
-        self._results = _by_batch(step.outputs, numbers)
+        self._held = _by_batch(step.outputs, numbers)
         # The run has averaged the batches that have a loss, whereas Lightning adds them up.
-        counted = sum(any(one.weight for one in own) for own in self._results.values())
+        counted = sum(any(one.weight for one in own) for own in self._held.values())
         self._factor = (counted if averages else 1) / scale
 
     def _accepts(self, numbers: range, outputs: Sequence[Any]) -> bool:

@@ -165,8 +165,8 @@ class ScriptScenario:
         """Put several workers on a host, so that their chunks pass through aggregators."""
         if not self.losses:
             shards = self.members.count(SHARD)
-            workers = [rng.randrange(2) for _ in self.members[shards:]]
-            hosts = [f"host-{index}" for index in (*range(shards), *workers)]
+            places = [rng.randrange(2) for _ in self.members[shards:]]
+            hosts = [f"host-{index}" for index in (*range(shards), *places)]
             return replace(self, hosts=tuple(hosts))
         added = [*[WORKER] * rng.choice((1, 2, 3)), *[SHARD] * rng.randrange(2)]
         workers = self.members.count(WORKER) + added.count(WORKER)

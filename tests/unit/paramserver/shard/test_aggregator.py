@@ -8,7 +8,7 @@ import pytest
 from paramserver.shard import widen
 from paramserver.shard.reducer.aggregator import AggregatedChunk
 from paramserver.shard.reducer.chunks import ChunkSum, Reduction
-from paramserver.shard.reducer.messages import ChunkRef, ReduceChunk, Route, Subtree, Weighting
+from paramserver.shard.reducer.messages import ChunkRef, GroupSubtree, ReduceChunk, Route, Weighting
 
 REF = ChunkRef("run", 1, 7, 0, 1, 1, dtype="bfloat16")
 ALL = [0, 1, 2]
@@ -23,8 +23,8 @@ class Host:
         self.chunk = self.reduction.chunk(REF, 0) or pytest.fail("no chunk")
 
     def receive(
-        self, rank: int, live: list[int], sums: dict[Subtree, float]
-    ) -> tuple[ReduceChunk, dict[Subtree, ChunkSum]] | None:
+        self, rank: int, live: list[int], sums: dict[GroupSubtree, float]
+    ) -> tuple[ReduceChunk, dict[GroupSubtree, ChunkSum]] | None:
         """Take a worker's request, and return what goes to the reducer because of it."""
         chunk = self.chunk
         for subtree, value in sums.items():
@@ -37,36 +37,40 @@ class Host:
         return chunk.next_request()
 
 
-def values_of(sums: dict[Subtree, ChunkSum]) -> dict[Subtree, float]:
+def values_of(sums: dict[GroupSubtree, ChunkSum]) -> dict[GroupSubtree, float]:
     return {key: float(one.values[0]) for key, one in sums.items() if one.values is not None}
 
 
 @pytest.mark.parametrize(("may_round", "expected"), [(False, 257.0), (True, 256.0)])
 def test_one_sum_leaves_with_all_weights(may_round: bool, expected: float) -> None:
     host = Host(may_round=may_round)
-    assert host.receive(1, ALL, {Subtree(1, 2, 4): 1.0}) is None
-    request, sums = host.receive(0, ALL, {Subtree(0, 1, 4): 256.0}) or pytest.fail("no request")
+    assert host.receive(1, ALL, {GroupSubtree(1, 2, 4): 1.0}) is None
+    request, sums = host.receive(0, ALL, {GroupSubtree(0, 1, 4): 256.0}) or pytest.fail(
+        "no request"
+    )
     assert (request.ranks, request.live, request.first_lacking) == ([0, 1], ALL, 1)
     ((subtree, term),) = sums.items()
     _, weighting, (piece,) = host.chunk.encode(request, subtree, term)
-    assert subtree == Subtree(0, 2, 4)
+    assert subtree == GroupSubtree(0, 2, 4)
     assert weighting == Weighting(8, [2, 1])
     assert widen(np.frombuffer(piece, np.uint16 if may_round else np.float32)) == [expected]
-    assert host.receive(1, ALL, {Subtree(1, 2, 4): 1.0}) is None  # a retry
+    assert host.receive(1, ALL, {GroupSubtree(1, 2, 4): 1.0}) is None  # a retry
 
 
 def test_later_parts_leave_a_sum_in_flight_unchanged() -> None:
     host = Host()
-    host.receive(0, ALL, {Subtree(0, 1, 4): 1.0})
-    _, first = host.receive(1, ALL, {Subtree(1, 2, 4): 2.0}) or pytest.fail("no request")
-    request, second = host.receive(0, [0, 1], {Subtree(2, 4, 4): 4.0}) or pytest.fail("no request")
-    assert values_of(first) == {Subtree(0, 2, 4): 3.0}
-    assert values_of(second) == {Subtree(0, 4, 4): 7.0}
+    host.receive(0, ALL, {GroupSubtree(0, 1, 4): 1.0})
+    _, first = host.receive(1, ALL, {GroupSubtree(1, 2, 4): 2.0}) or pytest.fail("no request")
+    request, second = host.receive(0, [0, 1], {GroupSubtree(2, 4, 4): 4.0}) or pytest.fail(
+        "no request"
+    )
+    assert values_of(first) == {GroupSubtree(0, 2, 4): 3.0}
+    assert values_of(second) == {GroupSubtree(0, 4, 4): 7.0}
     assert request.live == [0, 1]
 
 
 def test_nobody_waits_for_an_evicted_neighbor() -> None:
     host = Host()
-    assert host.receive(0, ALL, {Subtree(0, 1, 4): 1.0}) is None
+    assert host.receive(0, ALL, {GroupSubtree(0, 1, 4): 1.0}) is None
     request, _ = host.receive(0, [0, 2], {}) or pytest.fail("no request")
     assert request.ranks == [0]

@@ -11,7 +11,7 @@ from paramserver.base.spans import Span
 from paramserver.errors import BadMessage, OutOfMemory
 from paramserver.shard.dense.sums import HeldBodies, HeldBody
 from paramserver.shard.reducer.chunks import ChunkSum, ReducedChunk, Reduction
-from paramserver.shard.reducer.messages import ChunkRef, Subtree, Weighting
+from paramserver.shard.reducer.messages import ChunkRef, GroupSubtree, Weighting
 
 REF = ChunkRef("run", 1, 7, 0, 1, 1)
 
@@ -31,7 +31,9 @@ class Harness:
         return ChunkSum(values, HeldBody(self.bodies, 4, partial(values.fill, np.nan)))
 
     def contribute(self, start: int, stop: int, value: float | None) -> None:
-        self.reduction.contribute(self.chunk, Subtree(start, stop, 4), term := self.term(value))
+        self.reduction.contribute(
+            self.chunk, GroupSubtree(start, stop, 4), term := self.term(value)
+        )
         term.release()
 
     def check_in(self, rank: int, live: list[int], holds: float | None = None) -> float | None:
@@ -62,11 +64,11 @@ def test_any_arrival_gives_the_trees_sum(held_bytes: int, rng: np.random.Generat
 def test_groups_are_added_before_each_other(rng: np.random.Generator) -> None:
     # The plain tree would compute (1e8 + 1) + (-1e8 + 1), which is 0.
     sums = [
-        (Subtree(0, 1, 3, 0, 2), 1e8),
-        (Subtree(1, 2, 3, 0, 2), 1.0),
-        (Subtree(2, 3, 3, 0, 2), -1e8),
-        (Subtree(0, 3, 3, 0, 2), 0.0),
-        (Subtree(0, 1, 1, 1, 2), 1.0),
+        (GroupSubtree(0, 1, 3, 0, 2), 1e8),
+        (GroupSubtree(1, 2, 3, 0, 2), 1.0),
+        (GroupSubtree(2, 3, 3, 0, 2), -1e8),
+        (GroupSubtree(0, 3, 3, 0, 2), 0.0),
+        (GroupSubtree(0, 1, 1, 1, 2), 1.0),
     ]
     for _ in range(30):
         harness = Harness()
@@ -92,9 +94,9 @@ def test_inconsistent_and_excessive_requests_are_rejected() -> None:
     harness = Harness()
     harness.contribute(0, 1, 1.0)
     with pytest.raises(BadMessage, match="4 parts"):
-        harness.reduction.contribute(harness.chunk, Subtree(0, 2, 2), ChunkSum(None))
+        harness.reduction.contribute(harness.chunk, GroupSubtree(0, 2, 2), ChunkSum(None))
     with pytest.raises(BadMessage, match="not a subtree"):
-        harness.reduction.contribute(harness.chunk, Subtree(1, 3, 4), ChunkSum(None))
+        harness.reduction.contribute(harness.chunk, GroupSubtree(1, 3, 4), ChunkSum(None))
     with pytest.raises(BadMessage, match="2 elements"):
         harness.reduction.chunk(REF._replace(size=2), 8)
     with pytest.raises(OutOfMemory, match="shard_memory"):
@@ -106,7 +108,7 @@ def test_a_replaced_part_takes_its_weight_with_it() -> None:
     harness = Harness()
     for span in (Span(1, 2), Span(0, 2), Span(0, 1), Span(2, 4)):
         term = harness.term(5.0 * len(span))
-        subtree = Subtree(span.start, span.stop, 4)
+        subtree = GroupSubtree(span.start, span.stop, 4)
         harness.reduction.contribute(harness.chunk, subtree, term, Weighting(2, [3] * len(span)))
     harness.reduction.check_in(harness.chunk, 0, [0], b"")
     harness.reduction.settle(ref, harness.chunk)
@@ -118,7 +120,7 @@ def test_a_collective_may_exceed_the_reducers_memory() -> None:
     for number in range(1, 100):
         ref = REF._replace(number=number, size=1000)
         chunk = reduction.chunk(ref, 4000) or pytest.fail("no chunk")
-        reduction.contribute(chunk, Subtree(0, 1, 1), ChunkSum(np.ones(1000, np.float32)))
+        reduction.contribute(chunk, GroupSubtree(0, 1, 1), ChunkSum(np.ones(1000, np.float32)))
         reduction.check_in(chunk, 0, [0, 1], b"", first_lacking=max(number - 2, 1))
         reduction.check_in(chunk, 1, [0, 1], b"", first_lacking=number)
         reduction.settle(ref, chunk)
