@@ -374,12 +374,13 @@ async def test_cancel_at_any_moment_of_connecting_leaves_no_handshake_timer() ->
 
     async with raw_server(mute, handshake_first=False) as address:
         with mock.patch("paramserver.rpc.tcp.dial.Connection", create):
-            for turns in range(20):
+            turns = 0
+            while len(created) < 10:  # a thread resolves the address, which may take many turns
+                turns += 1
                 connecting = asyncio.create_task(connect(address, YOU, SECRET, timeout=5))
                 for _ in range(turns):
                     await asyncio.sleep(0)
                 await cancel_and_wait(connecting)
-    assert created
     assert all(connection.closed for connection in created)
 
 

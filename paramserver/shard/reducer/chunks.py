@@ -312,8 +312,6 @@ class Reduction(Generic[C]):
         chunk = self._chunks.get(key) or self._chunk_class(ref.size)
         if chunk.size != ref.size or bool(ref.size) != bool(ref.number):
             raise BadMessage(f"chunk {ref.number} cannot have {ref.size} elements")
-        if arriving:
-            arriving = max(arriving, 4 * ref.size)  # a sum is float32, whatever the body's form
         if chunk.total is None and self._memory + arriving > self._limit:
             raise OutOfMemory(
                 f"a shard needs more than {self._limit:,} bytes to add the gradients: raise "

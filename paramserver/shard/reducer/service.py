@@ -159,7 +159,9 @@ class Reducer:
         ref = message.chunk
         served = self._served_for(request)
         reduction = served.reduction_for(message)
-        chunk = reduction.chunk(ref, len(request.body))
+        # A sum becomes float32, however small it is on the network.
+        decoded = 4 * ref.size * sum(1 for header in message.sums if header.size)
+        chunk = reduction.chunk(ref, max(len(request.body), decoded))
         held = self._hold(request)
         try:
             if chunk is not None and chunk.total is None:

@@ -38,6 +38,12 @@ DATA = [
 ]
 
 
+@pytest.fixture(autouse=True)
+def without_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide that an earlier test of this process has used ``torch.compile``."""
+    monkeypatch.setattr(internals, "uses_compiler", lambda: False)
+
+
 class Tagger(lightning.LightningModule):
     """Its loss is a mean over unequal numbers of labels. It has memory for ``fits`` examples."""
 

@@ -159,7 +159,7 @@ def test_worker_without_a_share_reports_its_own_time() -> None:
         await asyncio.sleep(0 if member.is_main else 1)
 
     with mock.patch.object(ScriptRun, "before_closing", validate):
-        speeds = train(microbatches=1).speeds
+        speeds = train(microbatches=1, steps=24).speeds
     idle, busy = sorted(speed for speed in speeds if speed is not None)
     assert idle.example == 0
     assert idle.periodic == pytest.approx(0.25, rel=0.2)

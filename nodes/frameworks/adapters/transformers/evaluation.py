@@ -88,7 +88,7 @@ class _Predictions:
         self._loss_only = given.get("prediction_loss_only")
         if self._loss_only is None:
             self._loss_only = trainer.args.prediction_loss_only
-        self._results = deque[Any]()  # accelerate's wrapper reads one batch ahead
+        self._pending = deque[Any]()  # accelerate's wrapper reads one batch ahead
         self.outputs: Generator[Any] = training.run.outputs(loader, self._predict)
 
     def __getattr__(self, name: str) -> Any:
@@ -99,12 +99,12 @@ class _Predictions:
 
     def __iter__(self) -> Iterator[Any]:
         for inputs, *result in self.outputs:
-            self._results.append(result)
+            self._pending.append(result)
             yield inputs
 
     def take(self, *_: Any, **__: Any) -> Any:
         """Stand in for ``prediction_step``: repeat the next batch's effects, and return its result."""
-        prediction, changes, logs = self._results.popleft()
+        prediction, changes, logs = self._pending.popleft()
         tallies_of(self._trainer, **helpers_of(self._trainer)).apply(changes)
         for entry in logs:
             self._trainer.log(entry)
