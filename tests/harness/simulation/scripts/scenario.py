@@ -167,7 +167,10 @@ class ScriptScenario:
             shards = self.members.count(SHARD)
             places = [rng.randrange(2) for _ in self.members[shards:]]
             hosts = [f"host-{index}" for index in (*range(shards), *places)]
-            return replace(self, hosts=tuple(hosts))
+            # With these, a host still has an aggregator when the interruption has killed one.
+            further = ("host-0", "host-1") if self.interrupts else ()
+            members = (*self.members, *[SHARD] * len(further))
+            return replace(self, members=members, hosts=(*hosts, *further))
         added = [*[WORKER] * rng.choice((1, 2, 3)), *[SHARD] * rng.randrange(2)]
         workers = self.members.count(WORKER) + added.count(WORKER)
         kinds = (None, SHARD, WORKER)
