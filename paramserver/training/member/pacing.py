@@ -22,10 +22,10 @@ MIN_CHUNK_SIZE = 1 << 12
 """The elements below which a chunk's fixed cost outweighs a shorter queue."""
 MAX_OPEN_CHUNKS = 64
 """The most chunks in flight, unless there are so many hosts that `ROUNDS` needs more."""
-MAX_CODEC_SHARE = 1 / 4
-"""The share of a core that lossless compression may need in order to keep up with the link.
+CODEC_HEADROOM = 4
+"""Lossless compression needs this multiple of its own CPU time to be idle, on a single core.
 
-It runs on the event loop, which needs about twice as long again for TLS and the sockets.
+It runs on the event loop, which meanwhile needs about twice as long again for TLS and the sockets.
 """
 MIN_LINK_SHARE = 0.25
 """A link limits the steps if their bytes keep it busy for this fraction of the time."""
@@ -100,4 +100,5 @@ class CompressionSwitch:
             since, before = self._idle
             self._idle = (now, idle_seconds())
             idle_cores = (self._idle[1] - before) / (now - since)
-            self.is_on = lossless_seconds_per_byte() / link.byte <= min(idle_cores, MAX_CODEC_SHARE)
+            share = lossless_seconds_per_byte() / link.byte  # of a core, to keep up with the link
+            self.is_on = CODEC_HEADROOM * share <= min(idle_cores, 1)

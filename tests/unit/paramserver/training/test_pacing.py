@@ -36,7 +36,7 @@ def test_an_unknown_link_limits_nothing() -> None:
         (None, 100e6, 1.0, 0.2, True),
         (None, 100e6, 10.0, 4.0, False),
         (None, 1e9, 0.2, 4.0, True),
-        (None, 1e9, 0.2, 0.1, False),
+        (None, 1e9, 0.2, 0.5, False),
         (None, 2.5e9, 0.05, 4.0, False),
         (True, 10e9, 1.0, 0.0, True),
         (False, 100e6, 1.0, 4.0, False),
