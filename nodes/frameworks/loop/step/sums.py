@@ -32,7 +32,7 @@ class SubtreeAccumulator:
         gradients: Widens and offloads the arrays.
         send: Called with the index and the sum of each array.
         offloads: True if all but the top of a stack waits on the host, which leaves two copies on the
-            device. The additions still happen there, so the sums have the same bits.
+            device. The additions still happen there, so the sums are bit-identical.
     """
 
     def __init__(
