@@ -113,7 +113,7 @@ class ReducedChunk:
         trees: For each such group, the sums of its parts while it is incomplete.
         top: The sums of the complete groups.
         weightings: The weighting of each subtree in these sums that came with one.
-        first_lacking: The least `AwaitTotal.first_lacking` of all check-ins.
+        first_lacking: The least `ReduceChunk.first_lacking` of all check-ins.
         members: The ranks that every check-in has listed; None until the first.
         notes: The note of each rank that has checked in.
         restored: The total that each rank has restored.
