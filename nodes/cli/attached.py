@@ -137,22 +137,13 @@ class Attached:
                 raise
 
     def _on_signal(self, name: str) -> None:
-        watcher = self._watcher
-        task = self._task
-        assert task is not None
-        if watcher is None or name == "SIGHUP" or not self._has_submitted:
-            task.cancel()
+        assert self._task is not None
+        if self._watcher is None or name == "SIGHUP" or not self._has_submitted:
+            self._task.cancel()
             return
         announce("stopping gracefully; interrupt again to leave without waiting")
-        watcher.stop(name)
-        watcher.outages = 0
-
-        def give_up() -> None:
-            if not watcher.is_stopping:
-                echo(f"the run has not answered for {STOP_TIMEOUT:g} s")
-                task.cancel()
-
-        asyncio.get_running_loop().call_later(STOP_TIMEOUT, give_up)
+        self._watcher.stop(name, STOP_TIMEOUT)
+        self._watcher.outages = 0
 
     def _on_second_signal(self) -> None:
         self._display.close()

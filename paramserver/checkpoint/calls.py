@@ -41,6 +41,7 @@ class StorageCalls:
         self._timeout = timeout
         self._threads = ThreadPoolExecutor(THREADS, "storage", lower_thread_priority, (niceness,))
         self._slots = asyncio.Semaphore(THREADS)
+        self._is_closed = False
 
     @property
     def storage(self) -> Directory:
@@ -77,7 +78,7 @@ class StorageCalls:
         ``size`` is the number of bytes that the call transfers, which lengthens the timeout.
 
         Raises:
-            StorageFailed: The storage is full or unreachable, or did not respond in time.
+            StorageFailed: The storage is full, unreachable or closed, or did not respond in time.
             OutOfMemory: A slice does not fit in memory.
         """
         loop = asyncio.get_running_loop()
@@ -85,6 +86,8 @@ class StorageCalls:
         location = self._storage.location if self._storage else "the directory of the checkpoints"
         try:
             async with self._slots, asyncio.timeout(timeout):
+                if self._is_closed:
+                    raise StorageFailed(f"the process that serves {location} is shutting down")
                 return await loop.run_in_executor(self._threads, call, *arguments)
         except TimeoutError:
             raise StorageFailed(f"{location} did not respond for {timeout:g} s") from None
@@ -94,6 +97,8 @@ class StorageCalls:
     def close(self) -> None:
         """Shut down the storage threads.
 
-        Each exits once its current call has returned.
+        Each exits once its current call has returned. A server may still be answering requests, so
+        later calls fail with an error that makes a client try again, or try another server.
         """
-        self._threads.shutdown(wait=False, cancel_futures=True)
+        self._is_closed = True
+        self._threads.shutdown(wait=False)

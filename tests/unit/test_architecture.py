@@ -19,6 +19,7 @@ from tests.harness.linux_names import MODULES, linux_names
 from tests.harness.process import ROOT
 
 SANS_IO = (
+    "nodes.run.detached.watch_machine",
     "paramserver.errors",
     "paramserver.config",
     "paramserver.rpc.wire",

@@ -3,13 +3,12 @@
 One task polls the run's state. Each kind of file has a task of its own that catches up with the latest
 state, so that a model on a slow link does not hold up the output. The watcher is done once all of them
 have caught up with the same final state. A takeover may replace even a final state, and the tasks then
-simply catch up again.
+simply catch up again. `watch_machine` makes these decisions.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
@@ -18,6 +17,7 @@ from nodes.run.detached.downloading import Download, read_result
 from nodes.run.detached.handle import DetachedRun
 from nodes.run.detached.marker import final_state
 from nodes.run.detached.output import OutputReader
+from nodes.run.detached.watch_machine import Event, State, WatchMachine
 from nodes.run.progress_bar import ProgressMeter
 from paramserver.base import cancel_and_wait, echo
 from paramserver.errors import (
@@ -65,7 +65,6 @@ class RunWatcher:
 
     Attributes:
         outages: How many times in a row the run may be out of reach for ``cluster.recovery_timeout``.
-        is_stopping: True once the run has accepted the request of `stop`, or has ended.
         result: The run's result, once its download is complete.
     """
 
@@ -79,8 +78,8 @@ class RunWatcher:
         follow: bool = True,
     ) -> None:
         self.outages = math.inf if follow else 0
-        self.is_stopping = False
         self.result: Result | None = None
+        self._machine = WatchMachine(follow=follow)
         self._run = run
         self._output = output
         self._lock = download
@@ -90,6 +89,8 @@ class RunWatcher:
         self._is_home = self._directory.resolve() == run.directory.resolve()
         self._receiver = run.receiver if self._is_home and self._download is not None else None
         self._holds_lock = False
+        # The result of an earlier download does not count, if the run has been submitted again.
+        self._outdated = final_state(self._directory, run.name)
         self._view: RunView | None = None
         self._reason: str | None = None
         self._stored_result = b""
@@ -97,9 +98,18 @@ class RunWatcher:
         self._reached: dict[CatchUp, RunState | None] = {}
         self._damage: ParamserverError | None = None
 
-    def stop(self, reason: str) -> None:
-        """Ask the run to stop gracefully. The watcher goes on until it has."""
+    @property
+    def is_stopping(self) -> bool:
+        """True once the run has accepted the request of `stop`, or has ended."""
+        return self._machine.stopped_tenure is not None or self._machine.state is State.DONE
+
+    def stop(self, reason: str, timeout: float = math.inf) -> None:
+        """Ask the run to stop gracefully. The watcher goes on until it has.
+
+        `watch` raises `RunUnreachable` unless the run accepts the request within ``timeout`` seconds.
+        """
         self._reason = reason
+        self._machine.stop_deadline = asyncio.get_running_loop().time() + timeout
 
     async def watch(self) -> RunState:
         """Follow the run, and return its last state.
@@ -111,9 +121,11 @@ class RunWatcher:
         """
         try:
             try:
+                self._start_tasks()
                 last = await self._wait()
             finally:
                 await cancel_and_wait(*self._tasks)
+                await asyncio.gather(*self._tasks, return_exceptions=True)  # or asyncio logs them
             if isinstance(last, RunView):
                 await self._finish(last)
                 return last.state
@@ -127,78 +139,80 @@ class RunWatcher:
             path = error.filename or self._directory
             raise NotReady(f"cannot write {path}: {error.strerror}") from error
 
-    async def _wait(self) -> RunView | RunState:
-        """Start the watcher's tasks, and wait until all have processed the same view of the run.
-
-        The result is that view. If another command completes the download first, the result is the
-        final state that it has recorded.
-        """
-        earlier = final_state(self._directory, self._run.name)  # it may have been submitted again
+    def _start_tasks(self) -> None:
+        """Start the tasks. Those that write into the directory wait for its lock."""
         if self._receiver is not None:
             self._receiver.require_project()  # first, because the lock creates its parents
-        polling = self._start(self._poll())
+        self._start(self._poll())
         if self._output is not None:
             self._keep_up(self._output.show)
-        if self._lock is not None and not self._lock.try_lock() and self._download is not None:
+        download = self._download
+        if download is None:
+            return
+        if not download.try_lock():
             notice = f"another command is copying the run to {self._directory}"
             if not self._follow:
                 raise DirectoryInUse(notice)
             echo(f"{notice}: this one takes over if that one ends first")
-        with ProgressMeter("downloading the run", None, "MB") as progress:
-            received = 0
-            while True:
-                if not self._holds_lock:
-                    is_locked = self._lock is not None and self._lock.try_lock()
-                    # Before any error, because the other command may have deleted the stored run.
-                    final = final_state(self._directory, self._run.name)
-                    if final is not None and final != earlier:
-                        return final
-                    if is_locked:
-                        self._use_lock()
-                if self._lock is not None:
-                    self._lock.check_lock()
-                if earlier is not None and self._view is None and polling.done():
-                    with contextlib.suppress(UserError):  # another command has just deleted it
-                        polling.result()
-                    return earlier
-                for task in self._tasks:
-                    if task.done():
-                        task.result()
-                view = self._view
-                if view is None or (self._follow and not view.state.ended):
-                    received = self._run.runs.received
-                elif self._has_reached(view):
-                    return view
-                elif self._download is not None:
-                    progress.update((self._run.runs.received - received) // 10**6)
-                await asyncio.sleep(CHECK_INTERVAL)
-
-    def _has_reached(self, view: RunView) -> bool:
-        if self._download is not None and not self._holds_lock:
-            return False
-        if view.state.ended:
-            return all(reached == view.state for reached in self._reached.values())
-        return None not in self._reached.values()
-
-    def _start(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        self._tasks.append(asyncio.create_task(work))
-        return self._tasks[-1]
-
-    def _use_lock(self) -> None:
-        self._holds_lock = True
-        if self._follow and self._is_home:
-            self._start(self._run.supervise())
-        download = self._download
-        if download is None:
-            return
 
         async def copy(method: CatchUp, view: RunView) -> None:
             download.begin(view.state)
             await method(view)
 
         for method in (download.copy_logs, download.copy_models, download.copy_checkpoint):
-            self._keep_up(partial(copy, method))
-        self._keep_up(partial(copy, self._receive))
+            self._keep_up(partial(copy, method), needs_lock=True)
+        self._keep_up(partial(copy, self._receive), needs_lock=True)
+
+    async def _wait(self) -> RunView | RunState:
+        """Run the state machine to its end, and return the view that all tasks have processed.
+
+        If another command completes the download first, the result is the state that it has recorded.
+        """
+        now = asyncio.get_running_loop().time
+        received = 0
+        with ProgressMeter("downloading the run", None, "MB") as progress:
+            while True:
+                # Before any error, because the other command may have deleted the stored run.
+                final = self._take_turn()
+                event = Event.DOWNLOADED if final is not None else self._observe(now())
+                match self._machine.advance(event):
+                    case State.DONE | State.SUPERSEDED:
+                        last = final or self._view
+                        assert last is not None
+                        return last
+                    case State.UNANSWERED:
+                        raise RunUnreachable("the run has not answered the request to stop")
+                    case State.CATCHING_UP if self._download is not None:
+                        progress.update((self._run.runs.received - received) // 10**6)
+                    case State.FOLLOWING:
+                        received = self._run.runs.received
+                await asyncio.sleep(CHECK_INTERVAL)
+
+    def _take_turn(self) -> RunState | None:
+        """Take the lock if it is free, or return the final state that another command has recorded."""
+        if self._holds_lock and self._view is not None:
+            return None
+        is_locked = self._lock is not None and self._lock.try_lock()
+        final = final_state(self._directory, self._run.name)
+        if final is not None and final != self._outdated:
+            return final
+        if is_locked and not self._holds_lock and self._follow and self._is_home:
+            self._start(self._run.supervise())
+        self._holds_lock = is_locked
+        return None
+
+    def _start(self, work: Coroutine[None, None, None]) -> None:
+        self._tasks.append(asyncio.create_task(work))
+
+    def _observe(self, now: float) -> Event:
+        """Return the current event, or raise the error of a task or of the lock."""
+        if self._lock is not None:
+            self._lock.check_lock()
+        for task in self._tasks:
+            if task.done():
+                task.result()
+        state = self._view.state if self._view is not None else None
+        return self._machine.observe(state, self._reached.values(), now)
 
     async def _receive(self, view: RunView) -> None:
         run = self._run
@@ -206,7 +220,7 @@ class RunWatcher:
             await self._receiver.receive(view.files, partial(run.runs.read_part, run.name))
         self._stored_result = await view.read(RESULT_FILE)
 
-    def _keep_up(self, catch_up: CatchUp) -> None:
+    def _keep_up(self, catch_up: CatchUp, *, needs_lock: bool = False) -> None:
         """Start a task that calls ``catch_up`` whenever the run's state has changed."""
 
         async def work(pin: str) -> None:
@@ -214,7 +228,7 @@ class RunWatcher:
             is_slow = False  # True once the driver has replaced a file during its download
             while True:
                 await asyncio.sleep(CHECK_INTERVAL)
-                view = self._view
+                view = self._view if self._holds_lock or not needs_lock else None
                 if view is None or view.state == self._reached[catch_up]:
                     continue
                 try:
@@ -242,18 +256,20 @@ class RunWatcher:
         run = self._run
         now = asyncio.get_running_loop().time
         outages = 0
-        stopped_tenure = None
         waits_for = None
         notice_at = math.inf
         while True:
             try:
                 self._view = await run.runs.view(run.name, self._view)
                 state = self._view.state
-                # The request is repeated for a new driver, whose copy of the run may lack it.
-                if self._reason is not None and state.tenure != stopped_tenure:
+                if self._machine.state is State.REQUESTING_STOP:
                     await run.runs.stop(run.name)
-                    stopped_tenure = state.tenure
-                    self.is_stopping = True
+                    self._machine.stopped_tenure = state.tenure
+            except UserError:
+                # The run is gone, so it was not submitted again, and an earlier download counts.
+                if self._view is None:
+                    self._outdated = None
+                raise
             except RunUnreachable as error:
                 outages += 1
                 if outages > self.outages:
@@ -280,7 +296,6 @@ class RunWatcher:
             )
         if self._download is None or not view.state.ended:
             return
-        self.is_stopping = True
         if self._receiver is not None:
             await asyncio.to_thread(self._receiver.finish)
         self.result = self._download.finish(view, self._stored_result, self._reason)

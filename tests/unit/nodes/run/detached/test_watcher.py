@@ -123,6 +123,36 @@ async def test_lines_pass_a_stalled_model_and_outlast_an_outage(hosts: Hosts) ->
     hosts.run.on_downloaded.assert_awaited_once()
 
 
+async def test_a_server_that_shuts_down_is_an_outage(
+    hosts: Hosts, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (hosts.root / "restarted").mkdir()
+    restarted = Hosts(hosts.root / "restarted")
+    hosts.service.close()
+    watching = asyncio.create_task(hosts.watch())
+    await until(lambda: watching.done() or "shutting down" in capsys.readouterr().err)
+    restarted.end()
+    hosts.service = restarted.service
+    assert await watching is not None
+
+
+async def test_a_stop_is_delivered_or_given_up(hosts: Hosts) -> None:
+    hosts.is_down = True
+    unanswered = RunWatcher(hosts.run)
+    unanswered.stop("SIGINT", timeout=0.0)
+    with pytest.raises(NotReady, match="not answered"):
+        await unanswered.watch()
+    assert not unanswered.is_stopping
+    hosts.is_down = False
+    answered = RunWatcher(hosts.run)
+    answered.stop("SIGINT")
+    watching = asyncio.create_task(answered.watch())
+    await until(lambda: answered.is_stopping)
+    assert hosts.stored.stop_requested()
+    hosts.end(status="stopped")
+    assert (await watching).status == "stopped"
+
+
 async def test_only_what_is_missing_is_sent_and_old_checkpoints_go(hosts: Hosts) -> None:
     hosts.home.mkdir()
     Marker(run="run", keep=2).write(hosts.home)
