@@ -102,7 +102,7 @@ from paramserver.rpc import (
 )
 from paramserver.scheduler import SchedulerHost
 from paramserver.shard import Reducer, RowMemory, SliceStore
-from paramserver.training import BlobRelay, Role
+from paramserver.training import BlobRelay, FileServer, Role
 from paramserver_kernels.engine.interface import OptimizerBackend
 
 log = logging.getLogger(__name__)
@@ -210,6 +210,8 @@ class Peer:
             storage is not None,
         )
         self.handlers = self.requests.handlers
+        self.files = FileServer()
+        self.requests.add(self.files.handlers)
         self.requests.add(DialBackService(self._network).handlers)
         self.requests.add({BytesRequest: send_bytes})
         self._shard_memory = config.cluster.shard_memory or default_shard_memory()

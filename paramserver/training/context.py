@@ -20,6 +20,7 @@ from paramserver.cluster import LocalMap, MapView
 from paramserver.config import PeerConfig, RunSpec, WorkerScope
 from paramserver.errors import ParamserverError
 from paramserver.rpc import ConnectionPool, Handler
+from paramserver.training.files.server import FileServer
 
 log = logging.getLogger(__name__)
 
@@ -34,6 +35,10 @@ class PeerContext(Protocol):
     @property
     def handlers(self) -> dict[type, Handler]:
         """The handler of each request class that the peer serves; a component adds its own."""
+
+    @property
+    def files(self) -> FileServer:
+        """The peer's file server, to which a component adds its stores."""
 
     @property
     def me(self) -> PeerId:

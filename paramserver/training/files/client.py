@@ -1,0 +1,149 @@
+"""Reads and writes the blobs of another peer, in batches and with several requests in flight."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from xxhash import xxh3_64_intdigest
+
+import paramserver.checkpoint
+from paramserver.base import open_atomic
+from paramserver.errors import BlobUnavailable
+from paramserver.rpc import RequestMessage
+from paramserver.training.files.messages import (
+    CHUNK_SIZE,
+    MAX_BATCH_BLOBS,
+    MAX_BODY_SIZE,
+    BlobRange,
+    BlobReply,
+    Chunks,
+    FindMissingBlobs,
+    ReadBlobs,
+    WriteBlobs,
+    body_size,
+    split_blob,
+    split_body,
+    verify_blob,
+    whole_blobs,
+)
+from paramserver.training.transfer import OnProgress, Pending, RangedTransfer
+
+Route = Callable[
+    [RequestMessage[BlobReply], Sequence[bytes], Sequence[memoryview] | None, OnProgress],
+    Awaitable[BlobReply],
+]
+"""Chooses a server, and sends it a request once.
+
+It takes the ``message``, ``body``, ``into`` and ``on_progress`` of `ConnectionPool.request`.
+"""
+
+
+def _batches(ranges: Iterable[BlobRange], limit: int = CHUNK_SIZE) -> Iterator[list[BlobRange]]:
+    """Group consecutive ranges into batches of at most ``limit`` bytes. A longer range stays alone."""
+    batch: list[BlobRange] = []
+    total = 0
+    for one in ranges:
+        if batch and (total + one.length > limit or len(batch) == MAX_BATCH_BLOBS):
+            yield batch
+            batch = []
+            total = 0
+        batch.append(one)
+        total += one.length
+    if batch:
+        yield batch
+
+
+@dataclass(frozen=True)
+class FileClient:
+    """The client of one scope of a `FileServer`. Its methods raise like `RangedTransfer.request`.
+
+    A checksum protects every range on its way. `fetch` and `download_file` also verify the digests,
+    and raise `BlobUnavailable` if the server's copy is damaged.
+
+    Attributes:
+        route: Sends the requests.
+        scope: The store, and the path within it.
+        transfer: Repeats the requests that fail, and counts their progress.
+    """
+
+    route: Route
+    scope: str
+    transfer: RangedTransfer
+
+    async def read(self, wanted: BlobRange, *, is_urgent: bool = False) -> memoryview:
+        """Return one range. An urgent one overtakes all other transfers, so it should be short."""
+        request = ReadBlobs(self.scope, [wanted], is_urgent)
+        chunks: Chunks = await self.transfer.request(partial(self._read_once, request))
+        return chunks[0][1]
+
+    async def _read_once(self, request: ReadBlobs, on_progress: OnProgress) -> Chunks | Pending:
+        body = memoryview(bytearray(body_size(request.ranges)))
+        reply = await self.route(request, (), [body] if body else None, on_progress)
+        if reply.pending is not None:
+            return Pending(reply.pending)
+        return split_body(request.ranges, body, reply.checksum)
+
+    async def download(
+        self, ranges: Iterable[BlobRange], keep: Callable[[Chunks], Awaitable[object]]
+    ) -> None:
+        """Read ranges, and pass each batch of them to ``keep``, in any order."""
+
+        async def move(batch: list[BlobRange], on_progress: OnProgress) -> Pending | None:
+            chunks = await self._read_once(ReadBlobs(self.scope, batch), on_progress)
+            if isinstance(chunks, Pending):
+                return chunks
+            await keep(chunks)
+            return None
+
+        await self.transfer.move(_batches(ranges), move)
+
+    async def fetch(self, sizes: Mapping[str, int], keep: Callable[[memoryview], object]) -> None:
+        """Read whole blobs, given their sizes by digest, and pass each to ``keep`` on a thread."""
+
+        def verify_and_keep(chunks: Chunks) -> None:
+            for blob, content in chunks:
+                verify_blob(blob.digest, content)
+                keep(content)
+
+        await self.download(whole_blobs(sizes), partial(asyncio.to_thread, verify_and_keep))
+
+    async def download_file(self, digest: str, size: int, path: Path) -> None:
+        """Replace ``path`` atomically with a blob of any size; raises also like `open_atomic`."""
+        with open_atomic(path) as file:
+
+            async def write(chunks: Chunks) -> None:
+                for one, content in chunks:
+                    file.seek(one.offset)
+                    file.write(content)
+
+            await self.download(split_blob(digest, size), write)
+            file.flush()
+            found = await asyncio.to_thread(paramserver.checkpoint.digest_of, Path(file.name))
+            if found.hash != digest:
+                raise BlobUnavailable(f"blob {digest:.12} of {self.scope} is damaged")
+
+    async def upload(self, ranges: Iterable[BlobRange], read: Callable[[BlobRange], bytes]) -> None:
+        """Write ranges, whose content ``read`` returns on another thread."""
+
+        async def move(batch: list[BlobRange], on_progress: OnProgress) -> None:
+            body = await asyncio.to_thread(lambda: b"".join(map(read, batch)))
+            request = WriteBlobs(self.scope, batch, xxh3_64_intdigest(body))
+            await self.route(request, [body] if body else (), None, on_progress)
+
+        await self.transfer.move(_batches(ranges), move)
+
+    async def find_missing(self, sizes: Mapping[str, int]) -> dict[str, int]:
+        """Return those of the blobs, given as sizes by digest, that the server lacks."""
+        missing: set[str] = set()
+
+        async def ask(batch: list[BlobRange], on_progress: OnProgress) -> None:
+            reply = await self.route(FindMissingBlobs(self.scope, batch), (), None, on_progress)
+            missing.update(reply.missing)
+
+        # The bytes are limited too, because a store may verify the blobs that it has.
+        await self.transfer.move(_batches(whole_blobs(sizes), MAX_BODY_SIZE), ask)
+        return {digest: size for digest, size in sizes.items() if digest in missing}
