@@ -178,16 +178,20 @@ def die_with_parent() -> None:
     threading.Thread(target=watch, args=[os.getppid()], name="parent", daemon=True).start()
 
 
+def find_marked(variable: str, value: str) -> list[int]:
+    """Return the processes that started with ``variable=value`` in their environment; Linux only."""
+    names = filter(str.isdecimal, os.listdir("/proc") if IS_LINUX else ())
+    mark = f"{variable}={value}"
+    return [
+        int(one) for one in names if mark in read_system_file(f"/proc/{one}/environ").split("\0")
+    ]
+
+
 def kill_marked(variable: str, value: str) -> None:
-    """Kill every process that was started with ``variable=value`` in its environment; Linux only."""
-    if not IS_LINUX:
-        return
-    for name in os.listdir("/proc"):
-        if name.isdecimal() and f"{variable}={value}" in read_system_file(
-            f"/proc/{name}/environ"
-        ).split("\0"):
-            with contextlib.suppress(OSError):
-                os.kill(int(name), signal.SIGKILL)
+    """Kill the processes that `find_marked` returns."""
+    for process in find_marked(variable, value):
+        with contextlib.suppress(OSError):
+            os.kill(process, signal.SIGKILL)
 
 
 def child_processes() -> set[int]:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 def open_receiver(record: RunRecord) -> ProjectWriter | None:
     """Return the `ProjectWriter` for the files of a run's script, or None if it returns none."""
-    if not record.project.exists():
+    if not (record.project.exists() and record.read().is_compatible):
         return None
     from nodes.frameworks import FileReceiver  # slow to import
 
@@ -84,7 +84,7 @@ async def _discard_submission(record: RunRecord) -> None:
         if record.read().is_submitting:
             async with SshRun.connect(record) as run:
                 echo(f"discarding run {run.name}, which has not reached its hosts")
-                await run.clean_up()
+                await run.delete()
 
 
 def submit_to_hosts(

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from nodes.run.detached.output import DriverOutput, OutputReader
     from nodes.run.detached.process import drive_on_host, run_driver
     from nodes.run.detached.ssh.connection import SshRun
+    from nodes.run.detached.ssh.ending import delete_from_hosts, require_idle, stop_by_signal
     from nodes.run.detached.ssh.membership import add_host, remove_host, survey_new_host
     from nodes.run.detached.ssh.record import RunRecord, find_records
     from nodes.run.detached.ssh.submitting import choose_driver, for_hosts

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import shutil
+import signal
 import sys
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,7 @@ from paramserver.daemon.messages import Appointment, DriverEndpoint
 from paramserver.daemon.peers import run_peers
 from paramserver.daemon.service import Daemon
 from paramserver.errors import AddressInUse, NotReady, ParamserverError, Unsupported
-from paramserver.launch import LOCK_FILE, LOOPBACK, HostedJob, is_watched, run_hosted_driver
+from paramserver.launch import LOOPBACK, HostedJob, announce_port, is_watched, run_hosted_driver
 from paramserver.operating_system import die_with_parent
 from paramserver.rpc import (
     ConnectionPool,
@@ -55,7 +56,11 @@ class DaemonProcess:
         self._address = job.host.address or reachable_address()
         self._budget = ReceiveBudget(RECEIVE_BYTES)
         self._cleanup = contextlib.AsyncExitStack()
-        shutil.rmtree(self._scratch, ignore_errors=True)  # that of a daemon that was killed
+        # A killed daemon leaves files. Their folder stays, as a full disk may have no room for another.
+        for path in self._scratch.glob("*"):
+            shutil.rmtree(path, ignore_errors=True)
+            with contextlib.suppress(OSError):
+                path.unlink()
         for folder in (self._storage, self._scratch):
             folder.mkdir(exist_ok=True)
         identity = Identity(self._cluster.name, *new_identity(None, "daemon"))
@@ -83,9 +88,11 @@ class DaemonProcess:
 
     async def run(self) -> None:
         """Serve until the daemon is done, and delete its directory unless that holds the run."""
+        # This replaces the handler of `_serve`. A command of any release can stop the run this way.
+        asyncio.get_running_loop().add_signal_handler(signal.SIGINT, self._daemon.request_stop)
         async with self._cleanup:
             await self._listen(self._tunneled, LOOPBACK, self._job.port)
-            (self._directory / LOCK_FILE).write_text(str(self._job.port))
+            announce_port(self._directory, self._job.port)
             is_dismissed = await self._daemon.run()
         if is_dismissed or not any(self._storage.iterdir()):
             shutil.rmtree(self._directory, ignore_errors=True)

@@ -78,6 +78,8 @@ class DaemonLogin:
         self._port = settings.port
         self._source = ""  # this machine's address in the latest login
         self._heard_at = 0.0  # by the time of day, which goes on while this machine sleeps
+        self._deletes = False
+        self._has_deleted = False
         self._stop = threading.Event()
         self._thread = ThreadPoolExecutor(1, "ssh")
         self._serving = self._thread.submit(copy_context().run, self._serve)
@@ -103,6 +105,18 @@ class DaemonLogin:
             with contextlib.suppress(OSError):
                 return local_address(self.host.address) == self._source
         return False
+
+    def delete_run(self) -> bool:
+        """Delete the run from the host if this login is open, and return True if that was done.
+
+        This method blocks, and ends the login.
+        """
+        self.restarts = False
+        self._deletes = True
+        if self.address is None:
+            self._stop.set()
+        self._thread.shutdown()
+        return self._has_deleted
 
     def close(self) -> None:
         """Log out. This method blocks."""
@@ -140,6 +154,10 @@ class DaemonLogin:
             self._start_daemon(connection)
             deadline = time.monotonic() + START_TIMEOUT
             while self.address is not None or time.monotonic() < deadline:
+                if self._deletes:
+                    connection.act_on_run(self._settings.submission, "delete")
+                    self._has_deleted = True
+                    return
                 match connection.receive():
                     case {"kind": "heartbeat"}:
                         self._heard_at = time.time()

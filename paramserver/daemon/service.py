@@ -156,6 +156,11 @@ class Daemon:
     def _has_result(self) -> bool:
         return self._copy is not None and self._copy.ended and self._copy.term == self._version[0]
 
+    def request_stop(self) -> None:
+        """Have the run stop gracefully, with a checkpoint."""
+        with contextlib.suppress(StorageFailed):
+            self._replica.stored.request_stop()
+
     async def run(self) -> bool:
         """Work until the process should exit; return True if the run's files here must be deleted."""
         try:

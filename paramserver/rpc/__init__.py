@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from paramserver.rpc.tcp.sockets import is_local
     from paramserver.rpc.tcp.tls.certificates import issue_credential
     from paramserver.rpc.wire.codec import pack, unpack
-    from paramserver.rpc.wire.frames import Limits
+    from paramserver.rpc.wire.frames import PROTOCOL, Limits
     from paramserver.rpc.wire.handshake import MAX_NAME, Identity
     from paramserver.rpc.wire.messages import Fingerprints
     from paramserver.rpc.wire.registry import (

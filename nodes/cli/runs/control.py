@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import re
 from functools import partial
@@ -10,14 +11,23 @@ from typing import Annotated, Literal
 
 import typer
 
-from nodes.cli.runs.selection import Found, Run, call, find, find_record, resolve_run
-from nodes.run import ClusterRun, DetachedRun, Download, RunWatcher, read_marker
-from paramserver.base import echo
+from nodes.cli.runs.selection import Found, Run, SelectedRun, call, find, find_record, resolve_run
+from nodes.run import (
+    ClusterRun,
+    DetachedRun,
+    Download,
+    RunRecord,
+    RunWatcher,
+    read_marker,
+    stop_by_signal,
+)
+from paramserver.base import echo, join_first, run_loop
 from paramserver.cli import (
     ClusterOptions,
     ClusterTarget,
     Json,
     connect_operator,
+    interruptible,
     print_result,
 )
 from paramserver.client import Operator
@@ -28,7 +38,13 @@ from paramserver.training import ClusterRuns, RunState
 
 SETTINGS = "train.batch_size=N, train.learning_rate=RATE or workers.NAME.enabled=true|false"
 REASON = "`paramserver runs stop`"
-Outcome = tuple[Literal["ended", "dequeued", "stopping"], str]
+STOP_PATIENCE = 5
+"""The default of ``stop --timeout``, in multiples of ``recovery_timeout``. It allows for a takeover."""
+TIMEOUT_HELP = (
+    "Seconds until a run over SSH gets a signal, and again until it is killed. "
+    f"Default: {STOP_PATIENCE} times cluster.recovery_timeout."
+)
+Outcome = tuple[Literal["ended", "dequeued", "stopping", "killed"], str]
 """What `stop` did to a run, as a word for ``--json`` and as text to print after the run's name."""
 
 
@@ -122,7 +138,12 @@ def _parse_setting(key: str, text: str) -> bool | int | float:
     raise UserError(f"{key}={text}: must be {expected}")
 
 
-def stop(cluster: ClusterOptions, run: Run = None, json_: Json = False) -> None:
+def stop(
+    cluster: ClusterOptions,
+    run: Run = None,
+    timeout: Annotated[int | None, typer.Option(min=1, help=TIMEOUT_HELP)] = None,
+    json_: Json = False,
+) -> None:
     """Stop a run gracefully, so that its driver saves its model.
 
     Examples:
@@ -130,7 +151,7 @@ def stop(cluster: ClusterOptions, run: Run = None, json_: Json = False) -> None:
         paramserver runs stop NAME --join 127.0.0.1:7000
     """
     selected = resolve_run(run, cluster)
-    name, directory, place = selected
+    name, directory, place, record = selected
 
     async def request(target: ClusterTarget, runs: ClusterRuns) -> Outcome:
         found = await find(runs, name)
@@ -144,9 +165,35 @@ def stop(cluster: ClusterOptions, run: Run = None, json_: Json = False) -> None:
         outcome = "ended"
         text = "has already ended"
     else:
-        outcome, text = selected.call(_stop_detached)
+        assert record is not None
+        with interruptible():
+            outcome, text = run_loop(_stop_over_ssh(selected, record, timeout))
     echo(f"run {name} {text}")
     print_result({"run": name, "outcome": outcome}, [], json_=json_)
+
+
+async def _stop_over_ssh(
+    selected: SelectedRun, record: RunRecord, timeout: float | None
+) -> Outcome:
+    """Stop a run by a request to its driver's host or, if that fails for any reason, by signals."""
+    timeout = timeout or STOP_PATIENCE * record.read().daemons.cluster.recovery_timeout
+    try:
+        async with selected.open() as run, asyncio.timeout(timeout):
+            return await _stop_detached(run)
+    except ParamserverError as error:
+        echo(str(error))
+    except TimeoutError:
+        echo(f"run {selected.name} has not ended within {timeout:g} s")
+    echo(f"stopping it by a signal; it is killed if that takes over {timeout:g} s (--timeout)")
+    info = record.read()
+    killed = await stop_by_signal(info, timeout)
+    download = f"`paramserver runs download` of release {info.release}"
+    if killed:
+        return (
+            "killed",
+            f"was killed on {join_first(killed)}: {download} copies its last checkpoint",
+        )
+    return "ended", f"no longer trains: {download} copies it"
 
 
 async def _stop_detached(run: DetachedRun) -> Outcome:

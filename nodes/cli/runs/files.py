@@ -25,7 +25,9 @@ from nodes.run import (
     RunRecord,
     RunWatcher,
     SshRun,
+    delete_from_hosts,
     parse_path,
+    require_idle,
     upload_run,
 )
 from paramserver.base import echo, escape_controls, run_loop
@@ -39,7 +41,7 @@ from paramserver.cli import (
     resolve_cluster,
 )
 from paramserver.config import ScriptRunSpec
-from paramserver.errors import UserError
+from paramserver.errors import NotReady, TryAgain, UserError
 from paramserver.monitor import ProgressMode
 from paramserver.training import ClusterRuns, Result, RunState
 
@@ -173,7 +175,7 @@ def delete(
 ) -> None:
     """Delete a run's model, checkpoint and logs from its cluster or its hosts. It must have ended.
 
-    Its directory on this machine is kept.
+    SSH hosts also delete its data from their caches. Its directory on this machine is kept.
 
     Examples:
         paramserver runs delete NAME
@@ -194,18 +196,25 @@ def delete(
             raise UserError("no shard of the cluster has cluster.storage")
         await runs.delete(name)
 
-    async def delete_from_hosts(record: RunRecord) -> None:
-        async with SshRun.connect(record) as opened:
-            await (opened.clean_up() if force else opened.delete())
-
     confirm_deletion(f"the stored model, checkpoints and logs of run {name}", yes=yes)
     if record is not None:
         with interruptible():
-            run_loop(delete_from_hosts(record))
+            run_loop(_delete_over_ssh(record, force=force))
     else:
         call(resolve_cluster(cluster, name), request)
     echo(f"deleted run {name}")
     print_result({"run": name}, [], json_=json_)
+
+
+async def _delete_over_ssh(record: RunRecord, *, force: bool) -> None:
+    """Delete a run and its cached data from its hosts. Without ``force``, it must have ended."""
+    if not (force or record.read().is_closed):
+        try:
+            async with SshRun.connect(record) as opened:
+                await opened.require_ended()
+        except (NotReady, TryAgain):  # its daemon cannot tell
+            await require_idle(record.read())
+    await delete_from_hosts(record, purge=True)
 
 
 def attach(

@@ -64,11 +64,13 @@ class SelectedRun(NamedTuple):
         directory: Its directory on this machine, which may not exist yet.
         place: Its cluster, or the connection to its own hosts, or else the state in which it has ended
             if ``directory`` has its complete download.
+        record: Its record, if it is on its own hosts.
     """
 
     name: str
     directory: Path
     place: ClusterTarget | OpenRun | RunState
+    record: RunRecord | None = None
 
     @contextlib.asynccontextmanager
     async def open(self) -> AsyncIterator[DetachedRun]:
@@ -122,7 +124,7 @@ def find_record(run: str) -> RunRecord | None:
     here = [one for one in records if one.read().directory == directory.resolve()]
     if run != name and here:
         records = here
-    records = _on_hosts(records) or sorted(records, key=lambda one: not one.read().hosts)[:1]
+    records = _on_hosts(records) or sorted(records, key=lambda one: not one.read().holders)[:1]
     if len(records) > 1:
         directories = ", ".join(str(one.read().directory) for one in records)
         raise UserError(f"several runs are named {name}; name one of {directories}")
@@ -144,7 +146,7 @@ def _select_record(record: RunRecord, output: Path | None) -> SelectedRun:
             "or give the run up with `paramserver runs delete`"
         )
     opening = SshRun.connect(record, open_receiver(record))
-    return SelectedRun(info.daemons.run, info.short_directory, opening)
+    return SelectedRun(info.daemons.run, info.short_directory, opening, record)
 
 
 def find_own_run(
@@ -175,6 +177,8 @@ def find_own_run(
 
 async def read_hosted_row(record: RunRecord) -> dict[str, object]:
     """Ask the hosts of a run over SSH for its state, and return its row for ``runs list``."""
+    if not record.read().is_compatible:
+        return {"status": f"needs paramserver {record.read().release}"}
     with contextlib.suppress(ParamserverError, TimeoutError):
         async with SshRun.connect(record) as run, asyncio.timeout(LISTING_TIMEOUT):
             await run.wait_for_driver_host()

@@ -51,7 +51,7 @@ class DetachedRun(Protocol):
         """Return the cluster that trains the run now. It is reachable while this connection is open."""
 
     async def delete(self) -> None:
-        """Delete the stored run; raise `UserError` if it has not ended."""
+        """Delete the stored run, which has ended."""
 
     async def supervise(self) -> None:
         """Keep the run going, until cancelled. An error ends the command.

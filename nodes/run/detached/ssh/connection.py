@@ -8,9 +8,11 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import compress
 from operator import attrgetter
 
 from nodes.run.detached.handle import ProjectWriter
+from nodes.run.detached.ssh.ending import delete_from_hosts
 from nodes.run.detached.ssh.record import RunRecord
 from paramserver.base import (
     POLL_INTERVAL,
@@ -18,7 +20,6 @@ from paramserver.base import (
     connect_to,
     echo,
     gather_or_cancel,
-    join_first,
     new_identity,
 )
 from paramserver.cli import ClusterTarget
@@ -47,6 +48,7 @@ class SshRun:
 
     def __init__(self, record: RunRecord, receiver: ProjectWriter | None) -> None:
         info = record.read()
+        info.require_compatible()
         self.record = record
         self.name = info.daemons.run
         self.directory = info.short_directory
@@ -246,38 +248,31 @@ class SshRun:
             target, self._cluster.timeout
         )
 
-    async def delete(self) -> None:
-        """Delete the run from its hosts; raise `UserError` if it has not ended."""
+    async def require_ended(self) -> None:
+        """Raise `UserError` if the driver's host says that the run has not ended."""
         info = self.record.read()
         if not (info.is_closed or info.is_submitting) and info.appointment is not None:
             state = await self.runs.state(self.name)
             if state is not None and not state.ended:
                 raise UserError(f"run {self.name} has not ended: `paramserver runs stop` ends it")
-        await self.clean_up()
 
     async def on_downloaded(self) -> None:
         """Free the hosts' disks, now that the results are here."""
-        await self.clean_up()
+        await self.delete()
 
-    async def clean_up(self) -> None:
-        """Delete the run from the hosts that answer, and remember the others."""
-        info = self.record.read()
-        hosts = info.removed | info.hosts
-        hosts |= {name: login.host for name, login in self.logins.items() if name in hosts}
-        # A host that has never answered has no files, and would first install the packages.
-        hosts = {name: host for name, host in hosts.items() if host.is_ready}
-        self.record.close(hosts)
-        await self.wait_for_logins(hosts)
-        missed = await self.dismiss_daemons()
-        self.record.close({name: hosts[name] for name in missed})
-        if missed:
-            echo(
-                f"{join_first(missed)} may still have files of the run: "
-                f"`paramserver runs delete {self.name}` tries again to delete them"
-            )
+    async def delete(self) -> None:
+        """Delete the run from the hosts that answer, and warn of the others. The caches keep its data.
 
-    async def dismiss_daemons(self) -> list[str]:
-        """Have the connected daemons delete the run and exit, and return the run's other hosts."""
-        for login in self.logins.values():
-            login.restarts = False
-        return await self.failover.delete()
+        Open logins are reused, because a new one takes time, and may need a touch of a hardware key.
+        """
+        self.record.close()
+        logins = self.logins
+        lost = [name for name, login in logins.items() if isinstance(login.error, TryAgain)]
+        deleted = await gather_or_cancel(
+            asyncio.to_thread(one.delete_run) for one in logins.values()
+        )
+        self.record.forget_hosts([*compress(logins, deleted)])
+        try:
+            await delete_from_hosts(self.record, purge=False, lost=lost)
+        except TryAgain as error:
+            echo(f"warning: {error}")

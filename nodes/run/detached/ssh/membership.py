@@ -30,6 +30,7 @@ def survey_new_host(record: RunRecord, host: str) -> SurveyedHost:
         NotReady: It cannot be used, or cannot connect to the driver's host.
     """
     info = record.read()
+    info.require_compatible()
     if host in info.hosts or info.appointment is None:
         raise UserError(f"run {info.daemons.run} already has {host}, or has not started")
     names = [*(name for name, other in info.hosts.items() if other.address), host]
@@ -99,8 +100,7 @@ async def remove_host(run: SshRun, host: str) -> None:
 
     await _manage_until(run, has_left, f"{host} to hand its work to the other hosts")
     if login.error is None:  # its daemon has deleted its files
-        with run.record.editing() as info:
-            info.removed.pop(host, None)
+        run.record.forget_hosts([host])
 
 
 async def _manage_until(run: SshRun, is_done: Callable[[], Awaitable[bool]], what: str) -> None:

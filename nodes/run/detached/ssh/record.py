@@ -11,19 +11,21 @@ import fcntl
 import json
 import secrets
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from pydantic import BaseModel
+from pydantic import BaseModel, ValidationError
 
 from nodes.run.detached.marker import MARKER_FILE, awaits_files, read_marker
+from paramserver import __version__
 from paramserver.base import StoredFormat, echo, write_atomic
 from paramserver.checkpoint import sync_folder
-from paramserver.config import SshConfig
+from paramserver.config import ClusterConfig, SshConfig
 from paramserver.daemon import DaemonSettings
 from paramserver.daemon.messages import Appointment
-from paramserver.errors import InvalidDocument, UnsupportedFormat
+from paramserver.errors import InvalidDocument, UnsupportedFormat, VersionMismatch
 from paramserver.launch import Packages, SurveyedHost
+from paramserver.rpc import PROTOCOL
 from paramserver_kernels.device.cache import user_directory
 from paramserver_kernels.errors import NoWritableDirectory
 
@@ -43,10 +45,13 @@ class SshRunInfo(BaseModel):
         status_port: The local port of the status page; 0 for any.
         hosts: The hosts that the run should have.
         removed: The hosts that the user has removed, and that may still have files of the run.
+        caching: The hosts that have deleted the run's files, and still have its data in their caches.
+        release: The version of paramserver that has started the run.
+        protocol: That release's protocol; None if this release cannot read all of the record.
         appointment: The latest decision about the driver's host.
         is_submitting: True until the driver's host has accepted the run.
         is_closed: True once the run was downloaded or deleted. The record then only leads from its name
-            to its directory, and ``hosts`` are those that could not delete their files yet.
+            to its directory, and to the hosts that still have its files or its data.
     """
 
     directory: Path
@@ -57,9 +62,30 @@ class SshRunInfo(BaseModel):
     status_port: int
     hosts: dict[str, SurveyedHost]
     removed: dict[str, SurveyedHost] = {}
+    caching: set[str] = set()
+    release: str
+    protocol: int | None
     appointment: Appointment | None = None
     is_submitting: bool = False
     is_closed: bool = False
+
+    @property
+    def holders(self) -> set[str]:
+        """The hosts that may have files or processes of the run. One that never answered has none."""
+        return {name for name, host in (self.removed | self.hosts).items() if host.is_ready}
+
+    @property
+    def is_compatible(self) -> bool:
+        """True if this release can talk to the run's daemons."""
+        return self.protocol == PROTOCOL
+
+    def require_compatible(self) -> None:
+        """Raise `VersionMismatch` unless this release can talk to the run's daemons."""
+        if not self.is_compatible:
+            raise VersionMismatch(
+                f"run {self.daemons.run} needs paramserver {self.release}, which has started it: "
+                f"fetch it with that release; this one ({__version__}) can only stop or delete it"
+            )
 
     @property
     def short_directory(self) -> Path:
@@ -67,6 +93,36 @@ class SshRunInfo(BaseModel):
         if self.directory.is_relative_to(Path.cwd()):
             return self.directory.relative_to(Path.cwd())
         return self.directory
+
+
+def _parse(content: bytes) -> SshRunInfo:
+    """Parse a record. Of one in another format, keep only what it takes to list and to end its run.
+
+    Every format must therefore keep the keys that this function names.
+    """
+    with contextlib.suppress(UnsupportedFormat, ValidationError):
+        return SshRunInfo.model_validate_json(json.dumps(FORMAT.decode(content, RECORD_FILE)))
+    values = json.loads(content)
+    daemons = DaemonSettings(
+        run=values["daemons"]["run"],
+        submission=values["daemons"]["submission"],
+        cluster=ClusterConfig(),
+        secret="",
+        variables={},
+        port=0,
+        cache_size=0,
+    )
+    hosts = values["removed"] | values["hosts"]
+    return SshRunInfo(
+        **{key: values[key] for key in ("directory", "caching", "release", "is_closed")},
+        daemons=daemons,
+        config=SshConfig(options=values["config"]["options"], python=values["config"]["python"]),
+        hosts={name: SurveyedHost(name, host["is_ready"]) for name, host in hosts.items()},
+        packages=Packages((), {}),
+        module="",
+        status_port=0,
+        protocol=None,
+    )
 
 
 class RunRecord:
@@ -90,7 +146,7 @@ class RunRecord:
         for old in find_records():
             info = old.read()
             is_obsolete = info.daemons.run == run or not info.directory.exists()
-            if info.is_closed and not info.hosts and is_obsolete:
+            if info.is_closed and not info.holders and is_obsolete:
                 old.delete()
         record = cls(f"{run}-{secrets.token_hex(4)}")
         record.folder.mkdir(mode=0o700)
@@ -101,16 +157,14 @@ class RunRecord:
 
         Raises:
             InvalidDocument: The record is damaged, or has never been read.
-            UnsupportedFormat: A newer release has written it.
         """
         with contextlib.suppress(FileNotFoundError):
             status = self._path.stat()
             stamp = (status.st_ino, status.st_size, status.st_mtime_ns)
             if stamp != self._stamp:
                 self._info = None
-                with contextlib.suppress(ValueError):
-                    values = FORMAT.decode(self._path.read_bytes(), self._path)
-                    self._info = SshRunInfo.model_validate_json(json.dumps(values))
+                with contextlib.suppress(ValueError, LookupError, TypeError):
+                    self._info = _parse(self._path.read_bytes())
                 self._stamp = stamp
         if self._info is None:
             raise InvalidDocument(f"{self._path}, the record of a run over SSH, is damaged")
@@ -134,6 +188,8 @@ class RunRecord:
     def relocate(self, directory: Path) -> None:
         """Make ``directory`` the run's directory if the recorded one was moved, deleted or reused."""
         info = self.read()
+        if not info.is_compatible:
+            return  # its own release must still be able to read it
         marker = read_marker(info.directory)
         is_lost = marker is None or marker.run != info.daemons.run
         submissions = [record.read() for record in find_records(info.daemons.run)]
@@ -142,21 +198,23 @@ class RunRecord:
             with self.editing() as edited:
                 edited.directory = directory.resolve()
 
-    def close(self, remaining: Mapping[str, SurveyedHost]) -> None:
-        """Mark the run as downloaded or deleted, and erase its environment variables from the record.
-
-        ``remaining`` are the hosts that could not delete the run's files yet.
-        """
+    def close(self) -> None:
+        """Mark the run as downloaded or deleted, and erase its variables and its packages' URLs."""
         with self.editing() as info:
             if not info.is_closed and awaits_files(info.directory, info.daemons.run):
                 (info.directory / MARKER_FILE).unlink()  # which would keep every new run out
             info.is_closed = True
-            info.hosts = dict(remaining)
-            info.removed = {}
             info.daemons = info.daemons.model_copy(update={"variables": {}})
-            if not remaining:
-                info.packages = Packages((), {})
+            info.packages = Packages((), {})
         shutil.rmtree(self.project, ignore_errors=True)
+
+    def forget_hosts(self, hosts: Collection[str], *, purged: bool = False) -> None:
+        """Record that ``hosts`` have deleted the run's files and, if ``purged``, its cached data."""
+        with self.editing() as info:
+            for host in hosts:
+                info.hosts.pop(host, None)
+                info.removed.pop(host, None)
+            info.caching = info.caching.difference(hosts) if purged else info.caching.union(hosts)
 
     def delete(self) -> None:
         """Forget the run."""
@@ -174,7 +232,7 @@ def find_records(run: str | None = None) -> list[RunRecord]:
             record = RunRecord(path.parent.name)
             try:
                 record.read()
-            except (InvalidDocument, UnsupportedFormat) as error:
+            except InvalidDocument as error:
                 echo(f"warning: {error}")
             else:
                 records.append(record)

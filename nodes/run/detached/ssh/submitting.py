@@ -14,18 +14,20 @@ from typing import Any
 from nodes.run.detached.handle import OpenRun, ProjectWriter
 from nodes.run.detached.inputs import RunInputs, submit
 from nodes.run.detached.ssh.connection import SshRun
-from nodes.run.detached.ssh.record import RunRecord, SshRunInfo
+from nodes.run.detached.ssh.record import RunRecord, SshRunInfo, find_records
 from nodes.run.driver.hosts import Survey, survey_for
 from nodes.run.driver.peers import plan_peers
 from nodes.run.driver.session import Session
 from nodes.run.settings import RunSettings
 from nodes.run.variables import sent_variables
+from paramserver import __version__
 from paramserver.base import POLL_INTERVAL, cancel_and_wait, echo
 from paramserver.checkpoint import ObjectUrl
 from paramserver.config import ClusterConfig, is_loopback
 from paramserver.daemon import DaemonSettings, choose_port
 from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver.launch import LOCALHOST, SurveyedHost
+from paramserver.rpc import PROTOCOL
 
 
 def choose_driver(
@@ -120,21 +122,23 @@ def for_hosts(
         detach: True if this command leaves at once, so that ``localhost`` does not train yet.
     """
     assert session.survey is not None
+    # The new record replaces those from before a resume, which may have had other hosts.
+    caching = {host for old in find_records(session.result.run) for host in old.read().caching}
     record = RunRecord.create(session.result.run)
-    is_submitted = False
+    has_begun = False
 
     @contextlib.asynccontextmanager
     async def submitting(inputs: RunInputs) -> AsyncIterator[SshRun]:
-        nonlocal is_submitted
+        nonlocal has_begun
+        has_begun = True  # even a failed submission may leave data on the hosts
         async with SshRun.connect(record, open_receiver(record)) as run:
             try:
                 await _hand_over(run, driver, inputs, with_localhost=not detach)
                 if detach:
                     await run.failover.wait_for_copy()
-                is_submitted = True
-            finally:
-                if not is_submitted:
-                    await run.dismiss_daemons()
+            except BaseException:
+                await run.delete()
+                raise
             echo(f"{driver} drives run {run.name}, which goes on if this machine leaves")
             if not detach:
                 attach = shlex.join(["paramserver", "runs", "attach", str(run.directory)])
@@ -143,10 +147,12 @@ def for_hosts(
 
     try:
         with prepare(record.project) as inputs:
-            record.write(_describe(record, session, settings, session.survey, inputs.driver))
+            info = _describe(record, session, settings, session.survey, inputs.driver)
+            info.caching = caching
+            record.write(info)
             yield submitting(inputs)
     finally:
-        if not is_submitted:
+        if not has_begun:
             record.delete()
 
 
@@ -172,6 +178,8 @@ def _describe(
         module=module,
         status_port=settings.status.port,
         hosts={host.name: host for host in survey.hosts},
+        release=__version__,
+        protocol=PROTOCOL,
         is_submitting=True,
     )
 

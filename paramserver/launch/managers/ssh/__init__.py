@@ -22,7 +22,7 @@ On the user's machine:
 On a host, with only the standard library:
 
     agent         answers the driver's requests, and kills the peers when the driver is gone
-    daemonize     starts a run's daemon
+    daemonize     starts and ends a run's daemon
     probes        tests the connections to the other hosts
     installer     builds an environment with uv or pip
     cache         keeps the environments, and deletes old ones

@@ -11,6 +11,7 @@ from the output of a shell profile. Any request may also be answered with ``fail
     probe     probed
     reach     reached
     daemon    ``listening``, and ``exited`` when the daemon has
+    act       acted
     prepare   any number of ``progress`` and ``missing``, and then ``prepared``
     archive   none; the driver sends it in reply to ``missing``
     start     any number of ``output``, and then ``exited``
@@ -50,6 +51,7 @@ from typing import IO, Any, NoReturn
 from paramserver.launch.managers.ssh.cache import SoftwareCache
 from paramserver.launch.managers.ssh.daemonize import (
     LOG_FILE,
+    act_on_run,
     daemon_directory,
     kills_at_logout,
     start_daemon,
@@ -129,6 +131,7 @@ class Agent:
             "probe": self._probe,
             "reach": self._reach,
             "daemon": self._run_daemon,
+            "act": lambda **request: self._send("acted", is_running=act_on_run(**request)),
             "prepare": self._prepare,
             "archive": lambda content: self._archives.put(content),
             "start": self._run_peer,

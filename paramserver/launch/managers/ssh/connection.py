@@ -49,6 +49,8 @@ MIN_SILENCE = 10.0
 """The shortest silence, in seconds, after which either side gives up the connection."""
 PROGRESS_INTERVAL = 10.0
 """Seconds between the lines about a host's installation."""
+ACTION_TIMEOUT = 600.0
+"""Seconds within which an agent that sends heartbeats must have killed and deleted a run."""
 MAX_LINE_BYTES = 1 << 20
 MAX_ERROR_CHARS = 8192
 PYTHONS = (f"python3.{sys.version_info.minor}", "python3", "python3.13", "python3.12", "python3.11")
@@ -326,6 +328,18 @@ class AgentConnection:
         raise NotReady(
             f"the installation took over {config.install_timeout:g} s (launch.ssh.install_timeout)"
         )
+
+    def act_on_run(
+        self, submission: str, action: daemonize.RunAction, timeout: float = 0.0
+    ) -> bool:
+        """Call `daemonize.act_on_run` on the host, and return its result."""
+        self.send("act", submission=submission, host=self._host, action=action, timeout=timeout)
+        deadline = time.monotonic() + timeout + ACTION_TIMEOUT
+        while time.monotonic() < deadline:
+            match self.receive():
+                case {"kind": "acted", "is_running": is_running}:
+                    return bool(is_running)
+        raise TryAgain(f"it has not ended the run within {timeout + ACTION_TIMEOUT:g} s")
 
     def is_direct(self, address: str, *, advertised: bool) -> bool:
         """Return True if the host and this machine can connect to arbitrary ports of each other.

@@ -1,5 +1,6 @@
 """The choice of the driver's host, and the commands that find a run by its record."""
 
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -10,13 +11,14 @@ from nodes.cli.runs import listing
 from nodes.cli.runs.selection import find_record
 from nodes.run import RunRecord, RunSettings, choose_driver, find_records
 from nodes.run.detached.marker import Marker
-from nodes.run.detached.ssh.record import SshRunInfo
+from nodes.run.detached.ssh.record import FORMAT, RECORD_FILE, SshRunInfo
 from nodes.run.driver.hosts import Survey
 from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.config import ClusterConfig, ScriptRunSpec, SshConfig
 from paramserver.daemon import DaemonSettings
 from paramserver.errors import NotReady, UserError
 from paramserver.launch import Packages, SurveyedHost
+from paramserver.rpc import PROTOCOL
 from paramserver.training import RunDirectory, StoredRun
 from tests.harness.command import run_in_process
 from tests.unit.paramserver.training.test_stored_run import SUBMISSION
@@ -101,6 +103,8 @@ def submit(directory: str) -> RunRecord:
             module="",
             status_port=0,
             hosts=HOSTS,
+            release="0.0.7",
+            protocol=PROTOCOL,
         )
     )
     return record
@@ -112,7 +116,8 @@ def test_a_name_means_the_submission_that_the_hosts_still_have() -> None:
     with pytest.raises(UserError, match="second"):
         find_record("mine")
     assert find_record("first").folder == first.folder
-    first.close({})
+    first.close()
+    first.forget_hosts(HOSTS)
     assert find_record("mine").folder == second.folder
     submit("third")
     assert {one.read().directory.name for one in find_records()} == {"second", "third"}
@@ -122,7 +127,8 @@ def test_a_record_is_private_and_forgets_the_variables() -> None:
     record = submit("out")
     assert record.folder.stat().st_mode & 0o077 == 0
     (other,) = find_records("mine")
-    record.close({"a": HOSTS["a"]})
+    record.close()
+    record.forget_hosts(HOSTS.keys() - {"a"})
     assert list(other.read().hosts) == ["a"]
     assert not any("hunter2" in file.read_text() for file in record.folder.iterdir())
 
@@ -198,5 +204,21 @@ def test_the_listed_command_resumes_a_script_over_ssh(monkeypatch: pytest.Monkey
 
 
 def test_a_deleted_run_is_not_sought_on_another_cluster() -> None:
-    submit("out").close({})
+    submit("out").close()
     assert "no longer on its hosts" in run_in_process("paramserver", "runs", "logs", "mine").stderr
+
+
+def test_a_record_in_another_format_is_listed_and_its_deletion_can_be_retried() -> None:
+    record = submit("out")
+    values = record.read().model_dump(mode="json")
+    values["hosts"] = {name: {"is_ready": True} for name in ("localhost", "gone")}
+    values["config"] |= {"options": ["-oProxyCommand=false"], "new": 1}
+    del values["packages"]
+    (record.folder / RECORD_FILE).write_bytes(replace(FORMAT, version=99).encode(values))
+    assert "paramserver 0.0.7" in run_in_process("paramserver", "runs", "list").stdout
+    assert "paramserver 0.0.7" in run_in_process("paramserver", "runs", "attach", "out").stderr
+    for command in ("stop out", "delete out --yes --force", "delete mine --yes"):
+        done = run_in_process("paramserver", "runs", *command.split())
+        assert done.returncode == 75, done.stderr
+        assert "gone may still have" in done.stderr
+    assert record.read().holders == {"gone"}
