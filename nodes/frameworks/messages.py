@@ -18,6 +18,7 @@ MAX_LINES = 1000
 MAX_LINE_CHARS = 1 << 16
 MAX_TRACEBACK_CHARS = 1 << 15
 MAX_DESCRIPTION_BYTES = 4 << 20
+MAX_STATE_BYTES = 1 << 42
 MAX_HOLDERS = 3
 """The most workers from which a newcomer tries to fetch a state."""
 SETUP = -1
@@ -186,7 +187,7 @@ class StateInfo(NamedTuple):
     """
 
     name: Token
-    size: Count
+    size: Annotated[int, Field(ge=0, le=MAX_STATE_BYTES)]
     step: Count
 
 
@@ -207,7 +208,7 @@ class StateStatus:
     """The driver's reply to the requests of a state's source.
 
     Attributes:
-        is_wanted: True if the source must upload the state with `WriteState`.
+        is_wanted: True if the source must upload the state.
         is_pending: True if the driver is still working on the request, which must be sent again.
     """
 
@@ -250,15 +251,6 @@ class ReleaseState(RequestMessage[StateStatus]):
     name: Token
 
 
-@message(7104)
-class WriteState(RequestMessage[StateStatus]):
-    """Upload range ``index`` of a registered state. ``checksum`` is the XXH3 hash of the body."""
-
-    name: Token
-    index: Count
-    checksum: int
-
-
 @message(7105)
 class CommitState(RequestMessage[StateStatus]):
     """Ask the driver to commit a state that it has as a checkpoint; see `SavedState.outcome`."""
@@ -293,26 +285,3 @@ class FindState(RequestMessage[StateLocation]):
     attempt: Count
     key: StateKey | None
     newcomer: StateHolder
-
-
-@message(7108)
-class StateRange:
-    """Reply to `ReadState`. The body is the range.
-
-    Attributes:
-        checksum: The XXH3 hash of the body.
-        is_pending: True if the range has not arrived at this peer yet. There is no body then.
-        progress: A count that changes while it is on its way.
-    """
-
-    checksum: int = 0
-    is_pending: bool = False
-    progress: int = 0
-
-
-@message(7109)
-class ReadState(RequestMessage[StateRange]):
-    """Read range ``index`` of a state from a worker, or from the driver, which then relays it."""
-
-    name: Token
-    index: Count

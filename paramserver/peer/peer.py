@@ -103,6 +103,7 @@ from paramserver.rpc import (
 from paramserver.scheduler import SchedulerHost
 from paramserver.shard import Reducer, RowMemory, SliceStore
 from paramserver.training import BlobRelay, FileServer, Role
+from paramserver.training.blobs.messages import RELAY_STORE
 from paramserver_kernels.engine.interface import OptimizerBackend
 
 log = logging.getLogger(__name__)
@@ -255,7 +256,9 @@ class Peer:
                 config.cluster,
             )
             self.requests.add(self._checkpoints.handlers)
-            self.requests.add(BlobRelay(self.view, wait=LONG_POLL_FRACTION * timeout).handlers)
+            relay = BlobRelay(self.view, wait=LONG_POLL_FRACTION * timeout)
+            self.requests.add(relay.handlers)
+            self.files.stores[RELAY_STORE] = relay
         self.runs = SchedulerHost(
             me,
             self.pool,

@@ -13,7 +13,7 @@ checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
 - `blobs` delivers the training data from the driver to the workers.
 - `copies` keeps the checkpoints on a second machine while a run trains on a single host.
 - `detached` keeps a run going after the process that submitted it has exited.
-- `transfer` moves files in ranges, for blobs, detached runs and a script's state.
+- `transfer` repeats the requests of a transfer for as long as it makes progress.
 - `context` lists the parts of a peer that a driver or a worker may use.
 - `events` and `result` describe a run's progress and its outcome.
 """
@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
-    from paramserver.training.blobs.batches import BatchServer, split_batch, transfer_in_batches
     from paramserver.training.blobs.relay import BlobRelay
     from paramserver.training.context import PeerContext, Role, run_router
     from paramserver.training.copies.keeper import CopyCheckpoint, DriverSite

@@ -1,7 +1,6 @@
 """Moves files in ranges, with several requests in flight, and retries while there is progress.
 
-Blobs, a script's state and the files of a detached run all travel this way. Each of them supplies the
-request for one range, and with it the route and the checksum.
+`paramserver.training.files.client` supplies the requests.
 """
 
 from __future__ import annotations

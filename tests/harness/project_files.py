@@ -14,13 +14,16 @@ from typing import Any
 from nodes.frameworks.driver.project import DriverProject
 from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.project.copy import WorkingCopy
-from nodes.frameworks.project.messages import MainWorkerTerm, ReturnFiles
+from nodes.frameworks.project.messages import PROJECT_STORE, MainWorkerTerm, ReturnFiles
 from nodes.frameworks.project.outputs import Baseline, Outputs
 from nodes.frameworks.project.service import ProjectService
 from nodes.frameworks.project.snapshot import ProjectSnapshot
 from nodes.frameworks.settings import ProjectConfig, ScriptConfig
+from nodes.frameworks.worker.link import DriverConnection
 from nodes.run import Cache
+from paramserver.config import ClusterConfig
 from paramserver.errors import Fenced
+from paramserver.training import FileServer
 
 
 def write(directory: Path, files: dict[str, str]) -> None:
@@ -50,16 +53,20 @@ class Run:
         self.token = os.urandom(8).hex()
         folder = project.parent / self.token
         self.service = ProjectService(self.snapshot, driver.destination, folder, lambda: 1, 60)
-        self.client = ProjectClient(self.request)
+        files = FileServer()
+        files.stores[PROJECT_STORE] = self.service
+        self._handlers = self.service.handlers | files.handlers
+        pool: Any = self
+        self.client = ProjectClient(DriverConnection(pool, ClusterConfig(), "driver:1", "run"))
         self.requests = Counter[type]()
         self.bytes = Counter[type]()
         self._late: list[Any] = []
 
-    async def request(self, message: Any, body: bytes = b"", into: memoryview | None = None) -> Any:
+    async def request(self, address: str, message: Any, body: Any, into: Any, **_: object) -> Any:
         self.requests[type(message)] += 1
-        self.bytes[type(message)] += len(into or body)
-        handler: Any = self.service.handlers[type(message)]
-        request = SimpleNamespace(message=message, body=memoryview(body))
+        self.bytes[type(message)] += sum(map(len, into or body))
+        handler: Any = self._handlers[type(message)]
+        request = SimpleNamespace(message=message, body=memoryview(b"".join(body)))
         response, _ = await asyncio.gather(handler(request), handler(request))
         if isinstance(message, ReturnFiles):
             for late in self._late:
@@ -67,7 +74,7 @@ class Run:
                     await handler(late)
             self._late.append(request)
         if into is not None:
-            into[:] = response.body[0]
+            into[0][:] = response.body[0]
         return response.message
 
     async def copy_to(self, host: str, limit: int = 1 << 30) -> WorkingCopy:

@@ -16,13 +16,14 @@ from typing import Any, TypeVar
 import pytest
 
 from nodes.frameworks.driver.states import StateService
-from nodes.frameworks.messages import CommitState, ReadState, RegisterState, ScriptSetup, WriteState
-from nodes.frameworks.state_files import StateFile
+from nodes.frameworks.messages import CommitState, RegisterState, ScriptSetup
+from nodes.frameworks.state_files import STATE_STORE
 from nodes.frameworks.worker.link import DriverLink
 from nodes.frameworks.worker.states import WorkerFiles, WorkerStore
 from paramserver.errors import BlobUnavailable, ParamserverError, TryAgain, WrongAttempt
 from paramserver.rpc import collect_handlers
 from paramserver.training import SavedState, StateKey
+from paramserver.training.files.messages import BlobRange, ReadBlobs, WriteBlobs, split_body
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.loop import Process, SimulatedLoop
 from tests.harness.simulation.network import Fabric
@@ -74,7 +75,9 @@ class Lab:
 
         async def main() -> None:
             self.cluster.host.start()
-            (await self.cluster.host.running()).requests.add(collect_handlers(self.service))
+            host = await self.cluster.host.running()
+            host.requests.add(collect_handlers(self.service))
+            host.files.stores[STATE_STORE] = self.service
             async with self.service, asyncio.timeout(1000):
                 self.begin_attempt(1)
                 serving = []
@@ -158,7 +161,7 @@ class Lab:
 def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Lab:
     caplog.set_level(logging.ERROR)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    monkeypatch.setattr("nodes.frameworks.state_files.RANGE_BYTES", RANGE_BYTES)
+    monkeypatch.setattr("paramserver.training.files.messages.CHUNK_SIZE", RANGE_BYTES)
     return Lab(tmp_path)
 
 
@@ -169,7 +172,7 @@ def test_concurrent_joins_take_one_transfer_and_bypass_the_driver(lab: Lab) -> N
         driver, *workers = lab.sent()
         assert driver == 0
         assert sorted(workers) == [0, 1, 1, 1, 1]
-        assert "WriteState" not in lab.fabric.traffic
+        assert "WriteBlobs" not in lab.fabric.traffic
 
     lab.run(test)
 
@@ -255,7 +258,7 @@ def test_a_checkpoint_gives_way_to_a_join(lab: Lab) -> None:
 
 def test_slow_progress_is_no_failure(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     """A single range takes longer than every timeout, on each of three hops."""
-    monkeypatch.setattr("nodes.frameworks.state_files.RANGE_BYTES", len(CONTENT))
+    monkeypatch.setattr("paramserver.training.files.messages.CHUNK_SIZE", len(CONTENT))
     lab.fabric.bandwidth = len(CONTENT) / (2 * RECOVERY_TIMEOUT)
 
     async def test() -> None:
@@ -269,19 +272,17 @@ def test_slow_progress_is_no_failure(lab: Lab, monkeypatch: pytest.MonkeyPatch) 
 def test_lost_replies_and_damaged_ranges_are_repeated(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    read = StateFile.read
-    damaged: set[Path] = set()
+    checked: list[bytes] = []
     lost: set[type] = set()
 
-    async def damage_once(file: StateFile, index: int) -> tuple[bytes, int]:
-        content, checksum = await read(file, index)
-        if index == 20 and file.path not in damaged:
-            damaged.add(file.path)
-            content = content[::-1]
-        return content, checksum
+    def damage_every_other_time(ranges: list[BlobRange], body: memoryview, checksum: int) -> object:
+        if ranges[0].offset == 20 * RANGE_BYTES:
+            checked.append(bytes(body)[:: 1 if len(checked) % 2 else -1])
+            body = memoryview(checked[-1])
+        return split_body(ranges, body, checksum)
 
     def lose_once(client: Process, server: Process, request: object, _: object) -> None:
-        if type(request) in {RegisterState, WriteState, CommitState, ReadState} - lost:
+        if type(request) in {RegisterState, WriteBlobs, CommitState, ReadBlobs} - lost:
             lost.add(type(request))
             lab.fabric.cut(client.name, server.name)
 
@@ -292,9 +293,10 @@ def test_lost_replies_and_damaged_ranges_are_repeated(
         assert len(lab.stored()) == 1, "only the newest state is kept"
         await lab.offer()
         await lab.join([1])
-        assert (len(damaged), len(lost), lab.sent()[0]) == (3, 4, 0)
+        assert (len(checked), len(lost), lab.sent()[0]) == (6, 4, 0)
 
-    monkeypatch.setattr(StateFile, "read", damage_once)
+    for end in ("client", "server"):
+        monkeypatch.setattr(f"paramserver.training.files.{end}.split_body", damage_every_other_time)
     lab.fabric.on_reply = lose_once
     lab.run(test)
 

@@ -24,6 +24,7 @@ from nodes.frameworks.driver.roster import Roster
 from nodes.frameworks.driver.service import CHECK_INTERVAL, ScriptService
 from nodes.frameworks.driver.states import StateService
 from nodes.frameworks.messages import Line, ScriptEnd, ScriptSetup
+from nodes.frameworks.project.messages import PROJECT_STORE
 from nodes.frameworks.project.service import ProjectService
 from nodes.frameworks.settings import (
     LISTENER_KEYS,
@@ -33,6 +34,7 @@ from nodes.frameworks.settings import (
     script_hash,
     stored_script_config,
 )
+from nodes.frameworks.state_files import STATE_STORE
 from nodes.frameworks.task import ScriptTask
 from nodes.run import (
     Peers,
@@ -222,6 +224,7 @@ class ScriptSession(Session[ScriptPlan]):
             )
             roster = Roster(result.run, peers.workers, peers.preferred_to)
             peer.requests.add(collect_handlers(states))
+            peer.files.stores[STATE_STORE] = states
             service = ScriptService(
                 roster, setup, peer, peers.supervisor, peers.workers, self._show, self._progress
             )
@@ -266,6 +269,7 @@ class ScriptSession(Session[ScriptPlan]):
             self._config.cluster.timeout,
         )
         peer.requests.add(service.handlers)
+        peer.files.stores[PROJECT_STORE] = service
         return service
 
     @contextlib.asynccontextmanager

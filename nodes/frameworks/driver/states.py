@@ -24,7 +24,6 @@ from nodes.frameworks.messages import (
     MAX_HOLDERS,
     CommitState,
     FindState,
-    ReadState,
     RegisterState,
     ReleaseState,
     RenewState,
@@ -32,14 +31,14 @@ from nodes.frameworks.messages import (
     StateInfo,
     StateLocation,
     StateStatus,
-    WriteState,
 )
 from nodes.frameworks.state_files import StateFile, storing_state
 from paramserver.base import LONG_POLL_FRACTION, POLL_INTERVAL, Notifier, cancel_and_wait
 from paramserver.checkpoint import STATE_FILE, Checkpoint
 from paramserver.errors import BadMessage, BlobUnavailable, StorageFailed, WrongAttempt
 from paramserver.rpc import Request, Response, handles
-from paramserver.training import StateKey
+from paramserver.training import FileStore, Pending, StateKey
+from paramserver.training.files.messages import BlobRange, Chunks
 
 PREFIX = ".states-"
 
@@ -85,7 +84,7 @@ class _State:
     idle: float = 0.0
 
 
-class StateService:
+class StateService(FileStore):
     """The driver's RPC service for state files. Its folder exists within an ``async with`` block.
 
     Args:
@@ -230,13 +229,10 @@ class StateService:
 
     # Uploads and checkpoints
 
-    @handles(WriteState)
-    async def _write(self, request: Request[WriteState]) -> Response:
-        message = request.message
-        file = self._state(message.name).file
+    async def write_blobs(self, path: str, chunks: Chunks) -> None:
+        """Store ranges of the registered state with the name ``path``."""
         with storing_state(self.folder.parent):
-            await file.write(message.index, bytes(request.body), message.checksum)
-        return Response(StateStatus())
+            await self._state(path).file.write(chunks)
 
     @handles(CommitState)
     async def _commit(self, request: Request[CommitState]) -> Response:
@@ -310,10 +306,10 @@ class StateService:
         self._states[info.name] = _State(info, self._open(info))
         return info
 
-    @handles(ReadState)
-    async def _read(self, request: Request[ReadState]) -> Response:
-        state = self._state(request.message.name)
+    async def read_blobs(self, path: str, ranges: Sequence[BlobRange]) -> bytes | Pending:
+        """Return ranges of the state with the name ``path``, which its source may have to upload."""
+        state = self._state(path)
         if not (state.is_wanted or state.file.is_complete):
             state.is_wanted = True
             self._changes.notify()
-        return await state.file.respond(request.message.index, self._wait)
+        return await state.file.respond(ranges, self._wait)

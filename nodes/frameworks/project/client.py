@@ -9,37 +9,38 @@ from typing import Protocol, TypeVar
 
 from nodes.frameworks.project.manifest import FileChanges, FileVersion, ProjectManifest, blob_sizes
 from nodes.frameworks.project.messages import (
+    PROJECT_STORE,
     FileList,
     ListProject,
     ListShared,
     MainWorkerTerm,
-    PutBatch,
     ReturnFiles,
 )
 from nodes.frameworks.project.store import BlobStore
 from paramserver.base import content_hash
 from paramserver.errors import BadMessage
 from paramserver.rpc import RequestMessage
-from paramserver.training import split_batch, transfer_in_batches
-from paramserver.training.blobs.messages import Blob, FetchBatch
+from paramserver.training import FileClient
+from paramserver.training.files.messages import whole_blobs, write_request
 
 A = TypeVar("A")
 
 
-class SendRequest(Protocol):
-    """Sends a request to the driver until that replies; see `DriverLink.request`."""
+class Connection(Protocol):
+    """A worker's connection to its driver; see `DriverConnection`."""
 
-    async def __call__(
-        self, message: RequestMessage[A], body: bytes = b"", into: memoryview | None = None
-    ) -> A:
-        """Return the reply, whose body is written to ``into``."""
+    async def request(self, message: RequestMessage[A], body: bytes = b"") -> A:
+        """Send a request until the driver replies, and return the reply."""
+
+    def files(self, scope: str) -> FileClient:
+        """Return a client of the driver's file service."""
 
 
 class ProjectClient:
-    """The client of `ProjectService`. Its methods raise the errors of ``request``."""
+    """The client of `ProjectService`. Its methods raise the errors of ``driver``."""
 
-    def __init__(self, request: SendRequest) -> None:
-        self._request = request
+    def __init__(self, driver: Connection) -> None:
+        self._driver = driver
 
     async def fetch_manifest(self, digest: str) -> ProjectManifest:
         """Return the manifest with the hash ``digest``, or raise `BadMessage`.
@@ -66,9 +67,9 @@ class ProjectClient:
         return await self._list(ListShared(at_barrier))
 
     async def _list(self, message: RequestMessage[FileList]) -> FileList:
-        reply = await self._request(message)
+        reply = await self._driver.request(message)
         while reply.pending:
-            reply = await self._request(message)
+            reply = await self._driver.request(message)
         return reply
 
     async def read_list(self, reply: FileList) -> bytes:
@@ -85,33 +86,20 @@ class ProjectClient:
 
         ``sizes`` has the size in bytes of each wanted blob, by digest.
         """
-
-        def unpack(batch: list[Blob], body: memoryview) -> None:
-            for content in split_batch(batch, body):
-                keep(content)
-
-        async def fetch(batch: list[Blob]) -> None:
-            body = memoryview(bytearray(sum(blob.size for blob in batch)))
-            await self._request(FetchBatch(batch), into=body)
-            await asyncio.to_thread(unpack, batch, body)
-
-        await transfer_in_batches(sizes, fetch)
+        await self._driver.files(PROJECT_STORE).fetch(sizes, keep)
 
     async def upload(self, message: ReturnFiles, changes: FileChanges, store: BlobStore) -> None:
         """Send ``changes`` with the blobs that the driver lacks, and wait until it has applied them."""
-
-        async def put(batch: list[Blob]) -> None:
-            body = await asyncio.to_thread(b"".join, (store.read(blob.digest) for blob in batch))
-            await self._request(PutBatch(message.term, batch), body)
-
+        files = self._driver.files(f"{PROJECT_STORE}/{message.term.key}")
         sizes = blob_sizes(changes.files.values())
         text = changes.encode()
         while True:
-            reply = await self._request(message, text)
+            reply = await self._driver.request(message, text)
             if not reply.pending and not reply.missing:
                 break
-            await transfer_in_batches({digest: sizes[digest] for digest in reply.missing}, put)
+            missing = whole_blobs({digest: sizes[digest] for digest in reply.missing})
+            await files.upload(missing, lambda blob: store.read(blob.digest))
 
     async def send_heartbeat(self, term: MainWorkerTerm) -> None:
         """Tell the driver that more files are coming."""
-        await self._request(PutBatch(term, []))
+        await self._driver.request(write_request(f"{PROJECT_STORE}/{term.key}", [], b""))

@@ -86,7 +86,7 @@ class WorkingCopy:
 
     def outputs_folder(self, term: MainWorkerTerm) -> Path:
         """Return the directory for a main worker's blobs, which exists only in that worker's copy."""
-        return self.folder / f"outputs-{content_hash(repr(tuple(term)).encode())[:16]}"
+        return self.folder / f"outputs-{term.key}"
 
     def locate(self, path: str) -> str:
         """Translate an absolute ``path`` on the driver's machine to its path in the working copy."""

@@ -16,9 +16,9 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 from paramserver.base import content_hash
 from paramserver.config import parse_strict
 from paramserver.errors import BadMessage, InvalidDocument
-from paramserver.training.blobs.messages import MAX_BATCH_SIZE, BlobDigest
+from paramserver.training.files.messages import BlobDigest
 
-BLOB_BYTES = MAX_BATCH_SIZE
+BLOB_BYTES = 4 << 20
 """The size of the blobs into which a file is cut. A file that grows keeps its earlier blobs."""
 LOG_BLOB_BYTES = (BLOB_BYTES, BLOB_BYTES >> 4, BLOB_BYTES >> 8)
 """The sizes of a log's blobs. They shrink toward its end, so a new line changes only a small one."""

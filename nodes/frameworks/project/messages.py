@@ -8,9 +8,12 @@ from pydantic import Field
 
 from nodes.frameworks.messages import Name
 from nodes.frameworks.project.manifest import MAX_DOCUMENT_BYTES
+from paramserver.base import content_hash
 from paramserver.rpc import Count, RequestMessage, message
-from paramserver.training.blobs.messages import Batch, BlobDigest
+from paramserver.training.files.messages import BlobDigest
 
+PROJECT_STORE = "project"
+"""The store of a project in the file service. A writer's path is its `MainWorkerTerm.key`."""
 MAX_MISSING = 10_000
 SETUP_ATTEMPT = 0
 """The attempt in the `MainWorkerTerm` of a worker that has claimed the role before ``prepare``."""
@@ -31,6 +34,11 @@ class MainWorkerTerm(NamedTuple):
     worker: Name
     attempt: Count
     generation: Count
+
+    @property
+    def key(self) -> str:
+        """A name for the term that is safe in a path."""
+        return content_hash(repr(tuple(self)).encode())[:16]
 
 
 @message(7500)
@@ -62,9 +70,9 @@ class ListProject(RequestMessage[FileList]):
 
 @message(7502)
 class FileReceipt:
-    """The driver's reply to `ReturnFiles` and `PutBatch`, with which a worker uploads its files.
+    """The driver's reply to `ReturnFiles`.
 
-    If either field is set in a reply to `ReturnFiles`, the worker must send that request again.
+    If either field is set, the worker must send that request again.
 
     Attributes:
         missing: Blobs that the worker must upload first.
@@ -85,14 +93,6 @@ class ReturnFiles(RequestMessage[FileReceipt]):
     term: MainWorkerTerm
     sequence: Count
     stage: Stage
-
-
-@message(7504)
-class PutBatch(RequestMessage[FileReceipt]):
-    """Upload the blobs in the body. A request without blobs is a heartbeat."""
-
-    term: MainWorkerTerm
-    blobs: Batch
 
 
 @message(7505)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Protocol
@@ -31,7 +31,6 @@ from nodes.frameworks.project.messages import (
     ListProject,
     ListShared,
     MainWorkerTerm,
-    PutBatch,
     ReturnFiles,
     Stage,
 )
@@ -40,10 +39,13 @@ from nodes.frameworks.project.store import BlobStore
 from paramserver.base import LONG_POLL_FRACTION, PauseAwareClock, echo, join_first
 from paramserver.errors import BadMessage, BlobUnavailable, Fenced, NotReady, StorageFailed
 from paramserver.rpc import Request, Response, collect_handlers, handles
-from paramserver.training import BatchServer, split_batch
+from paramserver.training import FileStore
+from paramserver.training.files.messages import BlobRange, Chunks, verify_blob
 
 CHECK_INTERVAL = 0.05
 NOTICE_INTERVAL = 10.0
+MAX_READS = 2
+"""The most concurrent reads. They share the default executor with checkpoints."""
 
 
 class FileSink(Protocol):
@@ -53,7 +55,7 @@ class FileSink(Protocol):
         """Write and delete files, whose blobs are in ``store``. This method blocks."""
 
 
-class ProjectService:
+class ProjectService(FileStore):
     """The driver's RPC service that serves the project snapshot, and receives the script's files.
 
     Create it on the event loop, and `close` it there.
@@ -96,6 +98,7 @@ class ProjectService:
         self._awaited: list[str] = []  # the files that were announced, and have not arrived
         self._applying: asyncio.Task[FileReceipt] | None = None
         self._request: ReturnFiles | None = None  # which that task answers
+        self._reads = asyncio.Semaphore(MAX_READS)
         self._progress = 0
         self._problem: str | None = None
         self.has_ended = False
@@ -103,13 +106,19 @@ class ProjectService:
         with self._storage():
             folder.mkdir()
             self._manifest = self._store.add_bytes(snapshot.manifest.encode())
-        self.handlers = {**collect_handlers(self), **collect_handlers(BatchServer(self._read))}
+        self.handlers = collect_handlers(self)
 
     async def close(self) -> None:
         """Refuse further files, and finish those that are being written."""
         self._term = None
         if self._applying is not None:
             await asyncio.gather(self._applying, return_exceptions=True)
+
+    async def read_blobs(self, path: str, ranges: Sequence[BlobRange]) -> bytes:
+        """Return ranges of the snapshot's blobs, or of those of the returned files."""
+        contents = (self._read(digest)[start : start + size] for digest, start, size in ranges)
+        async with self._reads:
+            return await asyncio.to_thread(b"".join, contents)
 
     def _read(self, digest: str) -> bytes:
         try:
@@ -128,9 +137,10 @@ class ProjectService:
             self._problem = problem
             raise StorageFailed(problem) from None
 
-    def _check(self, term: MainWorkerTerm) -> None:
-        if term != self._term:
-            raise Fenced(f"{term.worker} is no longer the main worker")
+    def _check(self, key: str) -> None:
+        """Raise `Fenced` unless ``key`` is that of the current term, whose worker is thus alive."""
+        if self._term is None or key != self._term.key:
+            raise Fenced("this worker is no longer the main worker")
         self._progress += 1
 
     @property
@@ -169,7 +179,7 @@ class ProjectService:
             self._awaited = []
             self.has_ended = False
             self._note_host(term.worker, request.message.host)
-        self._check(term)
+        self._check(term.key)
         changes = FileChanges.model_construct(
             files=dict(self._returned), directories=self._directories
         )
@@ -216,23 +226,22 @@ class ProjectService:
             return True
         return term.generation > self._term.generation and not self.has_ended
 
-    @handles(PutBatch)
-    async def _put(self, request: Request[PutBatch]) -> Response:
-        self._check(request.message.term)
-        body = memoryview(bytes(request.body or b""))
+    async def write_blobs(self, path: str, chunks: Chunks) -> None:
+        """Store whole blobs of the main worker's files. A request without any is a heartbeat."""
+        self._check(path)
 
         def store() -> None:
-            for content in split_batch(request.message.blobs, body):
+            for blob, content in chunks:
+                verify_blob(blob.digest, content)
                 self._store.add(content)
 
         with self._storage():
             await asyncio.to_thread(store)
-        return Response(FileReceipt())
 
     @handles(ReturnFiles)
     async def _return(self, request: Request[ReturnFiles]) -> Response:
         message = request.message
-        self._check(message.term)
+        self._check(message.term.key)
         if len(request.body) > MAX_DOCUMENT_BYTES:
             raise BadMessage(f"a list of files has over {MAX_DOCUMENT_BYTES >> 20} MiB")
         # The last request comes from another process, whose numbers start again.

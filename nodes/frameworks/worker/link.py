@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
-from nodes.frameworks.messages import (
-    FindScriptRun,
-    ScriptSetup,
-)
-from nodes.frameworks.project.messages import PutBatch, ReturnFiles
-from paramserver.base import POLL_INTERVAL, Backoff, PauseAwareClock
+from nodes.frameworks.messages import FindScriptRun, ScriptSetup
+from paramserver.base import POLL_INTERVAL
 from paramserver.config import ClusterConfig
 from paramserver.errors import (
     NotReady,
+    ParamserverError,
     RequestFailed,
     StorageFailed,
     TryAgain,
@@ -22,7 +21,7 @@ from paramserver.errors import (
 )
 from paramserver.peer import Peer
 from paramserver.rpc import ConnectionPool, RequestMessage
-from paramserver.training.blobs.messages import FetchBatch
+from paramserver.training import FileClient, OnProgress, RangedTransfer
 
 A = TypeVar("A")
 
@@ -36,40 +35,52 @@ class DriverConnection:
     address: str
     run: str | None
 
-    async def request(
-        self, message: RequestMessage[A], body: bytes = b"", into: memoryview | None = None
-    ) -> A:
+    async def request(self, message: RequestMessage[A], body: bytes = b"") -> A:
         """Send a request until the driver replies, and return the reply.
 
         Raises:
             TryAgain: The driver has exited, or was unreachable for ``cluster.recovery_timeout``.
         """
-        loop = asyncio.get_running_loop()
-        cluster = self.cluster
-        backoff = Backoff()
-        started = loop.time()
-        clock = PauseAwareClock(started, 2 * cluster.timeout)
-        while True:
-            try:
-                return await self.pool.request(
-                    self.address,
-                    message,
-                    [body] if body else (),
-                    timeout=cluster.timeout,
-                    into=[into] if into is not None else None,
-                )
-            except (RequestFailed, NotReady, Unsupported) as error:
-                if isinstance(error, StorageFailed):
-                    raise
-                driver = f"the driver of run {self.run} at {self.address}"
-                refused = isinstance(error.__cause__, ConnectionRefusedError)
-                if refused or isinstance(error, Unsupported):
-                    raise TryAgain(f"{driver} has exited") from None
-                if clock.read(loop.time()) - started > cluster.recovery_timeout:
-                    raise TryAgain(
-                        f"{driver} was unreachable for {cluster.recovery_timeout:g} s: {error}"
-                    ) from None
-            await backoff.sleep()
+        send = partial(self._send, message, [body] if body else (), None)
+        return await self._transfer().request(send)
+
+    def files(self, scope: str) -> FileClient:
+        """Return a client of the driver's file service, which raises like `request`."""
+        return FileClient(self._send, scope, self._transfer())
+
+    def __str__(self) -> str:
+        return f"the driver of run {self.run} at {self.address}"
+
+    def _transfer(self) -> RangedTransfer:
+        patience = self.cluster.recovery_timeout
+        return RangedTransfer(
+            timeout=self.cluster.timeout,
+            patience=patience,
+            is_transient=_is_transient,
+            stalled=lambda reason: TryAgain(f"{self} was unreachable for {patience:g} s: {reason}"),
+        )
+
+    async def _send(
+        self,
+        message: RequestMessage[A],
+        body: Sequence[bytes],
+        into: Sequence[memoryview] | None,
+        on_progress: OnProgress,
+    ) -> A:
+        timeout = self.cluster.timeout
+        try:
+            return await self.pool.request(
+                self.address, message, body, timeout=timeout, into=into, on_progress=on_progress
+            )
+        except (RequestFailed, NotReady, Unsupported) as error:
+            is_refused = isinstance(error.__cause__, ConnectionRefusedError)
+            if is_refused or isinstance(error, Unsupported):
+                raise TryAgain(f"{self} has exited") from None
+            raise
+
+
+def _is_transient(error: ParamserverError) -> bool:
+    return isinstance(error, RequestFailed | NotReady) and not isinstance(error, StorageFailed)
 
 
 class DriverLink:
@@ -125,11 +136,10 @@ class DriverLink:
                 )
             await asyncio.sleep(POLL_INTERVAL / 4)
 
-    async def request(
-        self, message: RequestMessage[A], body: bytes = b"", into: memoryview | None = None
-    ) -> A:
+    async def request(self, message: RequestMessage[A], body: bytes = b"") -> A:
         """See `DriverConnection.request`."""
-        is_file = isinstance(message, FetchBatch | PutBatch | ReturnFiles)
-        pool = self.peer.blob_pool if is_file else self.peer.pool
-        driver = DriverConnection(pool, self._cluster, self.address, self.run)
-        return await driver.request(message, body, into)
+        return await self.through(self.peer.pool).request(message, body)
+
+    def through(self, pool: ConnectionPool) -> DriverConnection:
+        """Return the connection to the driver that uses ``pool``."""
+        return DriverConnection(pool, self._cluster, self.address, self.run)

@@ -96,7 +96,7 @@ async def _return_last_files(
     driver = DriverConnection(pool, cluster, membership.join, membership.run)
     try:
         baseline = Baseline.decode(baseline_file(copy, child).read_bytes())
-        return await Outputs(copy, ProjectClient(driver.request), baseline).finish(patience)
+        return await Outputs(copy, ProjectClient(driver), baseline).finish(patience)
     except Fenced:
         return True
     except ParamserverError as error:

@@ -276,7 +276,7 @@ class WorkerPeer:
         self.settings = ScriptConfig.model_validate_json(setup.settings)
         self.files = WorkerFiles(setup, peer.me.name)
         self.join_status.delivers_files = self.files.shared or not self._membership.by_hand
-        self.project.connect(ProjectClient(self._link.request))
+        self.project.connect(ProjectClient(self._link.through(peer.blob_pool)))
         if self.project.copy is not None:  # a new copy lacks what `host_first` has prepared
             self.files.lock = self.project.copy.folder / self.files.lock.name
         if os.environ.get("PYTHONHASHSEED") != setup.hash_seed:

@@ -6,51 +6,54 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 
-from nodes.frameworks.messages import ReadState, StateHolder
-from nodes.frameworks.state_files import StateFile
+from nodes.frameworks.messages import StateHolder
 from nodes.frameworks.worker.link import DriverLink
 from paramserver.base import MAX_FAILED_TRANSFERS, cancel_and_wait
 from paramserver.errors import ParamserverError, Rejected, RequestFailed
-from paramserver.training import OnProgress, Pending
+from paramserver.training import OnProgress
+from paramserver.training.files.messages import BlobReply, FileRequest
 
 log = logging.getLogger(__name__)
 
 
 class StateRoute:
-    """Reads the ranges of one state into ``file``, from the best peer that still works.
+    """Sends the requests for one state to the best peer that still works.
 
     All copies of a state have the same bytes, so the ranges that have arrived stay valid when the route
     changes. The caller must `close` the route.
 
     Args:
         driver: The link to the driver, which is the last resort.
-        name: The state's name.
         holders: The workers that have the state, the best one first.
-        file: The local copy.
     """
 
-    def __init__(
-        self, driver: DriverLink, name: str, holders: Sequence[StateHolder], file: StateFile
-    ) -> None:
+    def __init__(self, driver: DriverLink, holders: Sequence[StateHolder]) -> None:
         self._driver = driver
         self._pool = driver.peer.blob_pool
         self._cluster = driver.peer.config.cluster
-        self._name = name
         self._holders = list(holders)
-        self._file = file
         self._dials: dict[StateHolder, asyncio.Task[str | None]] = {}
         self._failures = Counter[StateHolder]()  # since the holder's last range
         self._choosing = asyncio.Lock()
 
-    async def read(self, index: int, on_progress: OnProgress) -> Pending | None:
-        """Request a range once, and store it; see `RangedTransfer.move`."""
+    async def send(
+        self,
+        message: FileRequest,
+        body: Sequence[bytes],
+        into: Sequence[memoryview] | None,
+        on_progress: OnProgress,
+    ) -> BlobReply:
+        """Send a request once; this is the route of a `FileClient`."""
+        timeout = self._cluster.timeout
+        request = partial(self._pool.request, timeout=timeout, into=into, on_progress=on_progress)
         holder = await self._choose()
         if holder is None:
-            return await self._read_from(self._driver.address, index, on_progress)
+            return await request(self._driver.address, message, body)
         dial = self._dials[holder]
         try:
-            result = await self._read_from(holder.address, index, on_progress)
+            reply: BlobReply = await request(holder.address, message, body)
         except ParamserverError as error:
             # The requests in flight fail together, which counts as one failure.
             if self._dials.get(holder) is dial:
@@ -59,27 +62,13 @@ class StateRoute:
                 if isinstance(error, Rejected) or self._failures[holder] >= MAX_FAILED_TRANSFERS:
                     self._give_up(holder, str(error))
             raise RequestFailed(f"{holder.name}: {error}") from error
-        if result is None:
+        if reply.pending is None:
             self._failures[holder] = 0
-        return result
+        return reply
 
     async def close(self) -> None:
         """Abandon the attempts to connect that have not ended."""
         await cancel_and_wait(*self._dials.values())
-
-    async def _read_from(self, address: str, index: int, on_progress: OnProgress) -> Pending | None:
-        content = bytearray(self._file.length(index))
-        reply = await self._pool.request(
-            address,
-            ReadState(self._name, index),
-            timeout=self._cluster.timeout,
-            into=[memoryview(content)],
-            on_progress=on_progress,
-        )
-        if reply.is_pending:
-            return Pending(reply.progress)
-        await self._file.write(index, content, reply.checksum)
-        return None
 
     async def _choose(self) -> StateHolder | None:
         """Return the best worker that accepts a connection, or None if there is none.

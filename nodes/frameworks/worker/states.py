@@ -12,25 +12,22 @@ import os
 import secrets
 import shutil
 import tempfile
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 from nodes.frameworks.messages import (
     CommitState,
     FindState,
-    ReadState,
     RegisterState,
     ReleaseState,
     RenewState,
     ScriptSetup,
     StateHolder,
     StateInfo,
-    WriteState,
 )
-from nodes.frameworks.state_files import StateFile, storing_state
+from nodes.frameworks.state_files import STATE_STORE, StateFile, storing_state
 from nodes.frameworks.worker.link import DriverLink
 from nodes.frameworks.worker.routes import StateRoute
 from paramserver.base import (
@@ -43,8 +40,17 @@ from paramserver.base import (
 )
 from paramserver.config import ScriptRunSpec
 from paramserver.errors import BlobUnavailable, ParamserverError, Rejected, StorageFailed, TryAgain
-from paramserver.rpc import Request, Response
-from paramserver.training import OnProgress, RangedTransfer, SavedState, StateKey, link
+from paramserver.training import (
+    FileClient,
+    FileStore,
+    OnProgress,
+    Pending,
+    RangedTransfer,
+    SavedState,
+    StateKey,
+    link,
+)
+from paramserver.training.files.messages import BlobRange, BlobReply
 
 log = logging.getLogger(__name__)
 
@@ -121,7 +127,7 @@ class _Copy:
     awaited_at: float | None = None
 
 
-class WorkerStore:
+class WorkerStore(FileStore):
     """Moves a script's state files between this worker and other peers; implements `StateStore`.
 
     Args:
@@ -152,11 +158,11 @@ class WorkerStore:
 
     async def serve(self) -> None:
         """See `StateStore.serve`."""
-        self._peer.handlers[ReadState] = self._read
+        self._peer.files.stores[STATE_STORE] = self
         try:
             await self._loop.create_future()
         finally:
-            del self._peer.handlers[ReadState]
+            del self._peer.files.stores[STATE_STORE]
             for copy in self._copies.values():
                 copy.file.delete()
             self._copies.clear()
@@ -209,18 +215,18 @@ class WorkerStore:
                     copy.lease.cancel()
                     self._spawn(self._end_lease(name))
 
-    async def _read(self, request: Request[ReadState]) -> Response:
-        message = request.message
+    async def read_blobs(self, path: str, ranges: Sequence[BlobRange]) -> bytes | Pending:
+        """Return ranges of the state with the name ``path``, once they have arrived here."""
         wait = LONG_POLL_FRACTION * self._spec.timeout / 2
         # The next newcomer of the chain may get the driver's reply before this one does.
-        if not await self._changes.until(lambda: message.name in self._copies, wait):
+        if not await self._changes.until(lambda: path in self._copies, wait):
             raise BlobUnavailable(f"{self._me.name} does not have this state of the script")
-        copy = self._copies[message.name]
+        copy = self._copies[path]
         self._record_interest(copy)
-        response = await copy.file.respond(message.index, wait)
-        if message.index + 1 == len(copy.file.ranges):
-            response.on_sent = partial(self._record_delivery, copy)
-        return response
+        content = await copy.file.respond(ranges, wait)
+        if next(reversed(copy.file.ranges), None) in ranges:
+            self._record_delivery(copy)
+        return content
 
     def _record_interest(self, copy: _Copy) -> None:
         if copy.awaited_at is not None:
@@ -239,13 +245,12 @@ class WorkerStore:
     async def _relay_on_demand(self, name: str, copy: _Copy) -> None:
         """Keep an offer registered until cancelled, and upload it if a newcomer asks the driver."""
 
-        async def send(index: int, on_progress: OnProgress) -> None:
+        def may_send() -> bool:
             self._record_interest(copy)
-            await self._send(name, copy.file, index, on_progress)
+            return True
 
         async def upload() -> None:
-            transfer = self._transfer("the upload to the driver", copy.file.record_progress)
-            await transfer.move(copy.file.ranges, send)
+            await self._upload(name, copy.file, may_send)
             self._record_delivery(copy)
 
         try:
@@ -277,31 +282,26 @@ class WorkerStore:
         with self._files.storing():
             info = StateInfo(state.file.name, state.file.stat().st_size, state.step)
         file = StateFile(state.file, info.size, is_complete=True)
-        transfer = self._transfer("the upload to the driver", file.record_progress)
-
-        async def send(index: int, on_progress: OnProgress) -> None:
-            while not await self._changes.until(self._is_link_free, POLL_INTERVAL):
-                transfer.record_progress(1)
-            await self._send(info.name, file, index, on_progress)
-
         status = await self._driver.request(RegisterState(self._spec.attempt, info, None, self._me))
         lease = self._spawn(self._renew_lease(info.name, file))
         try:
             if status.is_wanted:
-                await transfer.move(file.ranges, send)
+                await self._upload(info.name, file, self._is_link_free)
             await self._return_outputs()
         finally:
             lease.cancel()
 
-    async def _send(self, name: str, file: StateFile, index: int, on_progress: OnProgress) -> None:
-        content, checksum = await file.read(index)
-        await self._peer.blob_pool.request(
-            self._driver.address,
-            WriteState(name, index, checksum),
-            [content],
-            timeout=self._spec.timeout,
-            on_progress=on_progress,
-        )
+    async def _upload(self, name: str, file: StateFile, may_send: Callable[[], bool]) -> None:
+        """Send a state to the driver. Each range waits until ``may_send`` returns True."""
+        transfer = self._transfer("the upload to the driver", file.record_progress)
+        route = StateRoute(self._driver, holders=())
+
+        async def send(*request: Any) -> BlobReply:
+            while not await self._changes.until(may_send, POLL_INTERVAL):
+                transfer.record_progress(1)
+            return await route.send(*request)
+
+        await FileClient(send, f"{STATE_STORE}/{name}", transfer).upload(file.ranges, file.read)
 
     async def _renew_lease(self, name: str, file: StateFile) -> None:
         """Make the driver keep its copy of a state, until cancelled."""
@@ -355,8 +355,9 @@ class WorkerStore:
 
         peers = " or ".join([*(holder.name for holder in holders), "the driver"])
         transfer = self._transfer(f"the download from {peers}", record_progress)
-        route = StateRoute(self._driver, name, holders, file)
+        route = StateRoute(self._driver, holders)
+        client = FileClient(route.send, f"{STATE_STORE}/{name}", transfer)
         try:
-            await transfer.move(file.ranges, route.read)
+            await client.download(file.ranges, file.write)
         finally:
             await route.close()

@@ -6,6 +6,5 @@ package neither interprets nor caches them. The run's task does both.
 - `server` runs on the driver, and serves only the blobs of its run.
 - `client` runs on a worker, and downloads and verifies blobs. Start reading there.
 - `relay` runs on the scheduler's peer, and passes blobs on if the driver accepts no connections.
-- `batches` delivers many small blobs at once, such as the files of a script's project.
-- `messages` defines the requests between them.
+- `messages` defines what they add to the file service, which carries the blobs.
 """

@@ -5,25 +5,30 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import logging
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 
-from paramserver.base import (
-    POLL_INTERVAL,
-    PROBE_TIMEOUT,
-    content_hash,
-)
+from paramserver.base import POLL_INTERVAL, PROBE_TIMEOUT
 from paramserver.config import TableRunSpec
 from paramserver.errors import BlobUnavailable, ParamserverError, TryAgain, Unsupported
 from paramserver.rpc import ConnectionPool, is_local
 from paramserver.training.blobs.messages import (
-    CHUNK_SIZE,
-    BlobRange,
-    ChunkPending,
-    FetchChunk,
+    DRIVER_STORE,
+    MAX_BLOB_SIZE,
+    RELAY_STORE,
+    SIZE_PREFIX,
 )
-from paramserver.training.transfer import OnProgress, Pending, RangedTransfer
+from paramserver.training.files.client import FileClient
+from paramserver.training.files.messages import (
+    BlobRange,
+    BlobReply,
+    Chunks,
+    FileRequest,
+    split_blob,
+    verify_blob,
+)
+from paramserver.training.transfer import OnProgress, RangedTransfer
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +63,7 @@ class BlobClient:
             is_transient=lambda error: not isinstance(error, BlobUnavailable),
             stalled=partial(_stalled, self.spec),
         )
+        self._files = FileClient(self._send, f"{DRIVER_STORE}/{self.spec.name}", self._transfer)
         self._tasks: dict[asyncio.Task[bytearray], None] = {}
         self._direct = True
         self._closed = False
@@ -113,36 +119,38 @@ class BlobClient:
         return TryAgain(f"this worker left run {self.spec.name} while it was fetching its data")
 
     async def _download(self, digest: str) -> bytearray:
+        async def keep(chunks: Chunks) -> None:
+            for chunk, content in chunks:
+                start = chunk.offset - SIZE_PREFIX.size
+                memoryview(blob)[start : start + chunk.length] = content
+
         async with self._downloads:
-            # An empty chunk asks for the size, which the message's schema checks.
-            ask_size = partial(self._request, digest, memoryview(bytearray()), 0)
-            size: int = await self._transfer.request(ask_size)
+            prefix = await self._files.read(BlobRange(digest, 0, SIZE_PREFIX.size))
+            (size,) = SIZE_PREFIX.unpack(prefix)
+            if size > MAX_BLOB_SIZE:
+                raise BlobUnavailable(f"blob {digest:.12} has over {MAX_BLOB_SIZE:,} bytes")
             blob = bytearray(size)
-            fetch_chunk = partial(self._request, digest, memoryview(blob))
-            await self._transfer.move(range(0, size, CHUNK_SIZE), fetch_chunk)
-            actual = await self._loop.run_in_executor(None, content_hash, blob)
-        if actual != digest:
-            raise BlobUnavailable(
-                f"the driver's copy of blob {digest:.12} of run {self.spec.name} is damaged"
-            )
+            await self._files.download(split_blob(digest, size, start=SIZE_PREFIX.size), keep)
+            await self._loop.run_in_executor(None, verify_blob, digest, blob)
         log.debug("fetched blob %.12s (%d bytes) from the driver", digest, len(blob))
         return blob
 
-    async def _request(
-        self, digest: str, blob: memoryview, offset: int, on_progress: OnProgress
-    ) -> int | Pending:
-        """Ask the driver for the chunk of ``blob`` at ``offset``, and return the whole blob's size.
+    async def _send(
+        self,
+        message: FileRequest,
+        body: Sequence[bytes],
+        into: Sequence[memoryview] | None,
+        on_progress: OnProgress,
+    ) -> BlobReply:
+        """Send a request to the driver once.
 
         If the driver has proved unreachable, the request goes to the scheduler's peer, which relays it.
         """
         spec = self.spec
-        into = blob[offset : offset + CHUNK_SIZE]
         address = self.driver() if self._direct else None
         if address is not None:
             try:
-                await self.pool.connection(
-                    address, min(PROBE_TIMEOUT, spec.timeout), bulk=bool(into)
-                )
+                await self.pool.connection(address, min(PROBE_TIMEOUT, spec.timeout), bulk=True)
             except ParamserverError as error:
                 if self._direct:
                     # A driver listens on loopback by default, which is not a fault.
@@ -150,21 +158,16 @@ class BlobClient:
                     log.info("fetching data through the scheduler's peer: %s", why)
                 self._direct = False
                 address = None
+        if address is None:
+            address = self.relay()
+            message = replace(message, scope=f"{RELAY_STORE}/{spec.name}/{spec.attempt}")
         try:
-            reply = await self.pool.request(
-                address or self.relay(),
-                FetchChunk(spec.name, BlobRange(digest, offset, len(into))),
-                timeout=spec.timeout,
-                into=[into] if into else None,
-                attempt=spec.attempt,
-                on_progress=on_progress,
+            return await self.pool.request(
+                address, message, body, timeout=spec.timeout, into=into, on_progress=on_progress
             )
         except Unsupported:  # a loopback address may belong to another peer on this machine
             self._direct = False
             raise
-        if isinstance(reply, ChunkPending):
-            return Pending(reply.progress)
-        return reply.size
 
 
 def _stalled(spec: TableRunSpec, reason: str) -> TryAgain:

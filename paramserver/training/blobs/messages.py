@@ -1,63 +1,42 @@
-"""Messages that carry a run's blobs from its driver to its workers."""
+"""How a run's data appears in the file service, and the requests of its driver to the relay.
+
+A worker knows only the digest of a blob. Each blob is therefore served with a `SIZE_PREFIX`.
+"""
 
 from __future__ import annotations
 
-from typing import Annotated, NamedTuple
+import struct
+from collections.abc import Sequence
+from typing import Annotated
 
 from pydantic import Field
 
+from paramserver.errors import BadMessage
 from paramserver.rpc import RequestMessage, message
+from paramserver.training.files.messages import CHUNK_SIZE, BlobRange, BlobReply
 
-CHUNK_SIZE = 1 << 20
-"""Maximum bytes per request, which bounds a relay's memory and what a broken connection wastes."""
+DRIVER_STORE = "data"
+RELAY_STORE = "relay"
+SIZE_PREFIX = struct.Struct("<Q")
 MAX_BLOB_SIZE = 1 << 30
 MAX_PENDING_CHUNKS = 4096
 """Maximum number of chunks that a relay is waiting for."""
-MAX_BATCH_SIZE = 4 << 20
-MAX_BATCH_BLOBS = 512
 
-BlobDigest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+PendingChunks = Annotated[list[BlobRange], Field(max_length=MAX_PENDING_CHUNKS)]
 
 
-class BlobRange(NamedTuple):
-    """A byte range of the blob with this content hash. An empty range asks for the blob's size."""
-
-    digest: BlobDigest
-    offset: Annotated[int, Field(ge=0, le=MAX_BLOB_SIZE)]
-    length: Annotated[int, Field(ge=0, le=CHUNK_SIZE)]
-
-
-Chunks = Annotated[list[BlobRange], Field(max_length=MAX_PENDING_CHUNKS)]
-Size = Annotated[int, Field(ge=0, le=MAX_BLOB_SIZE)]
-
-
-@message(5000)
-class ChunkReply:
-    """Reply to `FetchChunk`: the size of the whole blob. The body is the chunk."""
-
-    size: Size
-
-
-@message(5001)
-class ChunkPending:
-    """Reply to `FetchChunk`: ask again. ``progress`` changes while the driver makes progress."""
-
-    progress: int
-
-
-@message(5002)
-class FetchChunk(RequestMessage[ChunkReply | ChunkPending]):
-    """Read a chunk from the run's driver, or through the relay on its scheduler's peer."""
-
-    run: str
-    chunk: BlobRange
+def only_chunk(ranges: Sequence[BlobRange]) -> BlobRange:
+    """Return the range of a request, or raise `BadMessage` unless it is a single chunk."""
+    if len(ranges) != 1 or ranges[0].length > CHUNK_SIZE:
+        raise BadMessage(f"a run's data is read in single ranges of up to {CHUNK_SIZE:,} bytes")
+    return ranges[0]
 
 
 @message(5003)
 class WantedChunks:
     """Reply to `AwaitWantedChunks`: chunks that workers are waiting for, oldest first."""
 
-    chunks: Chunks
+    chunks: PendingChunks
 
 
 @message(5004)
@@ -71,44 +50,14 @@ class AwaitWantedChunks(RequestMessage[WantedChunks]):
     """
 
     run: str
-    uploading: Chunks
+    uploading: PendingChunks
     progress: int
 
 
 @message(5005)
-class UploadChunkReply:
-    """Reply to `UploadChunk`."""
-
-
-@message(5006)
-class UploadChunk(RequestMessage[UploadChunkReply]):
-    """Upload a chunk of a blob that a worker has requested from the relay. Body: the chunk.
-
-    Attributes:
-        run: The run's name.
-        chunk: The chunk.
-        size: The size of the whole blob.
-        error: Why the driver cannot provide the chunk; there is no body then.
-    """
+class RefuseChunk(RequestMessage[BlobReply]):
+    """Tell the relay that the driver cannot provide a wanted chunk, and why."""
 
     run: str
     chunk: BlobRange
-    size: Size
-    error: Annotated[str, Field(max_length=2000)] | None = None
-
-
-class Blob(NamedTuple):
-    """A blob that fits into a batch: its content hash, and its size in bytes."""
-
-    digest: BlobDigest
-    size: Annotated[int, Field(ge=0, le=MAX_BATCH_SIZE)]
-
-
-Batch = Annotated[list[Blob], Field(max_length=MAX_BATCH_BLOBS)]
-
-
-@message(5007)
-class FetchBatch(RequestMessage[ChunkReply]):
-    """Download several small blobs from a driver at once. The reply's body is their concatenation."""
-
-    blobs: Batch
+    reason: Annotated[str, Field(max_length=2000)]

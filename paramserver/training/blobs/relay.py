@@ -8,6 +8,7 @@ primary.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from paramserver.base import Notifier
@@ -17,14 +18,13 @@ from paramserver.rpc import Request, Response, collect_handlers, handles
 from paramserver.training.blobs.messages import (
     MAX_PENDING_CHUNKS,
     AwaitWantedChunks,
-    BlobRange,
-    ChunkPending,
-    ChunkReply,
-    FetchChunk,
-    UploadChunk,
-    UploadChunkReply,
+    RefuseChunk,
     WantedChunks,
+    only_chunk,
 )
+from paramserver.training.files.messages import BlobRange, BlobReply, Chunks
+from paramserver.training.files.server import FileStore
+from paramserver.training.transfer import Pending
 
 MAX_CACHED_CHUNKS = 64
 """The number of recent chunks that the relay keeps.
@@ -35,10 +35,9 @@ Workers need the same data at about the same time, so the driver usually uploads
 
 @dataclass(slots=True)
 class _Delivery:
-    """The driver's reply to a request for a chunk. ``upload`` is None until that reply arrives."""
+    """The content of a chunk, or the driver's reason for refusing it; None until either arrives."""
 
-    upload: UploadChunk | None = None
-    body: bytes = b""
+    result: bytes | str | None = None
 
 
 @dataclass(slots=True)
@@ -50,8 +49,10 @@ class _RelayedRun:
     progress: int = 0
 
 
-class BlobRelay:
+class BlobRelay(FileStore):
     """Holds workers' requests for chunks until the run's driver has uploaded them.
+
+    The path of a scope is ``RUN/ATTEMPT``.
 
     Args:
         view: The cluster map; only its runs are served.
@@ -74,22 +75,28 @@ class BlobRelay:
             raise UnknownTable(f"the cluster has no attempt {attempt} of run {name!r} now")
         return self._runs.setdefault((name, attempt), _RelayedRun())
 
-    @handles(FetchChunk)
-    async def _fetch(self, request: Request[FetchChunk]) -> Response:
-        run = self._run(request.message.run, request.attempt)
-        chunk = request.message.chunk
+    def _run_at(self, path: str) -> _RelayedRun:
+        name, _, attempt = path.partition("/")
+        if not attempt.isdecimal():
+            raise BadMessage(f"{path} does not name an attempt of a run")
+        return self._run(name, int(attempt))
+
+    async def read_blobs(self, path: str, ranges: Sequence[BlobRange]) -> bytes | Pending:
+        """Return a chunk for a worker, once the driver has uploaded it."""
+        run = self._run_at(path)
+        chunk = only_chunk(ranges)
         delivery = run.cached.get(chunk) or run.wanted.get(chunk) or _Delivery()
-        if delivery.upload is None and chunk not in run.wanted:
+        if delivery.result is None and chunk not in run.wanted:
             if len(run.wanted) >= MAX_PENDING_CHUNKS:
                 raise NotReady(f"{MAX_PENDING_CHUNKS} chunks are already waiting for the driver")
             run.wanted[chunk] = delivery
             self._changes.notify()
-        await self._changes.until(lambda: delivery.upload is not None, self._wait)
-        if delivery.upload is None:
-            return Response(ChunkPending(run.progress))
-        if delivery.upload.error is not None:
-            raise BlobUnavailable(delivery.upload.error)
-        return Response(ChunkReply(delivery.upload.size), [delivery.body] if delivery.body else ())
+        await self._changes.until(lambda: delivery.result is not None, self._wait)
+        if delivery.result is None:
+            return Pending(run.progress)
+        if isinstance(delivery.result, str):
+            raise BlobUnavailable(delivery.result)
+        return delivery.result
 
     @handles(AwaitWantedChunks)
     async def _await_wanted(self, request: Request[AwaitWantedChunks]) -> Response:
@@ -99,19 +106,22 @@ class BlobRelay:
         await self._changes.until(lambda: not known.issuperset(run.wanted), self._wait)
         return Response(WantedChunks([chunk for chunk in run.wanted if chunk not in known]))
 
-    @handles(UploadChunk)
-    def _upload(self, request: Request[UploadChunk]) -> Response:
-        upload = request.message
-        run = self._run(request.message.run, request.attempt)
-        expected = upload.chunk.length if upload.error is None else 0
-        if len(request.body) != expected:
-            raise BadMessage(f"a chunk of {expected} bytes has a body of {len(request.body)}")
-        if (delivery := run.wanted.pop(upload.chunk, None)) is not None:
-            delivery.upload = upload
-            delivery.body = bytes(request.body)
-            if upload.error is None:
-                run.cached[upload.chunk] = delivery
+    async def write_blobs(self, path: str, chunks: Chunks) -> None:
+        """Pass the driver's chunks to the workers that want them, which verify the whole blob."""
+        run = self._run_at(path)
+        for chunk, content in chunks:
+            if chunk in run.wanted:
+                run.cached[chunk] = run.wanted.pop(chunk)
+                run.cached[chunk].result = bytes(content)
             if len(run.cached) > MAX_CACHED_CHUNKS:
                 del run.cached[next(iter(run.cached))]
+        self._changes.notify()
+
+    @handles(RefuseChunk)
+    def _refuse(self, request: Request[RefuseChunk]) -> Response:
+        message = request.message
+        run = self._run(message.run, request.attempt)
+        if message.chunk in run.wanted:
+            run.wanted.pop(message.chunk).result = message.reason
             self._changes.notify()
-        return Response(UploadChunkReply())
+        return Response(BlobReply())

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -16,17 +16,20 @@ from typing import NamedTuple
 from paramserver.base import LONG_POLL_FRACTION, MAX_FAILED_TRANSFERS, MIN_RETRY_DELAY, Backoff
 from paramserver.config import TableRunSpec
 from paramserver.errors import BlobUnavailable, NotReady, ParamserverError, Unsupported
-from paramserver.rpc import ConnectionPool, Handler, Request, Response, collect_handlers, handles
+from paramserver.rpc import ConnectionPool
 from paramserver.training.blobs.messages import (
+    DRIVER_STORE,
     MAX_BLOB_SIZE,
     MAX_PENDING_CHUNKS,
+    RELAY_STORE,
+    SIZE_PREFIX,
     AwaitWantedChunks,
-    BlobRange,
-    ChunkPending,
-    ChunkReply,
-    FetchChunk,
-    UploadChunk,
+    RefuseChunk,
+    only_chunk,
 )
+from paramserver.training.files.messages import BlobRange, write_request
+from paramserver.training.files.server import FileServer, FileStore
+from paramserver.training.transfer import Pending
 
 log = logging.getLogger(__name__)
 
@@ -39,15 +42,14 @@ MAX_ERROR_CHARS = 1000
 
 
 class _Read(NamedTuple):
-    """The result of reading a chunk: the blob's ``size`` and the chunk's ``body``, or an ``error``."""
+    """The result of reading a chunk: its ``body``, or an ``error``."""
 
-    size: int = 0
     body: bytes = b""
     error: str | None = None
 
 
 @dataclass(eq=False, repr=False)
-class BlobServer:
+class BlobServer(FileStore):
     """Serves the blobs of one attempt of a run.
 
     Args:
@@ -72,30 +74,29 @@ class BlobServer:
         self._uploading: dict[BlobRange, None] = {}
         self._progress = self._failed_uploads = 0
 
-    @handles(FetchChunk)
-    async def _fetch(self, request: Request[FetchChunk]) -> Response:
-        if request.message.run != self.spec.name:
-            raise Unsupported(f"this peer does not drive run {request.message.run!r}")
-        chunk = request.message.chunk
+    async def read_blobs(self, path: str, ranges: Sequence[BlobRange]) -> bytes | Pending:
+        """Return a chunk for a worker of the run that ``path`` names."""
+        if path != self.spec.name:
+            raise Unsupported(f"this peer does not drive run {path!r}")
+        chunk = only_chunk(ranges)
         if (reading := self._reading.get(chunk)) is None:
             if len(self._reading) >= MAX_PENDING_CHUNKS:
                 raise NotReady(f"the driver is already reading {MAX_PENDING_CHUNKS} chunks")
             reading = self._reading[chunk] = self._group.create_task(self._read(chunk))
             reading.add_done_callback(lambda _: self._reading.pop(chunk))
         if not (await asyncio.wait({reading}, timeout=self._wait))[0]:
-            return Response(ChunkPending(self._progress))
+            return Pending(self._progress)
         if reading.cancelled():
             raise NotReady(f"the driver of run {self.spec.name} is stopping")
-        size, body, error = reading.result()
+        body, error = reading.result()
         if error is not None:
             raise BlobUnavailable(error)
-        return Response(ChunkReply(size), [body] if body else ())
+        return body
 
-    async def run(self, handlers: dict[type, Handler]) -> None:
-        """Serve blobs until cancelled, through a peer's ``handlers`` and by uploads to the relay."""
-        own = collect_handlers(self)
+    async def run(self, files: FileServer) -> None:
+        """Serve blobs until cancelled, through a peer's file server and by uploads to the relay."""
         async with self._group:
-            handlers.update(own)
+            files.stores[DRIVER_STORE] = self
             try:
                 while True:
                     for chunk in await self._wanted():
@@ -103,8 +104,8 @@ class BlobServer:
                             self._uploading[chunk] = None
                             self._group.create_task(self._upload(chunk))
             finally:
-                if handlers.get(FetchChunk) is own[FetchChunk]:
-                    del handlers[FetchChunk]
+                if files.stores.get(DRIVER_STORE) is self:
+                    del files.stores[DRIVER_STORE]
 
     async def _wanted(self) -> list[BlobRange]:
         """Ask the relay which chunks workers are waiting for, and return those not yet being uploaded.
@@ -128,11 +129,12 @@ class BlobServer:
         """Upload a chunk once; after a failure the relay still lists it as wanted."""
         spec = self.spec
         async with self._uploads:
-            size, body, failure = await self._read(chunk)
+            body, failure = await self._read(chunk)
+            write = write_request(f"{RELAY_STORE}/{spec.name}/{spec.attempt}", [chunk], body)
             try:
                 await self.pool.request(
                     self.relay(),
-                    UploadChunk(spec.name, chunk, size, failure),
+                    write if failure is None else RefuseChunk(spec.name, chunk, failure),
                     [body] if body else (),
                     timeout=spec.timeout,
                     attempt=spec.attempt,
@@ -175,7 +177,10 @@ class BlobServer:
                 return _Read(error=f"the driver has no {what}")
             with path.open("rb", buffering=0) as file:
                 size = os.fstat(file.fileno()).st_size
-                body = os.pread(file.fileno(), chunk.length, chunk.offset)
+                if chunk.offset == 0:
+                    body = SIZE_PREFIX.pack(size)
+                else:
+                    body = os.pread(file.fileno(), chunk.length, chunk.offset - SIZE_PREFIX.size)
         except (OSError, ParamserverError) as error:
             reason = str(error)[:MAX_ERROR_CHARS].encode(errors="replace").decode()
             return _Read(error=f"the driver cannot read {what}: {reason}")
@@ -183,4 +188,4 @@ class BlobServer:
             return _Read(error=f"{what} has {size:,} bytes; the limit is {MAX_BLOB_SIZE:,}")
         if len(body) != chunk.length:
             return _Read(error=f"{what} has only {size:,} bytes")
-        return _Read(size, body)
+        return _Read(body)

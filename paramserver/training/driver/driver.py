@@ -161,7 +161,7 @@ class Driver(BaseDriver):
         blobs = self.plan.task.blobs()
         if blobs or spec.follows:
             server = BlobServer(spec, blobs, peer.blob_pool, lambda: peer.runs.address(spec.name))
-            await server.run(peer.handlers)
+            await server.run(peer.files)
 
     async def _finish_solver(self, solving: asyncio.Task[None], result: Result) -> None:
         """Let the solver of a finished run restore its best weights, if they will be saved."""

@@ -3,58 +3,39 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from xxhash import xxh3_64_intdigest
-
 import paramserver.checkpoint
 from paramserver.base import open_atomic
 from paramserver.errors import BlobUnavailable
-from paramserver.rpc import RequestMessage
 from paramserver.training.files.messages import (
-    CHUNK_SIZE,
-    MAX_BATCH_BLOBS,
     MAX_BODY_SIZE,
     BlobRange,
     BlobReply,
     Chunks,
+    FileRequest,
     FindMissingBlobs,
     ReadBlobs,
-    WriteBlobs,
+    batches,
     body_size,
     split_blob,
     split_body,
     verify_blob,
     whole_blobs,
+    write_request,
 )
 from paramserver.training.transfer import OnProgress, Pending, RangedTransfer
 
 Route = Callable[
-    [RequestMessage[BlobReply], Sequence[bytes], Sequence[memoryview] | None, OnProgress],
-    Awaitable[BlobReply],
+    [FileRequest, Sequence[bytes], Sequence[memoryview] | None, OnProgress], Awaitable[BlobReply]
 ]
 """Chooses a server, and sends it a request once.
 
 It takes the ``message``, ``body``, ``into`` and ``on_progress`` of `ConnectionPool.request`.
 """
-
-
-def _batches(ranges: Iterable[BlobRange], limit: int = CHUNK_SIZE) -> Iterator[list[BlobRange]]:
-    """Group consecutive ranges into batches of at most ``limit`` bytes. A longer range stays alone."""
-    batch: list[BlobRange] = []
-    total = 0
-    for one in ranges:
-        if batch and (total + one.length > limit or len(batch) == MAX_BATCH_BLOBS):
-            yield batch
-            batch = []
-            total = 0
-        batch.append(one)
-        total += one.length
-    if batch:
-        yield batch
 
 
 @dataclass(frozen=True)
@@ -99,7 +80,7 @@ class FileClient:
             await keep(chunks)
             return None
 
-        await self.transfer.move(_batches(ranges), move)
+        await self.transfer.move(batches(ranges), move)
 
     async def fetch(self, sizes: Mapping[str, int], keep: Callable[[memoryview], object]) -> None:
         """Read whole blobs, given their sizes by digest, and pass each to ``keep`` on a thread."""
@@ -131,10 +112,10 @@ class FileClient:
 
         async def move(batch: list[BlobRange], on_progress: OnProgress) -> None:
             body = await asyncio.to_thread(lambda: b"".join(map(read, batch)))
-            request = WriteBlobs(self.scope, batch, xxh3_64_intdigest(body))
+            request = write_request(self.scope, batch, body)
             await self.route(request, [body] if body else (), None, on_progress)
 
-        await self.transfer.move(_batches(ranges), move)
+        await self.transfer.move(batches(ranges), move)
 
     async def find_missing(self, sizes: Mapping[str, int]) -> dict[str, int]:
         """Return those of the blobs, given as sizes by digest, that the server lacks."""
@@ -145,5 +126,5 @@ class FileClient:
             missing.update(reply.missing)
 
         # The bytes are limited too, because a store may verify the blobs that it has.
-        await self.transfer.move(_batches(whole_blobs(sizes), MAX_BODY_SIZE), ask)
+        await self.transfer.move(batches(whole_blobs(sizes), MAX_BODY_SIZE), ask)
         return {digest: size for digest, size in sizes.items() if digest in missing}

@@ -20,6 +20,8 @@ MAX_BATCH_BLOBS = 512
 
 BlobDigest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 """The BLAKE3 hash of a blob."""
+UNHASHED = 64 * "0"
+"""Stands for the digest of a blob that must travel before it could be hashed. Its scope names it."""
 Scope = Annotated[str, Field(pattern=r"^[a-z]+(/[A-Za-z0-9_-][A-Za-z0-9._-]*)*$", max_length=1000)]
 """The name of one of a peer's stores, and then any path within it, as in ``relay/RUN/ATTEMPT``.
 
@@ -87,15 +89,34 @@ class FindMissingBlobs(RequestMessage[BlobReply]):
     ranges: Batch
 
 
+FileRequest = ReadBlobs | WriteBlobs | FindMissingBlobs
+
+
 def whole_blobs(sizes: Mapping[str, int]) -> Iterator[BlobRange]:
     """Yield one range for each blob, given their sizes by digest."""
     return (BlobRange(digest, 0, size) for digest, size in sizes.items())
 
 
-def split_blob(digest: str, size: int) -> Iterator[BlobRange]:
-    """Yield the consecutive ranges of `CHUNK_SIZE` bytes in which a large blob travels."""
+def split_blob(digest: str, size: int, start: int = 0) -> Iterator[BlobRange]:
+    """Yield the ranges of `CHUNK_SIZE` in which ``size`` bytes of a blob travel, from ``start`` on."""
     for offset in range(0, size, CHUNK_SIZE):
-        yield BlobRange(digest, offset, min(CHUNK_SIZE, size - offset))
+        yield BlobRange(digest, start + offset, min(CHUNK_SIZE, size - offset))
+
+
+def batches(ranges: Iterable[BlobRange], limit: int | None = None) -> Iterator[list[BlobRange]]:
+    """Group ranges into batches of up to ``limit`` or `CHUNK_SIZE` bytes. A longer one stays alone."""
+    limit = limit or CHUNK_SIZE
+    batch: list[BlobRange] = []
+    total = 0
+    for one in ranges:
+        if batch and (total + one.length > limit or len(batch) == MAX_BATCH_BLOBS):
+            yield batch
+            batch = []
+            total = 0
+        batch.append(one)
+        total += one.length
+    if batch:
+        yield batch
 
 
 def body_size(ranges: Iterable[BlobRange]) -> int:
@@ -115,6 +136,11 @@ def split_body(ranges: Sequence[BlobRange], body: memoryview, checksum: int) -> 
         chunks.append((one, body[: one.length]))
         body = body[one.length :]
     return chunks
+
+
+def write_request(scope: str, ranges: list[BlobRange], body: bytes) -> WriteBlobs:
+    """Return the request that writes ``body``, which is the concatenation of ``ranges``."""
+    return WriteBlobs(scope, ranges, xxh3_64_intdigest(body))
 
 
 def verify_blob(digest: str, content: bytes | bytearray | memoryview) -> None:

@@ -14,8 +14,8 @@ from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import BlobUnavailable, TryAgain
 from paramserver.training.blobs.client import BlobClient
-from paramserver.training.blobs.messages import CHUNK_SIZE, BlobRange, FetchChunk, UploadChunk
 from paramserver.training.blobs.server import BlobServer
+from paramserver.training.files.messages import CHUNK_SIZE, BlobRange, ReadBlobs, WriteBlobs
 from tests.harness.simulation.blobs import SimulatedData
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.invariants import check_final_state
@@ -85,7 +85,7 @@ def test_lost_replies_are_repeated(tmp_path: Path, relayed: bool) -> None:
 
     async def end(cluster: Cluster, _: object, training: asyncio.Task[RunOutcome]) -> RunOutcome:
         def cut_some(client: Process, server: Process, request: object, _: object) -> None:
-            if isinstance(request, FetchChunk | UploadChunk):
+            if isinstance(request, ReadBlobs | WriteBlobs):
                 replies.append(request)
                 if len(replies) % 7 == 0:
                     cluster.fabric.cut(client.name, server.name)
@@ -99,7 +99,7 @@ def test_lost_replies_are_repeated(tmp_path: Path, relayed: bool) -> None:
     )
     check_final_state(outcome, fault_free=False)
     assert len(replies) > 28
-    assert any(isinstance(request, UploadChunk) for request in replies) == relayed
+    assert any(isinstance(request, WriteBlobs) for request in replies) == relayed
 
 
 @pytest.mark.parametrize("driver", ["nowhere:1", "another peer"])
@@ -113,7 +113,7 @@ def test_unreachable_driver_uploads_each_chunk_once(tmp_path: Path, driver: str)
         for _ in range(2):
             client = await client_of(cluster, run, other if driver == "another peer" else driver)
             assert await client.start(data.digest(1)) == data.content(1)
-        assert sum(isinstance(request, UploadChunk) for request in requests) == 3  # size, 2 chunks
+        assert sum(isinstance(request, WriteBlobs) for request in requests) == 3  # size, 2 chunks
 
     simulate_run(tmp_path, fetch_twice, table(), machines=SHARD_AND_WORKERS, recipe=data.recipe())
 

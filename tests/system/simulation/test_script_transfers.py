@@ -12,6 +12,7 @@ from nodes.frameworks.state_files import StateFile
 from nodes.frameworks.worker.states import WorkerStore
 from paramserver.scheduler.dispatch.worker_group import PATIENCE
 from paramserver.training import SavedState, ScriptMember
+from paramserver.training.files.messages import BlobRange, Chunks
 from tests.harness.simulation.runner import simulate_scenario
 from tests.harness.simulation.scripts.run import ScriptRun
 from tests.harness.simulation.scripts.scenario import SHARD, WORKER, ScriptScenario
@@ -28,7 +29,7 @@ SCENARIO = ScriptScenario(
     in_place=False,
     uses_main=False,
     joins=((2.5, "peer-3"),),
-    limits=(("nodes.frameworks.state_files.RANGE_BYTES", 1),),
+    limits=(("paramserver.training.files.messages.CHUNK_SIZE", 1),),
 )
 
 
@@ -88,16 +89,16 @@ def test_a_slow_newcomer_stays_and_all_copies_are_deleted(monkeypatch: pytest.Mo
     times: list[float] = []
     leftovers: list[StateFile] = []
 
-    async def write_slowly(file: StateFile, index: int, content: bytes, checksum: int) -> None:
+    async def write_slowly(file: StateFile, chunks: Chunks) -> None:
         if observer.is_joining:
             copies.add(file)
             times.append(observer.run.loop.time())
             await asyncio.sleep(2.0)
-        await write(file, index, content, checksum)
+        await write(file, chunks)
 
-    async def record_copy(file: StateFile, index: int, wait: float) -> object:
+    async def record_copy(file: StateFile, ranges: list[BlobRange], wait: float) -> object:
         copies.add(file)
-        return await respond(file, index, wait)
+        return await respond(file, ranges, wait)
 
     monkeypatch.setattr(StateFile, "write", write_slowly)
     monkeypatch.setattr(StateFile, "respond", record_copy)
@@ -113,14 +114,14 @@ def test_the_death_of_the_source_costs_one_retry(monkeypatch: pytest.MonkeyPatch
     deaths: list[float] = []
     arrivals: list[float] = []
 
-    async def die_midway(file: StateFile, index: int, wait: float) -> object:
-        if observer.members == 3 and index == 30 and not deaths:
+    async def die_midway(file: StateFile, ranges: list[BlobRange], wait: float) -> object:
+        if observer.members == 3 and ranges[0].offset == 30 and not deaths:
             deaths.append(observer.run.loop.time())
             observer.run.crash(observer.run.loop.running().name, seconds=0.1)
-        return await respond(file, index, wait)
+        return await respond(file, ranges, wait)
 
-    async def record_arrival(file: StateFile, index: int, content: bytes, checksum: int) -> None:
-        await write(file, index, content, checksum)
+    async def record_arrival(file: StateFile, chunks: Chunks) -> None:
+        await write(file, chunks)
         if deaths and file.is_complete and observer.run.loop.running().name == "peer-3":
             arrivals.append(observer.run.loop.time())
 

@@ -6,9 +6,9 @@ import asyncio
 from itertools import permutations
 from typing import TYPE_CHECKING, Any
 
-from nodes.frameworks.messages import ReadState
 from paramserver.errors import Evicted
 from paramserver.shard.reducer.messages import ReduceChunk
+from paramserver.training.files import messages as files
 from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.loop import Process
 from tests.harness.simulation.scripts.deposition import Deposition
@@ -40,9 +40,10 @@ class Triggers:
 
     def on_reply(self, server: Process, request: object) -> None:
         """Kill a worker in the middle of the state that it sends to another, or cut off its power."""
-        if not isinstance(request, ReadState) or server.name == "host":
+        if not isinstance(request, files.ReadBlobs) or server.name == "host":
             return
-        if request.index == self._scenario.kills_source_at and self._is_first("killed sources"):
+        index = request.ranges[0].offset // files.CHUNK_SIZE
+        if index == self._scenario.kills_source_at and self._is_first("killed sources"):
             self._run.crash(server.name, silently=self._run.loop.random.random() < 0.5)
 
     def _is_first(self, event: str) -> bool:

@@ -10,14 +10,15 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nodes.frameworks.messages import CommitState, ReadState, StateLocation
-from nodes.frameworks.project.messages import PutBatch, ReturnFiles
+from nodes.frameworks.messages import CommitState, StateLocation
+from nodes.frameworks.project.messages import ReturnFiles
 from paramserver.checkpoint.runs.saved import MODEL_FILE, STATE_FILE, has_checkpoints, load_latest
 from paramserver.checkpoint.tensor_files import TensorFile
 from paramserver.errors import Fenced, NoWorkers, ParamserverError, SlicesLost, UserError
 from paramserver.rpc.wire.messages import Failure
 from paramserver.scheduler.messages import Place
 from paramserver.shard.reducer.messages import ChunkRef, ChunkTotal, ReduceChunk
+from paramserver.training.files.messages import ReadBlobs, WriteBlobs
 from tests.harness.simulation.loop import InvariantViolation, Process
 from tests.harness.simulation.scripts.scenario import EXAMPLES, STEPS_PER_EPOCH
 from tests.harness.simulation.scripts.script import LATEST_FILE, STEP_FILE, State, expected_weights
@@ -76,16 +77,18 @@ class ScriptInvariants:
     def on_reply(self, server: Process, request: object, reply: object) -> None:
         """Check what a request has done to the user's files, and count the routes of the states."""
         events = self._run.events
-        if isinstance(request, ReturnFiles | PutBatch | CommitState) and isinstance(reply, Failure):
+        if isinstance(request, ReturnFiles | WriteBlobs | CommitState) and isinstance(
+            reply, Failure
+        ):
             events["fenced requests"] += reply.code == Fenced.__name__
         if isinstance(request, ReturnFiles):
             self._check_returned_file()
         elif isinstance(request, CommitState):
             self._check_checkpoints()
         elif isinstance(reply, StateLocation) and reply.state is not None and reply.holders:
-            self._offered.add(reply.state.name)
+            self._offered.add(f"state/{reply.state.name}")
             events["concurrent joins"] += len(reply.holders) > 1
-        elif isinstance(request, ReadState) and request.name in self._offered:
+        elif isinstance(request, ReadBlobs) and request.scope in self._offered:
             events["relayed ranges" if server.name == "host" else "direct ranges"] += 1
 
     def on_chunk(

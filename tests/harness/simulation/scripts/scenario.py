@@ -8,10 +8,11 @@ from typing import Literal, NamedTuple, get_args
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.messages import CommitState, RegisterState
-from nodes.frameworks.project.messages import PutBatch, ReturnFiles
+from nodes.frameworks.project.messages import ReturnFiles
 from nodes.frameworks.settings import ScriptConfig
 from paramserver.config.spec.rows import RowsSpec, SparseOptimizer
 from paramserver.scheduler.messages import Place
+from paramserver.training.files.messages import WriteBlobs
 from paramserver_kernels.codec import CodecName
 from tests.harness.simulation.faults import KINDS, TERMINATE, Fault
 from tests.harness.simulation.scenario import RECOVERY_TIMEOUT
@@ -34,7 +35,7 @@ ALWAYS: tuple[Place, ...] = (*MID_EPOCH, "epoch_start")
 Route = Literal["step", "epoch_start", "second_preview", "falls_behind"]
 ROUTES: tuple[Route, ...] = ("step", "step", "step", *get_args(Route))
 LIMITS = (
-    ("nodes.frameworks.state_files.RANGE_BYTES", 32),
+    ("paramserver.training.files.messages.CHUNK_SIZE", 32),
     ("nodes.frameworks.worker.cluster_group.WAKE_SIZE", 8),
     ("paramserver.training.member.layout.CHUNK_OVERHEAD", 10),
     ("paramserver.training.member.layout.MIN_SPREAD_BYTES", 200),
@@ -250,7 +251,7 @@ class ScriptScenario:
         elif self.members.count(WORKER) > 1 and not self.main_setup and rng.random() < 0.4:
             requests: list[type] = [RegisterState, RegisterState, CommitState]
             if not self.in_place:
-                requests += [ReturnFiles, ReturnFiles, PutBatch]
+                requests += [ReturnFiles, ReturnFiles, WriteBlobs]
             scenario = replace(
                 scenario,
                 work=0.2,

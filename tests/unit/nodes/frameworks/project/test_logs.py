@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from nodes.frameworks.project.manifest import BLOB_BYTES, LOG_BLOB_BYTES
-from nodes.frameworks.project.messages import PutBatch
 from nodes.frameworks.project.outputs import Baseline, Outputs
+from paramserver.training.files.messages import WriteBlobs
 from tests.harness.project_files import Run, read, sweep, write
 
 
@@ -25,7 +25,7 @@ async def test_a_log_grows_in_place_and_only_its_end_travels(name: str, project:
             run.bytes.clear()
             await sweep(outputs)
             assert tail.read() == lines
-        assert run.bytes[PutBatch] <= LOG_BLOB_BYTES[-1]
+        assert run.bytes[WriteBlobs] <= LOG_BLOB_BYTES[-1]
         assert not outputs.take_unshared()
         log.write("end")
         log.close()

@@ -17,13 +17,12 @@ import pytest
 from nodes.frameworks.project import reuse
 from nodes.frameworks.project.copy import explain_git
 from nodes.frameworks.project.manifest import BLOB_BYTES, FileChanges
-from nodes.frameworks.project.messages import PutBatch
 from nodes.frameworks.project.outputs import Outputs
 from nodes.frameworks.project.sharing import fetch_shared_files
 from nodes.frameworks.project.store import BlobStore
 from paramserver.base import content_hash
 from paramserver.errors import BadMessage, Fenced, StorageFailed
-from paramserver.training.blobs.messages import FetchBatch
+from paramserver.training.files.messages import ReadBlobs, WriteBlobs
 from tests.harness.project_files import Run, read, sweep, write
 
 
@@ -31,14 +30,14 @@ async def test_a_host_fetches_in_batches_and_only_what_it_lacks(project: Path) -
     write(project, {f"data/{index}": str(index) for index in range(100)} | {"empty": ""})
     first = Run(project)
     await asyncio.gather(first.copy_to("a"), first.copy_to("a"))
-    assert first.requests[FetchBatch] == 1
+    assert first.requests[ReadBlobs] == 1
     _, there = await first.main_worker("a")
     write(there, {"data/0": "changed by the script"})
     write(project, {"data/1": "edited"})
     write(project.parent / "a/datasets" / first.snapshot.digest, {content_hash(b"2"): "?"})
     second = Run(project)
     copy = await second.copy_to("a", limit=1)
-    assert second.bytes[FetchBatch] == len("edited") + len("2")
+    assert second.bytes[ReadBlobs] == len("edited") + len("2")
     assert read(Path(copy.locate(str(project)))) == read(project)
     assert set(os.listdir(copy.folder.parent)) == {copy.name, second.snapshot.digest}
 
@@ -64,7 +63,7 @@ async def test_appended_renamed_and_deleted_files_follow(project: Path) -> None:
     (there / "mine").unlink()
     await sweep(outputs)
     assert read(project) == {"log": long + "more", "new": "renamed", "mine": "kept"}
-    assert run.bytes[PutBatch] == len("more")
+    assert run.bytes[WriteBlobs] == len("more")
     assert not (project / "step-1").exists()
 
 
@@ -233,7 +232,7 @@ async def test_a_barrier_reaches_each_host_once_and_newcomers_too(project: Path)
     other, _ = await asyncio.gather(fetch("b"), fetch("b"))
     assert read(other) == shared
     assert {*os.listdir(other)} == {*os.listdir(there)}
-    assert run.bytes[FetchBatch] < 20_000
+    assert run.bytes[ReadBlobs] < 20_000
     assert outputs.take_unshared()
     await sweep(outputs)
     assert not outputs.take_unshared()
