@@ -6,6 +6,7 @@ All calls block. The log's directory has these files:
     log/SEGMENT-NUMBER.ack         says that this record is a manifest, and was acknowledged
     log/SEGMENT-NUMBER.damaged     says that a restore has given this checkpoint up
     log/SEGMENT-NUMBER.superseded  says that the user has continued the run from an older checkpoint
+    log/SEGMENT-NUMBER.aside       says that a takeover has gone back behind this checkpoint, which stays
     log/dropped                    says that the table was dropped
     SEGMENT-NUMBER-NAME/           the files that a checkpoint has written; later ones may inherit some
 
@@ -64,7 +65,7 @@ MAX_SEAL_CONFLICTS = 100
 READ_BYTES = 16 << 20
 _TOMBSTONE = "log/dropped"
 _POSITION = re.compile(r"(?:log/)?(\d{6,15})-(\d{10,15})(.*)")
-_IN_LOG = re.compile(r"\.(json|ack|damaged|superseded)(\.[0-9a-f]{16}\.part)?")
+_IN_LOG = re.compile(r"\.(json|ack|damaged|superseded|aside)(\.[0-9a-f]{16}\.part)?")
 _IN_FOLDER = re.compile(
     r"-(attempt[0-9]+-step[0-9]+(-version[0-9]+)?-[0-9a-f]+|[0-9a-f]+(-[0-9]+)?)/[^/]+"
 )
@@ -106,8 +107,9 @@ class LogListing(NamedTuple):
         acknowledged: The positions of the checkpoints that were acknowledged.
         damaged: The positions of the checkpoints that a restore has found damaged and skipped.
         dropped: True if the table was dropped.
-        lineage: Like ``checkpoints``, but without those that are marked as superseded.
+        lineage: Like ``checkpoints``, but without those that are superseded or set aside.
         seals: The positions of the seals.
+        aside: The positions of the checkpoints that are set aside.
     """
 
     next: LogPosition
@@ -117,6 +119,7 @@ class LogListing(NamedTuple):
     dropped: bool
     lineage: list[LogPosition]
     seals: set[LogPosition]
+    aside: set[LogPosition]
 
     @property
     def newest(self) -> LogPosition | None:
@@ -167,10 +170,18 @@ class CheckpointLog:
             following = LogPosition(last.segment + 1, 0)
         newest_first = sorted(checkpoints, reverse=True)
         dropped = _TOMBSTONE in sizes
-        lineage = sorted(checkpoints - having(".superseded"), reverse=True)
+        aside = having(".aside")
+        lineage = sorted(checkpoints - having(".superseded") - aside, reverse=True)
         seals = having(".json") - checkpoints
         return LogListing(
-            following, newest_first, acknowledged, having(".damaged"), dropped, lineage, seals
+            following,
+            newest_first,
+            acknowledged,
+            having(".damaged"),
+            dropped,
+            lineage,
+            seals,
+            aside,
         )
 
     def orphans(self) -> list[str]:
@@ -259,7 +270,7 @@ class CheckpointLog:
             return listing.next, None
         newest = listing.checkpoints[0]
         manifest = self._read_if_intact(newest)
-        if manifest is None:
+        if manifest is None or newest in listing.aside:
             return listing.next, None
         if newest.segment == segment and manifest.owner != owner:
             raise self._fenced()  # two writers have started this segment at the same moment
@@ -333,8 +344,9 @@ class CheckpointLog:
             raise self.damaged(key, str(error)) from None
 
     def newest_manifest(self) -> Manifest | None:
-        """Return the newest intact manifest, if any; raise `UnsupportedFormat` like `read`."""
-        for position in self.listing().checkpoints:
+        """Return the newest intact manifest that is not set aside; may raise `UnsupportedFormat`."""
+        listing = self.listing()
+        for position in sorted({*listing.checkpoints} - listing.aside, reverse=True):
             if (manifest := self._read_if_intact(position)) is not None:
                 return manifest
         return None
@@ -382,6 +394,10 @@ class CheckpointLog:
         A restore never falls back to such a checkpoint.
         """
         self.directory.create(f"log/{position}.superseded", b"")
+
+    def set_aside(self, position: LogPosition) -> None:
+        """Like `supersede`, but `collect` never deletes the checkpoint, which must inherit no file."""
+        self.directory.create(f"log/{position}.aside", b"")
 
     def _is_complete(self, manifest: Manifest) -> bool:
         """Return True if each file that a checkpoint has written has the size in its manifest."""
@@ -469,7 +485,7 @@ class CheckpointLog:
             position = _own_position(key)
             if position is None:
                 return False
-            if position >= listing.next:
+            if position >= listing.next or position in listing.aside:
                 return False
             if position < oldest and position != highest and position not in records:
                 return True

@@ -1,10 +1,13 @@
 """Copies the newest checkpoint of a detached run into the log of a local directory.
 
-The invariant is that every copy that stays is an ancestor of the run's newest checkpoint. For example,
-step 90 is copied, the driver's host dies, and its successor resumes from step 60. A later ``--resume``
-must not fall back to step 90, which the run has abandoned. A watcher cannot always tell where a
-successor began, so it keeps only copies of earlier steps from the same driver. The owner in a copy's
-manifest names that driver.
+The invariant is that the log's lineage has only ancestors of the run's newest checkpoint, and that no
+checkpoint is deleted for an older one. For example, step 90 is copied, the driver's host dies, and its
+successor resumes from step 60. A later ``--resume`` of the directory must not fall back to step 90,
+which the run has abandoned. But that may be the last copy of hours of work, so it is set aside, and the
+user can still resume from it by its path.
+
+A watcher cannot always tell where a successor began, so it keeps earlier steps only if they are from
+the same driver. The owner in a copy's manifest names that driver.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import contextlib
 import shutil
 from pathlib import Path
 
-from paramserver.base import content_hash
+from paramserver.base import content_hash, echo
 from paramserver.checkpoint import (
     CHECKPOINTS_DIR,
     Manifest,
@@ -90,15 +93,20 @@ def _clean_up(state: RunState, newest: Manifest | None, directory: Path, keep: i
     if not has_checkpoints(directory):
         return
     log = open_log(directory)
+    ahead = []
     for position in log.listing().lineage:
         with contextlib.suppress(BadCheckpoint):
             local = log.read(position)
-            is_later = newest is not None and is_ahead(local.folder, newest.folder)
-            if local.owner.startswith(_owner(state.submitted)):
-                driver = _owner(state.submitted, newest and newest.owner)
-                if is_later or not local.owner.startswith(driver):
-                    log.remove(position)
-            elif is_later:  # the user has resumed the run from an older checkpoint
-                log.supersede(position)
+            is_later = newest is None or is_ahead(local.folder, newest.folder)
+            if not local.owner.startswith(_owner(state.submitted)):
+                if is_later and newest is not None:  # the user has resumed from an older checkpoint
+                    log.supersede(position)
+            elif is_later:
+                log.set_aside(position)
+                ahead.append(directory / CHECKPOINTS_DIR / local.folder)
+            elif not local.owner.startswith(_owner(state.submitted, newest and newest.owner)):
+                log.remove(position)
+    if ahead:
+        echo(f"the run has gone back to an earlier step: {ahead[0]} stays, and --resume accepts it")
     if newest is not None:
         RunLog(log).collect(Retention(keep))

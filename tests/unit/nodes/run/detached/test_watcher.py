@@ -17,7 +17,13 @@ from nodes.run.detached.downloading import Download
 from nodes.run.detached.marker import Marker, final_state
 from nodes.run.detached.output import OutputReader
 from nodes.run.detached.watcher import RunWatcher
-from paramserver.checkpoint.runs.saved import BEST_FILE, MODEL_FILE, attempt_and_step, open_log
+from paramserver.checkpoint.runs.saved import (
+    BEST_FILE,
+    MODEL_FILE,
+    attempt_and_step,
+    load_latest,
+    open_log,
+)
 from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import BlobUnavailable, NotReady, UserError
@@ -84,7 +90,7 @@ class Hosts:
 
     def local_steps(self) -> list[int]:
         log = open_log(self.home)
-        return [attempt_and_step(log.read(at).folder)[1] for at in log.listing().checkpoints]
+        return [attempt_and_step(log.read(at).folder)[1] for at in log.listing().lineage]
 
 
 @pytest.fixture
@@ -174,7 +180,11 @@ async def test_only_what_is_missing_is_sent_and_old_checkpoints_go(hosts: Hosts)
     assert hosts.run.runs.received < 20_000
 
 
-async def test_a_takeover_leaves_nothing_of_the_abandoned_steps(hosts: Hosts) -> None:
+async def test_a_takeover_leaves_only_the_checkpoint_of_the_abandoned_steps(
+    hosts: Hosts, capsys: pytest.CaptureFixture[str]
+) -> None:
+    hosts.home.mkdir()
+    Marker(run="run", keep=2).write(hosts.home)
     hosts.append(EVENTS_FILE, "shared\n")
     standby = shutil.copytree(hosts.root / "storage", hosts.root / "standby")
     save_checkpoint(hosts.writer, 5)
@@ -182,15 +192,21 @@ async def test_a_takeover_leaves_nothing_of_the_abandoned_steps(hosts: Hosts) ->
     hosts.append("driver-2.log", "abandoned\n")
     await hosts.watch(follow=False)
     assert hosts.local_steps() == [5]
+    ahead = load_latest(hosts.home).directory
     shutil.rmtree(hosts.root / "storage")
     standby.rename(hosts.root / "storage")
     hosts.writer = take_over(hosts.stored, hosts.root / "second")
-    save_checkpoint(hosts.writer, 3)
+    for step in (1, 2, 3):
+        save_checkpoint(hosts.writer, step)
+        hosts.writer.sync({})
+        await hosts.watch(follow=False)
     (hosts.writer.directory / BEST_FILE).unlink()
     hosts.append(EVENTS_FILE, "accepted\n")
     hosts.end()
     await hosts.watch()
-    assert hosts.local_steps() == [3]
+    assert hosts.local_steps() == [3, 2]
+    load_latest(ahead).verify()
+    assert capsys.readouterr().err.count(str(ahead)) == 1
     assert (hosts.home / EVENTS_FILE).read_text() == "shared\naccepted\n"
     names = {path.name for path in hosts.home.glob("[!.]*")}
     assert names == {"checkpoints", EVENTS_FILE, MODEL_FILE, "result.json"}
