@@ -35,7 +35,6 @@ if TYPE_CHECKING:
         StoredInputs,
         checkpoint_files,
         inputs_for_hosts,
-        submit,
     )
     from nodes.run.detached.marker import MARKER_FILE, awaits_files, final_state, read_marker
     from nodes.run.detached.output import DriverOutput, OutputReader

@@ -67,14 +67,14 @@ class ProgressMeter:
 
 
 @contextlib.contextmanager
-def show_transfer(stage: str) -> Iterator[Callable[[int], None]]:
+def show_transfer(stage: str, total: int | None = None) -> Iterator[Callable[[int], None]]:
     """Show the progress of a transfer, and yield a function that adds transferred bytes to it.
 
-    The function may be called on other threads.
+    The function may be called on other threads. ``total`` is the number of bytes, if it is known.
     """
     context = copy_context()
     done = 0
-    progress = ProgressMeter(stage, None, "MB")
+    progress = ProgressMeter(stage, total and total // 10**6, "MB")
 
     def advance(size: int) -> None:
         nonlocal done

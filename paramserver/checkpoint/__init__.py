@@ -6,6 +6,7 @@ not keep old versions of slices in memory (`paramserver.shard`).
 `docs/concepts/checkpoints.md` describes the design, which is the same for tables and for runs.
 
 - `log` commits checkpoints, fences earlier writers and deletes old checkpoints. Start reading there.
+- `copying` verifies and copies a checkpoint's files into another log.
 - `retention` decides which checkpoints and versions stay.
 - `manifest` describes one checkpoint, and `messages` defines the requests to the shards.
 - `service` assembles a shard's components, and `calls` runs their blocking calls on threads.
@@ -24,8 +25,15 @@ from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
     from paramserver.checkpoint.calls import StorageCalls
+    from paramserver.checkpoint.copying import copy_checkpoint_files, digest_of, stage_range
     from paramserver.checkpoint.log import MIN_KEPT, READ_BYTES, CheckpointLog
-    from paramserver.checkpoint.manifest import Manifest, Version, decode_manifest, encode_manifest
+    from paramserver.checkpoint.manifest import (
+        FileDigest,
+        Manifest,
+        Version,
+        decode_manifest,
+        encode_manifest,
+    )
     from paramserver.checkpoint.retention import Retention
     from paramserver.checkpoint.rows import (
         ROWS_PREFIX,
@@ -41,7 +49,7 @@ if TYPE_CHECKING:
     from paramserver.checkpoint.runs.checkpointer import Checkpointer
     from paramserver.checkpoint.runs.export import ModelExport, export_model
     from paramserver.checkpoint.runs.optimizer_state import OptimizerState
-    from paramserver.checkpoint.runs.run_log import RunLog, digest_of
+    from paramserver.checkpoint.runs.run_log import RunLog
     from paramserver.checkpoint.runs.saved import (
         BEST_FILE,
         CHECKPOINTS_DIR,

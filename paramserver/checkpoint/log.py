@@ -6,7 +6,7 @@ All calls block. The log's directory has these files:
     log/SEGMENT-NUMBER.ack         says that this record is a manifest, and was acknowledged
     log/SEGMENT-NUMBER.damaged     says that a restore has given this checkpoint up
     log/SEGMENT-NUMBER.superseded  says that the user has continued the run from an older checkpoint
-    log/SEGMENT-NUMBER.aside       says that a takeover has gone back behind this checkpoint, which stays
+    log/SEGMENT-NUMBER.aside       says that a takeover went back behind this checkpoint, which stays
     log/dropped                    says that the table was dropped
     SEGMENT-NUMBER-NAME/           the files that a checkpoint has written; later ones may inherit some
 

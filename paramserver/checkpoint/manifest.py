@@ -177,10 +177,15 @@ class Manifest(FrozenModel):
         }
 
     @property
+    def digests(self) -> dict[str, FileDigest]:
+        """The `files`, by their keys in the log's directory."""
+        folders = self.folders
+        return {f"{folders[name]}/{name}": file for name, file in self.files.items()}
+
+    @property
     def sizes(self) -> dict[str, int]:
         """The size of each of the `files`, by its key in the log's directory."""
-        folders = self.folders
-        return {f"{folders[name]}/{name}": file.size for name, file in self.files.items()}
+        return {key: file.size for key, file in self.digests.items()}
 
     def flattened(self) -> Manifest:
         """Return the manifest for a self-contained copy of this checkpoint.

@@ -103,7 +103,7 @@ def run_in_foreground(
         storage=open_storage(config.cluster) if shard and info is None else None,
         state=_state_directory() if embedded else None,
     )
-    peer.requests.add(CopyStore().handlers)
+    peer.requests.add(CopyStore().serve(peer.files))
     # A token that `paramserver status --token` can print stays out of the log.
     tokens = None if secret or config.status.token_file else peer.status_tokens
     with name_listen_in_errors(options.listen):

@@ -12,8 +12,9 @@ from paramserver.base import MIN_RETRY_DELAY, MIN_TRANSFER_RATE
 from paramserver.checkpoint import Directory
 from paramserver.errors import StorageFailed
 from paramserver.rpc import Request, Response, await_response
-from paramserver.training import InputCache, PinnedStorage, StoredCopy, StoredRunService
-from paramserver.training.detached.messages import ReadStates, StoredStates
+from paramserver.training import FileServer, InputCache, PinnedStorage, StoredCopy, StoredRunService
+from paramserver.training.copies.messages import CopyProgress
+from paramserver.training.detached.messages import ReadStates, StoredStates, SubmitRun
 
 PIN_ATTEMPTS = 25
 """The most attempts to pin a run's state with all its files. They span two of the driver's writes."""
@@ -34,8 +35,11 @@ class Readers:
     counts as busy for as long as its replies take at `MIN_TRANSFER_RATE`, unless it disconnects or
     starts over. Its pin lasts ``patience`` seconds longer, which is how long it retries.
 
+    ``on_change`` is called whenever a run has been submitted or pushed completely.
+
     Attributes:
-        service: Serves all requests but those for a pin.
+        service: Answers from the storage.
+        handlers: The requests that `serve` accepts, with their handlers.
     """
 
     def __init__(
@@ -47,7 +51,10 @@ class Readers:
         cache: InputCache | None = None,
     ) -> None:
         self._pinned = PinnedStorage(storage, replica.stored.name)
-        self.service = StoredRunService(self._pinned, patience, on_change, cache=cache)
+        self.service = StoredRunService(self._pinned, patience, lambda: None, cache=cache)
+        files = FileServer()
+        self.handlers = {**files.handlers, **self.service.serve(files), **replica.serve(files)}
+        self._on_change = on_change
         self._call = replica.call
         self._patience = patience
         self._now = asyncio.get_running_loop().time
@@ -71,7 +78,10 @@ class Readers:
         if isinstance(message, ReadStates) and message.pin:
             finish()
             return await self._pin(client, message.pin)
-        response = await await_response(self.service.handlers[type(message)](request))
+        response = await await_response(self.handlers[type(message)](request))
+        reply = response.message
+        if isinstance(message, SubmitRun) or (isinstance(reply, CopyProgress) and reply.directory):
+            self._on_change()
         if response.body:
             seconds = sum(map(len, response.body)) / MIN_TRANSFER_RATE
             reader.busy_until = max(reader.busy_until, self._now() + seconds)

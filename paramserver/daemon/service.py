@@ -133,7 +133,7 @@ class Daemon:
             content = storage.read(APPOINTMENT_FILE, MAX_APPOINTMENT_BYTES)
             self.appointment = _APPOINTMENT.validate_json(content or b"")
         self.handlers = collect_handlers(self)
-        self.handlers.update(dict.fromkeys(self._readers.service.handlers, self._serve_stored))
+        self.handlers.update(dict.fromkeys(self._readers.handlers, self._serve_stored))
 
     def _begin_term(self, term: int) -> None:
         self._term = term  # 0 until this process is told of one

@@ -36,7 +36,13 @@ if TYPE_CHECKING:
     )
     from paramserver.training.detached.host import DriverHost, state_for_driver
     from paramserver.training.detached.input_cache import InputCache
-    from paramserver.training.detached.replication import PinnedStorage, StoredCopy, term_of
+    from paramserver.training.detached.replication import (
+        PinnedStorage,
+        StoredCopy,
+        SubmitterCopy,
+        is_log,
+        term_of,
+    )
     from paramserver.training.detached.service import StoredRunService
     from paramserver.training.detached.stored import (
         CHECKPOINT_PREFIX,
@@ -49,6 +55,7 @@ if TYPE_CHECKING:
         already_training,
         parse,
     )
+    from paramserver.training.detached.submission import CachedInput
     from paramserver.training.detached.writer import (
         LOG_FILE,
         PROGRESS_FILE,

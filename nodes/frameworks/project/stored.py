@@ -26,7 +26,7 @@ from nodes.frameworks.project.store import BlobStore
 from nodes.run import DATA_PREFIX, Cache, InputFiles, StoredInputs
 from paramserver.base import echo
 from paramserver.errors import BlobUnavailable
-from paramserver.training import RETURNED_PREFIX
+from paramserver.training import RETURNED_PREFIX, CachedInput
 
 MANIFEST_INPUT = "project.json"
 LISTING = f"{RETURNED_PREFIX}listing"
@@ -36,7 +36,11 @@ def snapshot_files(snapshot: ProjectSnapshot) -> InputFiles:
     """Return the files to submit for a snapshot, which the caller must keep until they are read."""
     files: InputFiles = {MANIFEST_INPUT: snapshot.manifest.encode}
     for name, pack in plan_packs(snapshot.manifest.files, DATA_PREFIX).items():
-        files[name] = partial(join_pack, pack, snapshot.store.read)
+        read = partial(join_pack, pack, snapshot.store.read)
+        first, _ = pack[0]
+        files[name] = (
+            CachedInput(read, snapshot.store.directory / first) if len(pack) == 1 else read
+        )
     return files
 
 

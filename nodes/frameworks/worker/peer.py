@@ -238,7 +238,7 @@ class WorkerPeer:
             candidate=False,
             waits_for_coordinator=by_hand,
         )
-        peer.requests.add(CopyStore().handlers)
+        peer.requests.add(CopyStore().serve(peer.files))
         gone = ScriptEnd(TryAgain.exit_code, "the launcher exited")
         try:
             async with asyncio.TaskGroup() as group:

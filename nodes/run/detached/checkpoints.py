@@ -23,7 +23,6 @@ from paramserver.checkpoint import (
     Manifest,
     Retention,
     RunLog,
-    digest_of,
     has_checkpoints,
     is_ahead,
     newest_manifest,
@@ -46,9 +45,16 @@ def _owner(*origin: object) -> str:
 
 
 async def copy_checkpoint(
-    runs: StoredRuns, state: RunState, manifest: Manifest | None, directory: Path, keep: int
+    runs: StoredRuns,
+    state: RunState,
+    manifest: Manifest | None,
+    directory: Path,
+    keep: int,
+    source: Path | None = None,
 ) -> None:
     """Make the run's checkpoint ``manifest`` the newest one in ``directory``.
+
+    Its files are linked from the local folder of checkpoints ``source``, or else downloaded.
 
     Raises:
         BlobUnavailable: The run's driver has deleted that checkpoint.
@@ -60,32 +66,11 @@ async def copy_checkpoint(
         log = RunLog(open_log(directory), owner=owner)
         local = newest_manifest(directory)
         if local is None or local.owner != owner:
-            folders = manifest.folders
-            files = manifest.files
-            for name in await asyncio.to_thread(_stage, manifest, local, directory):
-                await runs.download_checkpoint_file(
-                    state.run, folders[name], name, files[name].size, staging / name
-                )
-            await asyncio.to_thread(log.add_copy, manifest.flattened(), staging)
+            if source is None:
+                await runs.stage_checkpoint(state.run, manifest.digests, staging, directory)
+                source = staging
+            await asyncio.to_thread(log.add_copy, manifest, source / manifest.folder)
     await asyncio.to_thread(_clean_up, state, manifest, directory, keep)
-
-
-def _stage(manifest: Manifest, local: Manifest | None, directory: Path) -> list[str]:
-    """Fill `STAGING_DIR` from local files with the same hashes; return the names left to download."""
-    (directory / STAGING_DIR).mkdir(exist_ok=True)
-    present = {}
-    if local is not None:
-        folders = local.folders
-        present = {digest: Path(folders[name], name) for name, digest in local.files.items()}
-    missing = []
-    for name, digest in manifest.files.items():
-        path = directory / STAGING_DIR / name
-        if digest in present:
-            with contextlib.suppress(FileNotFoundError):
-                shutil.copyfile(directory / CHECKPOINTS_DIR / present[digest], path)
-        if not path.is_file() or digest_of(path) != digest:
-            missing.append(name)
-    return missing
 
 
 def _clean_up(state: RunState, newest: Manifest | None, directory: Path, keep: int) -> None:

@@ -9,7 +9,7 @@ import json
 import os
 import shlex
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import Self
 
@@ -17,7 +17,7 @@ from nodes.run.detached.checkpoints import copy_checkpoint
 from nodes.run.detached.marker import MARKER_FILE, Marker, read_marker
 from nodes.run.driver.session import create_writers
 from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER
-from paramserver.base import content_hash, echo, write_atomic
+from paramserver.base import content_hash, echo, gather_or_cancel, open_atomic, write_atomic
 from paramserver.checkpoint import (
     BEST_FILE,
     CHECKPOINTS_DIR,
@@ -26,18 +26,29 @@ from paramserver.checkpoint import (
     is_ahead,
     newest_manifest,
 )
-from paramserver.errors import DirectoryInUse, NotReady, ParamserverError, UserError
+from paramserver.errors import (
+    BadCheckpoint,
+    BlobUnavailable,
+    DirectoryInUse,
+    NotReady,
+    ParamserverError,
+    StorageFailed,
+    UserError,
+)
 from paramserver.monitor import Tracker
 from paramserver.operating_system import sync_to_disk
 from paramserver.training import (
     EVENTS_FILE,
     LOG_FILE,
     MANIFEST_FILE,
+    MAX_REQUESTS,
     RESULT_FILE,
     Result,
     RunDirectory,
     RunState,
     RunView,
+    SubmitterCopy,
+    is_log,
 )
 from paramserver.training.detached.messages import FilePart
 
@@ -62,6 +73,7 @@ class Download:
 
     Attributes:
         is_discarded: True if the submitted run has failed to start, and has left nothing behind.
+        copy: This machine's copy of the stored run, if it keeps one. All downloads then fill it too.
 
     Raises:
         UserError: The directory has other files than an earlier download of this run.
@@ -70,6 +82,7 @@ class Download:
     def __init__(self, run: str, directory: Path, lock: RunDirectory | None = None) -> None:
         self.directory = directory
         self.is_discarded = False
+        self.copy: SubmitterCopy | None = None
         self._run = run
         self._lock = lock
         self._is_submitter = lock is not None
@@ -140,11 +153,17 @@ class Download:
             self._marker.write(self.directory)
         return path
 
+    async def read_part(self, view: RunView, part: FilePart, head: bytes = b"") -> bytes:
+        """Return a verified piece of a file. If it begins with ``head``, only the rest is sent."""
+        if self.copy is not None:
+            with contextlib.suppress(StorageFailed):  # `copy_checkpoint` reports it
+                return await self.copy.read_part(view.runs, part, head)
+        return await view.runs.complete_part(self._run, part, head)
+
     async def copy_logs(self, view: RunView) -> None:
         """Bring the logs up to date, and pass the new events to the user's trackers."""
         for name, parts in view.files.items():
-            is_log = name == EVENTS_FILE or (name.endswith(".log") and "/" not in name)
-            if is_log and self._copied.get(name) != parts:
+            if is_log(name) and self._copied.get(name) != parts:
                 await self._copy_log(view, name)
         await self._track()
 
@@ -171,7 +190,7 @@ class Download:
                 if index >= len(copied) or copied[index] != part:
                     copied = ()
                     local = os.pread(file.fileno(), part.size, offset)
-                    content = await view.runs.complete_part(self._run, part, local)
+                    content = await self.read_part(view, part, local)
                     if not content.startswith(local):
                         common = os.path.commonprefix([local, content]) or b""  # noqa: RUF071
                         local = common[: common.rfind(b"\n") + 1]
@@ -217,17 +236,53 @@ class Download:
                 continue
             path = self._claim(name)
             if not await asyncio.to_thread(_must_stay, path, parts):
-                await view.runs.download_file(self._run, parts, path)
+                await self._copy_file(view, parts, path)
             self._copied[name] = parts
 
+    async def _copy_file(self, view: RunView, parts: Sequence[FilePart], path: Path) -> None:
+        pending = zip(parts, accumulate(part.size for part in parts), strict=True)
+
+        async def copy_parts() -> None:
+            for part, end in pending:
+                content = await self.read_part(view, part)
+                file.seek(end - part.size)
+                file.write(content)
+
+        with open_atomic(path) as file:
+            await gather_or_cancel(copy_parts() for _ in range(MAX_REQUESTS))
+
     async def copy_checkpoint(self, view: RunView) -> None:
-        """Copy the run's newest checkpoint, and delete the copies that are no longer needed."""
+        """Copy the run's newest checkpoint, and delete the copies that are no longer needed.
+
+        The checkpoint is linked from `copy`, so a takeover from there never begins at an older one.
+        """
+        source = None
+        copy = self.copy
+        if copy is not None and (state := await self._pull(copy, view)) is not None:
+            view = RunView(view.runs, state, await copy.call(copy.stored.read_index, state))
+            source = Path(copy.stored.checkpoints.location)
         parts = view.files.get(MANIFEST_FILE, ())
         if self._copied.get(MANIFEST_FILE) != parts:
-            manifest = decode_manifest(await view.read(MANIFEST_FILE)) if parts else None
+            self.check_lock()
+            manifest = decode_manifest(await self.read_part(view, parts[0])) if parts else None
             keep = self._marker.keep
-            await copy_checkpoint(view.runs, view.state, manifest, self.directory, keep)
+            await copy_checkpoint(view.runs, view.state, manifest, self.directory, keep, source)
             self._copied[MANIFEST_FILE] = parts
+
+    async def _pull(self, copy: SubmitterCopy, view: RunView) -> RunState | None:
+        """Update the copy and return its state, or None if the download must do without the copy."""
+        try:
+            await copy.pull(view.runs, self.directory)
+            return await copy.call(copy.stored.state)
+        except (BlobUnavailable, BadCheckpoint):
+            if not view.state.ended:  # or else no intact version will come: save what there is
+                raise
+        except StorageFailed as error:
+            echo(f"warning: this machine keeps no copy from which a host could take over: {error}")
+            self.copy = None
+            with contextlib.suppress(StorageFailed):
+                await copy.call(copy.discard)
+        return None
 
     def finish(self, view: RunView, stored_result: bytes, reason: str | None) -> Result:
         """Complete the copy of a run that has ended, make it durable, and return its result.

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from nodes.run.options import join_options
 from paramserver.cli import ClusterTarget
-from paramserver.training import ClusterRuns, StoredRuns
+from paramserver.training import ClusterRuns, StoredRuns, SubmitterCopy
 from paramserver.training.detached.messages import FilePart
 
 
@@ -47,6 +47,10 @@ class DetachedRun(Protocol):
     options: Sequence[str]
     receiver: ProjectWriter | None
 
+    @property
+    def copy(self) -> SubmitterCopy | None:
+        """This machine's copy of the stored run. Only the holder of the directory's lock changes it."""
+
     async def operator_target(self) -> ClusterTarget:
         """Return the cluster that trains the run now. It is reachable while this connection is open."""
 
@@ -78,6 +82,7 @@ class ClusterRun:
         self.runs: StoredRuns = runs
         self.options: Sequence[str] = join_options(target.cluster, target.join)
         self.receiver: ProjectWriter | None = None
+        self.copy = None
         self._target = target
 
     async def operator_target(self) -> ClusterTarget:

@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from nodes.run.progress_bar import ProgressMeter
 from nodes.run.settings import RunSettings
 from paramserver.checkpoint import Checkpoint, ObjectUrl, encode_manifest
 from paramserver.errors import BadCheckpoint, BlobUnavailable
@@ -17,9 +16,7 @@ from paramserver.training import (
     CHECKPOINT_PREFIX,
     EVENTS_FILE,
     MANIFEST_FILE,
-    RunState,
     RunWriter,
-    StoredRuns,
     Submission,
     adopt_checkpoint,
     parse,
@@ -82,12 +79,6 @@ def checkpoint_files(checkpoint: Checkpoint) -> InputFiles:
     if (checkpoint.home / EVENTS_FILE).is_file():
         files[EVENTS_FILE] = checkpoint.home / EVENTS_FILE
     return files
-
-
-async def submit(runs: StoredRuns, name: str, inputs: RunInputs) -> RunState:
-    """Upload a run's inputs with `StoredRuns.submit`, and show the progress of the upload."""
-    with ProgressMeter("copying to the cluster", len(inputs.files), "files") as progress:
-        return await runs.submit(name, inputs.recipe, inputs.files, lambda: progress.advance(1))
 
 
 class StoredInputs:

@@ -149,6 +149,8 @@ class RunWatcher:
         download = self._download
         if download is None:
             return
+        if self._is_home:
+            download.copy = self._run.copy
         if not download.try_lock():
             notice = f"another command is copying the run to {self._directory}"
             if not self._follow:
@@ -215,9 +217,8 @@ class RunWatcher:
         return self._machine.observe(state, self._reached.values(), now)
 
     async def _receive(self, view: RunView) -> None:
-        run = self._run
-        if self._receiver is not None:
-            await self._receiver.receive(view.files, partial(run.runs.read_part, run.name))
+        if self._receiver is not None and self._download is not None:
+            await self._receiver.receive(view.files, partial(self._download.read_part, view))
         self._stored_result = await view.read(RESULT_FILE)
 
     def _keep_up(self, catch_up: CatchUp, *, needs_lock: bool = False) -> None:

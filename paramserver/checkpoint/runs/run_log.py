@@ -8,11 +8,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from blake3 import blake3
-
+from paramserver.checkpoint.copying import copy_checkpoint_files, digest_of
 from paramserver.checkpoint.log import (
     MIN_KEPT,
-    READ_BYTES,
     CheckpointLog,
     LogPosition,
     parse_position,
@@ -28,17 +26,6 @@ from paramserver.checkpoint.runs.saved import (
 )
 from paramserver.checkpoint.storage.directory import OnProgress
 from paramserver.errors import BadCheckpoint, Fenced, LockLost, StorageFailed
-
-
-def digest_of(path: Path) -> FileDigest:
-    """Return the size and the BLAKE3 hash of a local file, as a manifest lists them."""
-    hasher = blake3()
-    size = 0
-    with path.open("rb") as file:
-        while piece := file.read(READ_BYTES):
-            hasher.update(piece)
-            size += len(piece)
-    return FileDigest(size, hasher.hexdigest())
 
 
 class RunLog:
@@ -196,7 +183,7 @@ class RunLog:
             LockLost: A later driver has taken over.
         """
         position, previous = self.take_over()
-        sources = manifest.folders
+        original = manifest
         manifest = manifest.flattened()
         same = previous and (previous.owner, previous.slices) == (self.owner, manifest.slices)
         if previous and same and (manifest.slices or previous.opaque == manifest.opaque):
@@ -208,14 +195,11 @@ class RunLog:
             number = max(version.number, self.next_version(previous))
             version = version.model_copy(update={"number": number})
         folder = folder_name(position, *attempt_and_step(manifest.folder), self.owner, number)
-        opaque = dict(manifest.opaque)
-        for name, digest in manifest.files.items():
-            is_own = sources[name] == manifest.folder
-            path = (source if is_own else source.with_name(sources[name])) / name
-            if not path.is_file() or self.write_file(folder, path, on_progress) != digest:
-                if name != BEST_FILE:
-                    raise BadCheckpoint(f"{path} is damaged or missing")
-                del opaque[name]
+        target = self.checkpoints.directory
+        lost = copy_checkpoint_files(
+            original, source, target, on_progress, folder=folder, optional={BEST_FILE}
+        )
+        opaque = {name: digest for name, digest in manifest.opaque.items() if name not in lost}
         copy = manifest.model_copy(
             update={"folder": folder, "owner": self.owner, "opaque": opaque, "version": version}
         )

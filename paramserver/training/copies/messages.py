@@ -1,41 +1,40 @@
-"""The requests with which a driver keeps a copy of its checkpoints on another host."""
+"""The requests with which a checkpoint is copied to another host."""
 
 from __future__ import annotations
 
 from paramserver.checkpoint.messages import FileName
 from paramserver.rpc import Count, RequestMessage, message
 
+COPIES_STORE = "copies"
+"""The store of the file service that stages the files of a copy, at the path ``COPY/FOLDER/NAME``."""
+
 
 @message(5300)
 class CopyProgress:
-    """The reply to any request in this module. A completed commit returns the copy's ``directory``."""
-
-    directory: str | None = None
-
-
-@message(5301)
-class WriteCopy(RequestMessage[CopyProgress]):
-    """Write the request's body into a file of a checkpoint that is not committed yet.
+    """The reply to any request in this module.
 
     Attributes:
-        copy: The name of the copy, which is unique to the run's driver.
-        number: Rises with each checkpoint that the driver sends.
-        name: The file.
-        offset: The body's position in that file.
+        directory: The copy's directory, once a commit is complete.
+        progress: Until then, a count that grows while the commit makes progress.
     """
 
-    copy: FileName
-    number: Count
-    name: FileName
-    offset: Count
+    directory: str | None = None
+    progress: Count = 0
 
 
 @message(5302)
 class CommitCopy(RequestMessage[CopyProgress]):
-    """Verify and commit the checkpoint whose manifest is the body. Repeat this until it is complete."""
+    """Verify and commit the staged files. Repeat this request until the commit is complete.
+
+    The body is the checkpoint's manifest or, for a daemon, the `RunState` that refers to it.
+
+    Attributes:
+        copy: The name of the copy.
+        token: Tells a new commit from a repeated request.
+    """
 
     copy: FileName
-    number: Count
+    token: FileName
 
 
 @message(5303)

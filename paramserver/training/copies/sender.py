@@ -4,21 +4,68 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 import tempfile
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from paramserver.base import PeerId
-from paramserver.checkpoint import Manifest, RunLog, encode_manifest
+from paramserver.checkpoint import (
+    Directory,
+    FileDigest,
+    Manifest,
+    RunLog,
+    encode_manifest,
+    open_directory,
+)
 from paramserver.cluster import MemberInfo
 from paramserver.config import RunSpec, is_tunneled
-from paramserver.errors import NotReady, ParamserverError, RequestFailed, TryAgain
+from paramserver.errors import BlobUnavailable, NotReady, ParamserverError, RequestFailed, TryAgain
+from paramserver.rpc import RequestMessage
 from paramserver.training.context import PeerContext
-from paramserver.training.copies.messages import CommitCopy, DeleteCopy, WriteCopy
-from paramserver.training.driver.best_model import link
+from paramserver.training.copies.messages import COPIES_STORE, CommitCopy, DeleteCopy
+from paramserver.training.files.client import FileClient
+from paramserver.training.files.messages import BlobRange, split_blob
 from paramserver.training.transfer import OnProgress, Pending, RangedTransfer
 
-RANGE_BYTES = 1 << 20
+
+async def send_checkpoint(
+    route: Callable[..., Awaitable[Any]],
+    transfer: RangedTransfer,
+    copy: str,
+    source: Directory,
+    files: Mapping[str, FileDigest],
+    document: bytes,
+) -> str:
+    """Send the files that a `CopyReceiver` lacks, wait for its commit, and return the copy's directory.
+
+    Args:
+        route: Sends a request to the receiver, like a `Route` of the file service.
+        transfer: Repeats the requests that fail.
+        copy: The name of the copy.
+        source: Holds the files until this function returns.
+        files: The checkpoint's `Manifest.digests`.
+        document: The body of `CommitCopy`.
+    """
+    request = CommitCopy(copy, secrets.token_hex(8))
+
+    def read(key: str, wanted: BlobRange) -> bytes:
+        content = source.read(key, wanted.length, wanted.offset)
+        if content is None or len(content) != wanted.length:
+            raise BlobUnavailable(f"{source.location}/{key} is missing or truncated")
+        return content
+
+    async def commit(on_progress: OnProgress) -> str | Pending:
+        reply = await route(request, [document], None, on_progress)
+        return reply.directory or Pending(reply.progress)
+
+    for key, file in files.items():
+        client = FileClient(route, f"{COPIES_STORE}/{copy}/{key}", transfer)
+        if await client.find_missing({file.hash: file.size}):
+            await client.upload(split_blob(file.hash, file.size), partial(read, key))
+    return await transfer.request(commit)
 
 
 class CopySender:
@@ -43,7 +90,6 @@ class CopySender:
         self._log = log
         self._is_own_host = is_own_host
         self._name = f"{spec.name}-{log.owner[:8]}"
-        self._number = 0
         self._holders: set[str] = set()  # the names of the peers that may have files
         self._sent: tuple[PeerId, str] | None = None  # the last holder, and the checkpoint's folder
         self._place = ""
@@ -77,7 +123,6 @@ class CopySender:
         raise NotReady(reason)
 
     async def _send(self, manifest: Manifest, holder: MemberInfo) -> str:
-        self._number += 1
         self._holders.add(holder.name)
         pool = self._peer.blob_pool
         timeout = self._spec.timeout
@@ -87,17 +132,12 @@ class CopySender:
             is_member = holder.name in self._peer.coordinator.members.current
             return is_member and isinstance(error, RequestFailed)
 
-        async def write(request: WriteCopy, on_progress: OnProgress) -> None:
-            body = await asyncio.to_thread(_read, Path(pinned, request.name), request.offset)
-            await pool.request(
-                holder.address, request, [body], timeout=timeout, on_progress=on_progress
+        async def route(
+            request: RequestMessage[Any], body: Sequence[bytes], _: None, on_progress: OnProgress
+        ) -> Any:
+            return await pool.request(
+                holder.address, request, body, timeout=timeout, on_progress=on_progress
             )
-
-        async def commit(_: OnProgress) -> str | Pending:
-            request = CommitCopy(self._name, self._number)
-            body = [encode_manifest(manifest)]
-            reply = await pool.request(holder.address, request, body, timeout=timeout)
-            return reply.directory or Pending(0)
 
         transfer = RangedTransfer(
             timeout=timeout,
@@ -105,17 +145,15 @@ class CopySender:
             is_transient=is_transient,
             stalled=TryAgain,
         )
-        writes = (
-            WriteCopy(self._name, self._number, name, offset)
-            for name, file in manifest.files.items()
-            for offset in range(0, max(file.size, 1), RANGE_BYTES)
-        )
         # On a slow link, the driver may delete the checkpoint before its copy is complete.
-        with tempfile.TemporaryDirectory(prefix=".copy-", dir=source.parent) as pinned:
-            for name, folder in manifest.folders.items():
-                await asyncio.to_thread(link, source / folder / name, Path(pinned, name))
-            await transfer.move(writes, write)
-        return await transfer.request(commit)
+        with tempfile.TemporaryDirectory(prefix=".copy-", dir=source.parent) as folder:
+            pinned = open_directory(Path(folder))
+            files = manifest.digests
+            for key in files:
+                await asyncio.to_thread(pinned.write_file, key, source / key)
+            return await send_checkpoint(
+                route, transfer, self._name, pinned, files, encode_manifest(manifest)
+            )
 
     async def delete(self) -> None:
         """Delete the copy from the peers that can still be reached."""
@@ -125,9 +163,3 @@ class CopySender:
             with contextlib.suppress(ParamserverError):
                 request = DeleteCopy(self._name)
                 await self._peer.blob_pool.request(address, request, timeout=self._spec.timeout)
-
-
-def _read(path: Path, offset: int) -> bytes:
-    with path.open("rb") as file:
-        file.seek(offset)
-        return file.read(RANGE_BYTES)

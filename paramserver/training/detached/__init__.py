@@ -10,5 +10,6 @@ and another shard starts a new driver if the first one fails. The training itsel
 - `input_cache` keeps submitted files on an SSH host for later runs.
 - `writer` runs in a driver, and copies the run's logs and models to the storage.
 - `replication` copies a run to a second machine, if its storage is the disk of its driver's host.
+- `submission` splits a run's input files into parts.
 - `client` submits, lists, stops and downloads runs, with the requests in `messages`.
 """

@@ -4,16 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import io
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
+import shutil
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Mapping,
+    Sequence,
+)
 from dataclasses import dataclass
 from functools import partial
-from itertools import accumulate
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, TypeVar
 
-from paramserver.base import content_hash, echo, gather_or_cancel, new_identity, open_atomic
+from paramserver.base import content_hash, echo, new_identity
+from paramserver.checkpoint import (
+    CHECKPOINTS_DIR,
+    Directory,
+    FileDigest,
+    digest_of,
+    newest_manifest,
+    stage_range,
+)
 from paramserver.cluster import Coordinator, MemberInfo, connect_observer
 from paramserver.config import ClusterConfig, ClusterSecret
 from paramserver.errors import (
@@ -28,36 +42,42 @@ from paramserver.errors import (
     VersionMismatch,
 )
 from paramserver.rpc import ConnectionPool, Identity, RequestMessage, TcpNetwork
+from paramserver.training.copies.sender import send_checkpoint
 from paramserver.training.detached.messages import (
-    MAX_ADOPTED_PARTS,
     MAX_PART_BYTES,
-    AdoptInputs,
+    RUNS_STORE,
     DeleteStoredRun,
     FilePart,
-    PutInput,
-    ReadCheckpointFile,
-    ReadPart,
     ReadStates,
-    ReadTail,
     StopStoredRun,
     StoredStates,
     SubmitRun,
 )
 from paramserver.training.detached.stored import (
-    PART_BYTES,
     Index,
     RunState,
-    Submission,
     parse,
-    part_of,
     verify,
 )
-from paramserver.training.transfer import MAX_REQUESTS, OnProgress, RangedTransfer
+from paramserver.training.detached.submission import InputFile, InputParts, KeepPart
+from paramserver.training.files.client import FileClient
+from paramserver.training.files.messages import BlobRange, Chunks, split_blob, whole_blobs
+from paramserver.training.transfer import OnProgress, RangedTransfer
+
+A = TypeVar("A")
 
 NOTICE_AFTER = 3.0
 """Seconds after which the user is told about a failing request. A switch of shards takes less."""
 MAX_TAIL_BYTES = 256 << 10
-"""The most bytes that are read with `ReadTail`, which does not wait behind the transfer of a model."""
+"""The most bytes that are read urgently, which means without waiting behind the transfer of a model."""
+
+ShowProgress = Callable[[str, int | None], contextlib.AbstractContextManager[OnProgress]]
+"""Shows a stage of work, given its name and its total bytes. Any thread may report the progress."""
+
+
+def show_nothing(stage: str, total: int | None) -> contextlib.AbstractContextManager[OnProgress]:
+    """Ignore the progress; see `ShowProgress`."""
+    return contextlib.nullcontext(lambda _: None)
 
 
 class RunUnreachable(NotReady):
@@ -137,67 +157,59 @@ class StoredRuns:
         self,
         run: str,
         recipe: dict[str, Any],
-        files: Mapping[str, Callable[[], bytes] | Path],
-        on_file: Callable[[], None] = lambda: None,
+        files: Mapping[str, InputFile],
+        show: ShowProgress = show_nothing,
+        keep: KeepPart | None = None,
     ) -> RunState:
         """Upload a run's inputs, and hand the run to the cluster.
 
         Args:
             run: The run's name.
             recipe: What to train.
-            files: The input files by name. Each is a path, or a blocking function that returns its
-                content.
-            on_file: Called after each file.
+            files: The input files by name.
+            show: Shows the progress.
+            keep: Receives each part before any is sent. The last one contains the `Submission`.
 
         Raises:
             UserError: Another run of this name has not ended.
             TryAgain: The inputs have vanished from the storage.
         """
-        cached, uploaded = await self._adopt(run, files)
-        pending = iter(files.items())
-        blocking = partial(asyncio.get_running_loop().run_in_executor, None)
-
-        async def upload() -> None:
-            for name, source in pending:
-                if name not in uploaded:
-                    uploaded[name] = ()
-                    with await blocking(_open_input, source) as file:
-                        while content := await blocking(file.read, PART_BYTES):
-                            uploaded[name] += (await self._put(run, content, cached),)
-                on_file()
-
-        await gather_or_cancel(upload() for _ in range(MAX_REQUESTS))
-        document = Submission(recipe=recipe, files=uploaded).model_dump_json().encode()
-        if len(document) > MAX_PART_BYTES:
-            raise UserError(f"run {run} has too much data to hand to the cluster")
-        (state,) = await self._request(SubmitRun(run, await self._put(run, document)))
+        with show("hashing the run's files", None) as on_progress:
+            inputs = InputParts(on_progress, keep)
+            submission = await inputs.split(recipe, files)
+        await self.send_parts(run, inputs.places, inputs.read, show)
+        (state,) = await self._request(SubmitRun(run, submission))
         return state
 
-    async def _adopt(
-        self, run: str, files: Mapping[str, Callable[[], bytes] | Path]
-    ) -> tuple[set[FilePart], dict[str, tuple[FilePart, ...]]]:
-        """Ask the host to take a run's input files from its cache, so that they need no upload.
+    async def send_parts(
+        self,
+        run: str,
+        parts: Collection[FilePart],
+        read: Callable[[FilePart], bytes],
+        show: ShowProgress,
+    ) -> None:
+        """Upload those of a run's parts that the storage lacks; ``read`` runs on other threads."""
 
-        The result is the set of the parts that were in the cache, and the parts of each completely
-        cached file by its name.
-        """
-        loop = asyncio.get_running_loop()
-        parts = {name: await loop.run_in_executor(None, _parts_of, files[name]) for name in files}
-        cached = {part for one in parts.values() for part in one}
-        asked = sorted(cached)
+        def read_blob(tenure: int, blob: BlobRange) -> bytes:
+            on_progress(blob.length)
+            return read(FilePart(tenure, blob.digest, blob.length))
 
-        async def adopt(start: int, on_progress: OnProgress) -> None:
-            request = AdoptInputs(run, asked[start : start + MAX_ADOPTED_PARTS])
-            cached.difference_update((await self._send(request, (), None, on_progress)).missing)
+        for tenure in sorted({part.tenure for part in parts}):
+            client = self._files(run, tenure)
+            sizes = {part.digest: part.size for part in parts if part.tenure == tenure}
+            missing = await self._find_missing(client, sizes)
+            with show(f"copying to {self.place}", sum(missing.values())) as on_progress:
+                await client.upload(whole_blobs(missing), partial(read_blob, tenure))
 
-        await self._transfer().move(range(0, len(asked), MAX_ADOPTED_PARTS), adopt)
-        return cached, {name: one for name, one in parts.items() if cached.issuperset(one)}
+    async def _find_missing(self, client: FileClient, sizes: dict[str, int]) -> dict[str, int]:
+        return await client.find_missing(sizes)
 
-    async def _put(self, run: str, content: bytes, cached: Container[FilePart] = ()) -> FilePart:
-        part = part_of(content, 0)
-        if part not in cached:
-            await self._request(PutInput(run, part), [content])
-        return part
+    async def send_state(
+        self, state: RunState, source: Directory, files: Mapping[str, FileDigest]
+    ) -> None:
+        """Send the ``files`` of a state's checkpoint to a daemon that has its parts, and commit it."""
+        document = state.model_dump_json().encode()
+        await send_checkpoint(self._send, self._transfer(), state.run, source, files, document)
 
     async def states(self) -> list[RunState]:
         """Return the states of the open and of the most recent runs, the oldest first."""
@@ -215,18 +227,14 @@ class StoredRuns:
         """Delete a run's files; raise `UserError` if it has not ended, or has none."""
         await self._request(DeleteStoredRun(run))
 
-    async def read_part(self, run: str, part: FilePart, start: int = 0) -> bytearray:
+    async def read_part(self, run: str, part: FilePart, start: int = 0) -> bytes:
         """Download one piece of a run's file from ``start`` on. A whole piece is verified.
 
         Raises `BlobUnavailable` if the run's driver has replaced that piece.
         """
-        if part.size - start <= MAX_TAIL_BYTES:
-            content = bytearray(part.size - start)
-            await self._request(ReadTail(run, part, start), into=[memoryview(content)])
-        else:
-            content = bytearray(part.size)
-            await self._request(ReadPart(run, part), into=[memoryview(content)])
-            del content[:start]
+        wanted = BlobRange(part.digest, start, part.size - start)
+        is_urgent = wanted.length <= MAX_TAIL_BYTES
+        content = bytes(await self._files(run, part.tenure).read(wanted, is_urgent=is_urgent))
         self.received += len(content)
         if not start:
             verify(part, content, run)
@@ -234,11 +242,11 @@ class StoredRuns:
 
     async def complete_part(self, run: str, part: FilePart, head: bytes) -> bytes:
         """Return a verified piece of a file. If it begins with ``head``, only the rest is sent."""
-        if len(head) < part.size:
+        if 0 < len(head) < part.size:
             head += await self.read_part(run, part, len(head))
         if content_hash(head) == part.digest:
             return head
-        return bytes(await self.read_part(run, part))
+        return await self.read_part(run, part)
 
     async def view(self, run: str, previous: RunView | None = None, pin: str = "") -> RunView:
         """Return a run's current state with its files, which is ``previous`` if nothing has changed.
@@ -264,39 +272,29 @@ class StoredRuns:
             return RunView(self, state, parse(Index, content, f"the index of run {run}").files)
         raise UserError(f"there is no run {run} on {self.place}: `paramserver runs` lists the runs")
 
-    async def download_file(self, run: str, parts: Sequence[FilePart], path: Path) -> None:
-        """Replace ``path`` with the verified content of ``parts``; raises like `read_part`."""
-        await self._download_file(path, [ReadPart(run, part) for part in parts])
-
-    async def download_checkpoint_file(
-        self, run: str, folder: str, name: str, size: int, path: Path
+    async def stage_checkpoint(
+        self, run: str, files: Mapping[str, FileDigest], staging: Path, directory: Path | None
     ) -> None:
-        """Copy one file of a run's checkpoint to ``path``, without verifying it."""
-        requests = [
-            ReadCheckpointFile(run, folder, name, offset, min(PART_BYTES, size - offset))
-            for offset in range(0, size, PART_BYTES)
-        ]
-        await self._download_file(path, requests)
+        """Download files of a run's checkpoint for `copy_checkpoint_files`, which verifies them.
 
-    async def _download_file(
-        self, path: Path, requests: Sequence[ReadPart | ReadCheckpointFile]
-    ) -> None:
-        """Write a file whose content is the replies to ``requests``, in their order."""
-        sizes = [one.part.size if isinstance(one, ReadPart) else one.size for one in requests]
-        offsets = [0, *accumulate(sizes)]
-        with open_atomic(path) as file:
+        Args:
+            run: The run's name.
+            files: The files that are needed, by their keys.
+            staging: The staging folder. An interrupted download continues with its files.
+            directory: A run's local directory, whose newest checkpoint may have some of the files.
+        """
 
-            async def fetch(index: int, on_progress: OnProgress) -> None:
-                request = requests[index]
-                content = bytearray(sizes[index])
-                await self._send(request, (), [memoryview(content)], on_progress)
-                if isinstance(request, ReadPart):
-                    verify(request.part, content, request.run)
-                file.seek(offsets[index])
-                file.write(content)
-                self.received += len(content)
+        async def write(path: Path, chunks: Chunks) -> None:
+            for one, content in chunks:
+                stage_range(path, one.offset, content)
+                self.received += one.length
 
-            await self._transfer().move(range(len(requests)), fetch)
+        for key in await asyncio.to_thread(_prepare_staging, files, staging, directory):
+            ranges = split_blob(files[key].hash, files[key].size)
+            await self._files(run, key).download(ranges, partial(write, staging / key))
+
+    def _files(self, run: str, path: int | str) -> FileClient:
+        return FileClient(self._send, f"{RUNS_STORE}/{run}/{path}", self._transfer())
 
     def _transfer(self) -> RangedTransfer:
         return RangedTransfer(
@@ -310,24 +308,19 @@ class StoredRuns:
         self._failing_since = None
         return RunUnreachable(f"cannot reach {self.place}: {reason}")
 
-    async def _request(
-        self,
-        message: RequestMessage[StoredStates],
-        body: Sequence[bytes] = (),
-        into: Sequence[memoryview] | None = None,
-    ) -> list[RunState]:
+    async def _request(self, message: RequestMessage[StoredStates]) -> list[RunState]:
         """Send a request until a shard replies, and return the states in its reply."""
-        send = partial(self._send, message, body, into)
+        send = partial(self._send, message, (), None)
         reply: StoredStates = await self._transfer().request(send)
         return [parse(RunState, text, "a run's state") for text in reply.states]
 
     async def _send(
         self,
-        message: RequestMessage[StoredStates],
+        message: RequestMessage[A],
         body: Sequence[bytes],
         into: Sequence[memoryview] | None,
         on_progress: OnProgress,
-    ) -> StoredStates:
+    ) -> A:
         """Send a request once: to the shard that replied last or, after a failure, to the next one."""
         started = asyncio.get_running_loop().time()
         address = self._address
@@ -404,11 +397,9 @@ class ClusterRuns(StoredRuns):
     async def _confirm(self, address: str) -> None:
         """Accept any shard's reply, because all shards read the same storage."""
 
-    async def _adopt(
-        self, run: str, files: Mapping[str, Callable[[], bytes] | Path]
-    ) -> tuple[set[FilePart], dict[str, tuple[FilePart, ...]]]:
-        """Adopt nothing, because a standing cluster has no cache of inputs."""
-        return set(), {}
+    async def _find_missing(self, client: FileClient, sizes: dict[str, int]) -> dict[str, int]:
+        """Do not ask, because a standing cluster keeps no inputs of earlier runs."""
+        return sizes
 
     async def _locate_shards(self) -> list[str]:
         shards = await self._shards()
@@ -420,13 +411,29 @@ class ClusterRuns(StoredRuns):
         return hosts
 
 
-def _open_input(source: Callable[[], bytes] | Path) -> BinaryIO:
-    return source.open("rb") if isinstance(source, Path) else io.BytesIO(source())
+def _prepare_staging(
+    files: Mapping[str, FileDigest], staging: Path, directory: Path | None
+) -> list[str]:
+    """Leave only intact ``files`` in a staging folder, and return the keys that are left to download.
 
-
-def _parts_of(source: Callable[[], bytes] | Path) -> tuple[FilePart, ...]:
-    with _open_input(source) as file:
-        return tuple(part_of(content, 0) for content in iter(partial(file.read, PART_BYTES), b""))
+    Files from ``directory`` are copied and not linked, or damage to one would ruin two checkpoints.
+    """
+    local = {}
+    if directory is not None and (newest := newest_manifest(directory)) is not None:
+        local = {file: directory / CHECKPOINTS_DIR / key for key, file in newest.digests.items()}
+    for key, file in files.items():
+        if file in local and not (staging / key).exists():
+            with contextlib.suppress(OSError):
+                (staging / key).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(local[file], staging / key)
+    missing = dict(files)
+    for path in staging.glob("*/*"):
+        key = str(path.relative_to(staging))
+        if key in files and digest_of(path) == files[key]:
+            del missing[key]
+        else:
+            path.unlink()
+    return [*missing]
 
 
 def _is_transient(error: ParamserverError) -> bool:

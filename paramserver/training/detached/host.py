@@ -86,7 +86,7 @@ class DriverHost:
         self._service = StoredRunService(
             storage, peer.config.cluster.recovery_timeout, self._wake, self._is_live
         )
-        peer.handlers.update(self._service.handlers)
+        peer.handlers.update(self._service.serve(peer.files))
 
     def _wake(self) -> None:
         self._dirty = True

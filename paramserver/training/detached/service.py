@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
+import contextlib
+import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from paramserver.checkpoint import Directory, StorageCalls
 from paramserver.errors import (
+    BadMessage,
     BlobUnavailable,
     LockLost,
     NotReady,
     TryAgain,
     UserError,
 )
-from paramserver.rpc import Request, Response, collect_handlers, handles
+from paramserver.rpc import Handler, Request, Response, collect_handlers, handles
 from paramserver.training.detached.input_cache import InputCache
 from paramserver.training.detached.messages import (
-    AdoptInputs,
+    RUNS_STORE,
     DeleteStoredRun,
-    PutInput,
-    ReadCheckpointFile,
-    ReadPart,
+    FilePart,
     ReadStates,
-    ReadTail,
     StopStoredRun,
     StoredStates,
     SubmitRun,
@@ -33,9 +33,11 @@ from paramserver.training.detached.stored import (
     recent_states,
     verify,
 )
+from paramserver.training.files.messages import BlobRange, Chunks
+from paramserver.training.files.server import FileServer, FileStore
 
 
-class StoredRunService:
+class StoredRunService(FileStore):
     """Serves the requests in `paramserver.training.detached.messages`. It starts no driver.
 
     Args:
@@ -44,9 +46,6 @@ class StoredRunService:
         on_change: Called after a run was submitted, asked to stop, or deleted.
         is_live: Returns True if a run of this name is training, even if the storage has no state of it.
         cache: The inputs of earlier runs, if this machine keeps them.
-
-    Attributes:
-        handlers: The handlers, which the owner adds to its server.
     """
 
     def __init__(
@@ -62,7 +61,11 @@ class StoredRunService:
         self._on_change = on_change
         self._cache = cache
         self._is_live = is_live
-        self.handlers = collect_handlers(self)
+
+    def serve(self, files: FileServer) -> dict[type, Handler]:
+        """Add the `RUNS_STORE` to a file service, and return the handlers of the other requests."""
+        files.stores[RUNS_STORE] = self
+        return collect_handlers(self)
 
     def close(self) -> None:
         """Release the threads that call the storage."""
@@ -71,25 +74,44 @@ class StoredRunService:
     def _stored(self, run: str) -> StoredRun:
         return StoredRun(self._storage, run)
 
-    @handles(PutInput)
-    async def _put_input(self, request: Request[PutInput]) -> Response:
-        run = self._stored(request.message.run)
-        part = request.message.part._replace(tenure=0)
-        content = bytes(request.body)
-        await self._calls.run(verify, part, content, run.name)
-        if self._cache is None:
-            await self._calls.run(run.write_part, part, content)
-        else:
-            await self._calls.run(self._cache.add, run, part, content)
-        return _states()
+    def _part(self, path: str, blob: BlobRange) -> tuple[StoredRun, FilePart]:
+        """Return the run and the part that a blob at the path ``RUN/TENURE`` is."""
+        found = re.fullmatch(r"([^/]+)/([0-9]{1,10})", path)
+        if found is None:
+            raise BadMessage(f"{path!r:.100} names no tenure of a run")
+        return self._stored(found[1]), FilePart(int(found[2]), blob.digest, blob.length)
 
-    @handles(AdoptInputs)
-    async def _adopt_inputs(self, request: Request[AdoptInputs]) -> Response:
-        run = self._stored(request.message.run)
-        missing = [part._replace(tenure=0) for part in request.message.parts]
-        if self._cache is not None:
-            missing = await self._calls.run(self._cache.adopt, run, missing)
-        return Response(StoredStates(missing=missing))
+    async def read_blobs(self, path: str, ranges: Sequence[BlobRange]) -> bytes:
+        """Read ranges of parts, or of a checkpoint's file."""
+
+        def read(wanted: BlobRange) -> bytes:
+            name, _, file = path.partition("/")
+            if "/" in file:
+                key = self._stored(name).checkpoint_key(file)
+            else:
+                run, part = self._part(path, wanted)
+                key = run.part_key(part)
+            content = self._storage.read(key, wanted.length, wanted.offset)
+            if content is None or len(content) != wanted.length:
+                raise BlobUnavailable(f"{self._storage.location}/{key} is missing or damaged")
+            return content
+
+        return await self._calls.run(b"".join, map(read, ranges))
+
+    async def write_blobs(self, path: str, chunks: Chunks) -> None:
+        """Verify and store whole parts."""
+        for blob, content in chunks:
+            run, part = self._part(path, blob)
+            await self._calls.run(verify, part, content, run.name)
+            await self._calls.run(store_part, run, part, bytes(content), self._cache)
+
+    async def find_missing(self, path: str, blobs: Sequence[BlobRange]) -> list[str]:
+        """Return the parts of which neither the storage nor the cache has an intact copy."""
+        return [
+            blob.digest
+            for blob in blobs
+            if await self._calls.run(find_part, *self._part(path, blob), self._cache) is None
+        ]
 
     @handles(SubmitRun)
     async def _submit(self, request: Request[SubmitRun]) -> Response:
@@ -119,28 +141,6 @@ class StoredRunService:
             return _states(*await self._calls.run(recent_states, self._storage))
         return _states(await self._calls.run(self._stored(request.message.run).state))
 
-    @handles(ReadPart)
-    async def _read_part(self, request: Request[ReadPart]) -> Response:
-        run = self._stored(request.message.run)
-        part = request.message.part
-        return Response(StoredStates(), [await self._calls.run(run.read_part, part)])
-
-    @handles(ReadTail)
-    async def _read_tail(self, request: Request[ReadTail]) -> Response:
-        message = request.message
-        content = await self._calls.run(self._stored(message.run).read_part, message.part)
-        return Response(StoredStates(), [content[message.offset :]])
-
-    @handles(ReadCheckpointFile)
-    async def _read_checkpoint_file(self, request: Request[ReadCheckpointFile]) -> Response:
-        message = request.message
-        directory = self._stored(message.run).checkpoints.directory
-        key = f"{message.folder}/{message.name}"
-        content = await self._calls.run(directory.read, key, message.size, message.offset)
-        if content is None or len(content) != message.size:
-            raise BlobUnavailable(f"{directory.location}/{key} is missing or damaged")
-        return Response(StoredStates(), [content])
-
     @handles(StopStoredRun)
     async def _stop(self, request: Request[StopStoredRun]) -> Response:
         run = self._stored(request.message.run)
@@ -162,6 +162,23 @@ class StoredRunService:
             raise NotReady(str(error)) from None
         self._on_change()
         return _states()
+
+
+def find_part(run: StoredRun, part: FilePart, cache: InputCache | None) -> bytes | None:
+    """Return a part if it is stored intact, or is an input that the run can adopt from ``cache``."""
+    with contextlib.suppress(BlobUnavailable):
+        return run.read_part(part)
+    if cache is None or part.tenure or cache.adopt(run, [part]):
+        return None
+    return run.read_part(part)
+
+
+def store_part(run: StoredRun, part: FilePart, content: bytes, cache: InputCache | None) -> None:
+    """Store a verified part, and keep it in ``cache`` too if it is an input."""
+    if cache is None or part.tenure:
+        run.write_part(part, content)
+    else:
+        cache.add(run, part, content)
 
 
 def _states(*states: RunState | None) -> Response:

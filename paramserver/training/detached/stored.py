@@ -234,6 +234,12 @@ def recent_states(storage: Directory) -> list[RunState]:
     return sorted(states[-MAX_LISTED_RUNS:], key=lambda state: state.submitted)
 
 
+def _tenure_of(key: str) -> int:
+    """Return the tenure of a state's or a claim's key, or 0 for any other file."""
+    leaf = key.rpartition("/")[2].removesuffix(COPY)
+    return int(leaf) if leaf.isascii() and leaf.isdigit() else 0
+
+
 class StoredRun:
     """One run's files in a cluster's storage. All methods block, and may raise `StorageFailed`."""
 
@@ -251,11 +257,7 @@ class StoredRun:
 
     def _last_in(self, folder: str) -> int:
         """Return the highest tenure that has a file in ``folder``, or 0 if none has."""
-        leaves = (
-            key.rpartition("/")[2].removesuffix(COPY)
-            for key in self._storage.list(self._key(folder))
-        )
-        return max((int(leaf) for leaf in leaves if leaf.isascii() and leaf.isdigit()), default=0)
+        return max(map(_tenure_of, self._keys_in(folder)), default=0)
 
     def _last_tenure(self) -> int:
         """Return the highest tenure that has a claim or, in case that was lost, a stored state."""
@@ -313,6 +315,19 @@ class StoredRun:
             self._key("states", state.tenure), FORMAT.encode(state.model_dump(mode="json"))
         )
         self.check_tenure(state.tenure)
+
+    def replace_state(self, state: RunState | None) -> None:
+        """Make ``state`` the state of a copy that has no driver, or leave the copy without a state.
+
+        Any later tenures are deleted, such as one whose state is damaged.
+        """
+        tenure = 0
+        if state is not None:
+            tenure = state.tenure
+            with contextlib.suppress(LockLost):
+                self.write_state(state)
+        keys = [*self._keys_in("states"), *self._keys_in("tenures")]
+        self._storage.delete([key for key in keys if _tenure_of(key) > tenure])
 
     def check_tenure(self, tenure: int) -> None:
         """Raise `LockLost` if a later tenure than ``tenure`` has begun."""
@@ -432,9 +447,10 @@ class StoredRun:
             self.check_tenure(tenure)
             self._storage.delete(keys)
 
-    def content_keys(self) -> set[str]:
-        """Return the keys of all of the run's parts and checkpoints in the storage."""
-        return {key for one in ("inputs", "outputs", "checkpoints") for key in self._keys_in(one)}
+    def content_sizes(self, *folders: str) -> dict[str, int]:
+        """Return the size of each of the run's files in some of the `FOLDERS`, by its key."""
+        listings = (self._storage.list(self._key(folder)) for folder in folders)
+        return {key: size for listing in listings for key, size in listing.items()}
 
     def checkpoint_key(self, name: str) -> str:
         """Return the key in the storage of a file in the directory of `checkpoints`."""

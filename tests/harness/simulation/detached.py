@@ -216,7 +216,7 @@ class DetachedCluster:
 async def download_model(runs: StoredRuns, run: str, path: Path) -> RunState:
     """Copy the model of a run that has ended to ``path``, and return the run's state."""
     view = await runs.view(run)
-    await runs.download_file(run, view.files.get(MODEL_FILE, ()), path)
+    await asyncio.to_thread(path.write_bytes, await view.read(MODEL_FILE))
     return view.state
 
 

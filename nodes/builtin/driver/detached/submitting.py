@@ -19,7 +19,7 @@ from nodes.run import (
     RunInputs,
     checkpoint_files,
     peer_config,
-    submit,
+    show_transfer,
 )
 from paramserver.checkpoint import Checkpoint, is_ahead, write_rows
 from paramserver.cli import ClusterTarget
@@ -28,6 +28,7 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.training import (
+    CachedInput,
     ClusterRuns,
     Plan,
     already_training,
@@ -66,7 +67,7 @@ async def submit_to_cluster(
     async with connect_stored_runs(target.cluster, target.join, target.secret) as runs:
         if resumed is not None:
             await _check_replaceable(runs, run, resumed.manifest.folder)
-        await submit(runs, run, inputs)
+        await runs.submit(run, inputs.recipe, inputs.files, show_transfer)
         yield ClusterRun(run, directory, runs, target)
 
 
@@ -89,11 +90,15 @@ def recipe_files(plan: Plan[RecipeTask]) -> Iterator[InputFiles]:
     """Yield the files to submit: the prepared data, and what the run starts from. This blocks."""
     recipe = plan.task.recipe
     dataset = plan.task.dataset
+    store = dataset.store
     files: InputFiles = {
         RECIPE_FILE: partial(recipe_file, recipe, plan.run),
         MANIFEST_INPUT: plan.task.model_info,
         FINGERPRINT_INPUT: dataset.fingerprint().encode,
-        **{DATA_PREFIX + name: partial(dataset.store.read, name) for name in plan.task.blobs()},
+        **{
+            DATA_PREFIX + name: CachedInput(partial(store.read, name), store.path(name))
+            for name in plan.task.blobs()
+        },
     }
     if plan.weights is not None:
         files[WEIGHTS_INPUT] = plan.weights.tobytes

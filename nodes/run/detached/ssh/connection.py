@@ -22,6 +22,7 @@ from paramserver.base import (
     gather_or_cancel,
     new_identity,
 )
+from paramserver.checkpoint import open_directory
 from paramserver.cli import ClusterTarget
 from paramserver.config import split_address
 from paramserver.daemon import TUNNEL_TIMEOUT, DaemonLogin, DriverSpec, Failover, Membership, Relays
@@ -29,7 +30,7 @@ from paramserver.daemon.messages import Appointment, DriverEndpoint
 from paramserver.errors import NotReady, TryAgain, UserError
 from paramserver.launch import LOCALHOST, LOOPBACK, register_local_run
 from paramserver.rpc import ConnectionPool, Identity, Routes, TcpNetwork, relay_connections
-from paramserver.training import StoredRuns
+from paramserver.training import StoredRuns, SubmitterCopy
 
 CHECK_INTERVAL = 0.05
 """Seconds between checks while waiting for an SSH login, which runs on another thread."""
@@ -42,6 +43,7 @@ class SshRun:
 
     Attributes:
         record: The run's record.
+        copy: This machine's copy of the run, from which a takeover can continue it.
         failover: Finds and replaces the driver's host.
         logins: The logins that were started, by host.
     """
@@ -58,6 +60,9 @@ class SshRun:
         self._cluster = info.daemons.cluster
         self._secret = bytes.fromhex(info.daemons.secret)
         self._cleanup = contextlib.AsyncExitStack()
+        storage = open_directory(record.folder, needs_links=False).sub(record.copy.name)
+        self.copy = SubmitterCopy(storage, self.name, record.copy)
+        self._cleanup.callback(self.copy.close)
         self._relays: Relays
         identity = Identity(self._cluster.name, *new_identity(None), "client")
         network = TcpNetwork(identity, self._secret, idle_timeout=TUNNEL_TIMEOUT)

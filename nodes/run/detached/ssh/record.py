@@ -131,11 +131,13 @@ class RunRecord:
     Attributes:
         folder: Its folder.
         project: The folder in which a script's run keeps track of the files that it has returned.
+        copy: The folder of this machine's copy of the stored run, which has the run's data.
     """
 
     def __init__(self, submission: str) -> None:
         self.folder = _root() / submission
         self.project = self.folder / "project"
+        self.copy = self.folder / "copy"
         self._path = self.folder / RECORD_FILE
         self._stamp: tuple[int, ...] = ()
         self._info: SshRunInfo | None = None
@@ -207,6 +209,7 @@ class RunRecord:
             info.daemons = info.daemons.model_copy(update={"variables": {}})
             info.packages = Packages((), {})
         shutil.rmtree(self.project, ignore_errors=True)
+        shutil.rmtree(self.copy, ignore_errors=True)
 
     def forget_hosts(self, hosts: Collection[str], *, purged: bool = False) -> None:
         """Record that ``hosts`` have deleted the run's files and, if ``purged``, its cached data."""

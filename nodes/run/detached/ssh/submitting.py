@@ -12,12 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from nodes.run.detached.handle import OpenRun, ProjectWriter
-from nodes.run.detached.inputs import RunInputs, submit
+from nodes.run.detached.inputs import RunInputs
 from nodes.run.detached.ssh.connection import SshRun
 from nodes.run.detached.ssh.record import RunRecord, SshRunInfo, find_records
 from nodes.run.driver.hosts import Survey, survey_for
 from nodes.run.driver.peers import plan_peers
 from nodes.run.driver.session import Session
+from nodes.run.progress_bar import show_transfer
 from nodes.run.settings import RunSettings
 from nodes.run.variables import sent_variables
 from paramserver import __version__
@@ -205,6 +206,6 @@ async def _hand_over(run: SshRun, driver: str, inputs: RunInputs, *, with_localh
         # Over a shared connection, only its master hears that the server refuses to forward.
         guess = f"{error}; if its SSH server refuses `ssh -L`, add --driver localhost"
         raise NotReady(f"cannot start the driver on {driver}: {login.error or guess}") from None
-    await submit(run.runs, run.name, inputs)
+    await run.copy.submit(run.runs, inputs.recipe, inputs.files, show_transfer)
     with run.record.editing() as info:
         info.is_submitting = False

@@ -10,6 +10,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from xxhash import xxh3_64_intdigest
 
 from paramserver.checkpoint import RunLog, load_latest, open_log
 from paramserver.cluster import MemberInfo
@@ -20,8 +21,9 @@ from paramserver.scheduler.machine.report import build_directive
 from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import CheckpointDone, SetSafeguard
-from paramserver.training import CopyStore, DriverSite, Plan
-from paramserver.training.copies import keeper, sender
+from paramserver.training import CopyStore, DriverSite, FileServer, Plan
+from paramserver.training.copies import keeper
+from paramserver.training.files.messages import WriteBlobs
 from tests.harness.checkpoints import SPEC, prepare
 from tests.harness.runs import A, B, report, start_run
 
@@ -30,7 +32,7 @@ from tests.harness.runs import A, B, report, start_run
 def _small_and_quick(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(keeper, "POLL_INTERVAL", 0.001)
-    monkeypatch.setattr(sender, "RANGE_BYTES", 3000)
+    monkeypatch.setattr("paramserver.training.files.messages.CHUNK_SIZE", 3000)
 
 
 class World:
@@ -49,19 +51,21 @@ class World:
             name: MemberInfo(name=name, incarnation=1, address=f"{name}:1", roles=[role])
             for name, role in {"a": "shard", "b": "worker", "c": "shard"}.items()
         }
-        self._store = CopyStore()
+        files = FileServer()
+        self._handlers = files.handlers | CopyStore().serve(files)
         peer = mock.Mock(address="a:2", pool=self, blob_pool=self)
         peer.coordinator.members.current = self.members
         planned = replace(Plan(mock.Mock(), SPEC.name, 60, 2, log=self.log), **plan)
         self.keeper = keeper.CopyKeeper(planned, SPEC, peer)
 
     async def request(self, _: str, message: Any, body: Sequence[bytes] = (), **__: Any) -> Any:
-        handler: Any = self._store.handlers.get(type(message))
+        handler: Any = self._handlers.get(type(message))
         if handler is None:
             return dispatch_shared(self.run, message, 0.0)
         content = b"".join(body)
-        if self.corrupts and getattr(message, "offset", 0):
+        if self.corrupts and isinstance(message, WriteBlobs):
             content = bytes(len(content))
+            message = replace(message, checksum=xxh3_64_intdigest(content))
         return (await handler(SimpleNamespace(message=message, body=content))).message
 
     def save(self) -> None:

@@ -26,10 +26,9 @@ from nodes.run import (
     inputs_for_hosts,
     plan_peers,
     private_cache,
-    submit,
 )
 from paramserver.checkpoint.storage.directory import LocalDirectory
-from paramserver.config import ClusterConfig, parse_strict
+from paramserver.config import parse_strict
 from paramserver.errors import UserError
 from paramserver.training import (
     Claim,
@@ -38,39 +37,26 @@ from paramserver.training import (
     RunWriter,
     StoredCopy,
     StoredRun,
-    StoredRuns,
-    StoredRunService,
 )
 from paramserver.training.detached.messages import FilePart
+from tests.harness.stored_runs import StorageHost
 
 SSH = {"launch.on": "ssh", "launch.ssh.hosts": ["box"]}
 
 
-class Host:
+class Host(StorageHost):
     """A host's storage and drivers. ``sent`` has the size of each body that crosses the user's link."""
 
     def __init__(self, root: Path) -> None:
-        self.root = root
-        self.storage = LocalDirectory(root).sub("storage")
-        self.stored = StoredRun(self.storage, "run")
-        cache = InputCache(root / "inputs", 1 << 30)
-        self.service = StoredRunService(self.storage, 60, lambda: None, cache=cache)
-        self.sent: list[int] = []
-
-    async def request(self, address: str, message: Any, body: Any, **_: object) -> Any:
-        self.sent += map(len, body)
-        handler: Any = self.service.handlers[type(message)]
-        return (await handler(SimpleNamespace(message=message, body=b"".join(body)))).message
+        super().__init__(root, InputCache(root / "inputs", 1 << 30))
 
     async def submit(self, name: str = "run") -> None:
         self.sent.clear()
         self.stored = StoredRun(self.storage, name)
-        pool: Any = self
-        runs = StoredRuns(mock.AsyncMock(return_value=["box"]), pool, ClusterConfig())
         config = load_script_config([], SSH)
         session = ScriptSession(Result(name, "train"), output=Path("out"))
         with session, session.inputs(config, ["train.py"], self.root / "private") as inputs:
-            await submit(runs, name, inputs)
+            await self.client().submit(name, inputs.recipe, inputs.files)
 
     def start_driver(self) -> dict[str, bytes]:
         """Replace the driver, and return the files that its workers get."""
@@ -121,7 +107,7 @@ async def host(tmp_path: Path) -> AsyncIterator[Host]:
     write({"train.py": b"pass", "notes": b"mine"})
     host = Host(tmp_path)
     yield host
-    host.service.close()
+    host.close()
 
 
 async def test_a_second_launch_sends_only_what_is_new_or_damaged(host: Host, seed: int) -> None:
@@ -143,14 +129,14 @@ async def test_a_standby_downloads_the_same_inputs_only_once(host: Host) -> None
     await host.submit()
     cache = InputCache(host.root / "standby-inputs", 1 << 30)
     for folder, downloads in (("first", True), ("second", False)):
-        source = mock.AsyncMock()
-        source.state.return_value = host.stored.state()
-        source.read_part.side_effect = lambda _, part: host.stored.read_part(part)
+        source = host.client()
         replica = StoredCopy(LocalDirectory(host.root).sub(folder), "run", host.root, cache)
         await replica.pull(source)
         replica.close()
-        assert replica.stored.has_inputs(source.state.return_value.submission)
-        assert source.read_part.called == downloads
+        state = replica.stored.state()
+        assert state is not None
+        assert replica.stored.has_inputs(state.submission)
+        assert bool(source.received) == downloads
 
 
 async def test_a_successor_has_every_acknowledged_file_and_the_submitted_code(host: Host) -> None:

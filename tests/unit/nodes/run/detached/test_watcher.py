@@ -24,53 +24,28 @@ from paramserver.checkpoint.runs.saved import (
     load_latest,
     open_log,
 )
-from paramserver.checkpoint.storage.directory import LocalDirectory
-from paramserver.config.sections import ClusterConfig
 from paramserver.errors import BlobUnavailable, NotReady, UserError
-from paramserver.training.detached.client import StoredRuns
-from paramserver.training.detached.service import StoredRunService
-from paramserver.training.detached.stored import StoredRun
 from paramserver.training.driver.directory import RunDirectory
 from paramserver.training.events import EVENTS_FILE
 from paramserver.training.result import Result
+from tests.harness.stored_runs import StorageHost
 from tests.unit.paramserver.training.test_stored_run import SUBMISSION, save_checkpoint, take_over
 
 
-class Hosts:
+class Hosts(StorageHost):
     """A stored run with its driver's writer, and a link to it that can stall or break."""
 
     def __init__(self, root: Path) -> None:
-        self.root = root
+        super().__init__(root)
         self.home = root / "home"
-        storage = LocalDirectory(root).sub("storage")
-        self.stored = StoredRun(storage, "run")
         self.stored.submit(SUBMISSION, 1.0)
         self.writer = take_over(self.stored, root / "first")
-        self.service = StoredRunService(storage, 60.0, lambda: None)
-        self.is_down = False
-        self.refused = 0
-        self.bulk = asyncio.Event()
-        self.bulk.set()
         self.run = self.connect()
 
     def connect(self) -> Any:
-        cluster = ClusterConfig().model_copy(update={"recovery_timeout": 0.0})
-        pool = mock.Mock(request=self._request)
-        runs = StoredRuns(mock.AsyncMock(return_value=["host"]), pool, cluster)
-        run = mock.AsyncMock(directory=self.home, runs=runs, receiver=None)
+        run = mock.AsyncMock(directory=self.home, runs=self.client(0.0), receiver=None, copy=None)
         run.name = "run"
         return run
-
-    async def _request(self, _: str, message: Any, body: Any, into: Any, **__: Any) -> Any:
-        if self.is_down:
-            self.refused += 1
-            raise NotReady("no route")
-        if into and not message.control:
-            await self.bulk.wait()
-        response: Any = await self.service.handlers[type(message)](mock.Mock(message=message))
-        if into:
-            into[0][:] = response.body[0]
-        return response.message
 
     def append(self, name: str, text: str) -> None:
         with (self.writer.directory / name).open("a") as file:
@@ -99,7 +74,7 @@ async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     monkeypatch.setattr(watcher, "CHECK_INTERVAL", 0.005)
     created = Hosts(tmp_path)
     yield created
-    created.service.close()
+    created.close()
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -134,7 +109,7 @@ async def test_a_server_that_shuts_down_is_an_outage(
 ) -> None:
     (hosts.root / "restarted").mkdir()
     restarted = Hosts(hosts.root / "restarted")
-    hosts.service.close()
+    hosts.close()
     watching = asyncio.create_task(hosts.watch())
     await until(lambda: watching.done() or "shutting down" in capsys.readouterr().err)
     restarted.end()

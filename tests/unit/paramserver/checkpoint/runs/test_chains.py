@@ -24,7 +24,6 @@ from paramserver.checkpoint.runs.saved import Checkpoint, load_latest, open_log
 from paramserver.checkpoint.runs.snapshots import Snapshot
 from paramserver.checkpoint.runs.versions import VersionReader
 from paramserver.checkpoint.slices import files
-from paramserver.config import ClusterConfig
 from paramserver.config.spec.rows import RowBlock, RowsSpec, keys_of, merge_blocks
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
@@ -35,8 +34,8 @@ from paramserver.shard.rows import changes, scan
 from paramserver.shard.rows.partition import RowMemory, RowPartition, lacks_row
 from paramserver.shard.rows.update import RowGradients, RowUpdate
 from paramserver.shard.table import ShardTable
-from paramserver.training.detached.client import StoredRuns
 from tests.harness.checkpoints import DAMAGE, manifest_path
+from tests.harness.stored_runs import StorageHost
 
 ROWS = RowsSpec(dim=4, admit_after=2, expire_after=8)
 TABLE = TableSpec(size=2, consistency="bsp", rows={"a": ROWS}, row_slices=1)
@@ -255,13 +254,9 @@ async def test_a_download_has_the_inherited_files(trainer: Trainer, tmp_path: Pa
     *_, last = [await trainer.learn() for _ in range(4)]
     target = tmp_path / "download"
     target.mkdir()
-
-    async def send(message: Any, body: Any, into: list[memoryview], on_progress: Any) -> None:
-        into[0][:] = (last.directory.parent / message.folder / message.name).read_bytes()
-
-    runs = StoredRuns(mock.Mock(), mock.Mock(), ClusterConfig())
-    with mock.patch.object(runs, "_send", send):
-        await copy_checkpoint(runs, mock.Mock(run="run"), last.manifest, target, keep=2)
+    with contextlib.closing(StorageHost(tmp_path / "host")) as host:
+        shutil.copytree(last.directory.parent, host.stored.checkpoints.location)
+        await copy_checkpoint(host.client(), mock.Mock(run="run"), last.manifest, target, keep=2)
     assert on_disk(load_latest(target)) == on_disk(last)
 
 
