@@ -4,6 +4,7 @@ Each host has one daemon for each run. The run is a detached run (`paramserver.t
 whose storage is a private directory on its driver's host.
 
 - `failover` runs in the user's command, and appoints the driver's host. Start reading there.
+- `takeover` is its state machine, and `lifecycle` is that of a daemon.
 - `service` is the daemon. On the driver's host, `driving` runs drivers and `readers` serves the run.
 - `peers` runs the peers that the driver's `launcher` wants on a host; they exchange `peer_messages`.
 - `login` starts a daemon through SSH, with its `job`; `__main__` is that process.
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from paramserver.daemon.failover import Failover, Membership
     from paramserver.daemon.job import TUNNEL_TIMEOUT, DaemonSettings, DriverSpec, Relays
     from paramserver.daemon.launcher import DaemonLauncher
+    from paramserver.daemon.lifecycle import Role
     from paramserver.daemon.login import DaemonLogin, choose_port
 else:
     __getattr__ = lazy_exports(__name__)

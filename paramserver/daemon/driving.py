@@ -7,10 +7,11 @@ import logging
 import math
 from collections.abc import Callable, Coroutine
 
-from paramserver.base import POLL_INTERVAL, Notifier, cancel_and_wait
+from paramserver.base import POLL_INTERVAL, cancel_and_wait
 from paramserver.config import ClusterConfig
-from paramserver.daemon.messages import Appointment, DriverEndpoint, PollDuties
-from paramserver.errors import LockLost, ParamserverError
+from paramserver.daemon.lifecycle import Event
+from paramserver.daemon.messages import Appointment, DriverEndpoint, PollDuties, RegisterDriver
+from paramserver.errors import NotReady, ParamserverError
 from paramserver.launch import MIN_START_TIMEOUT
 from paramserver.training import Claim, RunState, StoredCopy, state_for_driver, term_of
 
@@ -64,26 +65,31 @@ class StandbyChoice:
                 self.safe_step = best.copy.step
             if best.error is not None:
                 reason = f"{best.host}: {best.error}"
-        elif set(appointment.hosts) - {appointment.host, *appointment.outbound}:
+        elif appointment.remote_followers:
             reason = "no other host is connected to it"
-        self.problem = None
         if reason is None:
+            self.problem = None
             self._healthy_at = now
-        elif now - self._healthy_at > self._cluster.recovery_timeout:
+        # The first reason stays, because its text may change with every attempt.
+        elif self.problem is None and now - self._healthy_at > self._cluster.recovery_timeout:
             self.problem = f"the run's newest steps are only on {appointment.host}: {reason}"
 
 
 class DriverRunner:
-    """Runs one driver after another on this host, until the run or the term has ended.
+    """Runs one driver after another on this host, until the run has ended or cannot be written.
+
+    Args:
+        appointment: The term's appointment.
+        replica: This host's copy of the run.
+        cluster: Supplies the timeouts.
+        run_driver: Runs one driver.
+        report: Tells the daemon of an event, and of the error behind it.
 
     Attributes:
         appointment: The term's latest appointment.
         standby: Chooses the host that copies the run.
-        is_ready: True once the storage belongs to this term.
-        has_resigned: True if this term cannot continue the run, so that another must begin.
         has_driver: True while a driver process exists.
         endpoint: How to reach that driver.
-        problem: Why no driver can start.
     """
 
     def __init__(
@@ -92,66 +98,56 @@ class DriverRunner:
         replica: StoredCopy,
         cluster: ClusterConfig,
         run_driver: RunDriver,
-        changes: Notifier,
+        report: Callable[[Event, str | None], None],
     ) -> None:
         self._now = asyncio.get_running_loop().time
         self.appointment = appointment
         self.standby = StandbyChoice(cluster, self._now())
-        self.is_ready = False
-        self.has_resigned = False
         self.has_driver = False
         self.endpoint: DriverEndpoint | None = None
-        self.problem: str | None = None
         self._replica = replica
         self._patience = cluster.recovery_timeout
         self._run_driver = run_driver
-        self._changes = changes
+        self._report = report
         self._time_left = 0.0  # until the driver counts as hung
         self._hand_over_until = -math.inf
         self._was_told_to_stop = False
         self._has_failed = False
         self._crash: str | None = None
-        self._is_submitted = False
-
-    def on_submission(self) -> None:
-        """Start the first driver without delay."""
-        self._is_submitted = True
-        self._changes.notify()
+        self._write_error: str | None = None
 
     def hand_over(self) -> None:
         """Stop the driver gracefully, and start no other for ``cluster.recovery_timeout``."""
         self._hand_over_until = self._now() + self._patience
 
-    def register(self, endpoint: DriverEndpoint | None) -> bool:
+    def register(self, heartbeat: RegisterDriver) -> bool:
         """Record the driver's heartbeat, and return True if the driver must hand the run over."""
-        if endpoint is None:
+        if heartbeat.endpoint is None:
             self._time_left = max(self._time_left, self._patience)
         elif self.has_driver:
             self._time_left = self._patience
-            self.endpoint = endpoint
-            self._changes.notify()
+            self.endpoint = heartbeat.endpoint
+        self._write_error = heartbeat.write_error
+        event = Event.WRITE_FAILED if self._write_error else Event.WRITE_SUCCEEDED
+        self._report(event, self._write_error)
         self._was_told_to_stop |= self._now() < self._hand_over_until
         return self._was_told_to_stop
 
     async def run(self) -> None:
-        """Take the storage over, and start a driver whenever the run needs one."""
-        term = self.appointment.term
-        while not self.has_resigned:
-            self._is_submitted = False
-            try:
-                if not self.is_ready:
-                    state = await self._replica.promote(term)
-                    self.has_resigned = state is None and term > 1
-                    self.is_ready = not self.has_resigned
+        """Take the storage over, and start a driver whenever the run needs one.
+
+        A driver that exits while it cannot write gets no successor here, which would fare no better.
+        """
+        try:
+            await self._replica.promote(self.appointment.term)
+            while self._write_error is None:
                 state = await self._begin_tenure()
-                self.problem = None
                 if state is not None:
                     await self._drive(state)
-            except LockLost:
-                pass  # a repeated submission has claimed the tenure
-            except ParamserverError as error:
-                self.problem = f"{self.appointment.host} cannot start a driver: {error}"
-            await self._changes.until(lambda: self._is_submitted, POLL_INTERVAL)
+                await asyncio.sleep(POLL_INTERVAL)
+        except ParamserverError as error:
+            self._write_error = str(error)
+        self._report(Event.GAVE_UP, self._write_error)
 
     async def _begin_tenure(self) -> RunState | None:
         """Claim the run's next tenure, and return the state with which its driver starts.
@@ -161,15 +157,14 @@ class DriverRunner:
         stored = self._replica.stored
         call = self._replica.call
         state = await call(stored.state)
-        if state is None or state.ended or self._now() < self._hand_over_until:
+        if state is None:
+            raise NotReady("the run's files are gone")
+        if state.ended or self._now() < self._hand_over_until:
             return None
-        # Only a claim whose state was written counts, or a full disk would use up the tenures.
         tenure = state.tenure + 1
         if term_of(tenure) != self.appointment.term:
-            self.has_resigned = True
-            return None
-        if (await call(stored.latest_tenure))[0] < tenure:
-            await call(stored.claim, tenure, Claim(owner=None))
+            raise NotReady("its driver was restarted too often")
+        await call(stored.claim, tenure, Claim(owner=None))
         state = state_for_driver(
             state.updated(tenure=tenure), self.appointment.host, self._has_failed, self._crash
         )
@@ -193,7 +188,6 @@ class DriverRunner:
             await cancel_and_wait(driver)
             self.has_driver = False
             self.endpoint = None
-            self._changes.notify()
         self._has_failed = not self._was_told_to_stop
         if self._crash is not None:
             log.warning("the driver of run %s failed: %s", state.run, self._crash)

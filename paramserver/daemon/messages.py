@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
+from pydantic import Strict
+
+from paramserver.daemon.lifecycle import Role
 from paramserver.rpc import Count, RequestMessage, Seconds, message
 
 
@@ -38,6 +41,9 @@ class Appointment(NamedTuple):
         outbound: Those of the hosts to which no other host can connect: the user's machine.
         job: What a daemon needs to start a driver. It is written to disk, so it holds no secret.
         earlier: The ``address`` of each of the last few terms.
+        sends_run: True if ``host`` must start from the copy that the user's command sends it.
+        checkpoint_seconds: The `RunState.checkpoint_seconds` of the term's newest checkpoint. Each
+            machine raises this in its own record as it hears of checkpoints, without a new revision.
     """
 
     term: Count
@@ -48,11 +54,24 @@ class Appointment(NamedTuple):
     outbound: tuple[str, ...] = ()
     job: str = ""
     earlier: tuple[str, ...] = ()
+    sends_run: bool = False
+    checkpoint_seconds: Seconds = 0.0
 
     @property
     def version(self) -> tuple[int, int]:
         """The term and the revision, by which appointments are ordered."""
         return self.term, self.revision
+
+    @property
+    def remote_followers(self) -> set[str]:
+        """The other hosts that accept connections, one of which is expected to copy the run."""
+        return set(self.hosts) - {self.host, *self.outbound}
+
+    def with_checkpoint(self, term: int, seconds: float) -> Appointment:
+        """Return this appointment, after hearing that ``term`` has a checkpoint at ``seconds``."""
+        if term != self.term:
+            return self
+        return self._replace(checkpoint_seconds=max(self.checkpoint_seconds, seconds))
 
 
 @message(8000)
@@ -76,9 +95,11 @@ class RegisterDriver(RequestMessage[DriverRegistered]):
 
     Attributes:
         endpoint: None until the driver's cluster accepts peers.
+        write_error: Why the driver cannot store its files or its checkpoints now.
     """
 
     endpoint: DriverEndpoint | None
+    write_error: str | None = None
 
 
 class CopyInfo(NamedTuple):
@@ -88,44 +109,50 @@ class CopyInfo(NamedTuple):
         term: The term in which the state was written.
         ended: True if the state holds the run's result.
         step: The step of its checkpoint, or 0 if it has only the run's inputs.
+        checkpoint_seconds: The run's training time up to that checkpoint.
         digest: The state's hash.
     """
 
     term: Count
     ended: bool
     step: Count
+    checkpoint_seconds: Seconds
     digest: str
 
 
 @message(8002)
 class DaemonReport:
-    """A daemon's status. Only the driver's host sets ``drives`` and the fields after it.
+    """A daemon's status. Only the driver's host sets ``has_run`` and the fields after it.
 
     Attributes:
         version: The `Appointment.version` that it obeys.
-        is_appointed: False if it has only read that appointment from its disk.
+        role: Its role in that term.
+        checkpoint_seconds: Its `Appointment.checkpoint_seconds`.
         copy: What is on its disk.
         silence: The seconds for which it has tried in vain to reach the driver's host.
         has_heard: True if it has ever reached the driver's host of this term.
-        drives: True if it runs this term's drivers. A daemon that was restarted never does.
+        has_run: True if ``copy`` is the run's current state, which it then serves.
         has_driver: True while a driver process exists.
         endpoint: How to reach that driver.
         standby: The host that copies the run.
         safe_step: The step from which ``standby`` could continue, once it has a copy of this term.
-        problem: Why the run has not been copied, or has had no driver, for some time.
+        copy_problem: Why the run has not been copied for some time.
+        write_error: Why the run's files cannot be written there.
     """
 
     version: tuple[int, int]
-    is_appointed: bool
+    role: Annotated[Role, Strict(False)]
+    checkpoint_seconds: Seconds
     copy: CopyInfo | None
     silence: Seconds
     has_heard: bool
-    drives: bool = False
+    has_run: bool = False
     has_driver: bool = False
     endpoint: DriverEndpoint | None = None
     standby: str | None = None
     safe_step: Count | None = None
-    problem: str | None = None
+    copy_problem: str | None = None
+    write_error: str | None = None
 
 
 @message(8003)
@@ -162,12 +189,16 @@ class Duties(NamedTuple):
         is_standby: True if it should copy the run.
         stop_requested: True if the user has asked to stop the run.
         ended: True if the run has ended.
+        step: The step of the run's newest checkpoint.
+        checkpoint_seconds: The run's training time up to that checkpoint.
     """
 
     endpoint: DriverEndpoint | None = None
     is_standby: bool = False
     stop_requested: bool = False
     ended: bool = False
+    step: Count = 0
+    checkpoint_seconds: Seconds = 0.0
 
 
 @message(8006)
@@ -195,13 +226,3 @@ class PollDuties(RequestMessage[CurrentDuties]):
     known: Duties
     copy: CopyInfo | None
     error: str | None
-
-
-@message(8008)
-class DaemonDismissed:
-    """The reply to `DismissDaemon`."""
-
-
-@message(8009)
-class DismissDaemon(RequestMessage[DaemonDismissed]):
-    """Ask a daemon to end its processes, delete the run's files from its host, and exit."""

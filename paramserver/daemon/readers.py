@@ -60,11 +60,6 @@ class Readers:
         self._now = asyncio.get_running_loop().time
         self._readers: dict[tuple[str, int], _Reader] = {}
 
-    @property
-    def are_busy(self) -> bool:
-        """True if some client may still be receiving a file."""
-        return any(reader.busy_until > self._now() for reader in self._readers.values())
-
     async def serve(self, request: Request[Any]) -> Response:
         """Answer a request about the stored run."""
         message = request.message

@@ -1,7 +1,8 @@
 """One host's daemon for one run. It obeys the highest `Appointment` that it has heard of.
 
 The daemon of the driver's host runs drivers (`driving`). Every other daemon polls it for its duties:
-to run peers for a driver and, as the standby, to copy the run. `failover` explains the terms.
+to run peers for a driver and, as the standby, to copy the run. `failover` explains the terms, and
+`lifecycle` decides the daemon's role. This module only does the I/O of each role.
 """
 
 from __future__ import annotations
@@ -9,9 +10,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import math
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,19 +25,19 @@ from paramserver.base import (
     Notifier,
     cancel_and_wait,
     content_hash,
+    gather_or_cancel,
 )
 from paramserver.checkpoint import Directory, StorageCalls, attempt_and_step
 from paramserver.config import ClusterConfig
 from paramserver.daemon.driving import DriverRunner, RunDriver
+from paramserver.daemon.lifecycle import FOLLOWER_ROLES, LINGER, Event, Lifecycle, Role
 from paramserver.daemon.messages import (
     Appoint,
     Appointment,
     CopyInfo,
     CurrentDuties,
     DaemonAddress,
-    DaemonDismissed,
     DaemonReport,
-    DismissDaemon,
     DriverEndpoint,
     DriverRegistered,
     Duties,
@@ -47,21 +48,29 @@ from paramserver.daemon.messages import (
 from paramserver.daemon.readers import Readers
 from paramserver.errors import InvalidDocument, NotReady, ParamserverError, StorageFailed
 from paramserver.rpc import ConnectionPool, Request, Response, collect_handlers, handles
-from paramserver.training import InputCache, StoredCopy, StoredRuns, term_of
+from paramserver.training import InputCache, StoredCopy, StoredRun, StoredRuns, term_of
+from paramserver.training.detached.messages import ReadStates
 
 log = logging.getLogger(__name__)
 
-LINGER = 12.0
-"""Seconds after the last request for which a daemon with nothing else to do waits for another."""
-SUBMISSION_TIMEOUT = 120.0
-"""Seconds without a request after which a daemon that has never got a run exits."""
-MAX_SILENCE = 24 * 3600.0
-"""Seconds after which a daemon exits if it hears neither the driver's host nor a command."""
 COPY_RETRY_DELAY = 300.0
 """Seconds after which a host that was replaced because it failed to copy may be the standby again."""
 APPOINTMENT_FILE = "appointment.json"
 MAX_APPOINTMENT_BYTES = 16 << 20
 _APPOINTMENT = TypeAdapter(Appointment)
+
+
+def describe_copy(stored: StoredRun) -> CopyInfo | None:
+    """Describe the state of a run on this machine's disk, unless it is missing or damaged. Blocks."""
+    try:
+        state = stored.state()
+    except (StorageFailed, InvalidDocument):
+        return None
+    if state is None:
+        return None
+    step = attempt_and_step(state.checkpoint)[1]
+    digest = content_hash(state.model_dump_json().encode())
+    return CopyInfo(term_of(state.tenure), state.ended, step, state.checkpoint_seconds, digest)
 
 
 class Daemon:
@@ -111,7 +120,6 @@ class Daemon:
         self._run_peers = run_peers
         self._route = route
         self._has_login = has_login
-        self._standby_heard_at = -math.inf
         self._now = asyncio.get_running_loop().time
         self._changes = Notifier()
         self._calls = StorageCalls(storage, cluster.recovery_timeout)
@@ -122,8 +130,8 @@ class Daemon:
         self._listening = asyncio.Lock()
         self._address: str | None = None
         self._leaving = asyncio.Event()
-        self._is_dismissed = False
-        self._needed_at = self._now()
+        self._lifecycle = Lifecycle(cluster.recovery_timeout, self._now())
+        self._has_resigned = False  # in this or an earlier term, and has stored no checkpoint since
         self._copy: CopyInfo | None = None
         self._stop_requested = False
         self._copy_error: str | None = None
@@ -141,7 +149,6 @@ class Daemon:
         self._duties = Duties()
         self._silence = 0.0
         self._has_heard = False
-        self._is_refused = False
 
     @property
     def endpoint(self) -> DriverEndpoint | None:
@@ -156,8 +163,18 @@ class Daemon:
     def _has_result(self) -> bool:
         return self._copy is not None and self._copy.ended and self._copy.term == self._version[0]
 
+    @property
+    def _has_run(self) -> bool:
+        """True if this is the driver's host, and its disk has the run's current state."""
+        appointment = self.appointment
+        if appointment is None or appointment.host != self._host or self._copy is None:
+            return False
+        # A full disk may not even have had room to begin the term, and must still give up its copy.
+        could_not_begin = self._lifecycle.role is Role.RESIGNED and not appointment.sends_run
+        return self._copy.term == appointment.term or could_not_begin
+
     def request_stop(self) -> None:
-        """Have the run stop gracefully, with a checkpoint."""
+        """Ask the run's current driver, and any later one here, to stop with a checkpoint."""
         with contextlib.suppress(StorageFailed):
             self._replica.stored.request_stop()
 
@@ -167,7 +184,7 @@ class Daemon:
             while not self._should_exit():
                 await self._run_term(self._term)
             await asyncio.sleep(MIN_RETRY_DELAY)  # for the last reply
-            return self._is_dismissed
+            return self._lifecycle.role is Role.REMOVED
         finally:
             self._readers.service.close()
             self._replica.close()
@@ -181,89 +198,101 @@ class Daemon:
         work = [self._watch_storage()]
         if self._runner is not None:
             earlier = self._runner.appointment.earlier
-            work += [self._runner.run(), self._keep_peers(), *map(self._announce, earlier)]
-        elif term and self.appointment is not None and self.appointment.host != self._host:
+            work += [self._drive(self._runner), self._keep_peers(), *map(self._announce, earlier)]
+        elif self._lifecycle.role in FOLLOWER_ROLES:
             work += [self._poll(term), self._keep_peers(), self._keep_copy()]
-        tasks = [*map(asyncio.create_task, work)]
-        try:
-            while not await self._changes.until(
-                lambda: self._term != term or self._should_exit(), POLL_INTERVAL
-            ):
-                for task in tasks:
-                    if task.done():
-                        task.result()
-        finally:
-            await cancel_and_wait(*tasks)
-
-    def _is_being_read(self) -> bool:
-        """Return True if a file may still be on its way to a command or a standby that is alive."""
-        has_standby = self._now() - self._standby_heard_at < LINGER + self._cluster.timeout
-        return self._readers.are_busy and (has_standby or self._has_login())
+        await self._run_until(
+            gather_or_cancel(work), lambda: self._term != term or self._should_exit()
+        )
 
     def _should_exit(self) -> bool:
-        idle = self._now() - self._needed_at
-        runner = self._runner
-        if self._is_dismissed or idle < LINGER or self._is_being_read():
-            return self._is_dismissed
-        if self.appointment is None or (runner is not None and self._copy is None):
-            return idle > SUBMISSION_TIMEOUT
-        if runner is not None:
-            return self._has_result or runner.has_resigned
-        if self._has_result or not self._term or self.appointment.host == self._host:
-            return True
-        if self._duties.ended:
-            is_copying = self._duties.is_standby and self._copy_error is None
-            return not is_copying or self._silence > LINGER
-        if self._is_refused:
-            return not self._has_heard or self._silence > self._cluster.recovery_timeout
-        return min(idle, self._silence) > MAX_SILENCE
+        return self._lifecycle.should_exit(self._now())
+
+    def _handle(self, term: int, event: Event, error: str | None = None) -> None:
+        """Pass an event to the state machine, unless it comes from a task of an earlier ``term``."""
+        if term != self._term:
+            return
+        lifecycle = self._lifecycle
+        before = lifecycle.role
+        lifecycle.handle(event, self._now(), error and f"{self._host} cannot keep the run: {error}")
+        if lifecycle.role is not before:
+            log.info("term %d: %s %s", term, lifecycle.role, error or "")
+        if self._runner is not None:
+            self._has_resigned = lifecycle.role is Role.RESIGNED
+        self._changes.notify()
 
     async def _obey(self, appointment: Appointment) -> None:
-        known = self._version
-        if appointment.version < known:
+        """Adopt an appointment and record it on the disk, unless a later one is known."""
+        known = self.appointment
+        if appointment.version < self._version:
             return
-        self.appointment = appointment
+        if known is not None:
+            appointment = appointment.with_checkpoint(known.term, known.checkpoint_seconds)
         if appointment.term != self._term:
-            log.info("term %d: the driver's host is %s", appointment.term, appointment.host)
-            self._begin_term(appointment.term)
-            # An appointment is for one process, which the others can reach at its address.
-            is_mine = (appointment.host, appointment.address) == (self._host, self._address)
-            if is_mine and appointment.term > known[0]:
-                self._runner = DriverRunner(
-                    appointment, self._replica, self._cluster, self._run_driver, self._changes
-                )
+            self._enter_term(appointment)
+        self.appointment = appointment
         if self._runner is not None:
             self._runner.appointment = appointment
         self._changes.notify()
-        if appointment.version > known:
+        if appointment != known:
             # A full disk must not keep a deposed driver alive, and no restarted daemon starts one.
             with contextlib.suppress(StorageFailed):
                 content = _APPOINTMENT.dump_json(appointment)
-                await self._replica.call(self._storage.write, APPOINTMENT_FILE, content)
+                await self._calls.run(self._storage.write, APPOINTMENT_FILE, content)
+
+    def _enter_term(self, appointment: Appointment) -> None:
+        log.info("term %d: the driver's host is %s", appointment.term, appointment.host)
+        self._begin_term(appointment.term)
+        handle = partial(self._handle, appointment.term)
+        if appointment.host != self._host:
+            handle(Event.OTHER_HOST_APPOINTED)
+        # An appointment is for one process, which the others can reach at its address.
+        elif appointment.address != self._address or appointment.term == self._version[0]:
+            handle(Event.EARLIER_PROCESS_APPOINTED)
+        else:
+            self._runner = DriverRunner(
+                appointment, self._replica, self._cluster, self._run_driver, handle
+            )
+            handle(Event.APPOINTED_WITHOUT_RUN if appointment.sends_run else Event.APPOINTED)
 
     def _on_change(self) -> None:
-        if self._runner is not None:
-            self._runner.on_submission()
+        self._handle(self._term, Event.RUN_RECEIVED)
+
+    async def _drive(self, runner: DriverRunner) -> None:
+        """Run drivers from when the run has arrived until this host resigns."""
+        lifecycle = self._lifecycle
+        while lifecycle.role is Role.RECEIVING:
+            await self._changes.until(lambda: lifecycle.role is not Role.RECEIVING, POLL_INTERVAL)
+        await self._run_until(runner.run(), lambda: lifecycle.role is Role.RESIGNED)
+
+    async def _run_until(
+        self, work: Coroutine[None, None, object], is_obsolete: Callable[[], bool]
+    ) -> None:
+        """Await ``work``, but cancel it as soon as it is obsolete."""
+        task = asyncio.create_task(work)
+        try:
+            while not (task.done() or is_obsolete()):
+                await self._changes.until(is_obsolete, POLL_INTERVAL)
+            if task.done():
+                task.result()
+        finally:
+            await cancel_and_wait(task)
 
     async def _read_storage(self) -> None:
         stored = self._replica.stored
         try:
             self._stop_requested = await self._calls.run(stored.stop_requested)
-            state = await self._calls.run(stored.state)
-        except (StorageFailed, InvalidDocument):
-            state = None
-        copy = None
-        if state is not None:
-            step = attempt_and_step(state.checkpoint)[1]
-            digest = content_hash(state.model_dump_json().encode())
-            copy = CopyInfo(term_of(state.tenure), state.ended, step, digest)
-        if copy != self._copy:
-            self._needed_at = self._now()  # so that the others hear of the end
-        self._copy = copy
+            self._copy = await self._calls.run(describe_copy, stored)
+        except StorageFailed:
+            self._copy = None
+        if self._has_result:
+            self._handle(self._term, Event.RESULT_STORED)
         self._changes.notify()
 
     async def _watch_storage(self) -> None:
         while True:
+            if self._has_login():
+                self._lifecycle.keep_alive(self._now())
             if self._runner is not None and not self._has_result:
                 self._runner.standby.update(self._runner.appointment, self._now())
             await self._read_storage()
@@ -297,8 +326,9 @@ class Daemon:
                 reply = await self._pool.request(address, poll, timeout=timeout)
             except ParamserverError as error:
                 await asyncio.sleep(POLL_INTERVAL)
+                is_refused = isinstance(error.__cause__, ConnectionRefusedError)
+                self._handle(term, Event.POLL_REFUSED if is_refused else Event.POLL_FAILED)
                 if self._term == term:
-                    self._is_refused = isinstance(error.__cause__, ConnectionRefusedError)
                     # Any longer time was a pause of this machine.
                     self._silence += min(self._now() - started, timeout + POLL_INTERVAL)
                 continue
@@ -308,60 +338,67 @@ class Daemon:
                 await self._accept(reply.duties)
 
     async def _accept(self, duties: Duties) -> None:
+        assert self.appointment is not None
         self._duties = duties
         self._silence = 0.0
         self._has_heard = True
-        self._is_refused = False
         # Only now, because this host may hold the last copy while the driver's host is silent.
-        if self.appointment is not None and self._host not in self.appointment.hosts:
+        if self._host not in self.appointment.hosts:
             self._leaving.set()
-        self._changes.notify()
+        if not duties.ended:
+            self._handle(self._term, Event.DUTIES_RECEIVED)
+        elif duties.is_standby and not self._has_result and self._copy_error is None:
+            self._handle(self._term, Event.RESULT_OFFERED)
+        else:
+            self._handle(self._term, Event.RUN_ENDED)
+        await self._obey(self.appointment.with_checkpoint(self._term, duties.checkpoint_seconds))
         if duties.stop_requested and not self._stop_requested:
             with contextlib.suppress(StorageFailed):
-                await self._calls.run(self._replica.stored.request_stop)
+                await self._calls.run(self.request_stop)
 
     async def _keep_peers(self) -> None:
-        """Run this host's peers, restarting them for each new driver, until the host leaves the run."""
+        """Run this host's peers, restarting them for each new driver, until the host leaves the run.
+
+        A host that has resigned runs none, because a worker there could not save its state either.
+        """
         self._leaving = asyncio.Event()
         while not self._leaving.is_set():
             endpoint = self.endpoint
-            if endpoint is not None and not self._silence:
-                await self._run_peers_for(endpoint)
-            await self._wait_for_other_driver(endpoint)
-        self._is_dismissed = True
+            is_replaced = partial(self._is_replaced, endpoint)
+            if endpoint is not None and not self._silence and not self._has_resigned:
+                try:
+                    await self._run_until(self._run_peers(endpoint, self._leaving), is_replaced)
+                except ParamserverError as error:
+                    log.warning("the peers of %s have ended: %s", self._host, error)
+            await self._changes.until(is_replaced, POLL_INTERVAL)
+        self._handle(self._term, Event.PEERS_DRAINED)
 
-    async def _wait_for_other_driver(self, endpoint: DriverEndpoint | None) -> bool:
-        """Wait briefly, and return True if ``endpoint`` is not the current driver's."""
-
-        def has_changed() -> bool:
-            # The same driver may announce its status page later.
-            return (self.endpoint or ())[:2] != (endpoint or ())[:2]
-
-        return await self._changes.until(has_changed, POLL_INTERVAL)
-
-    async def _run_peers_for(self, endpoint: DriverEndpoint) -> None:
-        peers = asyncio.create_task(self._run_peers(endpoint, self._leaving))
-        try:
-            while not peers.done():
-                if await self._wait_for_other_driver(endpoint) and not peers.done():
-                    return
-            peers.result()
-        except ParamserverError as error:
-            log.warning("the peers of %s have ended: %s", self._host, error)
-        finally:
-            await cancel_and_wait(peers)
+    def _is_replaced(self, endpoint: DriverEndpoint | None) -> bool:
+        """Return True unless ``endpoint`` is the current driver's, whose status page may come later."""
+        return (self.endpoint or ())[:2] != (endpoint or ())[:2]
 
     async def _keep_copy(self) -> None:
+        """Copy the run while this host is the standby.
+
+        A host that has resigned also tries that now and then, to find out whether it has room again.
+        """
         source = StoredRuns(self._locate, self._pool, self._cluster, "the driver's host")
         self._copy_error = None
         while not self._has_result:
-            if not await self._changes.until(lambda: self._duties.is_standby, COPY_RETRY_DELAY):
+            is_standby = await self._changes.until(
+                lambda: self._duties.is_standby, COPY_RETRY_DELAY
+            )
+            if not (is_standby or self._has_resigned):
                 self._copy_error = None
                 continue
             is_last = self._duties.ended
+            has_new_checkpoint = self._copy is None or self._duties.step > self._copy.step
             try:
+                self._require_older_copy()
                 await self._replica.pull(source)
                 self._copy_error = None
+                if has_new_checkpoint:
+                    self._has_resigned = False
             except ParamserverError as error:
                 if self._copy_error is None:
                     log.warning("cannot copy the run: %s", error)
@@ -370,46 +407,65 @@ class Daemon:
                     return  # or its requests would keep the driver's host from exiting
             await asyncio.sleep(POLL_INTERVAL)
 
+    def _require_older_copy(self) -> None:
+        """Raise `NotReady` if copying the run would delete a checkpoint that is ahead of the run."""
+        copy = self._copy
+        if copy is not None and copy.term < self._term and copy.step > self._duties.step:
+            raise NotReady(
+                f"it keeps step {copy.step} of an earlier driver in {self._storage.location}, until "
+                "the run has caught up"
+            )
+
     async def _serve_stored(self, request: Request[Any]) -> Response:
-        self._needed_at = self._now()
-        if self._runner is not None:
-            serves = self._runner.is_ready
-        else:
-            is_mine = self.appointment is not None and self.appointment.host == self._host
-            serves = is_mine and self._copy is not None and self._copy.term == self._version[0]
-        if not serves:
-            raise NotReady(f"{self._host} does not hold the run's current state")
-        return await self._readers.serve(request)
+        self._lifecycle.keep_alive(self._now())
+        term = self._term
+        is_receiving = self._lifecycle.role is Role.RECEIVING
+        # Until the run has arrived, the state on this disk is missing or stale.
+        is_upload = is_receiving and not isinstance(request.message, ReadStates)
+        if not (is_upload or self._has_run):
+            await self._read_storage()  # the term may just have begun
+            if not self._has_run:
+                raise NotReady(f"{self._host} does not hold the run's current state")
+        try:
+            return await self._readers.serve(request)
+        except StorageFailed as error:
+            if is_upload and term > 1:  # a submission reports the error itself
+                self._handle(term, Event.GAVE_UP, str(error))
+            raise
 
     @handles(Appoint)
     async def _appoint(self, request: Request[Appoint]) -> Response:
-        self._needed_at = self._now()
         if request.message.appointment is not None:
             await self._obey(request.message.appointment)
         # This comes first, so that a report without a driver has the driver's last state.
         had_driver = self._runner is not None and self._runner.has_driver
         await self._read_storage()
         report = DaemonReport(
-            self._version, self._term > 0, self._copy, self._silence, self._has_heard
+            version=self._version,
+            role=self._lifecycle.role,
+            checkpoint_seconds=self.appointment.checkpoint_seconds if self.appointment else 0.0,
+            copy=self._copy,
+            silence=self._silence,
+            has_heard=self._has_heard,
+            has_run=self._has_run,
         )
         runner = self._runner
-        if runner is not None and not runner.has_resigned:
+        if runner is not None:
             if request.message.hand_over:
                 runner.hand_over()
             report = replace(
                 report,
-                drives=True,
                 has_driver=had_driver or runner.has_driver,
                 endpoint=runner.endpoint,
                 standby=runner.standby.host,
                 safe_step=runner.standby.safe_step,
-                problem=runner.problem or runner.standby.problem,
+                copy_problem=runner.standby.problem,
+                write_error=self._lifecycle.write_error,
             )
         return Response(report)
 
     @handles(ListenForDaemons)
     async def _listen_for_daemons(self, request: Request[ListenForDaemons]) -> Response:
-        self._needed_at = self._now()
         async with self._listening:
             if self._address is None:
                 self._address = await self._listen()
@@ -419,7 +475,7 @@ class Daemon:
     def _register_driver(self, request: Request[RegisterDriver]) -> Response:
         if self._runner is None:
             raise NotReady(f"{self._host} is no longer the driver's host")
-        hand_over = self._runner.register(request.message.endpoint)
+        hand_over = self._runner.register(request.message)
         standby = self._runner.standby
         if standby.problem is not None:
             return Response(DriverRegistered(hand_over))
@@ -431,27 +487,25 @@ class Daemon:
         runner = self._runner
         if poll.version[0] < self._version[0]:
             return Response(CurrentDuties(Duties(), self.appointment))
-        if runner is not None:
-            await self._changes.until(lambda: runner.is_ready, POLL_INTERVAL)
-        if runner is None or not runner.is_ready or poll.version[0] != runner.appointment.term:
+        if runner is None or poll.version[0] != runner.appointment.term:
             raise NotReady(f"{self._host} does not drive the run")
         runner.standby.record(poll, self._now())
         runner.standby.update(runner.appointment, self._now())
-        if poll.host == runner.standby.host:
-            self._standby_heard_at = self._now()
+        if poll.host == runner.standby.host and poll.copy != self._copy and poll.error is None:
+            self._lifecycle.keep_alive(self._now())  # a file may still be on its slow way there
 
         def current() -> CurrentDuties:
-            is_standby = runner.standby.host == poll.host
-            duties = Duties(runner.endpoint, is_standby, self._stop_requested, self._has_result)
+            duties = Duties(runner.endpoint, stop_requested=self._stop_requested)
+            if self._has_run and self._copy is not None:
+                duties = duties._replace(
+                    is_standby=runner.standby.host == poll.host,
+                    ended=self._has_result,
+                    step=self._copy.step,
+                    checkpoint_seconds=self._copy.checkpoint_seconds,
+                )
             return CurrentDuties(duties, self.appointment if poll.version < self._version else None)
 
         known = CurrentDuties(poll.known, None)
         hold = min(self._cluster.timeout * LONG_POLL_FRACTION, LINGER / 4)
         await self._changes.until(lambda: current() != known, hold)
         return Response(current())
-
-    @handles(DismissDaemon)
-    def _dismiss(self, request: Request[DismissDaemon]) -> Response:
-        self._is_dismissed = True
-        self._changes.notify()
-        return Response(DaemonDismissed())

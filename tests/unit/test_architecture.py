@@ -65,6 +65,8 @@ SANS_IO = (
     "paramserver.scheduler.replicated.replicated_run",
     "paramserver.training.worker.bsp.machine",
     "paramserver.checkpoint.manifest",
+    "paramserver.daemon.lifecycle",
+    "paramserver.daemon.takeover",
     "paramserver.monitor.health.assessment",
     "paramserver.monitor.health.row_usage",
     "nodes.builtin.solvers.conjugate_gradient",

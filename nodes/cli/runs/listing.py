@@ -104,6 +104,8 @@ def list_runs(
         lines.append(line)
         if row["resume"]:
             lines.append(f"    resume with: {row['resume']}")
+        if row.get("write_error"):
+            lines.append(f"    {row['write_error']}")
         if row.get("copied_step") is not None:
             lines.append(
                 f"    at step {row['steps']}; {row['standby']} has a copy of step {row['copied_step']}"

@@ -37,6 +37,7 @@ from paramserver.cli import (
 from paramserver.client import Operator
 from paramserver.cluster import is_name
 from paramserver.config import RunSpec
+from paramserver.daemon import Role
 from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver.launch import find_local_run
 from paramserver.training import RUNS, ClusterRuns, RunState, connect_stored_runs, read_submitted
@@ -189,8 +190,10 @@ async def read_hosted_row(record: RunRecord) -> dict[str, object]:
                     "standby": report.standby,
                     "copied_step": report.safe_step,
                 }
-                if not (state.ended or report.drives):  # the host has rebooted
-                    row["status"] = "interrupted"
+                if not state.ended:
+                    row["write_error"] = report.write_error
+                    if report.role is not Role.DRIVING:  # the host has rebooted, or cannot write
+                        row["status"] = "failing" if report.role is Role.FAILING else "interrupted"
                 return row
     return {"status": "unreachable"}
 

@@ -20,7 +20,7 @@ from paramserver.base import POLL_INTERVAL, cancel_and_wait, echo, new_identity,
 from paramserver.checkpoint import Manifest, attempt_and_step, open_directory
 from paramserver.cli import start_logging
 from paramserver.daemon.messages import DriverEndpoint, DriverRegistered, RegisterDriver
-from paramserver.errors import NotReady, ParamserverError
+from paramserver.errors import NotReady, ParamserverError, StorageFailed
 from paramserver.launch import BootstrapInfo, HostedJob, die_with_launcher, read_bootstrap_info
 from paramserver.operating_system import volunteer_for_oom_killer
 from paramserver.rpc import ConnectionPool, Identity, TcpNetwork
@@ -61,11 +61,12 @@ async def drive_on_host(
     session = create(RunWriter(stored, job.state, job.directory))
     identity = Identity(job.cluster.name, *new_identity(None, "driver"), "client")
     pool = ConnectionPool(TcpNetwork(identity, daemon.secret))
-    heartbeat = RegisterDriver(None)
+    published: DriverEndpoint | None = None
     reply = DriverRegistered()
 
-    async def send_heartbeat() -> None:
+    async def send_heartbeat(write_error: str | None = None) -> None:
         nonlocal reply
+        heartbeat = RegisterDriver(published, write_error or session.stored.write_error)
         with contextlib.suppress(ParamserverError):  # the daemon replaces a silent driver
             reply = await pool.request(daemon.join, heartbeat, timeout=job.cluster.timeout)
             if reply.hand_over:
@@ -77,8 +78,8 @@ async def drive_on_host(
             await asyncio.sleep(POLL_INTERVAL)
 
     async def publish(endpoint: DriverEndpoint) -> None:
-        nonlocal heartbeat
-        heartbeat = RegisterDriver(endpoint)
+        nonlocal published
+        published = endpoint
         await send_heartbeat()
 
     async def wait_for_standby(manifest: Manifest) -> str:
@@ -94,6 +95,10 @@ async def drive_on_host(
     beating = asyncio.create_task(send_heartbeats())
     try:
         await session.drive()
+    except (StorageFailed, OSError) as error:
+        await cancel_and_wait(beating)
+        await send_heartbeat(str(error))  # because a full disk has no room for it in the log
+        raise
     finally:
         await cancel_and_wait(beating)
         await pool.close()

@@ -42,6 +42,7 @@ class RunLog:
 
     Attributes:
         newest: The last manifest that this driver has committed, if any.
+        write_error: Why the storage has refused a later checkpoint, if it has.
     """
 
     def __init__(
@@ -57,6 +58,7 @@ class RunLog:
         self._since = since
         self.owner = owner or secrets.token_hex(8)
         self.newest: Manifest | None = None
+        self.write_error: str | None = None
 
     def take_over(self) -> tuple[LogPosition, Manifest | None]:
         """Make this driver the log's only writer, in preparation for a checkpoint.

@@ -55,6 +55,7 @@ from paramserver.errors import (
     UnsupportedFormat,
     UserError,
 )
+from paramserver.rpc import Seconds
 from paramserver.training.detached.messages import MAX_LISTED_RUNS, FilePart, Tenure
 
 log = logging.getLogger(__name__)
@@ -136,6 +137,7 @@ class RunState(FrozenModel):
         steps: Completed steps.
         loss: The training loss.
         checkpoint: The name of its newest checkpoint.
+        checkpoint_seconds: For how long its drivers had trained when they wrote that checkpoint.
         failures: The number of drivers that have crashed or given up since the newest checkpoint.
         microbatches: The microbatches per step with which it has started on its own hosts. They
             affect rounding, so a driver that has no checkpoint and fewer hosts must keep them.
@@ -158,6 +160,7 @@ class RunState(FrozenModel):
     steps: int = 0
     loss: float | None = None
     checkpoint: Text | None = None
+    checkpoint_seconds: Seconds = 0.0
     failures: int = 0
     microbatches: int | None = None
 

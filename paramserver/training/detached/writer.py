@@ -100,6 +100,7 @@ class RunWriter:
         state: The state that was written last.
         directory: The run's local directory.
         transferred: A progress counter that grows whenever part of a file is read or written.
+        seconds: The run's training time so far, without the steps that it has abandoned.
         log: The run's checkpoints, which are written straight to the storage.
         returned: The stored files with the `RETURNED_PREFIX`, which are not in the directory.
     """
@@ -109,6 +110,7 @@ class RunWriter:
         self.state = state
         self.directory = directory
         self.transferred = 0
+        self.seconds = state.checkpoint_seconds
         self.log = stored.log(state)
         self.returned: Mapping[str, tuple[FilePart, ...]] = {}
         self._writing = threading.RLock()
@@ -193,7 +195,9 @@ class RunWriter:
         state = self.state.updated(**changes)
         if newest is not None and newest.folder != state.checkpoint:
             files[MANIFEST_FILE] = (self._write(encode_manifest(newest)),)
-            state = state.updated(checkpoint=newest.folder, failures=0)
+            state = state.updated(
+                checkpoint=newest.folder, checkpoint_seconds=self.seconds, failures=0
+            )
         elif MANIFEST_FILE in self._files:
             files[MANIFEST_FILE] = self._files[MANIFEST_FILE]
         if files != self._files:
@@ -288,6 +292,12 @@ class StoredDriver:
 
     _stopping: bool = field(default=False, init=False)
     _handing_over: bool = field(default=False, init=False)
+    _sync_error: str | None = field(default=None, init=False)
+
+    @property
+    def write_error(self) -> str | None:
+        """Why the run's newest files or its newest checkpoint are not stored, while that is so."""
+        return self._sync_error or self.writer.log.write_error
 
     def hand_over(self) -> None:
         """Stop gracefully, with a checkpoint, and leave the run to the next driver."""
@@ -325,6 +335,10 @@ class StoredDriver:
             code = error.exit_code
         elif error is not None:
             raise error
+        # Whatever has failed while the disk was full may succeed on another host.
+        cannot_write = result.failed_with(StorageFailed) or self.write_error is not None
+        if self.peer is None and result.status == "failed" and cannot_write:
+            raise StorageFailed(self.write_error or str(result.error))
         transient = code in RETRIED_EXIT_CODES or result.status == "stopped"
         if self.peer is None and not self._handing_over:
             transient = False
@@ -344,8 +358,12 @@ class StoredDriver:
             await withdraw(self.peer, result.run, writer.state.tenure)
 
     async def _sync_until(self, training: asyncio.Future[object]) -> None:
-        failing = False
+        now = asyncio.get_running_loop().time
+        counted_at = now()
         while not (await asyncio.wait({training}, timeout=SYNC_INTERVAL))[0]:
+            if self.result.steps:
+                self.writer.seconds += now() - counted_at
+            counted_at = now()
             if self._handing_over:
                 self.hand_over()  # it may have been too early to stop
             try:
@@ -354,11 +372,11 @@ class StoredDriver:
                 changes = {**self._progress(), "waits_for": self.waits_for()}
                 await self._call(partial(self.writer.sync, changes))
             except StorageFailed as error:
-                if not failing:
+                if self._sync_error is None:
                     log.warning("the run's newest files are not stored; retrying: %s", error)
-                failing = True
+                self._sync_error = str(error)
             else:
-                failing = False
+                self._sync_error = None
 
     def _progress(self) -> dict[str, object]:
         result = self.result
@@ -371,8 +389,10 @@ class StoredDriver:
         """Upload the run's directory and state for the last time, with retries if that fails."""
         sync = partial(self.writer.sync, {**self._progress(), **changes}, final=final)
         for _ in range(round(STALL_TIMEOUT / SYNC_INTERVAL)):
-            with contextlib.suppress(StorageFailed):
+            try:
                 return await self._call(sync)
+            except StorageFailed as error:
+                self._sync_error = str(error)
             await asyncio.sleep(SYNC_INTERVAL)
         return await self._call(sync)
 

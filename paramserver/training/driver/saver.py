@@ -119,6 +119,10 @@ class RunSaver(ABC):
         """Write a checkpoint while training continues, and report the outcome to the scheduler."""
         directory, error = await self.checkpoint()
         self._saved_at = self._loop.time()
+        if (
+            self._log.write_error is not None
+        ):  # the next try comes soon, however long the interval is
+            self._saved_at -= max(self._plan.checkpoint_interval - self._spec.timeout, 0.0)
         path = str(directory.absolute()) if directory is not None else None
         done = CheckpointDone(self._spec.name, number, path, error)
         try:
@@ -141,10 +145,14 @@ class RunSaver(ABC):
             revision = self._peer.view.map.revision
             transfers = self._transfers
             try:
-                return (await self._save(self._log, final=False)).directory, None
+                checkpoint = await self._save(self._log, final=False)
+                self._log.write_error = None
+                return checkpoint.directory, None
             except LockLost:
                 raise
             except ParamserverError as error:
+                if isinstance(error, StorageFailed):
+                    self._log.write_error = str(error)
                 was_interrupted = isinstance(error, _TRANSIENT) and self._transfers > transfers
                 is_futile = isinstance(error, StorageFailed) and not self._checkpointer.relays_next
                 if tries == MAX_TRIES or not was_interrupted or is_futile:

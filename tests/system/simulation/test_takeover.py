@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.daemon import service
+from paramserver.daemon import lifecycle
 from paramserver.training import StoredRun
 from paramserver.training.detached.host import MAX_FAILURES
 from tests.harness.simulation.daemons.scenario import Story, TakeoverScenario
@@ -22,7 +22,9 @@ SCENARIOS = [
     TakeoverScenario(("a", "b", "c"), ("full_disk", "full_disk", "power_loss"), "lost_result"),
     TakeoverScenario(("a", "b"), ("cut_off", "hand_over", "chaos"), "lost_stop"),
     TakeoverScenario(("a", "localhost"), ("laptop_away", "slow_copy", "full_disk"), "overnight"),
-    TakeoverScenario(("a",), ("reboot", "driver_fails"), "attached"),
+    TakeoverScenario(("a",), ("reboot", "driver_fails"), "attached", is_submission_slow=True),
+    TakeoverScenario(("a", "b"), ("driver_disk_full", "all_disks_full"), "attached"),
+    TakeoverScenario(("a", "b", "c"), ("stale_copy", "several_lost"), "attached"),
 ]
 
 
@@ -52,7 +54,7 @@ def advance(world: World, seconds: float) -> None:
 def test_a_daemon_that_gets_no_run_exits(world: World) -> None:
     host = world.hosts["a"]
     host.start_daemon()
-    advance(world, service.SUBMISSION_TIMEOUT - 2)
+    advance(world, lifecycle.LINGER - 2)
     assert host.has_daemon
     advance(world, 4)
     assert not host.has_daemon
@@ -62,7 +64,7 @@ def test_a_daemon_that_gets_no_run_exits(world: World) -> None:
 def test_a_standby_outlasts_silence_but_not_refusal_and_keeps_its_copy(
     world: World, monkeypatch: pytest.MonkeyPatch, silently: bool
 ) -> None:
-    monkeypatch.setattr(service, "MAX_SILENCE", 60.0)
+    monkeypatch.setattr(lifecycle, "MAX_SILENCE", 60.0)
     world.loop.run_until_complete(Story(world).submit())
     world.detach()
     assert world.driver_host.program is not None
@@ -73,19 +75,6 @@ def test_a_standby_outlasts_silence_but_not_refusal_and_keeps_its_copy(
     advance(world, 40)
     assert not standby.has_daemon
     assert standby.copy[0] == 1
-
-
-def test_an_interrupted_download_keeps_no_daemon_alive(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(
-        service.Readers, "are_busy", True
-    )  # as with replies in a slow link's buffers
-    world.loop.run_until_complete(Story(world).submit())
-    world.last_step = 0
-    world.detach()
-    advance(world, 60)
-    assert not any(host.has_daemon for host in world.hosts.values())
 
 
 def test_a_run_fails_if_its_drivers_keep_crashing(world: World) -> None:

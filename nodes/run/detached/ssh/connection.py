@@ -14,6 +14,7 @@ from operator import attrgetter
 from nodes.run.detached.handle import ProjectWriter
 from nodes.run.detached.ssh.ending import delete_from_hosts
 from nodes.run.detached.ssh.record import RunRecord
+from nodes.run.progress_bar import show_transfer
 from paramserver.base import (
     POLL_INTERVAL,
     announce,
@@ -166,7 +167,10 @@ class SshRun:
 
     async def manage_hosts(self) -> None:
         """Keep a daemon on each host, and replace a lost driver. It needs the directory's lock."""
-        await gather_or_cancel([self._follow_hosts(), self.failover.supervise()])
+        push = partial(self.copy.push, self.runs, show_transfer)
+        await gather_or_cancel(
+            [self._follow_hosts(), self.failover.supervise(self.copy.stored, push)]
+        )
 
     async def _follow_hosts(self) -> None:
         while True:

@@ -22,7 +22,7 @@ from nodes.run.progress_bar import show_transfer
 from nodes.run.settings import RunSettings
 from nodes.run.variables import sent_variables
 from paramserver import __version__
-from paramserver.base import POLL_INTERVAL, cancel_and_wait, echo
+from paramserver.base import POLL_INTERVAL, echo
 from paramserver.checkpoint import ObjectUrl
 from paramserver.config import ClusterConfig, is_loopback
 from paramserver.daemon import DaemonSettings, choose_port
@@ -192,12 +192,7 @@ async def _hand_over(run: SshRun, driver: str, inputs: RunInputs, *, with_localh
     disconnect afterward.
     """
     ready = [name for name, host in run.record.read().hosts.items() if host.is_ready]
-    # This keeps the daemons of fast hosts from exiting while a slow one starts.
-    keeping = asyncio.create_task(run.failover.supervise())
-    try:
-        await run.wait_for_logins(name for name in ready if with_localhost or name != LOCALHOST)
-    finally:
-        await cancel_and_wait(keeping)
+    await run.wait_for_logins(name for name in ready if with_localhost or name != LOCALHOST)
     login = run.logins[driver]
     try:
         await run.failover.start(driver)

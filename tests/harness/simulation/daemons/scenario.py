@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass
@@ -11,18 +12,39 @@ from random import Random
 from typing import TypeVar
 
 from paramserver.checkpoint import MODEL_FILE
+from paramserver.daemon.lifecycle import SUBMISSION_TIMEOUT
+from paramserver.daemon.service import COPY_RETRY_DELAY
 from paramserver.launch import LOCALHOST
 from paramserver.training import EVENTS_FILE, term_of
-from tests.harness.simulation.daemons.world import CLUSTER, RUN, Host, World
+from tests.harness.simulation.daemons.world import (
+    CLUSTER,
+    MAX_UNEXPLAINED_SECONDS,
+    RUN,
+    Host,
+    World,
+)
 from tests.harness.simulation.loop import InvariantViolation, SimulatedLoop
 from tests.harness.simulation.network import Fabric, Uplink
 from tests.harness.simulation.trace import Trace
 
 T = TypeVar("T")
 
-LAYOUTS = (("a", "b"), ("a", "b", "c"), ("a", LOCALHOST), ("a", "b", LOCALHOST), ("a",))
-SINGLE_HOST_FAULTS = ("laptop_away", "reboot", "driver_fails", "chaos")
-FAULTS = (*SINGLE_HOST_FAULTS, "power_loss", "cut_off", "hand_over", "full_disk", "slow_copy")
+LAYOUTS = (
+    ("a",),
+    ("a", "b"),
+    ("a", "b", "c"),
+    ("a", "b", "c", "d"),
+    ("a", LOCALHOST),
+    ("a", "b", LOCALHOST),
+)
+SINGLE_HOST_FAULTS = ("laptop_away", "reboot", "driver_fails", "all_disks_full", "chaos")
+FAULTS = (
+    *SINGLE_HOST_FAULTS,
+    *("power_loss", "cut_off", "hand_over", "full_disk", "driver_disk_full", "slow_copy"),
+)
+MANY_HOST_FAULTS = ("several_lost", "stale_copy")
+ROOMS = (0, 3000)
+"""The room on a full disk: none, or enough for everything but a checkpoint."""
 ENDINGS = ("attached", "overnight", "lost_result", "lost_stop")
 LONG = 3 * CLUSTER.recovery_timeout
 """Seconds after which a takeover would have happened."""
@@ -36,14 +58,20 @@ class TakeoverScenario:
     hosts: tuple[str, ...]
     faults: tuple[str, ...]
     ending: str
+    is_submission_slow: bool = False
 
     @classmethod
     def generate(cls, seed: int) -> TakeoverScenario:
         """Return the scenario of a seed."""
         random = Random(seed)
         hosts = random.choice(LAYOUTS)
-        kinds = (*FAULTS, "chaos", "cut_off") if len(hosts) > 1 else SINGLE_HOST_FAULTS
-        return cls(hosts, tuple(random.choices(kinds, k=2)), random.choice(ENDINGS))
+        kinds: tuple[str, ...] = (
+            (*FAULTS, "chaos", "cut_off") if len(hosts) > 1 else SINGLE_HOST_FAULTS
+        )
+        if "c" in hosts:
+            kinds += 2 * MANY_HOST_FAULTS
+        faults = tuple(random.choices(kinds, k=2))
+        return cls(hosts, faults, random.choice(ENDINGS), random.random() < 0.1)
 
     def __str__(self) -> str:
         return f"hosts {','.join(self.hosts)}: {', '.join(self.faults)}; ends {self.ending}"
@@ -94,14 +122,19 @@ class Story:
         await self._until("a driver", lambda: max(steps) > tenure and steps[max(steps)], seconds)
         return steps[max(steps)][0]
 
-    async def submit(self) -> None:
-        """Start the run as ``--detach`` does, but stay attached."""
+    async def submit(self, is_slow: bool = False) -> None:
+        """Start the run as ``--detach`` does, but stay attached. Reading its data may be slow."""
         world = self._world
         world.attach()
         await asyncio.sleep(0.5)
         (command,) = world.commands
         await self._in_command(command.failover.start("a"))
-        await self._in_command(command.runs.submit(RUN, {}, {"data/x": lambda: b"examples"}))
+        if is_slow:
+            await asyncio.sleep(1.2 * SUBMISSION_TIMEOUT)
+        await self._in_command(
+            command.copy.submit(command.runs, {}, {"data/x": lambda: b"examples"})
+        )
+        world.is_submitted.set()
         standby = await self._in_command(command.failover.wait_for_copy())
         if self._has_remote_pair:
             world.check(world.hosts[standby or ""].copy[0] == 1, "the inputs were not copied")
@@ -114,9 +147,10 @@ class Story:
         world.fabric.lossy = 0.0
         world.desired = list(world.hosts)
         world.command_dies = None
+        world.downloads = True
         for host in world.hosts.values():
             host.is_on = True
-            host.disk.full = False
+            host.room = math.inf
             host.changes_left = 0
             host.login_seconds = 0.0
         world.attach(2 - len(world.commands))
@@ -124,6 +158,7 @@ class Story:
         before = world.driver_host.copy
 
         def is_healthy() -> bool:
+            world.attach(2 - len(world.commands))  # a command ends if no host could write
             tenure = max(world.steps, default=0)
             copies = [one.copy for one in self._others or [world.driver_host]]
             return (
@@ -133,7 +168,7 @@ class Story:
                 and max(copies) > before
             )
 
-        await self._until("a healthy run", is_healthy)
+        await self._until("a healthy run", is_healthy, COPY_RETRY_DELAY + 120.0)
 
     async def laptop_away(self) -> None:
         """The user's machine sleeps, is off or offline, or misses one host. That costs nothing."""
@@ -238,13 +273,81 @@ class Story:
     async def full_disk(self) -> None:
         """The standby's disk fills up. Another host takes its place, or else the user is told."""
         world = self._world
-        self._standby.disk.full = True
+        self._standby.room = 0
         before = world.driver_host.copy
         told = len(world.lines)
         if len(self._others) > 1:
             await self._until("another standby", lambda: self._standby.copy > before)
         else:
             await self._until("a warning", lambda: "No space" in "".join(world.lines[told:]))
+
+    async def driver_disk_full(self) -> None:
+        """The driver cannot write. It stops training, and the run moves with its last checkpoint."""
+        world = self._world
+        old = world.driver_host
+        old.room = self._random.choice(ROOMS)
+        step = old.copy[1]
+        if old.name != LOCALHOST and self._random.random() < 0.5:
+            world.detach()
+        await self._until(
+            "the driver's end", lambda: not old.has_driver, 2 * CLUSTER.recovery_timeout
+        )
+        if not world.commands and self._random.random() < 0.5:  # its daemon forgets the reason
+            old.power_off()
+            old.is_on = True
+        world.attach(2 - len(world.commands))
+        await self._until("a takeover", lambda: world.driver_host is not old)
+        tenure = max(one for one in world.steps if term_of(one) < max(world.terms))
+        first = await self._first_step_after(tenure)
+        world.check(first > step, f"step {step} was stored, but the run repeats step {first}")
+
+    async def all_disks_full(self) -> None:
+        """No host can write. Training ends, and each command says why."""
+        world = self._world
+        commands = world.commands
+        for host in world.hosts.values():
+            host.room = self._random.choice(ROOMS)
+        await self._until("the commands' end", lambda: not world.commands, 400.0)
+        world.check(all("No space" in str(one.error) for one in commands), "the cause is not named")
+        await asyncio.sleep(1.0)
+        world.check(not any(one.has_driver for one in world.hosts.values()), "a driver trains on")
+
+    async def several_lost(self) -> None:
+        """All hosts but one die at once, and the run continues from the laptop's copy."""
+        world = self._world
+        step = world.driver_host.copy[1]
+        await asyncio.sleep(5.0)
+        survivor = min(self._others, key=lambda host: host.copy)
+        for host in world.hosts.values():
+            if host is not survivor:
+                host.power_off()
+        world.command_dies = self._random.choice((None, "before saving", "after saving"))
+        first = await self._first_step_after(max(world.steps))
+        world.check(first > step, f"step {step} was downloaded, but the run repeats step {first}")
+
+    async def stale_copy(self) -> None:
+        """The laptop reaches only a host whose copy is as old as its own. The user must decide."""
+        world = self._world
+        old = world.driver_host
+        stale = self._standby
+        stale.room = ROOMS[1]
+        world.downloads = False
+        if self._random.random() < 0.5:
+            world.detach()
+        await asyncio.sleep(8 * CLUSTER.recovery_timeout)
+        stale.room = math.inf
+        for name in (stale.name, LOCALHOST):
+            self._cut(name, world.hosts.keys() - {stale.name})
+        if self._random.random() < 0.5:  # only the disks remember the newest checkpoint
+            world.detach()
+            stale.power_off()
+            stale.is_on = True
+        world.attach(2 - len(world.commands))
+        await asyncio.sleep(MAX_UNEXPLAINED_SECONDS + 5.0)
+        world.check(world.driver_host is old, "a stale copy has replaced a healthy driver")
+        if self._random.random() < 0.3:
+            world.desired.remove(old.name)
+            await self._first_step_after(max(world.steps))
 
     async def slow_copy(self) -> None:
         """One copy takes longer than the driver keeps its files, and the standby still advances."""
@@ -262,9 +365,11 @@ class Story:
         world.fabric.lossy = random.choice((0.0, 0.02))
         for _ in range(6):
             host = random.choice([world.driver_host, *world.hosts.values()])
-            kind = random.choice(("crash", "crash", "cut", "repair", "commands"))
+            kind = random.choice(("crash", "crash", "fill", "cut", "repair", "commands"))
             if kind == "crash":
                 host.changes_left = random.randint(1, 20)
+            elif kind == "fill":
+                host.room = random.choice(ROOMS)
             elif kind == "cut":
                 self._cut(host.name, [*world.hosts, LOCALHOST][random.randint(0, 1) :])
             elif kind == "repair":
@@ -278,14 +383,14 @@ class Story:
             await asyncio.sleep(random.choice((0.5, 3.0, 15.0)) * random.uniform(0.5, 1.0))
 
     async def end(self, ending: str) -> None:
-        """End the run, fetch and check its result, and delete it."""
+        """End the run, fetch and check its result, and leave."""
         world = self._world
         hosts = world.hosts.values()
         if ending == "lost_stop" and self._others:
             world.driver_host.driver_fault = "hang"
             await asyncio.sleep(1.5)
-            await self._in_command(world.commands[0].runs.stop(RUN))
-            await asyncio.sleep(2.0)
+            world.commands[0].watcher.stop("the user")
+            await asyncio.sleep(self._random.uniform(0.0, 3.0))
             world.driver_host.power_off()
         else:
             world.last_step = max(step for steps in world.steps.values() for step in steps) + 1
@@ -316,13 +421,8 @@ class Story:
         else:
             world.check(steps == [*range(1, world.last_step + 1)], f"the model has steps {steps}")
             world.check(len(world.steps) == drivers, "a run that had ended was trained again")
-        await self._until("all logins", lambda: all(one.has_daemon == one.is_on for one in hosts))
-        world.is_deleted = True
-        missed = await self._in_command(command.failover.delete())
-        await self._until("the deletion", lambda: not any(one.has_daemon for one in hosts), 2.0)
-        world.check(missed == [one.name for one in hosts if not one.is_on], f"missed {missed}")
-        world.check(not any(one.disk.files for one in hosts if one.is_on), "files are left")
         world.detach()
+        await self._until("the daemons to exit", lambda: not any(one.has_daemon for one in hosts))
         await asyncio.sleep(CLUSTER.timeout)
 
 
@@ -336,7 +436,7 @@ async def run_takeover_scenario(
     """Submit a run, inject the faults, and check the result that a command downloads."""
     world = World(Fabric(loop, trace), scenario.hosts, directory)
     story = Story(world)
-    await story.submit()
+    await story.submit(scenario.is_submission_slow)
     await story.settle()
     for fault in scenario.faults:
         trace.add(loop.time(), f"fault: {fault}")

@@ -7,7 +7,6 @@ So a checkpoint that is combined with older files, or with those of another term
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable
 
 from paramserver.base import content_hash
@@ -55,8 +54,11 @@ class Trainer:
                 file.write(lines[-1])
             self._result.steps = len(lines)
             if len(lines) % STEPS_PER_CHECKPOINT == 0 or self._is_stopping:
-                with contextlib.suppress(StorageFailed):
+                try:
                     self._save()
+                    writer.log.write_error = None
+                except StorageFailed as error:
+                    writer.log.write_error = str(error)
         (writer.directory / MODEL_FILE).write_bytes(b"".join(lines))
         self._result.status = "stopped" if self._is_stopping else "done"
 

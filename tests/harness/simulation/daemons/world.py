@@ -1,53 +1,116 @@
-"""The hosts of a run with their daemons, and the user's commands, which log in to them."""
+"""The hosts of a run with their daemons, and the user's commands, which log in to them.
+
+These invariants hold whatever happens:
+
+- A command accepts the output of only one driver, that of the recorded term.
+- An automatic takeover repeats at most `MAX_LOST_STEPS` before the newest checkpoint of which the
+  user's machine has heard, directly or through a daemon. No host deletes a newer checkpoint.
+- While a command supervises a run, that run stores new checkpoints, or the user is told why not.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import itertools
+import math
+from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
-from typing import cast
+from types import SimpleNamespace
+from typing import Any, cast
 
+from nodes.run import RunWatcher
 from paramserver.base import cancel_and_wait, gather_or_cancel
 from paramserver.checkpoint import attempt_and_step, decode_manifest
 from paramserver.checkpoint.storage.directory import Content
 from paramserver.config import ClusterConfig
 from paramserver.daemon import Failover, Membership
-from paramserver.daemon.messages import Appointment, DriverEndpoint, RegisterDriver
+from paramserver.daemon.messages import (
+    Appointment,
+    CurrentDuties,
+    DaemonReport,
+    DriverEndpoint,
+    RegisterDriver,
+)
 from paramserver.daemon.service import Daemon
-from paramserver.errors import BlobUnavailable, NotReady, ParamserverError, StorageFailed
+from paramserver.errors import (
+    BlobUnavailable,
+    NotReady,
+    ParamserverError,
+    StorageFailed,
+    StorageFull,
+)
 from paramserver.launch import LOCALHOST
 from paramserver.rpc import ConnectionPool, Identity, ReceiveBudget
-from paramserver.training import MANIFEST_FILE, RunState, RunWriter, StoredRun, StoredRuns, term_of
-from tests.harness.simulation.daemons.trainer import Trainer
+from paramserver.training import (
+    MANIFEST_FILE,
+    RunState,
+    RunView,
+    RunWriter,
+    StoredRun,
+    StoredRuns,
+    SubmitterCopy,
+    term_of,
+)
+from tests.harness.simulation.daemons.trainer import STEP_SECONDS, STEPS_PER_CHECKPOINT, Trainer
 from tests.harness.simulation.durability import MemoryDirectory
 from tests.harness.simulation.loop import Process
 from tests.harness.simulation.network import Fabric, SimulatedNetwork
 
 RUN = "run"
 CLUSTER = ClusterConfig(timeout=4.0, recovery_timeout=8.0)
+MAX_LOST_STEPS = round(5 * CLUSTER.recovery_timeout / STEP_SECONDS) + 2 * STEPS_PER_CHECKPOINT
+"""The documented bound. A checkpoint's time is rounded, and a crash may lose the latest news."""
+MAX_UNEXPLAINED_SECONDS = 60
 
 
 class Disk(MemoryDirectory):
-    """One process's access to its host's files, which calls ``before_change`` for each of them."""
+    """One process's access to its host's files, which calls ``before_change`` for each of them.
 
-    def __init__(self, files: dict[str, bytes], before_change: Callable[[], None]) -> None:
+    ``before_change`` gets the number of bytes that are about to be written.
+    """
+
+    def __init__(self, files: dict[str, bytes], before_change: Callable[[int], None]) -> None:
         super().__init__()
         self.files = files
         self._before_change = before_change
 
     def write(self, key: str, *parts: Content) -> None:
         """See `Directory.write`."""
-        self._before_change()
+        self._before_change(sum(map(len, parts)))
         super().write(key, *parts)
 
     def delete(self, keys: Sequence[str]) -> None:
         """See `Directory.delete`."""
         for key in keys:
-            self._before_change()
+            self._before_change(0)
             super().delete([key])
+
+
+class TappedPool(ConnectionPool):
+    """Notes in `World.heard` the checkpoints of which a machine hears."""
+
+    def __init__(self, network: SimulatedNetwork, world: World, name: str) -> None:
+        super().__init__(network)
+        self._world = world
+        self._name = name
+
+    async def request(self, address: str, message: Any, *rest: Any, **options: Any) -> Any:
+        """See `ConnectionPool.request`."""
+        world = self._world
+        term = max(world.terms, default=0)
+        step = world.heard[address.partition(":")[0], term]
+        reply = await super().request(address, message, *rest, **options)
+        if isinstance(reply, CurrentDuties):
+            key = (self._name, message.version[0])
+            world.heard[key] = max(world.heard[key], reply.duties.step)
+        elif isinstance(reply, DaemonReport) and self._name == LOCALHOST:
+            if reply.copy is not None and reply.copy.term == term:
+                step = max(step, reply.copy.step)
+            world.heard["user", term] = max(world.heard["user", term], step)
+        return reply
 
 
 class Program:
@@ -60,7 +123,7 @@ class Program:
         self.process = Process(name)
         identity = Identity(RUN, name, next(world.numbers))
         self.network = SimulatedNetwork(world.fabric, self.process, identity, CLUSTER.timeout / 2)
-        self.pool = ConnectionPool(self.network)
+        self.pool = TappedPool(self.network, world, name)
         self.is_alive = True
         self.task = world.loop.create_task(main(self), context=self.process.context.copy())
         self.task.add_done_callback(
@@ -86,6 +149,7 @@ class Host:
 
     Attributes:
         changes_left: The number of changes to its disk after which it loses power, if positive.
+        room: The size of the largest file that its disk accepts.
         driver_fault: "crash" or "hang", if its driver is about to do that.
         peers: The driver for which it runs peers.
     """
@@ -93,7 +157,9 @@ class Host:
     def __init__(self, world: World, name: str) -> None:
         self._world = world
         self.name = name
-        self.disk = Disk({}, lambda: None)
+        self.disk = Disk({}, lambda _: None)
+        self.room = math.inf
+        self._step = 0
         self.is_on = True
         self.program: Program | None = None
         self.address: str | None = None
@@ -130,6 +196,9 @@ class Host:
         """Check that a power loss at this moment would leave a whole state on the disk."""
         stored = StoredRun(self.disk, RUN)
         state = stored.state()
+        step = attempt_and_step(state.checkpoint)[1] if state else 0
+        self._world.check(step >= self._step, f"{self.name} has deleted checkpoint {self._step}")
+        self._step = step
         try:
             for name, parts in (stored.read_index(state) if state else {}).items():
                 content = b"".join(map(stored.read_part, parts))
@@ -139,7 +208,9 @@ class Host:
         except BlobUnavailable as error:
             self._world.check(False, f"the copy on {self.name} is broken: {error}")
 
-    def _before_change(self, program: Program) -> None:
+    def _before_change(self, program: Program, size: int) -> None:
+        if size > self.room:
+            raise StorageFull("No space left on device")
         if not self.has_driver:
             self._check_copy()
         self.changes_left -= 1
@@ -174,6 +245,7 @@ class Host:
         self.address = address
         if await daemon.run():
             self.disk.files.clear()
+            self._step = 0
 
     async def _run_peers(self, endpoint: DriverEndpoint, leaving: asyncio.Event) -> None:
         self._world.check(self.peers is None, f"{self.name} runs the peers of two drivers")
@@ -195,11 +267,12 @@ class Host:
         writer = RunWriter(StoredRun(self.disk, RUN), state, world.new_folder())
         trainer = Trainer(writer, world.on_step)
         training = asyncio.create_task(trainer.driver.run(trainer.train))
-        heartbeat = RegisterDriver(DriverEndpoint(str(state.tenure), b""))
+        endpoint = DriverEndpoint(str(state.tenure), b"")
         self.has_driver = True
         self.driver_fault = cast("str | None", None)  # the scenario sets it while this method waits
         try:
             while not training.done() and self.driver_fault is None:
+                heartbeat = RegisterDriver(endpoint, trainer.driver.write_error)
                 with contextlib.suppress(ParamserverError):
                     reply = await program.pool.request(appointment.address, heartbeat, timeout=1.0)
                     if reply.hand_over:
@@ -217,12 +290,18 @@ class Host:
 
 
 class Command:
-    """An attached command. It reads the run's state, and supervises once it has the lock."""
+    """An attached command. It reads the run's state, and supervises once it has the lock.
+
+    Attributes:
+        error: Why it has exited, if the run has stopped.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._logging_in = set(world.hosts) - {LOCALHOST}
+        self._unexplained: int | None = 0  # the seconds without progress, until the user is told
         self.has_lock = False
+        self.error: NotReady | None = None
         self.state: RunState | None = None
         self.program = Program(world, LOCALHOST, self._attach)
         self.failover = Failover(
@@ -232,11 +311,16 @@ class Command:
             lambda: Membership(tuple(world.desired), (LOCALHOST,)),
             self.program.pool,
             CLUSTER,
-            world.echo,
+            self._echo,
             self._logging_in.__contains__,
             lambda host: not world.hosts[host].is_on and world.is_linked(host),
         )
         self.runs = StoredRuns(self.failover.locate, self.program.pool, CLUSTER)
+        self.copy = SubmitterCopy(world.laptop_disk, RUN, world.new_folder())
+
+    def _echo(self, line: str) -> None:
+        self._world.echo(line)
+        self._unexplained = None if line.startswith("warning") else 0
 
     def _daemons(self) -> dict[str, str]:
         hosts = self._world.hosts.items()
@@ -257,12 +341,16 @@ class Command:
 
     async def _attach(self, program: Program) -> None:
         logins = map(self._log_in, self._world.hosts.values())
-        await gather_or_cancel([*logins, self._watch(), self._supervise()])
+        try:
+            await gather_or_cancel([*logins, self._watch(), self._supervise()])
+        except NotReady as error:
+            self.error = error
+            self._world.echo(f"error: {error}")
 
     async def _log_in(self, host: Host) -> None:
         world = self._world
         await asyncio.sleep(host.login_seconds)
-        while not world.is_deleted:
+        while True:
             is_wanted = host.name in world.desired and (host.name != LOCALHOST or self.has_lock)
             if is_wanted and host.is_on and world.is_linked(host.name):
                 host.start_daemon()
@@ -274,21 +362,60 @@ class Command:
         async with self._world.lock:
             self.has_lock = True
             try:
-                await self.failover.supervise()
+                await self._world.is_submitted.wait()
+                push = partial(self.copy.push, self.runs)
+                supervising = self.failover.supervise(self.copy.stored, push)
+                await gather_or_cancel([supervising, self._download(), self._expect_progress()])
             finally:
                 local = self._world.hosts.get(LOCALHOST)
                 if local is not None and local.program is not None:
                     local.program.kill()
 
-    async def _watch(self) -> None:
-        world = self._world
+    async def _download(self) -> None:
         while True:
-            with contextlib.suppress(NotReady):
-                self.state = await self.runs.state(RUN)
-                if self.state is not None:
-                    is_current = world.terms[term_of(self.state.tenure)] == world.driver_host.name
-                    world.check(is_current, "a command has accepted the state of a deposed driver")
+            if self._world.downloads:
+                with contextlib.suppress(ParamserverError):
+                    await self.copy.pull(self.runs)
+            await asyncio.sleep(3.0)
+
+    async def _expect_progress(self) -> None:
+        world = self._world
+        while self.state is None or not self.state.ended:
             await asyncio.sleep(1.0)
+            # Without any connection, it is the watcher that tells the user.
+            is_online = any(one.is_on and world.is_linked(one.name) for one in world.hosts.values())
+            if self._unexplained is not None and is_online:
+                self._unexplained += 1
+                is_in_time = self._unexplained < MAX_UNEXPLAINED_SECONDS
+                world.check(is_in_time, "the run makes no progress, and nobody says why")
+
+    async def _watch(self) -> None:
+        """Follow the run with the real watcher, and check each state that its client accepts."""
+        world = self._world
+        read_state = self.runs.state
+
+        async def checked_state(run: str, pin: str = "") -> RunState | None:
+            state = await read_state(run, pin)
+            if state is not None and state.tenure > 1:
+                # A successor that cannot write serves the state from which it was to continue.
+                host = world.driver_host
+                is_current = world.terms[term_of(state.tenure)] == host.name
+                world.check(
+                    is_current or state == StoredRun(host.disk, RUN).state(),
+                    "a deposed driver's state was accepted",
+                )
+            return state
+
+        async def show(view: RunView) -> None:
+            if self.state is None or view.state.checkpoint != self.state.checkpoint:
+                self._unexplained = 0
+            self.state = view.state
+
+        self.runs.state = checked_state  # type: ignore[method-assign]
+        run: Any = SimpleNamespace(name=RUN, directory=world.new_folder(), runs=self.runs)
+        self.watcher = RunWatcher(run, cast("Any", SimpleNamespace(show=show)))
+        await world.is_submitted.wait()
+        await self.watcher.watch()
 
 
 class World:
@@ -299,6 +426,8 @@ class World:
         steps: The steps that each tenure has begun.
         last_step: The step after which the run ends, once that is decided.
         command_dies: "before saving" or "after saving", if the command dies at the next takeover.
+        downloads: False while the commands leave the copy on ``laptop_disk`` as it is.
+        heard: The step of the newest checkpoint that is known, by host or "user", and term.
         lines: What the commands have told the user.
     """
 
@@ -315,7 +444,11 @@ class World:
         self.steps: dict[int, list[int]] = {}
         self.last_step: int | None = None
         self.command_dies: str | None = None
-        self.is_deleted = False
+        self.laptop_disk = MemoryDirectory()
+        self.downloads = True
+        self.is_submitted = asyncio.Event()
+        self.heard: Counter[tuple[str, int]] = Counter()
+        self._least_step = 0
         self.lines: list[str] = []
         self._commands: list[Command] = []
 
@@ -340,6 +473,10 @@ class World:
 
     def save(self, appointment: Appointment) -> None:
         """Replace the record."""
+        if self.record is not None and appointment.term > self.record.term:
+            is_forced = self.record.host not in appointment.hosts
+            known = self.heard["user", self.record.term]
+            self._least_step = 0 if is_forced else max(self._least_step, known - MAX_LOST_STEPS)
         host = self.terms.setdefault(appointment.term, appointment.host)
         self.check(host == appointment.host, "a term has two hosts")
         self.record = appointment
@@ -348,6 +485,8 @@ class World:
         """Return True, and count the step, if the run needs it."""
         if self.last_step is not None and step > self.last_step:
             return False
+        if term_of(tenure) == max(self.terms):
+            self.check(step > self._least_step, f"a takeover has gone far back, to step {step}")
         self.steps[tenure].append(step)
         return True
 
