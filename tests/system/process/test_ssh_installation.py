@@ -54,6 +54,7 @@ def test_declared_project_is_installed_once_and_then_needs_none_of_its_files(
     tool: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("paramserver.launch.managers.ssh.connection.PIECE_BYTES", 16)
     for name in ("HOME", "PATH", "XDG_CACHE_HOME"):
         monkeypatch.setenv(name, str(tmp_path / "home"))
     Path("home").mkdir()

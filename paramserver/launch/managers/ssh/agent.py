@@ -13,7 +13,7 @@ from the output of a shell profile. Any request may also be answered with ``fail
     daemon    ``listening``, and ``exited`` when the daemon has
     act       acted
     prepare   any number of ``progress`` and ``missing``, and then ``prepared``
-    archive   none; the driver sends it in reply to ``missing``
+    archive   none; each is a piece of the reply to ``missing``, and the last one is empty
     start     any number of ``output``, and then ``exited``
 
 Both sides also send a ``heartbeat`` every second. The agent ends all its processes when its input
@@ -94,7 +94,7 @@ class Agent:
         self._python = sys.executable
         self._mark = os.urandom(8).hex()
         self._variables = {**os.environ, MARK_VARIABLE: self._mark}
-        self._archives: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self._pieces: queue.SimpleQueue[dict[str, str]] = queue.SimpleQueue()
         self._resources = contextlib.ExitStack()  # held until the process exits
         self._cache_locks: list[int] = []  # which a daemon inherits
         self._processes: set[subprocess.Popen[bytes]] = set()
@@ -109,7 +109,9 @@ class Agent:
         threading.Thread(target=self._send_heartbeats).start()
         try:
             for request in _read_requests(timeout):
-                if request["kind"] != "heartbeat":
+                if request["kind"] == "archive":  # threads would lose the order
+                    self._pieces.put(request)
+                elif request["kind"] != "heartbeat":
                     threading.Thread(target=self._answer, kwargs=request).start()
         finally:
             self._stop_processes()
@@ -133,7 +135,6 @@ class Agent:
             "daemon": self._run_daemon,
             "act": lambda **request: self._send("acted", is_running=act_on_run(**request)),
             "prepare": self._prepare,
-            "archive": lambda content: self._archives.put(content),
             "start": self._run_peer,
         }
         try:
@@ -238,9 +239,19 @@ class Agent:
         self._send("prepared", installed=installed)
 
     def _fetch(self, package: str, directory: Path) -> None:
+        """Receive a file into ``directory``. One that comes without a name is unpacked there."""
         self._send("missing", package=package)
-        with zipfile.ZipFile(io.BytesIO(base64.b64decode(self._archives.get()))) as archive:
-            archive.extractall(directory)
+        directory.mkdir(exist_ok=True)
+        received = directory / ".received"
+        with received.open("wb") as file:
+            while (piece := self._pieces.get())["content"]:
+                file.write(base64.b64decode(piece["content"]))
+        if piece["name"]:
+            received.rename(directory / piece["name"])
+        else:
+            with zipfile.ZipFile(received) as archive:
+                archive.extractall(directory)
+            received.unlink()
 
     def _install(self, spec: EnvironmentSpec, directory: Path, lock: int) -> None:
         installer = Installer(directory, partial(self._run_installer, lock=lock), self._fetch)
@@ -312,13 +323,15 @@ class Agent:
 
 def _read_requests(timeout: float) -> Iterator[dict[str, Any]]:
     """Yield the driver's messages until the input closes, or is silent for ``timeout`` seconds."""
-    rest = b""
+    pending = bytearray()
     while select.select([0], [], [], timeout)[0]:
         chunk = os.read(0, 1 << 20)
         if not chunk:
             break
-        *lines, rest = (rest + chunk).split(b"\n")
-        yield from map(json.loads, lines)
+        pending += chunk
+        if b"\n" in chunk:  # to split after every read would take quadratic time for a long line
+            *lines, pending = pending.split(b"\n")
+            yield from map(json.loads, lines)
 
 
 def _cache_directory() -> Path:

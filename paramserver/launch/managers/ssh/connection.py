@@ -21,7 +21,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +51,8 @@ PROGRESS_INTERVAL = 10.0
 """Seconds between the lines about a host's installation."""
 ACTION_TIMEOUT = 600.0
 """Seconds within which an agent that sends heartbeats must have killed and deleted a run."""
+PIECE_BYTES = 256 << 10
+"""The most bytes of a wheel or an sdist that one message carries."""
 MAX_LINE_BYTES = 1 << 20
 MAX_ERROR_CHARS = 8192
 PYTHONS = (f"python3.{sys.version_info.minor}", "python3", "python3.13", "python3.12", "python3.11")
@@ -306,15 +308,15 @@ class AgentConnection:
         )
         started = reported_at = time.monotonic()
         progress = ""
+        pieces: Iterator[Message] = iter(())
         while (now := time.monotonic()) < started + config.install_timeout:
+            if len(self._unsent) < PIECE_BYTES and (piece := next(pieces, None)):
+                self.send("archive", **piece)
             match self.receive():
                 case {"kind": "prepared", "installed": installed}:
                     return dict(installed)
                 case {"kind": "missing", "package": package}:
-                    archive = pack(_requested_files(package, packages))
-                    label = Path(packages.archives.get(package, package)).name
-                    report(f"sending {label} ({format_bytes(len(archive))})")
-                    self.send("archive", content=base64.b64encode(archive).decode())
+                    pieces = _read_pieces(package, packages, report)
                 case {"kind": "progress", "text": text} if not progress:
                     report(text)
                     progress = text
@@ -386,21 +388,34 @@ def _environment_spec(packages: Packages, python: str) -> installer.EnvironmentS
     )
 
 
-def _requested_files(package: str, packages: Packages) -> Mapping[str, bytes]:
-    """Return the files of "pip", of "paramserver", or of the archive with the hash ``package``."""
-    if package == "pip":
-        files = package_files("pip")
+def _read_pieces(
+    package: str, packages: Packages, report: Callable[[str], None]
+) -> Iterator[Message]:
+    """Yield the messages that carry "pip", "paramserver", or the archive with the hash ``package``.
+
+    An archive is read as it is sent. To prepare a large one at once would take so long that the agent
+    would give up the silent connection. The last message is withheld if the archive has changed.
+    """
+    if package == "pip" or (package == "paramserver" and packages.wheel in ("", own_wheel().hash)):
+        files = package_files("pip") if package == "pip" else own_wheel().files
         if not files:
             raise NotReady("it has no installer: install uv or python3-venv there")
-        return files
-    if package == "paramserver" and packages.wheel in ("", own_wheel().hash):
-        return own_wheel().files
+        content = pack(files)
+        report(f"sending {package} ({format_bytes(len(content))})")
+        yield {"content": base64.b64encode(content).decode()}
+        yield {"content": "", "name": ""}
+        return
     if package in packages.archives:
         path = Path(packages.archives[package])
-        with contextlib.suppress(OSError):
-            content = path.read_bytes()
-            if hashlib.sha256(content).hexdigest() == package:
-                return {path.name: content}
+        digest = hashlib.sha256()
+        with contextlib.suppress(OSError), path.open("rb") as file:
+            report(f"sending {path.name} ({format_bytes(path.stat().st_size)})")
+            while content := file.read(PIECE_BYTES):
+                digest.update(content)
+                yield {"content": base64.b64encode(content).decode()}
+        if digest.hexdigest() == package:
+            yield {"content": "", "name": path.name}
+            return
     raise NotReady(
         f"it lacks {packages.archives.get(package, package)}, which has changed on this machine "
         "since the run started: restore that, or stop the run and resume it"

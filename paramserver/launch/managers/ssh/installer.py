@@ -48,7 +48,7 @@ class Installer:
     Args:
         directory: The environment's directory, which is empty.
         run: Runs a command with a directory for its temporary files, or raises `installation_error`.
-        fetch: Unpacks an archive from the driver into a directory.
+        fetch: Receives a package's files from the driver into a directory.
     """
 
     def __init__(

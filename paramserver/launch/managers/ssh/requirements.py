@@ -65,8 +65,8 @@ def find_packages(config: SshConfig, script: Path | None, extras: Collection[str
     for one in needed.dependencies:
         path = local_path(one.requirement.url)
         if path is not None:
-            with reading(path):
-                digest = hashlib.sha256(path.read_bytes()).hexdigest()
+            with reading(path), path.open("rb") as file:
+                digest = hashlib.file_digest(file, "sha256").hexdigest()
             archives[digest] = str(path)
             one.requirement.url = f"{ARCHIVES_URL}/{digest}/{quote(path.name)}"
         if one.index is not None:
