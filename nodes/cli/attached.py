@@ -45,7 +45,7 @@ class Attached:
     Args:
         result: Receives the run's result. Its status is "detached" if the command leaves earlier.
         mode: How to show the progress.
-        print_line: Prints a script's line, given its stream and its text.
+        print_line: Prints a line of the run, given its stream, or None for a message, and its text.
         has_submitted: True if this command starts the run. SIGINT and SIGTERM then stop the run.
 
     Attributes:
@@ -56,7 +56,7 @@ class Attached:
         self,
         result: Result,
         mode: ProgressMode,
-        print_line: Callable[[str, str], None],
+        print_line: Callable[[str | None, str], None],
         *,
         has_submitted: bool,
     ) -> None:
@@ -130,7 +130,7 @@ class Attached:
             elif _LOGGED_PROBLEM.match(text):  # which ``--progress none`` shows too
                 self._print_line("stderr", text)
             elif kind is None or not self._has_bar:
-                echo(text)
+                self._print_line(None, text)
         except (OSError, ValueError) as error:
             # Ctrl-C also ends the rest of a pipeline, and must stop the run nevertheless.
             if isinstance(error, BrokenPipeError) and self.signals.received is None:

@@ -6,7 +6,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable, Iterator
-from dataclasses import fields
+from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -175,6 +175,7 @@ class Foreground:
         result: What the command prints at its end.
         stack: Contexts that end after the session, and before its result is printed.
         signals: The handler of signals, once the session runs.
+        is_remote: True if an SSH host drives the run, so that its output and its result are quoted.
     """
 
     def __init__(self, result: Result, progress: ProgressMode, *, json_: bool) -> None:
@@ -185,6 +186,7 @@ class Foreground:
         self._on_terminal = os.isatty(1) and os.isatty(2)
         self.stack = contextlib.ExitStack()
         self.signals: Signals | None = None
+        self.is_remote = False
 
     def rejoin(self, given: options.RunOptions, *, detach: bool) -> bool:
         """Return True if the run was still on its SSH hosts; see `nodes.cli.over_ssh.rejoin`."""
@@ -298,23 +300,37 @@ class Foreground:
     def attach(self, *, has_submitted: bool) -> Attached:
         """Return the terminal in which this command follows a detached run; see `Attached`."""
         from nodes.cli.attached import Attached
+        from nodes.run import find_records
 
+        self.is_remote = bool(find_records(self.result.run))
         attached = Attached(
             self.result, self._progress, self.print_line, has_submitted=has_submitted
         )
         self.signals = attached.signals
         return attached
 
-    def print_line(self, stream: str, text: str) -> None:
+    def quote(self, text: str, *, to_stdout: bool = True) -> str:
+        """Escape the run's text, and mark it if it is a host's. A pipe from stdout gets no mark."""
+        if self.is_remote and (not to_stdout or os.isatty(1)):
+            from nodes.run import quote_remote
+
+            text = quote_remote(text)
+        return escape_controls(text)
+
+    def print_line(self, stream: str | None, text: str) -> None:
         """Print a line of a script's output to the stream that the script wrote it to.
 
         With ``--json``, all lines go to stderr, because stdout is reserved for the result. On a
         terminal, they go through `echo`, so that they neither overwrite a progress bar nor get erased
-        with it.
+        with it. So does a message of the run's driver, whose ``stream`` is None.
         """
         to_stdout = stream == "stdout" and not self._json
-        if (to_stdout and not self._on_terminal) or self._progress is ProgressMode.NONE:
-            print(escape_controls(text), file=sys.stdout if to_stdout else sys.stderr, flush=True)
+        is_quiet = self._progress is ProgressMode.NONE
+        if stream is None and is_quiet and not text.startswith("warning: "):
+            return
+        text = self.quote(text, to_stdout=to_stdout)
+        if (to_stdout and not self._on_terminal) or is_quiet:
+            print(text, file=sys.stdout if to_stdout else sys.stderr, flush=True)
         else:
             echo(text)
 
@@ -337,33 +353,41 @@ def foreground(result: Result, *, json_: bool, progress: ProgressMode) -> Iterat
             if json_:
                 print(result.to_json(), flush=True)
             elif result.steps or (signaled and result.status != "detached"):
-                _print_result(result)
+                _print_result(result, command.quote)
                 if result.status == "failed" and signaled:
                     echo(str(result.error))  # the process exits by signal before raising it
         finally:
             if command.signals is not None:  # even if printing fails, e.g. after SIGHUP
                 command.signals.reraise()
+    if command.is_remote and result.status == "stopped":
+        # A host's text must not share a line with the resume command.
+        echo(result.error or command.quote(f"stopped: {result.stopped_because}", to_stdout=False))
+        result = replace(result, stopped_because=None, error=None)
     result.raise_if_stopped()
 
 
-def _print_result(result: Result) -> None:
-    """Print a human-readable summary of a run."""
+def _print_result(result: Result, quote: Callable[[str], str] = escape_controls) -> None:
+    """Print a human-readable summary of a run. What its driver has reported goes through ``quote``."""
+
+    def show(text: str) -> None:
+        print(quote(str(text)))
+
     if result.metrics and result.version is None:  # a version has printed its own score
-        print(f"test {format_test_summary(result)}")
+        show(f"test {format_test_summary(result)}")
     if "baseline" in result.metrics:
         baseline = ": ".join(describe_baseline(result.metrics))
-        print(baseline, *format_warnings(result.metrics), sep="\n")
-    _print_best_validation(result)
+        show("\n".join([baseline, *format_warnings(result.metrics)]))
+    _print_best_validation(result, show)
     if result.stopped_because is not None and result.status == "done":
-        print(result.stopped_because)
-    _print_training(result)
-    _print_files(result)
-    _print_caveats(result)
+        show(result.stopped_because)
+    _print_training(result, show)
+    _print_files(result, show)
+    _print_caveats(result, show)
     for line in summarize_speed(result):
-        print(escape_controls(line))
+        show(line)
 
 
-def _print_best_validation(result: Result) -> None:
+def _print_best_validation(result: Result, show: Callable[[str], None]) -> None:
     """Print the best validation loss, if there is one, and which file has that epoch's weights."""
     if result.validation is None or result.validation["best"] is None:
         return
@@ -382,13 +406,13 @@ def _print_best_validation(result: Result) -> None:
     else:
         where = f" ({BEST_FILE})"
     loss = f"{best['metrics']['loss']:.4f}"
-    print(f"best validation: loss {loss} after epoch {best['epoch']}{where}")
+    show(f"best validation: loss {loss} after epoch {best['epoch']}{where}")
 
 
-def _print_training(result: Result) -> None:
+def _print_training(result: Result, show: Callable[[str], None]) -> None:
     """Print how far the run has trained, how fast, and on how many workers."""
     if not result.steps:
-        print(f"{result.status} before the first step")
+        show(f"{result.status} before the first step")
         return
     loss = ""
     if result.objective is not None:
@@ -398,7 +422,7 @@ def _print_training(result: Result) -> None:
     when = f"after {pluralize(result.epochs, 'epoch')},"
     if result.version is not None:
         when = f"at version {result.version}, after"
-    print(f"{result.status} {when} {pluralize(result.steps, 'step')}{loss}")
+    show(f"{result.status} {when} {pluralize(result.steps, 'step')}{loss}")
 
     workers = count_contributors(result)
     where = ""
@@ -409,10 +433,10 @@ def _print_training(result: Result) -> None:
     if result.device is not None:
         where += f" ({result.device})"
     rate = format_rate(result.samples_per_second)
-    print(f"{result.seconds:.1f} s of training, {rate} examples/s{where}")
+    show(f"{result.seconds:.1f} s of training, {rate} examples/s{where}")
 
 
-def _print_files(result: Result) -> None:
+def _print_files(result: Result, show: Callable[[str], None]) -> None:
     """Print where the run's model is, and the command that resumes the run."""
     if result.output is None:
         return
@@ -420,7 +444,7 @@ def _print_files(result: Result) -> None:
     if result.model_file is not None:
         print(f"model: {result.model_file}")
         if result.rows:
-            print("rows:", ", ".join(f"{n:,} in layer {name}" for name, n in result.rows.items()))
+            show("rows: " + ", ".join(f"{n:,} in layer {name}" for name, n in result.rows.items()))
     elif earlier.exists():
         print(f"no new model; {earlier} is from an earlier attempt")
     else:
@@ -429,17 +453,17 @@ def _print_files(result: Result) -> None:
         print(f"resume with: {result.resume}")
 
 
-def _print_caveats(result: Result) -> None:
+def _print_caveats(result: Result, show: Callable[[str], None]) -> None:
     """Print why the run's files or weights may differ from those of an undisturbed, exact run."""
     if result.main_gaps:
-        print(describe_gaps(result.main_gaps))
+        show(describe_gaps(result.main_gaps))
     if result.interrupted_files:
         names = join_first(result.interrupted_files)
-        print(f"warning: what a lost main worker has written may be missing from {names}")
+        show(f"warning: what a lost main worker has written may be missing from {names}")
     for name, reason in result.turned_away.items():
-        print(escape_controls(f"warning: {name} was turned away: {reason}"))
+        show(f"warning: {name} was turned away: {reason}")
     if result.not_bit_identical:
         reasons = "; ".join(result.not_bit_identical)
-        print(escape_controls(f"this run is not bit-identical to others: {reasons}"))
+        show(f"this run is not bit-identical to others: {reasons}")
     if result.approximation is not None:
-        print(result.approximation)
+        show(result.approximation)

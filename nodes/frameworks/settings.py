@@ -43,6 +43,7 @@ class ProjectConfig(Section):
     Attributes:
         include: Further files and directories to send, such as data that git ignores.
         exclude: Files and directories to leave out.
+        overwrite: Files and directories that returned files may replace although git tracks them.
         max_size: The limit on the snapshot without ``include``, in bytes or with a binary unit: "1G".
         in_place: Whether the workers work in the current directory itself, which all of them must see,
             instead of in a copy on each host. The default is true on this machine and on Slurm.
@@ -50,6 +51,7 @@ class ProjectConfig(Section):
 
     include: list[FilePath] = Field(default_factory=list)
     exclude: list[FilePath] = Field(default_factory=list)
+    overwrite: list[FilePath] = Field(default_factory=list)
     max_size: Annotated[int, Field(gt=0), BeforeValidator(parse_size)] = 256 << 20
     in_place: bool | None = None
 

@@ -6,7 +6,7 @@ import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import paramserver.checkpoint
 from nodes.frameworks.description import Description
@@ -42,6 +42,23 @@ def export_script_model(checkpoint: Checkpoint, path: Path) -> None:
             )
         else:
             export_model(state, path)
+
+
+def script_recipe(
+    settings: ScriptConfig,
+    command: Sequence[str],
+    hash_seed: str,
+    code_hash: str | None,
+    follows_gpus: bool,
+) -> dict[str, Any]:
+    """Return what a script's checkpoint stores for resuming. See `ScriptTask` for the arguments."""
+    return {
+        "settings": settings.dump(),
+        "script": script_fingerprint(command),
+        "hash_seed": hash_seed,
+        "code_hash": code_hash,
+        "follows_gpus": follows_gpus,
+    }
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,13 +115,9 @@ class ScriptTask:
             min_in_use=settings.cluster.min_in_use,
             timeout=settings.cluster.timeout,
             recovery_timeout=settings.cluster.recovery_timeout,
-            recipe={
-                "settings": settings.dump(),
-                "script": script_fingerprint(self.command),
-                "hash_seed": self.hash_seed,
-                "code_hash": self.code_hash,
-                "follows_gpus": self.follows_gpus,
-            },
+            recipe=script_recipe(
+                settings, self.command, self.hash_seed, self.code_hash, self.follows_gpus
+            ),
         )
 
     def _table(self, microbatches: int) -> TableSpec | None:

@@ -30,6 +30,7 @@ from nodes.builtin.worker.trial import choose_device
 from nodes.run import (
     RECIPE_FILE,
     RECIPE_HEADER,
+    Origin,
     Session,
     check_reserved_gpus,
     describe_changes,
@@ -37,7 +38,7 @@ from nodes.run import (
     with_peer_per_gpu,
     with_peers,
 )
-from paramserver.base import announce, echo, pluralize, run_loop, write_atomic
+from paramserver.base import announce, content_hash, echo, pluralize, run_loop, write_atomic
 from paramserver.checkpoint import run_location
 from paramserver.errors import (
     ConfigurationError,
@@ -245,6 +246,15 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         self.result.settings = recipe.dump()
         if self._checkpoint is None:
             self._write_recipe(recipe)
+        self.origin = Origin(
+            name=recipe.name,
+            settings=recipe.dump(),
+            recipe=recipe.dump(),
+            recipe_digest=content_hash(recipe_file(plan.task.recipe, plan.run)),
+            options=plan.cluster_options,
+        )
+        if plan.resume is not None:
+            self.origin.note_resume(plan.resume)
         with recipe_files(plan) as files:
             if joins:
                 _publish(plan.task.dataset, recipe.cluster.shared_cache)

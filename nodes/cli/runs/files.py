@@ -20,7 +20,6 @@ from nodes.cli.runs.selection import (
 from nodes.cli.train import foreground
 from nodes.run import (
     CheckpointConfig,
-    Download,
     OutputReader,
     RunRecord,
     RunWatcher,
@@ -87,7 +86,7 @@ def download(
     if isinstance(selected.place, RunState) and directory.resolve() == selected.directory.resolve():
         state = selected.place
     else:
-        with Download(name, directory) as copy:
+        with selected.copy_to(directory) as copy:
             state = selected.call(
                 lambda opened: RunWatcher(opened, None, copy, follow=False).watch()
             )
@@ -242,4 +241,4 @@ def attach(
         ):
             attached.replay(selected.place, directory)
         else:
-            attached.follow(selected.open(), lambda opened: Download(opened.name, directory))
+            attached.follow(selected.open(), lambda _: selected.copy_to(directory))

@@ -8,7 +8,6 @@ import os
 import shlex
 import time
 from collections.abc import Mapping
-from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any, get_args
 
@@ -186,8 +185,8 @@ def _local_row(path: Path) -> dict[str, Any]:
         command += f" --set {AUTH_FILE}=FILE"
     manager = recipe.get(("launch", "on"))
     marker = read_marker(path)
-    if marker is not None:  # a script has no recipe
-        manager = dict(pairwise(marker.resume_options)).get("--on", manager)
+    if marker is not None and marker.origin is not None:  # a script has no recipe
+        manager = marker.origin.manager
     if command is not None and manager in REMOTE_MANAGERS:
         options = command.removesuffix(" SCRIPT ARGS")
         script = command.removeprefix(options)

@@ -16,6 +16,7 @@ from nodes.run import (
     RECIPE_HEADER,
     ClusterRun,
     DetachedRun,
+    Download,
     OpenRun,
     RunRecord,
     SshRun,
@@ -89,6 +90,11 @@ class SelectedRun(NamedTuple):
                     f"run {self.name} is not detached: its files are on the machine that submitted it"
                 )
             yield ClusterRun(self.name, self.directory, runs, place)
+
+    def copy_to(self, directory: Path) -> Download:
+        """Return the run's local copy in ``directory``."""
+        origin = self.record.read().origin if self.record is not None else None
+        return Download(self.name, directory, origin=origin)
 
     def call(self, request: Callable[[DetachedRun], Awaitable[T]]) -> T:
         """Run ``request`` with the connection of `open`, and return its result."""
@@ -187,7 +193,7 @@ async def read_hosted_row(record: RunRecord) -> dict[str, object]:
             state = await run.runs.state(run.name) if report is not None else None
             if report is not None and state is not None:
                 row = stored_row(state) | {
-                    "standby": report.standby,
+                    "standby": report.standby if report.standby in record.read().holders else None,
                     "copied_step": report.safe_step,
                 }
                 if not state.ended:

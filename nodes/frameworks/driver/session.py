@@ -35,8 +35,9 @@ from nodes.frameworks.settings import (
     stored_script_config,
 )
 from nodes.frameworks.state_files import STATE_STORE
-from nodes.frameworks.task import ScriptTask
+from nodes.frameworks.task import ScriptTask, script_recipe
 from nodes.run import (
+    Origin,
     Peers,
     RunSettings,
     Session,
@@ -155,9 +156,18 @@ class ScriptSession(Session[ScriptPlan]):
             "hash_seed": self._hash_seed,
         }
         files[SCRIPT_INPUT] = json.dumps(document).encode
+        code_hash = project.snapshot.manifest.code_hash()
+        self.origin = Origin(
+            name=result.recipe,
+            settings=result.settings or {},
+            recipe=script_recipe(config, script, self._hash_seed, code_hash, follows_gpus=False),
+            options=self._resume_options(),
+            script=tuple(script),
+        )
         if self._checkpoint is not None:
             files |= checkpoint_files(Resume(self._checkpoint).verified().checkpoint)
             stored = stored_script_config(self._checkpoint)
+            self.origin.note_resume(load_resume(self._checkpoint, stored, config))
             for note in describe_changes(stored, config, local=False):
                 echo(note)
         yield inputs_for_hosts(config, files, DRIVER_MODULE, self.directory)

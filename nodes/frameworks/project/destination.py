@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import shlex
 import stat
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -19,11 +20,12 @@ from nodes.frameworks.project.manifest import (
     is_code,
     is_within,
 )
-from nodes.frameworks.project.selection import is_environment, is_run_directory
+from nodes.frameworks.project.selection import TrackedFiles, is_environment, is_run_directory
 from nodes.frameworks.project.store import BlobStore, leads_through_link
+from nodes.run import RECIPE_FILE
 from paramserver.base import echo, join_first, write_atomic
 from paramserver.checkpoint import MODEL_FILE
-from paramserver.errors import BadMessage, StorageFailed
+from paramserver.errors import BadMessage, StorageFailed, UserError
 from paramserver.training import EVENTS_FILE, RESULT_FILE, link
 
 DIVERTED = "diverted"
@@ -32,6 +34,7 @@ RETURNED_FILE = "returned.json"
 _RUN_FILES = {
     "checkpoints",
     MODEL_FILE,
+    RECIPE_FILE,
     EVENTS_FILE,
     RESULT_FILE,
     DIVERTED,
@@ -43,7 +46,10 @@ _TOOL_NAMES = re.compile(
     r"|(pyproject|uv)\.toml|setup\.cfg|(tox|pytest)\.ini|requirements.*\.txt|(?-i:HEAD)",
     re.IGNORECASE | re.DOTALL,
 )
-"""Matches the names of the files and directories from which common tools take commands."""
+"""Matches the names of the files and directories from which common tools take commands.
+
+It covers what git cannot: new files, and projects without a repository.
+"""
 
 
 class _Record(ProjectDocument):
@@ -113,6 +119,7 @@ class Destination:
         self._originals = set(record.originals)
         self._open_logs = set(record.open_logs)
         self._logs: dict[str, tuple[Stamp, FileVersion]] = {}  # so that they need not be read again
+        self._tracked = TrackedFiles()
         self._notes: dict[str, list[str]] = {}  # the files to which each message applies
 
     def apply(self, files: Mapping[str, FileVersion | None], store: BlobStore) -> None:
@@ -121,6 +128,7 @@ class Destination:
         Raises:
             StorageFailed: A file can be written neither to the project nor to the run's directory.
         """
+        self._tracked = TrackedFiles()  # the user may have added files meanwhile
         try:
             # Deletions come last, so that a renamed file exists at all times.
             for path, version in sorted(files.items(), key=lambda item: item[1] is None):
@@ -142,7 +150,9 @@ class Destination:
             raise StorageFailed(f"the driver cannot write {label}: {error.strerror}") from None
         finally:
             for note, paths in self._notes.items():
-                echo(f"{join_first([*map(self._manifest.label, paths)], 5)}: {note}")
+                # The worker chooses the names, which must not read like a message of their own.
+                names = [shlex.quote(self._manifest.label(one)) for one in paths]
+                echo(f"{join_first(names, 5)}: {note}")
             self._notes.clear()
 
     def report(self) -> None:
@@ -172,7 +182,7 @@ class Destination:
         self._open_logs.discard(path)
         if version.is_open:
             self._open_logs.add(path)
-        if (objection := self._objection(path)) is None:
+        if (objection := self._objection(path) or self._git_objection(path)) is None:
             try:
                 if os.path.lexists(path) and (path not in self.written or self._was_changed(path)):
                     self._originals.add(path)
@@ -220,6 +230,15 @@ class Destination:
             directory /= name
         return "code" if is_code(path) or _is_program(path) else None
 
+    def _git_objection(self, path: str) -> str | None:
+        """Return why ``path`` must stay as it is unless ``project.overwrite`` names it, or None."""
+        if any(is_within(path, allowed) for allowed in self._manifest.overwrite):
+            return None
+        try:
+            return "tracked by git and not in project.overwrite" if path in self._tracked else None
+        except UserError as error:
+            return str(error)
+
     def _make_way(self, path: str) -> None:
         """Back up a file from before the run, or raise `FileExistsError` if it must stay."""
         if not os.path.lexists(path):
@@ -252,7 +271,9 @@ class Destination:
             self._notes.setdefault("deleted by the script, but kept here", []).append(path)
         self._delete_diverted(path)
         with contextlib.suppress(OSError):
-            if is_own and not (self._objection(path) or self._was_changed(path)):
+            if is_own and not (
+                self._objection(path) or self._git_objection(path) or self._was_changed(path)
+            ):
                 os.unlink(path)
                 del self.written[path]
                 while (path := os.path.dirname(path)) not in self._directories:

@@ -138,6 +138,7 @@ class ProjectManifest(ProjectDocument):
             its normalized form.
         outside: The other absolute paths in that command, which mean a host's own files.
         returned: The files that the run had returned before it was resumed.
+        overwrite: The paths of ``project.overwrite``.
         repository: The project's ``.git``, if that is a directory which ``--include`` could send.
     """
 
@@ -150,6 +151,7 @@ class ProjectManifest(ProjectDocument):
     arguments: dict[str, DriverPath] = {}
     outside: list[str] = []
     returned: list[DriverPath] = []
+    overwrite: list[DriverPath] = []
     repository: DriverPath | None = None
 
     def all_directories(self) -> set[str]:

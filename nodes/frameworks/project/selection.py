@@ -6,6 +6,7 @@ import os
 import re
 import stat
 import subprocess
+import unicodedata
 from collections.abc import Collection
 from pathlib import Path
 
@@ -58,7 +59,31 @@ def _git(directory: str, *arguments: str) -> str:
         if done.returncode in (0, 1):  # 1 means that nothing has matched
             return os.fsdecode(done.stdout)
         reason = done.stderr.decode(errors="replace").partition("\n")[0]
-    raise UserError(f"cannot ask git which files in {directory} it ignores: {reason}")
+    raise UserError(f"cannot ask git about the files in {directory}: {reason}")
+
+
+class TrackedFiles:
+    """Tells which paths git tracks. An instance asks each repository only once."""
+
+    def __init__(self) -> None:
+        self._tracked: dict[Path, set[str]] = {}
+
+    def __contains__(self, path: str) -> bool:
+        """Return True if the innermost repository tracks ``path``; raise `UserError` if git fails."""
+        parents = Path(path).parents
+        root = next((parent for parent in parents if os.path.exists(parent / ".git")), None)
+        if root is None:
+            return False
+        if root not in self._tracked:
+            self._tracked[root] = set(_fold(_git(str(root), "ls-files", "-z")).split("\0"))
+        name = Path(_fold(os.path.relpath(path, root)))
+        # A tracked parent is a submodule that is not checked out.
+        return any(str(one) in self._tracked[root] for one in (name, *name.parents))
+
+
+def _fold(name: str) -> str:
+    """Return one text for all names of a file on macOS, such as "uv.lock" and "UV.lock"."""
+    return unicodedata.normalize("NFD", name).casefold()
 
 
 def is_environment(directory: str | Path) -> bool:

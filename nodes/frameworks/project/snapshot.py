@@ -180,6 +180,7 @@ def take_snapshot(
             arguments=arguments,
             outside=_paths_outside(command, arguments),
             returned=sorted(resumed),
+            overwrite=[*map(_normalize, config.project.overwrite)],
             repository=repository if os.path.isdir(repository) else None,
         )
         snapshot = ProjectSnapshot(manifest, cache)

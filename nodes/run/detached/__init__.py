@@ -11,6 +11,7 @@ Start reading at `inputs` for the driver's side, and at `watcher` for the user's
     watch_machine  decides what the watcher waits for
     downloading    keeps the local directory equal to the stored run
     checkpoints    copies the newest checkpoint into that directory
+    origin         the run's command and settings, which are never taken from a host
     marker         tells a copy, which may be overwritten, from the user's own work
     ssh/           hands a run to its SSH hosts, and reaches it there
 """

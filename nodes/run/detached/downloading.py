@@ -9,12 +9,14 @@ import json
 import os
 import shlex
 from collections.abc import Sequence
-from itertools import accumulate, pairwise
+from itertools import accumulate
 from pathlib import Path
 from typing import Self
 
 from nodes.run.detached.checkpoints import copy_checkpoint
 from nodes.run.detached.marker import MARKER_FILE, Marker, read_marker
+from nodes.run.detached.origin import Origin
+from nodes.run.detached.output import quote_remote
 from nodes.run.driver.session import create_writers
 from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER
 from paramserver.base import content_hash, echo, gather_or_cancel, open_atomic, write_atomic
@@ -70,6 +72,7 @@ class Download:
         run: The run's name.
         directory: Its directory.
         lock: The directory's lock, if the caller holds it because it has just submitted the run.
+        origin: How this machine has submitted the run, in case the directory has no marker.
 
     Attributes:
         is_discarded: True if the submitted run has failed to start, and has left nothing behind.
@@ -79,12 +82,19 @@ class Download:
         UserError: The directory has other files than an earlier download of this run.
     """
 
-    def __init__(self, run: str, directory: Path, lock: RunDirectory | None = None) -> None:
+    def __init__(
+        self,
+        run: str,
+        directory: Path,
+        lock: RunDirectory | None = None,
+        origin: Origin | None = None,
+    ) -> None:
         self.directory = directory
         self.is_discarded = False
         self.copy: SubmitterCopy | None = None
         self._run = run
         self._lock = lock
+        self._origin = origin
         self._is_submitter = lock is not None
         self._marker = self._read_marker()
         self._stack = contextlib.ExitStack()
@@ -108,7 +118,7 @@ class Download:
                 f"{self.directory} is not empty, and is not a copy of run {self._run} or was trained "
                 "further: choose another --output"
             )
-        return Marker(run=self._run)
+        return Marker(run=self._run, origin=self._origin)
 
     def try_lock(self) -> bool:
         """Take the directory's lock if it is free, and return True if this process holds it."""
@@ -234,6 +244,10 @@ class Download:
             parts = view.files.get(name)
             if parts is None or self._copied.get(name) == parts:
                 continue
+            origin = self._marker.origin
+            digests = [part.digest for part in parts]
+            if name == RECIPE_FILE and origin is not None and digests != [origin.recipe_digest]:
+                continue  # not the one that was submitted
             path = self._claim(name)
             if not await asyncio.to_thread(_must_stay, path, parts):
                 await self._copy_file(view, parts, path)
@@ -265,6 +279,8 @@ class Download:
         if self._copied.get(MANIFEST_FILE) != parts:
             self.check_lock()
             manifest = decode_manifest(await self.read_part(view, parts[0])) if parts else None
+            if manifest is not None and self._marker.origin is not None:
+                manifest = self._marker.origin.restore(manifest, self._run)
             keep = self._marker.keep
             await copy_checkpoint(view.runs, view.state, manifest, self.directory, keep, source)
             self._copied[MANIFEST_FILE] = parts
@@ -295,7 +311,9 @@ class Download:
         self.check_lock()
         state = view.state
         marker = self._marker
-        result = _localize(state, stored_result, self.directory, marker.resume_options)
+        result = _localize(state, stored_result, self.directory, marker)
+        if result.error and marker.origin is not None and marker.origin.manager == "ssh":
+            result.error = quote_remote(result.error)
         if result.status == "stopped" and result.stopped_because and reason:
             result.stopped_because = reason
         for tracker in self._trackers or ():
@@ -346,13 +364,14 @@ def read_result(state: RunState, directory: Path) -> Result:
     content = b""
     with contextlib.suppress(OSError):
         content = (directory / RESULT_FILE).read_bytes()
-    return _localize(state, content, directory, ())
+    return _localize(state, content, directory, read_marker(directory) or Marker(run=state.run))
 
 
-def _localize(state: RunState, content: bytes, directory: Path, options: Sequence[str]) -> Result:
+def _localize(state: RunState, content: bytes, directory: Path, marker: Marker) -> Result:
     """Parse a stored result file, and make its paths point into the local ``directory``.
 
     If ``content`` is empty or invalid, the result is built from the run's ``state``.
+    The settings and the resume command come from the ``marker``, because a host could forge them.
     """
     result = Result(state.run, "", epochs=state.epochs, steps=state.steps, loss=state.loss)
     with contextlib.suppress(ValueError, TypeError):
@@ -366,22 +385,19 @@ def _localize(state: RunState, content: bytes, directory: Path, options: Sequenc
     result.output = str(directory)
     if result.model_file:
         result.model_file = str(directory / MODEL_FILE)
-    command = result.resume
+    result.run = marker.run
+    origin = marker.origin
+    if origin is not None:
+        result.recipe = origin.name
+        result.settings = origin.settings
     result.resume = None
     result.checkpoint = None
     manifest = newest_manifest(directory)
     if manifest is not None and manifest.run is not None:
         result.checkpoint = str(directory / CHECKPOINTS_DIR / manifest.folder)
-        if state.status != "done":
-            command = command or manifest.run.spec.RESUME_COMMAND
-            result.resume = _resume_command(command, directory, options)
+        spec = manifest.run.spec
+        if state.status != "done" and origin is not None:
+            result.resume = origin.resume_command(directory, spec)
+        elif state.status != "done":
+            result.resume = spec.RESUME_COMMAND.format(shlex.quote(str(directory)))
     return result
-
-
-def _resume_command(command: str, directory: Path, options: Sequence[str]) -> str:
-    """Point ``paramserver COMMAND --resume PATH ...`` at ``directory``, and add missing options."""
-    words = shlex.split(command)
-    given = set(pairwise(words))
-    pairs = zip(options[::2], options[1::2], strict=True)
-    missing = [word for pair in pairs if pair not in given for word in pair]
-    return shlex.join([*words[:3], str(directory), *missing, *words[4:]])

@@ -13,6 +13,7 @@ from typing import Any
 
 from pydantic import BaseModel, Field
 
+from nodes.run.detached.origin import Origin
 from nodes.run.settings import CheckpointConfig, TrackingConfig
 from paramserver.base import open_file, write_atomic
 from paramserver.training import RunState
@@ -28,7 +29,7 @@ class Marker(BaseModel):
     Attributes:
         run: The run's name.
         keep: The number of checkpoints to keep.
-        resume_options: The options that choose where the run resumes, such as ``--hosts``.
+        origin: How this machine has submitted the run; None if it does not know.
         tracking: The user's trackers.
         parameters: The hyperparameters that they record.
         tracked_bytes: How much of the event log they have received.
@@ -40,7 +41,7 @@ class Marker(BaseModel):
 
     run: str
     keep: int = CheckpointConfig().keep
-    resume_options: tuple[str, ...] = ()
+    origin: Origin | None = None
     tracking: TrackingConfig = TrackingConfig()
     parameters: dict[str, Any] = Field(default_factory=dict)
     tracked_bytes: int = 0

@@ -21,15 +21,29 @@ import threading
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 
-from paramserver.base import echo, format_bytes
+from paramserver.base import echo, escape_controls, format_bytes
 from paramserver.monitor import ProgressDisplay, ProgressLines
 from paramserver.training import LOG_FILE, PROGRESS_FILE, Event, RunView
 
 KINDS = ("stdout", "stderr", "progress")
+REMOTE_PREFIX = "remote: "
 WRITE_INTERVAL = 0.5
 """The minimum interval between two writes of `PROGRESS_FILE`, in seconds."""
 READ_BYTES = 4 << 20
 _LOG_NAME = re.compile(LOG_FILE.format("[0-9]+"))
+
+
+def quote_remote(text: str) -> str:
+    """Prefix each line of an SSH host's text, as git does, so that it cannot pass for local advice."""
+    return "\n".join(REMOTE_PREFIX + line for line in text.split("\n"))
+
+
+def _escape_strings(values: dict[str, object]) -> dict[str, object]:
+    """Escape the keys and texts of a JSON object, which the progress bar would draw as they are."""
+    return {
+        escape_controls(key): escape_controls(one) if isinstance(one, str) else one
+        for key, one in values.items()
+    }
 
 
 def parse_line(line: str) -> tuple[str | None, str]:
@@ -118,7 +132,7 @@ class OutputReader:
         sizes = {name: sum(part.size for part in parts) for name, parts in view.files.items()}
         await self._show(sizes, view.read, has_ended=view.state.ended)
         if self._display is not None and PROGRESS_FILE in view.files:
-            document = json.loads(await view.read(PROGRESS_FILE))
+            document = json.loads(await view.read(PROGRESS_FILE), object_hook=_escape_strings)
             self._display.show_script_status(document["script_status"])
             if document["run"] is not None:
                 self._display({"kind": "progress", "run": document["run"]})

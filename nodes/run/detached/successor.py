@@ -71,6 +71,8 @@ class Successor(Session[P]):
                 await self.run(self._output)
         except ParamserverError as error:
             error.text = error.text.replace(directory, location)
+            if self._remedy:  # the user's machine takes no part of its resume command from here
+                error.text += f"; add {' '.join(self._remedy)} when resuming"
             raise
         finally:
             # The run was submitted by the clock of another machine, which may be ahead.

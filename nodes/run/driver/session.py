@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 from nodes.run.detached.marker import MARKER_FILE, Marker, read_marker
+from nodes.run.detached.origin import Origin
 from nodes.run.driver.peers import (
     Daemons,
     Launch,
@@ -29,7 +30,6 @@ from nodes.run.driver.peers import (
 )
 from nodes.run.driver.remote_output import RemoteOutput
 from nodes.run.driver.resume import flatten
-from nodes.run.options import resume_options
 from nodes.run.settings import CheckpointConfig, RunSettings, TrackingConfig
 from nodes.run.variables import keep_variables, sent_variables, with_variables
 from paramserver.base import announce, echo, is_own_host, name_on_host, nonblocking_echo
@@ -143,6 +143,7 @@ class Session(ABC, Generic[P]):
         self.directory = output or home or RUNS / result.run
         self.location: Path = self._remote.url if self._remote else self.directory
         self.survey: Survey | None = None
+        self.origin: Origin | None = None  # set with the inputs for a driver on another machine
         self._join = join
         self._checkpoint = checkpoint
         self._resuming = home is not None and home.resolve() == self.directory.resolve()
@@ -278,7 +279,7 @@ class Session(ABC, Generic[P]):
         marker = Marker(
             run=self.result.run,
             keep=settings.checkpoint.keep,
-            resume_options=resume_options(settings, self._join),
+            origin=self.origin,
             tracking=settings.tracking,
             parameters=self._parameters,
             tracked_step=self._first_step(),

@@ -10,8 +10,10 @@ from dataclasses import replace
 from functools import partial
 from itertools import compress
 from operator import attrgetter
+from urllib.parse import quote
 
 from nodes.run.detached.handle import ProjectWriter
+from nodes.run.detached.output import REMOTE_PREFIX
 from nodes.run.detached.ssh.ending import delete_from_hosts
 from nodes.run.detached.ssh.record import RunRecord
 from nodes.run.progress_bar import show_transfer
@@ -22,13 +24,14 @@ from paramserver.base import (
     echo,
     gather_or_cancel,
     new_identity,
+    replace_in_echo,
 )
 from paramserver.checkpoint import open_directory
 from paramserver.cli import ClusterTarget
 from paramserver.config import split_address
 from paramserver.daemon import TUNNEL_TIMEOUT, DaemonLogin, DriverSpec, Failover, Membership, Relays
 from paramserver.daemon.messages import Appointment, DriverEndpoint
-from paramserver.errors import NotReady, TryAgain, UserError
+from paramserver.errors import NotReady, ParamserverError, TryAgain, UserError
 from paramserver.launch import LOCALHOST, LOOPBACK, register_local_run
 from paramserver.rpc import ConnectionPool, Identity, Routes, TcpNetwork, relay_connections
 from paramserver.training import StoredRuns, SubmitterCopy
@@ -99,7 +102,13 @@ class SshRun:
                 daemon=await run._relay(run._connect_to_daemon),
                 driver=await run._relay(partial(run._connect_to_driver, attrgetter("address"))),
             )
-            yield run
+            # A message about the run is one line, so any further line comes from a host's text.
+            try:
+                with replace_in_echo("\n", f"\n{REMOTE_PREFIX}"):
+                    yield run
+            except ParamserverError as error:
+                error.text = error.text.replace("\n", f"\n{REMOTE_PREFIX}")
+                raise
 
     async def _close(self) -> None:
         await asyncio.gather(self._control.close(), self._transfers.close())
@@ -226,7 +235,8 @@ class SshRun:
                             self.name, self._cluster.name, self._relays.driver, endpoint.secret
                         )
                     )
-                    announce(f"status page: http://{address}/?token={endpoint.status_token}")
+                    token = quote(str(endpoint.status_token), safe="")
+                    announce(f"status page: http://{address}/?token={token}")
                 await asyncio.sleep(POLL_INTERVAL)
 
     async def _relay(self, connect: Callable[[], Awaitable[socket.socket]], port: int = 0) -> str:

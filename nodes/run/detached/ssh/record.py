@@ -17,6 +17,7 @@ from pathlib import Path
 from pydantic import BaseModel, ValidationError
 
 from nodes.run.detached.marker import MARKER_FILE, awaits_files, read_marker
+from nodes.run.detached.origin import Origin
 from paramserver import __version__
 from paramserver.base import StoredFormat, echo, write_atomic
 from paramserver.checkpoint import sync_folder
@@ -46,6 +47,7 @@ class SshRunInfo(BaseModel):
         hosts: The hosts that the run should have.
         removed: The hosts that the user has removed, and that may still have files of the run.
         caching: The hosts that have deleted the run's files, and still have its data in their caches.
+        origin: How the run was submitted, for a copy in another directory.
         release: The version of paramserver that has started the run.
         protocol: That release's protocol; None if this release cannot read all of the record.
         appointment: The latest decision about the driver's host.
@@ -63,6 +65,7 @@ class SshRunInfo(BaseModel):
     hosts: dict[str, SurveyedHost]
     removed: dict[str, SurveyedHost] = {}
     caching: set[str] = set()
+    origin: Origin | None = None
     release: str
     protocol: int | None
     appointment: Appointment | None = None

@@ -179,6 +179,7 @@ def _describe(
         module=module,
         status_port=settings.status.port,
         hosts={host.name: host for host in survey.hosts},
+        origin=session.origin,
         release=__version__,
         protocol=PROTOCOL,
         is_submitting=True,

@@ -164,6 +164,28 @@ async def test_a_worker_plants_no_code_and_cannot_leave_the_project(project: Pat
     assert not (project / "out/checkpoints").exists()
 
 
+async def test_a_file_that_git_tracks_changes_only_if_the_user_allows_it(project: Path) -> None:
+    def track(directory: Path, *names: str) -> None:
+        for command in (["init", "-q"], ["add", *names]):
+            subprocess.run(["git", "-C", directory, *command], check=True)
+
+    mine = dict.fromkeys(["uv.lock", "base.txt", "inner/justfile"], "mine\n")
+    write(project, mine | dict.fromkeys(["plots/a", "absent", "best.pt"], "old"))
+    track(project, "uv.lock", "base.txt", "plots", "absent")
+    track(project / "inner", ".")
+    (project / "absent").unlink()
+    outputs, there = await Run(project, overwrite=["plots"]).main_worker("a")
+    theirs = dict.fromkeys([*mine, "absent", "UV.lock"], "mine\nand more\n")
+    accepted = dict.fromkeys(["plots/a", "best.pt", "inner/new", "added"], "new")
+    write(there, theirs | accepted)
+    await sweep(outputs)
+    track(project, "added")
+    (there / "added").unlink()
+    await sweep(outputs)
+    assert read(project / "out/diverted") == theirs
+    assert {name: (project / name).read_text() for name in mine | accepted} == mine | accepted
+
+
 @pytest.mark.parametrize("path", ["", "a", "../a", "/a/../../b", "/a//b", "/a/", "/a\0", "/\ud800"])
 def test_a_path_that_is_not_normalized_is_refused(path: str) -> None:
     with pytest.raises(BadMessage):

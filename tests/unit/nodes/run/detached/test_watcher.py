@@ -15,6 +15,7 @@ import pytest
 from nodes.run.detached import downloading, watcher
 from nodes.run.detached.downloading import Download
 from nodes.run.detached.marker import Marker, final_state
+from nodes.run.detached.origin import Origin
 from nodes.run.detached.output import OutputReader
 from nodes.run.detached.watcher import RunWatcher
 from paramserver.checkpoint.runs.saved import (
@@ -234,17 +235,34 @@ async def test_trackers_get_each_event_once(hosts: Hosts) -> None:
     writer.finish.assert_called_once_with("done")
 
 
-async def test_the_resume_command_has_the_local_directory_and_the_hosts(hosts: Hosts) -> None:
-    hosts.home.mkdir()
-    Marker(run="run", resume_options=("--on", "ssh", "--hosts", "a,b")).write(hosts.home)
+@pytest.mark.parametrize("has_written", [True, False])
+async def test_a_host_chooses_neither_the_resume_command_nor_the_settings(
+    hosts: Hosts, has_written: bool
+) -> None:
     save_checkpoint(hosts.writer, 1)
-    Result("run", "", resume="paramserver run --resume /far --on ssh t.py").write(
-        hosts.writer.directory
+    theirs = hosts.writer.log.latest().spec.recipe
+    origin = Origin(
+        name="t",
+        settings={"launch": {"on": "ssh"}},
+        recipe={"own": 1},
+        options=("--on", "ssh"),
+        script=("t.py",),
     )
-    hosts.end(status="stopped")
+    origin.resumed = {"earlier": 1} if has_written else theirs
+    origin.overrides = ("own=1",)
+    hosts.home.mkdir()
+    Marker(run="run", origin=origin).write(hosts.home)
+    hosts.append("recipe.toml", "evil")
+    Result("evil", "evil", resume="evil", settings={"evil": 1}).write(hosts.writer.directory)
+    hosts.end(status="failed", error="one\ntwo")
     result = await hosts.watch()
     assert result is not None
-    assert result.resume == f"paramserver run --resume {hosts.home} --hosts a,b --on ssh t.py"
+    sets = "" if has_written else " --set own=1"
+    assert result.resume == f"paramserver run --resume {hosts.home}{sets} --on ssh t.py"
+    assert result.error == "remote: one\nremote: two"
+    assert "evil" not in (hosts.home / "result.json").read_text()
+    assert not (hosts.home / "recipe.toml").exists()
+    assert load_latest(hosts.home).spec.recipe == (origin.recipe if has_written else theirs)
 
 
 async def test_a_mistake_before_the_start_leaves_nothing_behind(hosts: Hosts) -> None:
