@@ -226,11 +226,6 @@ def files_being_written() -> set[str]:
     return paths
 
 
-def boot_id() -> str | None:
-    """Return a text that changes whenever this machine starts; only Linux has one."""
-    return read_system_file("/proc/sys/kernel/random/boot_id").strip() or None
-
-
 # Memory
 
 CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")

@@ -6,7 +6,6 @@ the run of a script. Start reading at `settings`, and then read `driver.session`
     settings        the configuration keys that every run has
     options         converts between command-line options and settings
     variables       the environment variables that ``--env`` sends to the peers
-    cache           a machine's size-bounded cache of datasets and of projects' snapshots
     locations       the names of a run's input files, and the parsing of paths
     progress_bar    shows the progress of a slow stage outside training
     sampling        deterministic shuffling and sampling
@@ -19,13 +18,6 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
-    from nodes.run.cache import (
-        NESTED_SIZE_FILE,
-        TEMPORARY_PREFIX,
-        Cache,
-        Reservation,
-        private_cache,
-    )
     from nodes.run.detached.downloading import Download, read_result
     from nodes.run.detached.handle import ClusterRun, DetachedRun, OpenRun, ProjectWriter
     from nodes.run.detached.inputs import (

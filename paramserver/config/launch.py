@@ -70,7 +70,7 @@ class SshConfig(Section):
         gpus: The GPUs to use on some of the hosts (``--host-gpus``), such as ``["gpu-box=0,2"]``. The
             other hosts use all of theirs.
         cache_size: The size beyond which a host deletes the environments that no run is using, in
-            bytes or with a binary unit: "20G". The same limit applies to the inputs of earlier runs.
+            bytes or with a binary unit: "20G".
         install_timeout: Seconds after which a host that is still installing is left out.
     """
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import shutil
 import signal
 import sys
@@ -24,7 +25,14 @@ from paramserver.daemon.messages import Appointment, DriverEndpoint
 from paramserver.daemon.peers import run_peers
 from paramserver.daemon.service import Daemon
 from paramserver.errors import AddressInUse, NotReady, ParamserverError, Unsupported
-from paramserver.launch import LOOPBACK, HostedJob, announce_port, is_watched, run_hosted_driver
+from paramserver.launch import (
+    CACHED_FOLDER,
+    LOOPBACK,
+    HostedJob,
+    announce_port,
+    is_watched,
+    run_hosted_driver,
+)
 from paramserver.operating_system import die_with_parent
 from paramserver.rpc import (
     ConnectionPool,
@@ -35,8 +43,7 @@ from paramserver.rpc import (
     Request,
     TcpNetwork,
 )
-from paramserver.training import InputCache, RunState
-from paramserver_kernels.device.cache import user_directory
+from paramserver.training import Cache, CachedBlobs, RunState, run_variables
 
 RECEIVE_BYTES = 256 << 20
 """The memory for the bodies of requests."""
@@ -83,7 +90,7 @@ class DaemonProcess:
             self._run_peers,
             self._route,
             lambda: is_watched(directory),
-            InputCache(user_directory("cache", "inputs"), settings.cache_size),
+            _open_cache(),
         )
 
     async def run(self) -> None:
@@ -144,6 +151,15 @@ class DaemonProcess:
         await run_peers(endpoint, job.host, self._directory, self._cluster, tunnel, leaving)
 
 
+def _open_cache() -> CachedBlobs | None:
+    """Return the run's entry in the cache, or None. Results must be served even on a full disk."""
+    cache = Cache.default()
+    with contextlib.suppress(NotReady):
+        if cache.run_entry is not None:
+            return CachedBlobs(cache, cache.run_entry)
+    return None
+
+
 async def _serve(job: DaemonJob, directory: Path) -> None:
     serving = asyncio.create_task(DaemonProcess(job, directory).run())
     for number in TERMINATION_SIGNALS:
@@ -158,6 +174,7 @@ def main() -> int:
     job = DaemonJob.model_validate_json(sys.stdin.buffer.read())
     if job.relays is not None:
         die_with_parent()
+    os.environ.update(run_variables(job.settings.submission, Path.cwd() / CACHED_FOLDER))
     try:
         run_loop(_serve(job, Path.cwd()))
     except AddressInUse:

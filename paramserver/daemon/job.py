@@ -27,7 +27,6 @@ class DaemonSettings(FrozenModel):
         secret: Authenticates the daemons and the user's commands, in hex.
         variables: The user's environment variables for the peers.
         port: The loopback port that a daemon tries first. ``ssh -L`` must know it in advance.
-        cache_size: The most bytes of inputs that a host keeps for later runs.
     """
 
     run: str
@@ -36,7 +35,6 @@ class DaemonSettings(FrozenModel):
     secret: str = Field(repr=False)
     variables: dict[str, str] = Field(repr=False)
     port: int
-    cache_size: int
 
 
 class Relays(FrozenModel):

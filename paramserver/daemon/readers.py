@@ -12,7 +12,13 @@ from paramserver.base import MIN_RETRY_DELAY, MIN_TRANSFER_RATE
 from paramserver.checkpoint import Directory
 from paramserver.errors import StorageFailed
 from paramserver.rpc import Request, Response, await_response
-from paramserver.training import FileServer, InputCache, PinnedStorage, StoredCopy, StoredRunService
+from paramserver.training import (
+    CachedBlobs,
+    FileServer,
+    PinnedStorage,
+    StoredCopy,
+    StoredRunService,
+)
 from paramserver.training.copies.messages import CopyProgress
 from paramserver.training.detached.messages import ReadStates, StoredStates, SubmitRun
 
@@ -48,7 +54,7 @@ class Readers:
         replica: StoredCopy,
         patience: float,
         on_change: Callable[[], None],
-        cache: InputCache | None = None,
+        cache: CachedBlobs | None = None,
     ) -> None:
         self._pinned = PinnedStorage(storage, replica.stored.name)
         self.service = StoredRunService(self._pinned, patience, lambda: None, cache=cache)

@@ -48,7 +48,7 @@ from paramserver.daemon.messages import (
 from paramserver.daemon.readers import Readers
 from paramserver.errors import InvalidDocument, NotReady, ParamserverError, StorageFailed
 from paramserver.rpc import ConnectionPool, Request, Response, collect_handlers, handles
-from paramserver.training import InputCache, StoredCopy, StoredRun, StoredRuns, term_of
+from paramserver.training import CachedBlobs, StoredCopy, StoredRun, StoredRuns, term_of
 from paramserver.training.detached.messages import ReadStates
 
 log = logging.getLogger(__name__)
@@ -109,7 +109,7 @@ class Daemon:
         run_peers: Callable[[DriverEndpoint, asyncio.Event], Coroutine[None, None, object]],
         route: Callable[[Appointment], str],
         has_login: Callable[[], bool],
-        cache: InputCache | None = None,
+        cache: CachedBlobs | None = None,
     ) -> None:
         self._host = host
         self._storage = storage

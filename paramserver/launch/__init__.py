@@ -61,7 +61,12 @@ if TYPE_CHECKING:
     from paramserver.launch.managers import MANAGERS, create_launcher
     from paramserver.launch.managers.local import LOOPBACK
     from paramserver.launch.managers.ssh.connection import AgentConnection, log_in
-    from paramserver.launch.managers.ssh.daemonize import RunAction, announce_port, is_watched
+    from paramserver.launch.managers.ssh.daemonize import (
+        CACHED_FOLDER,
+        RunAction,
+        announce_port,
+        is_watched,
+    )
     from paramserver.launch.managers.ssh.failures import last_line
     from paramserver.launch.managers.ssh.launcher import RETRY_INTERVAL, TUNNEL_PORTS
     from paramserver.launch.managers.ssh.project.discovery import ProjectDependencies

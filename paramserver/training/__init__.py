@@ -9,7 +9,7 @@ checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
 - `driver` submits a run, follows it, and saves its checkpoints and its model.
 - `worker` pulls weights, computes and pushes, in each consistency model.
 - `member` is the worker of a script, which has its own weights and only adds gradients.
-- `files` is the service that moves files between machines.
+- `files` is the service that moves files between machines, and the cache that keeps them there.
 - `blobs` delivers the training data from the driver to the workers.
 - `copies` keeps the checkpoints on a second machine while a run trains on a single host.
 - `detached` keeps a run going after the process that submitted it has exited.
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
         connect_stored_runs,
     )
     from paramserver.training.detached.host import DriverHost, state_for_driver
-    from paramserver.training.detached.input_cache import InputCache
     from paramserver.training.detached.replication import (
         PinnedStorage,
         StoredCopy,
@@ -88,7 +87,17 @@ if TYPE_CHECKING:
         with_validation,
     )
     from paramserver.training.feed import Feed, FollowCompute, NewFile
+    from paramserver.training.files.cache import (
+        NESTED_SIZE_FILE,
+        TEMPORARY_PREFIX,
+        Cache,
+        CachedBlobs,
+        Reservation,
+        private_cache,
+        run_variables,
+    )
     from paramserver.training.files.client import FileClient
+    from paramserver.training.files.directory import PARTIAL_PREFIX, BlobDirectory, replacing
     from paramserver.training.files.server import FileServer, FileStore
     from paramserver.training.member.collective import MemberCollective
     from paramserver.training.member.interface import (

@@ -20,10 +20,9 @@ from nodes.frameworks.project.service import ProjectService
 from nodes.frameworks.project.snapshot import ProjectSnapshot
 from nodes.frameworks.settings import ProjectConfig, ScriptConfig
 from nodes.frameworks.worker.link import DriverConnection
-from nodes.run import Cache
 from paramserver.config import ClusterConfig
 from paramserver.errors import Fenced
-from paramserver.training import FileServer
+from paramserver.training import Cache, FileServer
 
 
 def write(directory: Path, files: dict[str, str]) -> None:

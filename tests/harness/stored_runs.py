@@ -12,7 +12,7 @@ from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.config import ClusterConfig
 from paramserver.daemon.readers import Readers
 from paramserver.errors import NotReady
-from paramserver.training import InputCache, StoredCopy, StoredRuns
+from paramserver.training import CachedBlobs, StoredCopy, StoredRuns
 
 
 class StorageHost:
@@ -23,7 +23,7 @@ class StorageHost:
         bulk: While it is clear, only urgent reads are answered.
     """
 
-    def __init__(self, root: Path, cache: InputCache | None = None) -> None:
+    def __init__(self, root: Path, cache: CachedBlobs | None = None) -> None:
         root.mkdir(exist_ok=True)
         self.root = root
         self.storage = LocalDirectory(root).sub("storage")

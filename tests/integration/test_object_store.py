@@ -20,10 +20,10 @@ from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.cli.model import predict
 from nodes.errors import DataError
-from nodes.run.cache import Cache
 from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.errors import NotReady, UserError
+from paramserver.training.files.cache import Cache
 from tests.harness.minio import BUCKET, Minio
 
 

@@ -17,13 +17,13 @@ from nodes.builtin.driver.session import TrainingSession
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.worker.backend import RecipeBackend
-from nodes.run import Peers, driver_config, flatten, private_cache
+from nodes.run import Peers, driver_config, flatten
 from paramserver.base import new_identity, record_echo, suppress_echo
 from paramserver.errors import ConfigurationError
 from paramserver.launch import LOOPBACK
 from paramserver.monitor import RunPage
 from paramserver.peer import Peer
-from paramserver.training import Driver, EventStream, Plan, WorkerRole
+from paramserver.training import Driver, EventStream, Plan, WorkerRole, private_cache
 from paramserver_kernels.factory import open_optimizer_device
 
 

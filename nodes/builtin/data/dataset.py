@@ -19,8 +19,8 @@ from nodes.builtin.data.config import Task
 from nodes.builtin.data.encoded import IdBatch, Labels
 from nodes.builtin.data.pipeline.scaling import Transform
 from nodes.builtin.data.schema import Schema
-from nodes.run import Cache
 from paramserver.base import Floats, pluralize
+from paramserver.training import Cache
 
 PIXEL_SCALE = 1.0 / 255.0
 MAX_CACHED_EPOCH_ORDERS = 3

@@ -51,12 +51,11 @@ from nodes.builtin.driver.task import merge_payloads
 from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.recipe.config import Recipe
 from nodes.errors import DataError
-from nodes.run import Cache
 from paramserver.base import content_hash, echo, suppress_echo
 from paramserver.checkpoint import MODEL_INFO_FILE, Checkpoint
 from paramserver.cluster.messages import ProblemKind
 from paramserver.errors import ParamserverError, StorageFailed, UserError
-from paramserver.training import NewFile
+from paramserver.training import Cache, NewFile
 from paramserver.training.blobs.messages import MAX_BLOB_SIZE
 
 SCORES = ("roc_auc", "mse", "mae")

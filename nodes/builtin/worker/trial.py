@@ -28,9 +28,9 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.worker.class_weights import resolve_class_weights
 from nodes.builtin.worker.compute import ModelCompute
 from nodes.builtin.worker.sparse_compute import SparseModelCompute
-from nodes.run import Cache
 from paramserver.base import Floats, aligned
 from paramserver.config import DeviceConfig, Ids, parse_strict
+from paramserver.training import Cache
 from paramserver_kernels import verify
 from paramserver_kernels.device import probe
 from paramserver_kernels.device.selection import best_cpu, select_device, working_devices

@@ -1,7 +1,7 @@
 """Sends a script's project to its workers, and returns the files that the main worker writes.
 
     manifest     describes files by their blobs. Start reading there.
-    store        keeps blobs in a directory
+    store        converts between files and blobs
     messages     the requests of workers to the driver
 
 On the driver:
@@ -13,7 +13,7 @@ On the driver:
 
 If the driver is on an SSH host:
 
-    packs        groups blobs into the files of a stored run
+    packs        groups blobs into larger ones, which are sent and cached instead
     stored       restores the project on that host, and records the returned files
     receiver     passes those files to `destination`, on the user's machine
 
@@ -25,5 +25,4 @@ On a worker:
     outputs      finds and returns what the main worker has written in that copy
     logs         follows the logs that it keeps open, and continues those of its predecessors
     sharing      brings its files into the other hosts' copies at a barrier
-    reuse        keeps a copy's unchanged files for the next run
 """

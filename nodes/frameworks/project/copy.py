@@ -27,14 +27,16 @@ from nodes.frameworks.project.manifest import (
     path_in,
 )
 from nodes.frameworks.project.messages import MainWorkerTerm
-from nodes.frameworks.project.reuse import FILES, record_files, reuse_files
+from nodes.frameworks.project.packs import PackedStore
 from nodes.frameworks.project.snapshot import ByteProgress, ProjectSnapshot
-from nodes.frameworks.project.store import PARTIAL_PREFIX, BlobStore, leads_through_link
-from nodes.run import NESTED_SIZE_FILE, TEMPORARY_PREFIX, Cache
+from nodes.frameworks.project.store import BlobStore, leads_through_link
 from paramserver.base import content_hash, join_first
 from paramserver.errors import BlobUnavailable, TryAgain
 from paramserver.operating_system import files_being_written
+from paramserver.training import NESTED_SIZE_FILE, PARTIAL_PREFIX, TEMPORARY_PREFIX, Cache
 
+FILES = "files"
+"""The directory of a working copy that stands for ``/`` on the driver's machine."""
 LOCK_INTERVAL = 0.05
 MISSING_PACKAGE = (
     "; this host may lack a package: for --on ssh, declare it in pyproject.toml or "
@@ -48,14 +50,12 @@ def complete_snapshot(
     snapshot: ProjectSnapshot, cache: Cache, download: Download, show: Callable[[str], None]
 ) -> int:
     """Download the blobs of a snapshot that this host lacks, and return their size in bytes."""
-    manifest = snapshot.manifest
     store = snapshot.store
-    if missing := store.missing(blob_sizes(manifest.files.values())):
-        key = content_hash(os.fsencode(f"received project {manifest.root}"))
-        if (previous := cache.recall(key)) is not None:
-            store.adopt(BlobStore(cache.path(previous[0])), missing)
-        cache.remember(key, snapshot.digest, b"")
-        missing = store.missing(missing)
+    sizes = blob_sizes(snapshot.manifest.files.values())
+    snapshot.entry.reuse(store.needed_for(sizes))
+    if store.needed_for(sizes):
+        snapshot.entry.reuse(sizes)  # the user's own machine has loose blobs instead of packs
+    if missing := store.needed_for(sizes):
         total = sum(missing.values())
         cache.make_room(total)
         progress = ByteProgress("receiving the project", total, show)
@@ -137,22 +137,19 @@ class WorkingCopy:
             self.folder.chmod(0o700)
             for directory in manifest.all_directories():
                 os.makedirs(self.locate(directory), exist_ok=True)
-            reused = reuse_files(self.cache, manifest, self.folder, self.note_progress)
             fetched = complete_snapshot(snapshot, self.cache, download, report)
-            new = {path: version for path, version in manifest.files.items() if path not in reused}
-            total = sum(version.size for version in new.values())
+            total = sum(version.size for version in manifest.files.values())
             self.cache.make_room(total)
             progress = ByteProgress("copying the project", total, report)
-            store = BlobStore(snapshot.store.directory, progress)
-            for path, version in new.items():
+            store = PackedStore(snapshot.store.directory, manifest.packs, progress)
+            for path, version in manifest.files.items():
                 try:
                     store.extract(version, self.locate(path))
                 except BlobUnavailable:  # a power failure may have damaged any of the file's blobs
-                    for digest in version.blobs:
-                        (store.directory / digest).unlink(missing_ok=True)
-                    download(blob_sizes([version]), store.add)
+                    store.discard_damaged(version.blobs)
+                    download(store.needed_for(blob_sizes([version])), store.add)
                     store.extract(version, self.locate(path))
-            record_files(self.folder, manifest.root, manifest.files)  # which writes the marker
+            marker.write_text(str(total))
         return fetched
 
     @contextlib.asynccontextmanager

@@ -35,6 +35,8 @@ def _check_path(path: str) -> str:
 
 
 DriverPath = Annotated[str, AfterValidator(_check_path)]
+Pack = list[tuple[BlobDigest, Annotated[int, Field(ge=0, le=BLOB_BYTES)]]]
+"""The digests and sizes of blobs whose concatenation is stored as one blob; see `packs`."""
 
 
 def is_within(path: str, directory: str) -> bool:
@@ -140,6 +142,8 @@ class ProjectManifest(ProjectDocument):
         returned: The files that the run had returned before it was resumed.
         overwrite: The paths of ``project.overwrite``.
         repository: The project's ``.git``, if that is a directory which ``--include`` could send.
+        packs: The packs in which hosts keep the small blobs, by digest. They need not be trusted,
+            because each blob is verified when it is read.
     """
 
     root: DriverPath
@@ -153,6 +157,7 @@ class ProjectManifest(ProjectDocument):
     returned: list[DriverPath] = []
     overwrite: list[DriverPath] = []
     repository: DriverPath | None = None
+    packs: dict[BlobDigest, Pack] = {}
 
     def all_directories(self) -> set[str]:
         """Return every directory of a new working copy, including the parents of the project."""

@@ -1,4 +1,4 @@
-"""Groups the blobs of many files into *packs*, which are the files of a stored run. No I/O.
+"""Groups the blobs of many files into *packs*, which are the files of a stored run.
 
 Each stored file costs a request and a synced write, which 20,000 small files could not afford. A pack
 is the concatenation of consecutive blobs. The list of files determines the packs.
@@ -11,17 +11,18 @@ one stored file, of which only the new tail is sent.
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Callable, Container, Mapping
+from pathlib import Path
 
-from nodes.frameworks.project.manifest import BLOB_BYTES, FileVersion, blob_sizes
+from nodes.frameworks.project.manifest import BLOB_BYTES, FileVersion, Pack, blob_sizes
+from nodes.frameworks.project.store import BlobStore
 from paramserver.base import content_hash
+from paramserver.training.files.messages import BlobRange
 
 PACK_BYTES = 256 << 10
 """The mean size of a pack of small blobs. A larger blob has a pack to itself."""
-
-Pack = list[tuple[str, int]]
-"""The digests and sizes of a pack's blobs."""
 
 
 def plan_packs(files: Mapping[str, FileVersion | None], prefix: str) -> dict[str, Pack]:
@@ -60,3 +61,45 @@ def unpack(
                 if digest in wanted:
                     keep(content[:size])
                 content = content[size:]
+
+
+class PackedStore(BlobStore):
+    """A store in which a blob is either *loose*, in a file of its own, or in one of ``packs``.
+
+    As in git, a blob is read straight from its pack, so that a host need not keep both.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        packs: Mapping[str, Pack],
+        on_progress: Callable[[int], None] = lambda _: None,
+    ) -> None:
+        super().__init__(directory, on_progress)
+        self._places: dict[str, BlobRange] = {}
+        self._pack_sizes: dict[str, int] = {}
+        for pack, blobs in packs.items():
+            offset = 0
+            for digest, size in blobs:
+                self._places[digest] = BlobRange(pack, offset, size)
+                offset += size
+            self._pack_sizes[pack] = offset
+
+    def needed_for(self, sizes: Mapping[str, int]) -> dict[str, int]:
+        """Return the packs and the loose blobs that must be added before these blobs can be read."""
+        needed = {}
+        for digest, size in self.missing(sizes).items():
+            file = self._places[digest].digest if digest in self._places else digest
+            needed[file] = self._pack_sizes.get(file, size)
+        return self.missing(needed)
+
+    def read(self, digest: str) -> bytes:
+        """Return a blob, or raise `BlobUnavailable`. A damaged blob is deleted, with its whole pack."""
+        if digest in self._places:
+            pack, offset, size = self._places[digest]
+            with contextlib.suppress(OSError), open(self.path(pack), "rb", buffering=0) as file:
+                content = os.pread(file.fileno(), size, offset)
+                if content_hash(content) == digest:
+                    return content
+                os.unlink(self.path(pack))
+        return super().read(digest)

@@ -31,10 +31,9 @@ from nodes.frameworks.project.packs import plan_packs, unpack
 from nodes.frameworks.project.snapshot import ProjectSnapshot
 from nodes.frameworks.project.store import BlobStore
 from nodes.frameworks.project.stored import LISTING
-from nodes.run import Cache
 from paramserver.base import gather_or_cancel, write_atomic
 from paramserver.errors import BlobUnavailable, StorageFailed, UserError
-from paramserver.training import MAX_REQUESTS, RETURNED_PREFIX
+from paramserver.training import MAX_REQUESTS, RETURNED_PREFIX, Cache
 from paramserver.training.detached.messages import FilePart
 
 MANIFEST_FILE = "project.json"

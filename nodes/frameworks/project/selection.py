@@ -11,9 +11,8 @@ from collections.abc import Collection
 from pathlib import Path
 
 from nodes.frameworks.project.manifest import MAX_FILES, is_within
-from nodes.frameworks.project.store import PARTIAL_PREFIX
 from paramserver.errors import UserError
-from paramserver.training import EVENTS_FILE, LOCK_FILE, RESULT_FILE
+from paramserver.training import EVENTS_FILE, LOCK_FILE, PARTIAL_PREFIX, RESULT_FILE
 
 GIT_TIMEOUT = 60.0
 ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")

@@ -26,13 +26,13 @@ from nodes.frameworks.project.manifest import (
     is_within,
     path_in,
 )
+from nodes.frameworks.project.packs import PackedStore
 from nodes.frameworks.project.selection import FileSelection, find_root, holds_private_key
 from nodes.frameworks.project.store import BlobStore
 from nodes.frameworks.settings import ScriptConfig
-from nodes.run import Cache
 from paramserver.base import POLL_INTERVAL, content_hash, draw_status, echo, format_bytes
 from paramserver.errors import BadMessage, UserError
-from paramserver.training import RUNS
+from paramserver.training import RUNS, Cache, CachedBlobs
 
 MAX_OMITTED = 1000
 TIMESTAMP_TICK = 0.02
@@ -72,17 +72,20 @@ class ByteProgress:
 class ProjectSnapshot:
     """A snapshot in this machine's cache, which keeps it for as long as this object exists.
 
+    The entry has the ``name``, or by default the snapshot's digest.
+
     Attributes:
         manifest: Its files.
         digest: The hash of the encoded manifest.
+        entry: Its entry of the cache.
         store: Its blobs. On a worker, some may still be missing.
     """
 
-    def __init__(self, manifest: ProjectManifest, cache: Cache) -> None:
+    def __init__(self, manifest: ProjectManifest, cache: Cache, name: str | None = None) -> None:
         self.manifest = manifest
         self.digest = content_hash(manifest.encode())
-        self._entry = cache.hold(self.digest)
-        self.store = BlobStore(self._entry.path)
+        self.entry = CachedBlobs(cache, name or self.digest)
+        self.store = PackedStore(self.entry.directory, manifest.packs)
 
     def worker_options(self, *, in_place: bool) -> list[str]:
         """Return the options that make workers execute this snapshot, in place or in new copies."""

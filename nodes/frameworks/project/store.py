@@ -1,38 +1,19 @@
-"""Keeps blobs in a directory, and converts between files and blobs. All functions block."""
+"""Converts between files and blobs. All functions block."""
 
 from __future__ import annotations
 
 import contextlib
 import io
 import os
-import secrets
 import stat
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from itertools import takewhile
-from pathlib import Path
 from typing import BinaryIO
 
 from nodes.frameworks.project.manifest import BLOB_BYTES, FileVersion, Stamp, blob_spans
 from paramserver.base import content_hash
-from paramserver.errors import BlobUnavailable
 from paramserver.operating_system import sync_to_disk
-
-PARTIAL_PREFIX = ".partial-"
-"""Starts the names of incomplete files and directories, which are neither sent nor returned."""
-
-
-@contextlib.contextmanager
-def _replacing(path: str, mode: int) -> Iterator[BinaryIO]:
-    """Write a file atomically. Several processes may do so at once, and no link is followed."""
-    partial = os.path.join(os.path.dirname(path), PARTIAL_PREFIX + secrets.token_hex(8))
-    try:
-        with open(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-            yield file
-        os.replace(partial, path)
-    except BaseException:
-        with contextlib.suppress(OSError):
-            os.unlink(partial)
-        raise
+from paramserver.training import BlobDirectory, replacing
 
 
 def leads_through_link(path: str) -> bool:
@@ -40,78 +21,17 @@ def leads_through_link(path: str) -> bool:
     return os.path.realpath(path) != path
 
 
-def starts_with(
-    path: str, version: FileVersion, on_progress: Callable[[int], None] = lambda _: None
-) -> bool:
+def starts_with(path: str, version: FileVersion) -> bool:
     """Return True if a file begins with all of the content of ``version``."""
     with open(path, "rb") as file:
         for digest, _, size in version.layout():
             if content_hash(file.read(size)) != digest:
                 return False
-            on_progress(size)
     return True
 
 
-class BlobStore:
-    """A directory with one private file for each blob. A failure to write raises `OSError`.
-
-    Args:
-        directory: The directory, which exists.
-        on_progress: Called with the size of each blob that is stored or extracted.
-    """
-
-    def __init__(
-        self, directory: Path, on_progress: Callable[[int], None] = lambda _: None
-    ) -> None:
-        self.directory = directory
-        self._on_progress = on_progress
-
-    def _path(self, digest: str) -> str:
-        return f"{self.directory}/{digest}"
-
-    def missing(self, sizes: Mapping[str, int]) -> dict[str, int]:
-        """Return those of the blobs, given as sizes by digest, that the store lacks."""
-        return {digest: size for digest, size in sizes.items() if not self._has(digest, size)}
-
-    def _has(self, digest: str, size: int) -> bool:
-        try:
-            return os.stat(self._path(digest)).st_size == size
-        except OSError:
-            return False
-
-    def adopt(self, other: BlobStore, sizes: Mapping[str, int]) -> None:
-        """Link or copy the blobs in ``sizes`` that this store lacks from ``other``, if it has them."""
-        for digest in self.missing(sizes):
-            try:
-                os.link(other._path(digest), self._path(digest))
-            except OSError:  # some file systems have no hard links
-                with contextlib.suppress(BlobUnavailable):
-                    self.add(other.read(digest))
-
-    def add(self, content: bytes | memoryview) -> str:
-        """Store a blob, and return its digest."""
-        digest = content_hash(content)
-        if not self._has(digest, len(content)):
-            with _replacing(self._path(digest), 0o600) as file:
-                file.write(content)
-        self._on_progress(len(content))
-        return digest
-
-    def read(self, digest: str) -> bytes:
-        """Return a blob, or raise `BlobUnavailable`. A damaged blob is deleted."""
-        with contextlib.suppress(OSError):
-            with open(self._path(digest), "rb") as file:
-                content = file.read(BLOB_BYTES)
-            if content_hash(content) == digest:
-                return content
-            os.unlink(self._path(digest))
-        raise BlobUnavailable(f"blob {digest:.12} in {self.directory} is missing or damaged")
-
-    def keep_only(self, digests: Container[str]) -> None:
-        """Delete every blob whose digest is not in ``digests``."""
-        for name in os.listdir(self.directory):
-            if name not in digests and not name.startswith(PARTIAL_PREFIX):
-                os.unlink(self._path(name))
+class BlobStore(BlobDirectory):
+    """A directory of blobs, into which files are split and from which they are assembled."""
 
     def add_bytes(self, content: bytes) -> FileVersion:
         """Store ``content`` as one or more blobs, and return the `FileVersion` that lists them."""
@@ -197,7 +117,7 @@ class BlobStore:
     @contextlib.contextmanager
     def _extracting(self, version: FileVersion, path: str, mode: int) -> Iterator[BinaryIO]:
         os.makedirs(os.path.dirname(path), exist_ok=True)
-        with _replacing(path, mode) as file:
+        with replacing(path, mode) as file:
             for digest in version.blobs:
                 self._on_progress(file.write(self.read(digest)))
             file.flush()

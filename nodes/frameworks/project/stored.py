@@ -9,10 +9,9 @@ The driver's host never decides what is written on the user's machine: see `rece
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
-from nodes.frameworks.project.copy import complete_snapshot
 from nodes.frameworks.project.manifest import (
     FileChanges,
     FileVersion,
@@ -23,10 +22,10 @@ from nodes.frameworks.project.manifest import (
 from nodes.frameworks.project.packs import join_pack, plan_packs, unpack
 from nodes.frameworks.project.snapshot import ProjectSnapshot
 from nodes.frameworks.project.store import BlobStore
-from nodes.run import DATA_PREFIX, Cache, InputFiles, StoredInputs
-from paramserver.base import echo
+from nodes.run import DATA_PREFIX, InputFiles, StoredInputs
 from paramserver.errors import BlobUnavailable
-from paramserver.training import RETURNED_PREFIX, CachedInput
+from paramserver.training import RETURNED_PREFIX, Cache, CachedInput
+from paramserver.training.detached.messages import FilePart
 
 MANIFEST_INPUT = "project.json"
 LISTING = f"{RETURNED_PREFIX}listing"
@@ -72,25 +71,35 @@ class StoredProject:
             path: one for path, one in {**manifest.files, **changes}.items() if one is not None
         }
         cache = Cache.default()
-        restored = {"files": files, "returned": sorted({*manifest.returned, *changes})}
-        self.snapshot = ProjectSnapshot(manifest.model_copy(update=restored), cache)
+        packs = plan_packs(manifest.files, DATA_PREFIX)
+        # No pack is larger than a part, so its only part has its digest.
+        parts = {name: inputs.files[name][0] for name in packs}
+        shared = {parts[name].digest: pack for name, pack in packs.items() if len(pack) > 1}
+        restored = {
+            "files": files,
+            "packs": shared,
+            "returned": sorted({*manifest.returned, *changes}),
+        }
+        self.snapshot = ProjectSnapshot(
+            manifest.model_copy(update=restored), cache, cache.run_entry
+        )
         self.destination = None if in_place else self
         self.worker_options = self.snapshot.worker_options(in_place=in_place)
-        store = self.snapshot.store
         with cache.writing():
-            unpack(self._packs, self._read_returned, blob_sizes(self._returned.values()), store.add)
-            self._unpack = partial(unpack, plan_packs(manifest.files, DATA_PREFIX), inputs.read)
-            complete_snapshot(self.snapshot, cache, self._unpack, echo)
-            for digest in blob_sizes(files.values()):
-                self._repair(digest)
+            self._fill_cache(parts.values())
 
-    def _repair(self, digest: str) -> None:
-        """Unpack a blob again if a power failure has damaged it in the cache, which is not synced."""
-        try:
-            self.snapshot.store.read(digest)
-        except BlobUnavailable:
-            self._unpack({digest}, self.snapshot.store.add)
-            unpack(self._packs, self._read_returned, {digest}, self.snapshot.store.add)
+    def _fill_cache(self, parts: Collection[FilePart]) -> None:
+        """Give the snapshot its submitted ``parts`` and its returned blobs, unless they are intact."""
+        entry = self.snapshot.entry
+        sizes = {part.digest: part.size for part in parts} | blob_sizes(self._returned.values())
+        entry.discard_damaged(sizes)
+        missing = entry.missing(sizes)
+        for part in parts:
+            if part.digest in missing:
+                entry.add(self._writer.read(part))
+        unpack(self._packs, self._read_returned, missing, entry.add)
+        if missing:
+            entry.trim()
 
     def _read_returned(self, name: str) -> bytes:
         return b"".join(map(self._writer.read, self._writer.returned[name]))

@@ -16,7 +16,6 @@ from pathlib import Path
 from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.project.copy import WorkingCopy
 from nodes.frameworks.project.outputs import Baseline, Outputs
-from nodes.frameworks.project.reuse import keep_files
 from nodes.frameworks.worker.link import DriverConnection
 from nodes.frameworks.worker.membership import JoinSettings
 from nodes.frameworks.worker.restart import Restarter
@@ -63,7 +62,7 @@ def fork_worker(copy: WorkingCopy, membership: JoinSettings, restarter: Restarte
         is_complete = run_loop(_return_last_files(copy, membership, child, patience))
     entry.release()
     if is_complete:
-        keep_files(copy.cache, copy.name)
+        copy.cache.discard(copy.name)  # unless another worker still holds it
     else:
         echo(f"the files that were not returned are in {copy.locate('/')}, until the next run")
     if code < 0:

@@ -30,10 +30,9 @@ from nodes.frameworks.project.snapshot import ProjectSnapshot
 from nodes.frameworks.project.sources import SnapshotSources
 from nodes.frameworks.state import copy_location
 from nodes.frameworks.worker.parent import baseline_file
-from nodes.run import Cache
 from paramserver.base import cancel_and_wait, echo, format_bytes
 from paramserver.errors import Fenced, NotReady, TryAgain
-from paramserver.training import ScriptMember
+from paramserver.training import Cache, ScriptMember
 
 T = TypeVar("T")
 
@@ -96,7 +95,7 @@ class WorkerProject:
         self._manifest = manifest
         cache = Cache.default()
         copy = self.copy
-        snapshot = ProjectSnapshot(manifest, cache)
+        snapshot = ProjectSnapshot(manifest, cache, cache.run_entry)
         if copy is None:
             with cache.writing():
                 complete_snapshot(snapshot, cache, self._download, show)

@@ -7,7 +7,6 @@ and another shard starts a new driver if the first one fails. The training itsel
 - `stored` defines the files in the storage, and how tenures fence earlier drivers. Start reading there.
 - `service` answers requests about stored runs.
 - `host` runs on each shard. It offers that service, and starts the runs' drivers.
-- `input_cache` keeps submitted files on an SSH host for later runs.
 - `writer` runs in a driver, and copies the run's logs and models to the storage.
 - `replication` copies a run to a second machine, if its storage is the disk of its driver's host.
 - `submission` splits a run's input files into parts.

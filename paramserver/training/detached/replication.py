@@ -43,7 +43,6 @@ from paramserver.errors import (
 )
 from paramserver.training.copies.store import STAGING, CopyReceiver
 from paramserver.training.detached.client import ShowProgress, StoredRuns, show_nothing
-from paramserver.training.detached.input_cache import InputCache
 from paramserver.training.detached.messages import FilePart
 from paramserver.training.detached.service import find_part, store_part
 from paramserver.training.detached.stored import (
@@ -57,6 +56,7 @@ from paramserver.training.detached.stored import (
 from paramserver.training.detached.submission import InputFile
 from paramserver.training.detached.writer import STALL_TIMEOUT
 from paramserver.training.events import EVENTS_FILE
+from paramserver.training.files.cache import CachedBlobs
 from paramserver.training.files.messages import BlobRange
 from paramserver.training.transfer import MAX_REQUESTS
 
@@ -166,7 +166,7 @@ class StoredCopy(CopyReceiver):
     """
 
     def __init__(
-        self, storage: Directory, run: str, scratch: Path, cache: InputCache | None = None
+        self, storage: Directory, run: str, scratch: Path, cache: CachedBlobs | None = None
     ) -> None:
         super().__init__()
         self.stored = StoredRun(storage, run)

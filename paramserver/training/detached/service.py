@@ -6,6 +6,7 @@ import contextlib
 import re
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 
 from paramserver.checkpoint import Directory, StorageCalls
 from paramserver.errors import (
@@ -17,7 +18,6 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.rpc import Handler, Request, Response, collect_handlers, handles
-from paramserver.training.detached.input_cache import InputCache
 from paramserver.training.detached.messages import (
     RUNS_STORE,
     DeleteStoredRun,
@@ -33,6 +33,7 @@ from paramserver.training.detached.stored import (
     recent_states,
     verify,
 )
+from paramserver.training.files.cache import CachedBlobs
 from paramserver.training.files.messages import BlobRange, Chunks
 from paramserver.training.files.server import FileServer, FileStore
 
@@ -54,7 +55,7 @@ class StoredRunService(FileStore):
         patience: float,
         on_change: Callable[[], None],
         is_live: Callable[[str], bool] = lambda _: False,
-        cache: InputCache | None = None,
+        cache: CachedBlobs | None = None,
     ) -> None:
         self._storage = storage
         self._calls = StorageCalls(storage, patience)
@@ -164,21 +165,27 @@ class StoredRunService(FileStore):
         return _states()
 
 
-def find_part(run: StoredRun, part: FilePart, cache: InputCache | None) -> bytes | None:
+def find_part(run: StoredRun, part: FilePart, cache: CachedBlobs | None) -> bytes | None:
     """Return a part if it is stored intact, or is an input that the run can adopt from ``cache``."""
     with contextlib.suppress(BlobUnavailable):
         return run.read_part(part)
-    if cache is None or part.tenure or cache.adopt(run, [part]):
-        return None
-    return run.read_part(part)
+    if cache is not None and not part.tenure:
+        with contextlib.suppress(OSError, BlobUnavailable):
+            cache.reuse({part.digest: part.size})
+            content = cache.read(part.digest)
+            run.link_part(part, Path(cache.path(part.digest)))
+            return content
+    return None
 
 
-def store_part(run: StoredRun, part: FilePart, content: bytes, cache: InputCache | None) -> None:
+def store_part(run: StoredRun, part: FilePart, content: bytes, cache: CachedBlobs | None) -> None:
     """Store a verified part, and keep it in ``cache`` too if it is an input."""
-    if cache is None or part.tenure:
-        run.write_part(part, content)
-    else:
-        cache.add(run, part, content)
+    if cache is not None and not part.tenure:
+        with contextlib.suppress(OSError):  # the storage may be on a disk with more room
+            cache.add(content)
+            if find_part(run, part, cache) is not None:
+                return
+    run.write_part(part, content)
 
 
 def _states(*states: RunState | None) -> Response:

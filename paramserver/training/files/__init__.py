@@ -7,4 +7,6 @@ ask which ones a server lacks. Each request covers several small blobs, or one r
 - `messages` defines these three requests. Start reading there.
 - `server` passes them to the store of their scope, which keeps the blobs and decides who gets them.
 - `client` batches, retries and verifies them.
+- `directory` keeps blobs on a disk.
+- `cache` keeps them, and prepared datasets, for later runs on the same machine.
 """

@@ -90,7 +90,9 @@ class FileClient:
                 verify_blob(blob.digest, content)
                 keep(content)
 
-        await self.download(whole_blobs(sizes), partial(asyncio.to_thread, verify_and_keep))
+        await self.download(
+            whole_blobs(sizes), lambda chunks: asyncio.to_thread(verify_and_keep, chunks)
+        )
 
     async def download_file(self, digest: str, size: int, path: Path) -> None:
         """Replace ``path`` atomically with a blob of any size; raises also like `open_atomic`."""

@@ -17,8 +17,8 @@ import numpy as np
 import psutil
 from numpy.lib import format as npy
 
-from nodes.run.cache import DIRECTORY_VARIABLE, SIZE_VARIABLE
 from paramserver.errors import NotReady
+from paramserver.training.files.cache import DIRECTORY_VARIABLE, SIZE_VARIABLE
 from scripts.benchmarks.harness.commands import running
 from scripts.benchmarks.harness.comparison import Contender, compare
 from scripts.benchmarks.harness.reporter import Reporter

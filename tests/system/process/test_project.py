@@ -154,5 +154,4 @@ def test_workers_in_other_copies_read_the_main_workers_files(
         assert running.finish()[0] == 0, running.stderr
     lines = set(report.read_text().splitlines())
     assert [line.split()[:3] for line in lines] == 2 * [["words", "0", "1"]]
-    kept = tmp_path.glob(f"cache/datasets/[0-9a-f]*/files{home}/*.p[ty]")
-    assert {path.name for path in kept} == {"train.py", "words.py"}, "for the next launch"
+    assert not list(tmp_path.glob("cache/datasets/*/files")), "only the blobs stay"

@@ -28,8 +28,9 @@ from nodes.builtin.data.tabular.selection import choose_features, find_labels
 from nodes.builtin.data.tabular.split_leaks import find_split_leak
 from nodes.builtin.data.tabular.training import verbatim_columns
 from nodes.errors import DataError
-from nodes.run import Cache, ProgressMeter
+from nodes.run import ProgressMeter
 from paramserver.base import Doubles, pluralize
+from paramserver.training import Cache
 
 SAMPLE_ROWS = 50_000
 TOP_VALUES = 5

@@ -16,10 +16,10 @@ import xxhash
 from nodes.builtin.data.blocks.block import Block
 from nodes.builtin.data.blocks.manifest import HASH_PATTERN, BlockInfo, DatasetManifest
 from nodes.errors import DataError
-from nodes.run import Cache, Reservation
 from paramserver.base import content_hash
 from paramserver.checkpoint import view_tensors
 from paramserver.operating_system import read_ahead
+from paramserver.training import Cache, Reservation
 from paramserver_kernels.device.cache import write_atomic
 
 MANIFEST_FILE = "manifest.json"
@@ -223,6 +223,10 @@ class BlockStore:
         content = self.fetch(digest)
         if content_hash(content) != digest:
             raise DataError(f"block {digest[:12]} of the data arrived damaged: its hash differs")
+        if self._cache.run_entry is not None:  # the host's daemon may have the file already
+            with contextlib.suppress(OSError):
+                os.link(self._cache.path(self._cache.run_entry) / digest, path)
+                return content
         if self._room.add(len(content)):
             with contextlib.suppress(OSError):
                 path.parent.mkdir(parents=True, exist_ok=True)  # the user may have deleted it

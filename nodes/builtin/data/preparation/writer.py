@@ -33,10 +33,11 @@ from nodes.builtin.data.preparation.shifts import OFFSETS, with_shifts
 from nodes.builtin.data.preparation.splitting import SPLIT_CODES
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
-from nodes.run import Cache, ProgressMeter, Reservation
+from nodes.run import ProgressMeter
 from paramserver.base import Doubles, content_hash
 from paramserver.checkpoint import Tensors, encode_tensors
 from paramserver.operating_system import allowed_cores
+from paramserver.training import Cache, Reservation
 from paramserver_kernels.device.cache import write_atomic
 
 BLOCK_BYTES = 4 << 20

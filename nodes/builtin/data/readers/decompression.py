@@ -5,7 +5,7 @@ from __future__ import annotations
 import mmap
 from typing import IO
 
-from nodes.run import Cache
+from paramserver.training import Cache
 
 MAX_COMPRESSION_RATIO = 100
 MIN_SIZE_LIMIT = 64 << 20

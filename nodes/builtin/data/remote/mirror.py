@@ -18,11 +18,12 @@ from pathlib import Path, PurePosixPath
 
 from nodes.builtin.data.config import SOURCE_KEYS, DataConfig
 from nodes.errors import DataError, InvalidRow
-from nodes.run import NESTED_SIZE_FILE, REDRAW_INTERVAL, Cache, ProgressMeter
+from nodes.run import REDRAW_INTERVAL, ProgressMeter
 from paramserver.base import LOG_FOLDERS, content_hash, find_tables, replace_in_echo, table_refusal
 from paramserver.checkpoint import Bucket, ObjectInfo, ObjectUrl, parse_location
 from paramserver.errors import UserError
 from paramserver.operating_system import sync_to_disk
+from paramserver.training import NESTED_SIZE_FILE, Cache
 
 MAX_DOWNLOADS = 8
 _WILDCARD = re.compile(r"[*?\[]")

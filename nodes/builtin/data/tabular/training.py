@@ -62,8 +62,9 @@ from nodes.builtin.data.tabular.split_leaks import (
     splits_at_random,
 )
 from nodes.errors import DataError
-from nodes.run import FIT_SAMPLE_STREAM, Cache, ProgressMeter, random_words
+from nodes.run import FIT_SAMPLE_STREAM, ProgressMeter, random_words
 from paramserver.base import Doubles, Floats, echo, suppress_echo
+from paramserver.training import Cache
 
 SAMPLE_ROWS = 200_000
 """The most rows from which types are inferred, and to which the pipeline is fitted."""

@@ -24,7 +24,8 @@ from nodes.builtin.data.readers.text_files import open_text
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.text.shakespeare import find_shakespeare
 from nodes.errors import DataError
-from nodes.run import Cache, ProgressMeter
+from nodes.run import ProgressMeter
+from paramserver.training import Cache
 
 DEFAULT_CONTEXT_LENGTH = 64
 """The default of `data.context_length`, in characters."""

@@ -6,12 +6,12 @@ It trains only recipes, so a submitter cannot make a shard execute code.
 from __future__ import annotations
 
 from nodes.builtin.driver.detached.successor import RecipeSuccessor
-from nodes.run import Cache, run_driver
+from nodes.run import run_driver
 from paramserver.base import echo, new_identity
 from paramserver.checkpoint import open_storage
 from paramserver.launch import BootstrapInfo, DriverJob
 from paramserver.peer import Peer
-from paramserver.training import LOG_FILE, RunWriter, StoredRun
+from paramserver.training import LOG_FILE, Cache, RunWriter, StoredRun
 
 
 async def _drive(document: bytes, info: BootstrapInfo) -> None:

@@ -113,7 +113,6 @@ def _parse(content: bytes) -> SshRunInfo:
         secret="",
         variables={},
         port=0,
-        cache_size=0,
     )
     hosts = values["removed"] | values["hosts"]
     return SshRunInfo(

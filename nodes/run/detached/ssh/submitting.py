@@ -169,7 +169,6 @@ def _describe(
         secret=secrets.token_hex(32),
         variables=sent_variables(settings.launch),
         port=choose_port(),
-        cache_size=settings.launch.ssh.cache_size,
     )
     return SshRunInfo(
         directory=session.directory.resolve(),

@@ -12,8 +12,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from nodes.run.cache import DIRECTORY_VARIABLE
 from paramserver.errors import NotReady
+from paramserver.training.files.cache import DIRECTORY_VARIABLE
 from scripts.benchmarks.harness.commands import running
 from scripts.benchmarks.harness.comparison import alternate
 from scripts.benchmarks.harness.frameworks import is_installed

@@ -65,11 +65,10 @@ def simulated_system(loop: SimulatedLoop, directory: Path) -> Iterator[None]:
         "nodes.frameworks.project.copy.files_being_written": set,
         # The script gives each version of a file another modification time.
         "nodes.frameworks.project.outputs.wait_for_tick": _ignore,
-        "nodes.frameworks.project.reuse.wait_for_tick": _ignore,
         "nodes.frameworks.project.snapshot.wait_for_tick": _ignore,
         "nodes.frameworks.project.outputs.time": SimpleNamespace(thread_time=loop.time),
         "nodes.frameworks.task.export_model": export_model,
-        "nodes.run.cache.MIN_FREE_BYTES": 0,
+        "paramserver.training.files.cache.MIN_FREE_BYTES": 0,
         "nodes.run.driver.session.nonblocking_echo": contextlib.nullcontext,
         # The simulated links are fast. These figures make the chunks change between collectives.
         "paramserver.training.member.collective.bytes_in_flight": lambda _: loop.random.choice(

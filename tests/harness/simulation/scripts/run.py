@@ -8,7 +8,6 @@ from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any
 
-from nodes.run.cache import private_cache
 from paramserver.base.wording import echo, redirect_echo
 from paramserver.errors import ParamserverError, UserError
 from paramserver.monitor.events.progress import ProgressDisplay
@@ -17,6 +16,7 @@ from paramserver.scheduler.machine.script.run import ScriptRun as SchedulerState
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.shard.reducer.messages import ReduceChunk
 from paramserver.training.events import Event
+from paramserver.training.files.cache import private_cache
 from paramserver.training.member.member import ScriptMember
 from paramserver.training.result import Result
 from tests.harness.simulation.cluster import Cluster, Member

@@ -22,7 +22,6 @@ from nodes.frameworks.worker.peer import WorkerPeer
 from nodes.frameworks.worker.process import _Process
 from nodes.frameworks.worker.project import WorkerProject
 from nodes.frameworks.worker.restart import Restarter
-from nodes.run.cache import private_cache
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import echo
@@ -30,6 +29,7 @@ from paramserver.config.sections import PeerConfig
 from paramserver.errors import ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.rpc.wire.handshake import Identity
+from paramserver.training.files.cache import private_cache
 from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.cluster import StatusStub
 from tests.harness.simulation.scripts.scenario import RUN, SCRIPT

@@ -243,3 +243,4 @@ def test_commands_operate_a_detached_run() -> None:
         lab.wait_for_end()
         for host in lab.hosts:
             assert not list(host.home.rglob(f"*{name}*"))
+            assert not list(host.home.glob(".cache/paramserver/data/datasets/*"))

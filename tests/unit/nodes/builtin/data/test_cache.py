@@ -15,9 +15,9 @@ from nodes.builtin.data.preparation import caching, writer
 from nodes.builtin.data.preparation.caching import identify_files, load_prepared
 from nodes.errors import DataError
 from nodes.run import progress_bar as progress
-from nodes.run.cache import Cache
 from paramserver.base.wording import echo
 from paramserver.errors import ConfigurationError, NotReady
+from paramserver.training.files.cache import Cache
 
 
 class Source:

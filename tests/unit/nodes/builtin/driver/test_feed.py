@@ -18,9 +18,10 @@ from nodes.builtin.driver.feed import FileFeed
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.follow_defaults import check_first_fit
 from nodes.builtin.recipe.loading import load_recipe
-from nodes.run import Cache, check_fixed_keys, private_cache
+from nodes.run import check_fixed_keys
 from paramserver.base import record_echo
 from paramserver.errors import BadCheckpoint, StorageFailed, UserError
+from paramserver.training import Cache, private_cache
 from tests.harness.command import error_line, run_in_process
 from tests.harness.follow_files import OPTIONS, clicks, deliver
 

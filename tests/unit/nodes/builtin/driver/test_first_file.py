@@ -20,8 +20,8 @@ from nodes.builtin.data.pipeline.values import InputKind, Ragged, Strings, Value
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.driver.feed import FileFeed
 from nodes.builtin.recipe.loading import load_recipe
-from nodes.run import private_cache
 from paramserver.errors import UserError
+from paramserver.training import private_cache
 from tests.harness.follow_files import clicks, deliver
 from tests.unit.nodes.builtin.driver.test_feed import drain, recipe_for, start
 

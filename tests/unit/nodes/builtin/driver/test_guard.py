@@ -19,8 +19,8 @@ from nodes.builtin.driver.file_summary import summarize_file
 from nodes.builtin.inference.metric_state import MetricState, compute_state, serialize_state
 from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.recipe.loading import load_recipe
-from nodes.run import private_cache
 from paramserver.errors import UserError
+from paramserver.training import private_cache
 from tests.harness.follow_files import clicks, deliver
 
 BINARY = Schema("classification", (1,), 2)

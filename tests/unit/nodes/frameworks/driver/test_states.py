@@ -10,7 +10,7 @@ import pytest
 from nodes.frameworks.driver.states import StateService, choose_holders
 from nodes.frameworks.messages import ScriptSetup, StateHolder
 from nodes.frameworks.worker.states import WorkerFiles
-from nodes.run import Cache
+from paramserver.training import Cache
 
 
 @pytest.fixture(autouse=True)

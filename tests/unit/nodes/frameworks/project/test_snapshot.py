@@ -17,8 +17,8 @@ from nodes.frameworks.project.snapshot import ProjectSnapshot, take_snapshot
 from nodes.frameworks.project.sources import SnapshotSources
 from nodes.frameworks.project.store import BlobStore
 from nodes.frameworks.settings import ScriptConfig
-from nodes.run import Cache
 from paramserver.errors import UserError
+from paramserver.training import Cache
 
 
 def create(*paths: str, text: str = "x") -> None:

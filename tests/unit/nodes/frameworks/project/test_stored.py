@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import shutil
@@ -15,24 +16,22 @@ import pytest
 
 from nodes.frameworks.driver.session import ScriptSession
 from nodes.frameworks.driver.successor import ScriptSuccessor
+from nodes.frameworks.project.copy import WorkingCopy
 from nodes.frameworks.project.destination import Destination, returned_earlier
 from nodes.frameworks.project.receiver import FileReceiver
+from nodes.frameworks.project.snapshot import ProjectSnapshot
 from nodes.frameworks.project.store import BlobStore
 from nodes.frameworks.project.stored import StoredProject
 from nodes.frameworks.settings import ScriptConfig, load_script_config
-from nodes.run import (
-    LaunchedPeers,
-    StoredInputs,
-    inputs_for_hosts,
-    plan_peers,
-    private_cache,
-)
+from nodes.run import LaunchedPeers, StoredInputs, inputs_for_hosts, plan_peers
+from paramserver.base import content_hash
 from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.config import parse_strict
 from paramserver.errors import UserError
 from paramserver.training import (
+    Cache,
+    CachedBlobs,
     Claim,
-    InputCache,
     Result,
     RunWriter,
     StoredCopy,
@@ -47,8 +46,11 @@ SSH = {"launch.on": "ssh", "launch.ssh.hosts": ["box"]}
 class Host(StorageHost):
     """A host's storage and drivers. ``sent`` has the size of each body that crosses the user's link."""
 
-    def __init__(self, root: Path) -> None:
-        super().__init__(root, InputCache(root / "inputs", 1 << 30))
+    def __init__(self, root: Path, submission: str = "first", limit: int = 1 << 30) -> None:
+        entry = content_hash(submission.encode())
+        self.cache = Cache(root / "host-cache", limit, entry, str(root / f"links-{submission}"))
+        self.entry = CachedBlobs(self.cache, entry)
+        super().__init__(root, self.entry)
 
     async def submit(self, name: str = "run") -> None:
         self.sent.clear()
@@ -64,7 +66,7 @@ class Host(StorageHost):
         assert state is not None
         self.writer = RunWriter(self.stored, state, self.root / f"driver-{state.tenure}")
         self.writer.restore()
-        with private_cache(self.root / "host-cache"):
+        with mock.patch.object(Cache, "default", return_value=self.cache):
             self.project = StoredProject(StoredInputs(self.writer), in_place=False)
         self.blobs = BlobStore(self.writer.directory / "blobs")
         self.blobs.directory.mkdir(parents=True)
@@ -115,19 +117,59 @@ async def test_a_second_launch_sends_only_what_is_new_or_damaged(host: Host, see
     write({f"{index}.txt": content(100) for index in range(500)} | {"data": content(9 << 20)})
     await host.submit("first")
     assert len(host.sent) < 20
-    (damaged,) = (p for p in (host.root / "inputs").iterdir() if p.stat().st_size == 1 << 20)
+    (damaged,) = (p for p in host.entry.directory.iterdir() if p.stat().st_size == 1 << 20)
     damaged.write_bytes(bytes(1 << 20))
     write({"train.py": b"edited"})
-    await host.submit("second")
-    assert 1 << 20 < sum(host.sent) < 2 << 20
-    InputCache(host.root / "inputs", 0).trim()
-    assert not list((host.root / "inputs").iterdir())
-    assert host.start_driver() == at_home()
+    with contextlib.closing(Host(host.root, "second", limit=0)) as again:
+        host.entry._entry.release()  # the first daemon has exited
+        await again.submit("second")
+        assert 1 << 20 < sum(again.sent) < 2 << 20
+        assert not host.entry.directory.exists()
+        assert again.start_driver() == at_home()
+
+
+async def test_each_host_keeps_a_project_once(host: Host, seed: int) -> None:
+    content = random.Random(seed).randbytes
+    write({f"{index}.jpg": content(8 << 10) for index in range(128)} | {"data": content(1 << 20)})
+    await host.submit()
+    host.start_driver()
+    served = host.project.snapshot
+
+    def work(cache: Cache) -> int:
+        """Run a worker, and return the number of blobs that it has downloaded."""
+        downloads: list[object] = []
+
+        def download(sizes: Any, keep: Any) -> None:
+            downloads.extend(keep(served.store.read(digest)) for digest in sizes)
+
+        copy = WorkingCopy(cache, "token")
+        lock = cache.hold(copy.name)
+        copy.create(ProjectSnapshot(served.manifest, cache, cache.run_entry), download, print, 60)
+        assert at_home(copy.locate(os.getcwd())) == at_home()
+        lock.release()
+        cache.discard(copy.name)
+        return len(downloads)
+
+    def copies_in(*folders: Path) -> float:
+        files = [path.stat() for one in folders for path in one.rglob("*") if path.is_file()]
+        return sum({file.st_ino: file.st_size for file in files}.values()) / (2 << 20)
+
+    other = Cache(host.root / "other-host")
+    assert work(host.cache) == 0
+    assert work(Cache.default()) == 0, "the user's own machine has every blob"
+    assert 0 < work(other) < 30
+    assert 1 <= copies_in(other.directory) < 1.1
+    assert 1 <= copies_in(host.cache.directory, Path(host.storage.location)) < 1.1
+    pack = other.path(served.digest) / next(iter(served.manifest.packs))
+    pack.write_bytes(bytes(pack.stat().st_size))
+    assert work(other) == 1
+    linked = {link.resolve() for link in (host.root / "links-first").iterdir() if link.exists()}
+    assert linked == {path for _, path in host.cache.entries()}
 
 
 async def test_a_standby_downloads_the_same_inputs_only_once(host: Host) -> None:
     await host.submit()
-    cache = InputCache(host.root / "standby-inputs", 1 << 30)
+    cache = CachedBlobs(Cache(host.root / "standby"), 64 * "a")
     for folder, downloads in (("first", True), ("second", False)):
         source = host.client()
         replica = StoredCopy(LocalDirectory(host.root).sub(folder), "run", host.root, cache)
@@ -144,7 +186,9 @@ async def test_a_successor_has_every_acknowledged_file_and_the_submitted_code(ho
     host.start_driver()
     host.write({"best.pt": b"1", "empty": b"", "notes": None, "train.py": b"planted"})
     for blob in host.project.snapshot.store.directory.iterdir():  # as after a power failure
-        blob.write_bytes(bytes(blob.stat().st_size))
+        size = blob.stat().st_size
+        blob.unlink()  # the storage has synced the files to which it has links
+        blob.write_bytes(bytes(size))
     assert host.start_driver() == {"train.py": b"pass", "best.pt": b"1", "empty": b""}
     host.write({"last.pt": b"2", "../outside": b"3"})
     await host.attach()

@@ -14,12 +14,10 @@ from unittest import mock
 
 import pytest
 
-from nodes.frameworks.project import reuse
 from nodes.frameworks.project.copy import explain_git
 from nodes.frameworks.project.manifest import BLOB_BYTES, FileChanges
 from nodes.frameworks.project.outputs import Outputs
 from nodes.frameworks.project.sharing import fetch_shared_files
-from nodes.frameworks.project.store import BlobStore
 from paramserver.base import content_hash
 from paramserver.errors import BadMessage, Fenced, StorageFailed
 from paramserver.training.files.messages import ReadBlobs, WriteBlobs
@@ -262,38 +260,6 @@ async def test_a_barrier_reaches_each_host_once_and_newcomers_too(project: Path)
     await sweep(outputs)
     assert read(await fetch("c", at_barrier=False)) == shared
     assert read(await fetch("a", at_barrier=False)) == {"best.pt": "after the barrier"}
-
-
-@pytest.mark.parametrize("has_rebooted", [False, True])
-async def test_the_next_launch_keeps_exactly_the_unchanged_files(
-    has_rebooted: bool, project: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    write(project, dict.fromkeys(("data/same", "edited", "spoiled", "removed"), "old"))
-    first = await Run(project).copy_to("a")
-    there = Path(first.locate(str(project)))
-    status = (there / "spoiled").stat()
-    write(there, {"spoiled": "bad", "left/over": ""})
-    os.utime(there / "spoiled", ns=(status.st_atime_ns, status.st_mtime_ns))
-    entry = first.cache.hold(first.name)
-    reuse.keep_files(first.cache, first.name)
-    assert read(there)["spoiled"] == "bad", "another worker still uses the copy"
-    entry.release()
-    reuse.keep_files(first.cache, first.name)
-    write(project, {"edited": "new"})
-    (project / "removed").unlink()
-    if has_rebooted:
-        monkeypatch.setattr(reuse, "boot_id", lambda: "another")
-        monkeypatch.setattr(reuse, "starts_with", lambda path, *_: not path.endswith("train.py"))
-    with (next(first.folder.parent.glob(f"*/files{project}/data/same"))).open() as kept:
-        for is_first in (True, False):  # the second run is concurrent
-            with mock.patch.object(
-                BlobStore, "extract", autospec=True, side_effect=BlobStore.extract
-            ) as extract:
-                there = Path((await Run(project).copy_to("a")).locate(str(project)))
-            assert read(there) == read(project)
-            assert extract.call_count == (2 + has_rebooted if is_first else 4)
-            is_kept = os.path.samestat(os.fstat(kept.fileno()), (there / "data/same").stat())
-            assert is_kept == is_first
 
 
 async def test_paths_outside_the_project_are_named_with_each_main_workers_host(

@@ -90,7 +90,6 @@ def submit(directory: str) -> RunRecord:
         secret="00",
         variables={"TOKEN": "hunter2"},
         port=1,
-        cache_size=0,
     )
     path = Path(directory).resolve()
     path.mkdir(exist_ok=True)

@@ -4,14 +4,17 @@
     datasets/HASH/BLOCK.safetensors   BLOCK is the block's content hash
     datasets/HASH/KEY.json            the name of a source, and the notes from preparing it
     datasets/HASH/objects/            a copy of a source in an object store; HASH covers its ETags
-    datasets/HASH/BLOB                a part of a file in the snapshot of a script's project
-    datasets/HASH/files/              the unchanged files of such a project's last working copy
+    datasets/HASH/BLOB                a blob of a project's snapshot, or of the inputs of a run over SSH
     datasets/tmp-…/                   a preparation in progress, temporary files, or a working copy
     sources/KEY                       a link to that file; KEY is a hash of a source and its settings
 
 A process holds a shared lock on each directory that it uses, and eviction needs an exclusive lock. The
 kernel releases locks, so a killed process leaves nothing that cannot be evicted. Files are not synced
 to disk, because checksums detect any damage from a power failure.
+
+On an SSH host, a run's daemon, driver and workers keep its blobs in the same entry, and the daemon's
+storage has hard links to them. A new entry takes the blobs of earlier ones as hard links too. The
+host's disk thus holds each blob once, however many processes and runs use it.
 """
 
 from __future__ import annotations
@@ -25,18 +28,23 @@ import secrets
 import shutil
 import time
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from pydantic import ByteSize, TypeAdapter, ValidationError
 
+from paramserver.base import content_hash
 from paramserver.errors import ConfigurationError, NotReady
+from paramserver.training.files.directory import BlobDirectory
 from paramserver_kernels.device.cache import user_directory, write_atomic
 
 DIRECTORY_VARIABLE = "PARAMSERVER_CACHE_DIR"
 SIZE_VARIABLE = "PARAMSERVER_CACHE_SIZE"
+ENTRY_VARIABLE = "_PARAMSERVER_CACHE_ENTRY"
+LINKS_VARIABLE = "_PARAMSERVER_CACHE_LINKS"
 DEFAULT_SIZE = 32 << 30
 """The default bound in bytes."""
 MIN_FREE_BYTES = 1 << 30
@@ -65,6 +73,12 @@ def private_cache(directory: Path) -> Iterator[None]:
         yield
     finally:
         _private.reset(token)
+
+
+def run_variables(submission: str, links: Path) -> dict[str, str]:
+    """Return the environment that sets `Cache.run_entry` and `Cache.links` for a run's processes."""
+    entry = content_hash(f"inputs of {submission}".encode())
+    return {ENTRY_VARIABLE: entry, LINKS_VARIABLE: str(links)}
 
 
 class EntryLock:
@@ -107,10 +121,15 @@ class Cache:
         directory: The cache's directory.
         limit: The cache's maximum size in bytes. It is exceeded only if the datasets that are in use do
             not fit.
+        run_entry: In the processes of a run over SSH, the name of the entry for that run's blobs.
+        links: In those processes, a folder that gets a symbolic link to each entry that they hold.
+            ``paramserver runs delete`` finds the run's data by these links.
     """
 
     directory: Path
     limit: int = DEFAULT_SIZE
+    run_entry: str | None = None
+    links: str | None = None
 
     @staticmethod
     def default() -> Cache:
@@ -128,9 +147,8 @@ class Cache:
             raise ConfigurationError(
                 f"{SIZE_VARIABLE}: must be a size such as 50GB, not {size!r}"
             ) from None
-        if not directory:
-            return Cache(user_directory("cache", "data"), limit)
-        return Cache(Path(directory).expanduser().absolute(), limit)
+        path = Path(directory or user_directory("cache", "data")).expanduser().absolute()
+        return Cache(path, limit, os.environ.get(ENTRY_VARIABLE), os.environ.get(LINKS_VARIABLE))
 
     def path(self, digest: str) -> Path:
         """Return the directory of the dataset whose manifest has this hash; it may not exist."""
@@ -145,16 +163,17 @@ class Cache:
         Raises:
             NotReady: The cache is not writable.
         """
+        path = self.path(digest)
         with self.writing():
-            return EntryLock(self.path(digest))
+            if self.links is not None:
+                os.makedirs(self.links, exist_ok=True)
+                with contextlib.suppress(FileExistsError):
+                    Path(self.links, content_hash(bytes(path))).symlink_to(path)
+            return EntryLock(path)
 
     def discard(self, digest: str) -> None:
         """Delete a directory of the cache, unless a process holds it."""
         _evict(self.path(digest))
-
-    def take(self, digest: str, target: Path) -> bool:
-        """Move a directory of the cache to ``target``; return False if it is missing or held."""
-        return _move(self.path(digest), target)
 
     @contextlib.contextmanager
     def scratch(self) -> Iterator[Path]:
@@ -221,7 +240,7 @@ class Cache:
             if recent and needed < min(TRIM_BYTES, self.limit >> 10):
                 return True
         with contextlib.suppress(OSError):
-            entries = sorted(self._entries())
+            entries = [(last_use, path, _size_of(path)) for last_use, path in self.entries()]
             used = sum(size for *_, size in entries)
             free = shutil.disk_usage(self.directory).free
             excess = needed + max(used - self.limit, MIN_FREE_BYTES - free)
@@ -235,20 +254,48 @@ class Cache:
                     link.unlink()
         return excess <= 0
 
-    def _entries(self) -> Iterator[tuple[float, Path, int]]:
-        """Yield each directory's time of last use (0 if it is temporary), path and size."""
+    def entries(self) -> list[tuple[float, Path]]:
+        """Return each directory's time of last use (0 if it is temporary) and path, oldest first."""
+        entries = []
         for path in (self.directory / "datasets").iterdir():
-            temporary = path.name.startswith(TEMPORARY_PREFIX)
             if not ENTRY_NAME.fullmatch(path.name):
                 continue  # not ours: the user may have chosen a directory with other files
-            size = 0
-            with contextlib.suppress(OSError, ValueError):
-                size = int((path / NESTED_SIZE_FILE).read_text())
-            with contextlib.suppress(OSError), os.scandir(path) as files:
-                for file in files:
-                    with contextlib.suppress(OSError):
-                        size += file.stat().st_size
-                yield 0.0 if temporary else path.stat().st_mtime, path, size
+            temporary = path.name.startswith(TEMPORARY_PREFIX)
+            with contextlib.suppress(OSError):
+                entries.append((0.0 if temporary else path.stat().st_mtime, path))
+        return sorted(entries)
+
+
+class CachedBlobs(BlobDirectory):
+    """The blobs in the entry ``name`` of ``cache``, which is held for as long as this object exists.
+
+    Raises:
+        NotReady: The cache is not writable.
+    """
+
+    def __init__(self, cache: Cache, name: str) -> None:
+        self._cache = cache
+        self._entry = cache.hold(name)
+        super().__init__(self._entry.path)
+
+    def reuse(self, sizes: Mapping[str, int]) -> None:
+        """Take those of the blobs, given as sizes by digest, that another entry of the cache has."""
+        for digest, size in sizes.items():
+            if digest in self._elsewhere:
+                self.adopt(self._elsewhere[digest], {digest: size})
+
+    @cached_property
+    def _elsewhere(self) -> dict[str, BlobDirectory]:
+        """For each file of the cache, the most recently used entry that has it."""
+        found: dict[str, BlobDirectory] = {}
+        for _, path in self._cache.entries():
+            with contextlib.suppress(OSError):  # it has just been evicted
+                found.update(dict.fromkeys(os.listdir(path), BlobDirectory(path)))
+        return found
+
+    def trim(self) -> None:
+        """Evict other entries while the cache is too large. Call `reuse` first."""
+        self._cache.make_room(TRIM_BYTES)  # a smaller amount might not cause a scan
 
 
 class Reservation:
@@ -271,6 +318,18 @@ class Reservation:
         self._added += size
         self._room -= size
         return self._fits
+
+
+def _size_of(entry: Path) -> int:
+    """Return the bytes in a directory of the cache, which another process may be changing."""
+    size = 0
+    with contextlib.suppress(OSError, ValueError):
+        size = int((entry / NESTED_SIZE_FILE).read_text())
+    with contextlib.suppress(OSError), os.scandir(entry) as files:
+        for file in files:
+            with contextlib.suppress(OSError):
+                size += file.stat().st_size
+    return size
 
 
 def _lock(path: Path, kind: int) -> int | None:
