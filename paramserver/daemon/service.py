@@ -53,8 +53,8 @@ from paramserver.training.detached.messages import ReadStates
 
 log = logging.getLogger(__name__)
 
-COPY_RETRY_DELAY = 300.0
-"""Seconds after which a host that was replaced because it failed to copy may be the standby again."""
+COPY_RETRY_DELAY = 5
+"""When a host that has failed to store the run may try again, in units of ``recovery_timeout``."""
 APPOINTMENT_FILE = "appointment.json"
 MAX_APPOINTMENT_BYTES = 16 << 20
 _APPOINTMENT = TypeAdapter(Appointment)
@@ -383,11 +383,10 @@ class Daemon:
         A host that has resigned also tries that now and then, to find out whether it has room again.
         """
         source = StoredRuns(self._locate, self._pool, self._cluster, "the driver's host")
+        delay = COPY_RETRY_DELAY * self._cluster.recovery_timeout
         self._copy_error = None
         while not self._has_result:
-            is_standby = await self._changes.until(
-                lambda: self._duties.is_standby, COPY_RETRY_DELAY
-            )
+            is_standby = await self._changes.until(lambda: self._duties.is_standby, delay)
             if not (is_standby or self._has_resigned):
                 self._copy_error = None
                 continue

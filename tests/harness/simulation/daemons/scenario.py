@@ -10,10 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from typing import TypeVar
+from unittest.mock import patch
 
+from nodes.run.detached import watcher
 from paramserver.checkpoint import MODEL_FILE
 from paramserver.daemon.lifecycle import SUBMISSION_TIMEOUT
-from paramserver.daemon.service import COPY_RETRY_DELAY
 from paramserver.launch import LOCALHOST
 from paramserver.training import EVENTS_FILE, term_of
 from tests.harness.simulation.daemons.world import (
@@ -168,7 +169,7 @@ class Story:
                 and max(copies) > before
             )
 
-        await self._until("a healthy run", is_healthy, COPY_RETRY_DELAY + 120.0)
+        await self._until("a healthy run", is_healthy, 240.0)
 
     async def laptop_away(self) -> None:
         """The user's machine sleeps, is off or offline, or misses one host. That costs nothing."""
@@ -426,6 +427,7 @@ class Story:
         await asyncio.sleep(CLUSTER.timeout)
 
 
+@patch.multiple(watcher, CHECK_INTERVAL=0.5, POLL_INTERVAL=1.0)  # or they take most of the time
 async def run_takeover_scenario(
     scenario: TakeoverScenario,
     loop: SimulatedLoop,

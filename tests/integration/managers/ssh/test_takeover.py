@@ -1,7 +1,7 @@
 """The driver's host is lost, and a command resumes the run on the other host.
 
 With ``-rP``, pytest shows the repeated steps. The simulation covers the same protocol in virtual time,
-so only one case is not marked `long`.
+so most cases are marked `long`.
 """
 
 import contextlib
@@ -11,7 +11,7 @@ import re
 import pytest
 
 from tests.harness.managers.contract import START_TIMEOUT
-from tests.harness.managers.machine import Machine
+from tests.harness.managers.machine import Machine, execute
 from tests.harness.managers.sandbox import wait_for
 from tests.harness.managers.ssh_runs import (
     CLEANUP_TIMEOUT,
@@ -106,3 +106,46 @@ def test_nothing_of_a_driver_that_was_cut_off_is_accepted(framework: str, finish
         lab.finish(command)
         assert_resumed_once(lab, survivor, copied)
         assert {host for step, host in lab.log() if step > last_shared} == {survivor.name}
+
+
+def limit_disk(host: Machine) -> str:
+    """Give a host a small disk for its runs, and return the path of a file that can fill it."""
+    folder = f"/home/{host.user}/.local"
+    execute(host.sandbox, f"mount -t tmpfs -o size=30m,uid={host.uid},X-mount.mkdir none {folder}")
+    return f"{folder}/filler"
+
+
+def test_a_driver_whose_disk_fills_moves() -> None:
+    with open_lab(2) as lab:
+        full, survivor = lab.hosts
+        filler = limit_disk(full)
+        command = lab.start(*OPTIONS)
+        copied = wait_for_copy(lab, survivor)
+
+        def has_moved() -> bool:
+            execute(full.sandbox, f"! cat /dev/zero >> {filler}")  # and whatever the driver frees
+            return f"continues on {survivor.name}" in command.stderr
+
+        command.wait_until(has_moved, START_TIMEOUT)
+        release(survivor)
+        lab.finish(command)
+        assert "No space left" in command.stderr
+        assert steps_of(survivor).count(copied - 1) == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("room", ["0", "200k"], ids=["full", "no-room-for-a-checkpoint"])
+def test_a_run_that_cannot_move_stops_until_it_has_room(room: str) -> None:
+    with open_lab(1) as lab:
+        (host,) = lab.hosts
+        filler = limit_disk(host)
+        command = lab.start(*OPTIONS)
+        lab.wait_for_steps(host, 50)
+        execute(host.sandbox, f"! cat /dev/zero > {filler}", f"truncate -s -{room} {filler}")
+        assert command.finish(START_TIMEOUT)[0] == 3, command.stderr
+        assert "No space left" in command.stderr.splitlines()[-1]
+        assert re.search("(?s)interrupted.*No space left", lab.laptop.run("runs"))
+        assert not host.peers()
+        execute(host.sandbox, f"rm {filler}")
+        release(host)
+        lab.finish(lab.attach("out"))
