@@ -140,7 +140,7 @@ class Lifecycle:
         role = TRANSITIONS.get((self.role, event), self.role)
         if role is not self.role:
             self.role = role
-            self.write_error = error
+            self.write_error = (self.write_error or error) if error else None  # the first cause
             self._entered_at = now
             self._needed_at = now
 

@@ -51,7 +51,9 @@ class Run:
         self.snapshot = driver.snapshot
         self.token = os.urandom(8).hex()
         folder = project.parent / self.token
-        self.service = ProjectService(self.snapshot, driver.destination, folder, lambda: 1, 60)
+        self.service = ProjectService(
+            self.snapshot, driver.destination, folder, lambda: 1, 60, print
+        )
         files = FileServer()
         files.stores[PROJECT_STORE] = self.service
         self._handlers = self.service.handlers | files.handlers

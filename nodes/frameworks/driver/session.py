@@ -239,7 +239,7 @@ class ScriptSession(Session[ScriptPlan]):
                 roster, setup, peer, peers.supervisor, peers.workers, self._show, self._progress
             )
             page.waits_for = lambda: peers.supervisor.waits_for or RunState.SCRIPT_START
-            files = self._serve_project(peer, states.folder / "files")
+            files = self._serve_project(peer, states)
             async with peers.running(result), self._awaiting_files(files, peers.supervisor):
                 end = ScriptEnd(TryAgain.exit_code, f"run {result.run} has stopped")
                 try:
@@ -268,15 +268,18 @@ class ScriptSession(Session[ScriptPlan]):
                     await service.dismiss(end)
                     note_turned_away()
 
-    def _serve_project(self, peer: paramserver.peer.Peer, folder: Path) -> ProjectService | None:
+    def _serve_project(
+        self, peer: paramserver.peer.Peer, states: StateService
+    ) -> ProjectService | None:
         if self._project is None:
             return None
         service = ProjectService(
             self._project.snapshot,
             self._project.destination,
-            folder,
+            states.folder / "files",
             lambda: self._driver.spec.attempt if self._driver is not None else None,
             self._config.cluster.timeout,
+            states.record_write_error,
         )
         peer.requests.add(service.handlers)
         peer.files.stores[PROJECT_STORE] = service

@@ -12,9 +12,10 @@ states there, and hard-links those that it needs, so nothing is transferred.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import secrets
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
@@ -108,7 +109,7 @@ class StateService(FileStore):
         # These are the folders of drivers that were killed.
         for stale in self.folder.parent.glob(PREFIX + 16 * "[0-9a-f]"):
             shutil.rmtree(stale, ignore_errors=True)
-        with storing_state(self.folder.parent):
+        with self._storing():
             self.folder.mkdir(mode=0o700)
         self._own(asyncio.create_task(self._expire_leases()))
         return self
@@ -125,6 +126,20 @@ class StateService(FileStore):
         self._loading = None
         for name in list(self._states):
             self._drop(name)
+
+    def record_write_error(self, error: str) -> None:
+        """Note that the driver's disk has refused something that the next checkpoint needs."""
+        if self._driver is not None and self._driver.plan.log is not None:
+            self._driver.plan.log.write_error = error
+
+    @contextlib.contextmanager
+    def _storing(self) -> Iterator[None]:
+        try:
+            with storing_state(self.folder.parent):
+                yield
+        except StorageFailed as error:
+            self.record_write_error(str(error))
+            raise
 
     def _driver_of(self, attempt: int) -> paramserver.training.ScriptDriver:
         if self._driver is None or self._driver.spec.attempt != attempt:
@@ -202,7 +217,7 @@ class StateService(FileStore):
         result is an empty file, into which the state can be uploaded.
         """
         path = self.folder / info.name
-        with storing_state(self.folder.parent):
+        with self._storing():
             if path.exists() and path.stat().st_size == info.size:
                 return StateFile(path, info.size, is_complete=True)
             return StateFile(self.folder / f"copy-{info.name}", info.size, is_complete=False)
@@ -231,7 +246,7 @@ class StateService(FileStore):
 
     async def write_blobs(self, path: str, chunks: Chunks) -> None:
         """Store ranges of the registered state with the name ``path``."""
-        with storing_state(self.folder.parent):
+        with self._storing():
             await self._state(path).file.write(chunks)
 
     @handles(CommitState)
@@ -252,7 +267,7 @@ class StateService(FileStore):
         folder = self.folder / f"at-{message.name}"
         garbage: Path | None = folder
         try:
-            with storing_state(self.folder.parent):
+            with self._storing():
                 folder.mkdir()
                 state.file.path.rename(folder / STATE_FILE)
             self._drop(message.name)
@@ -301,7 +316,7 @@ class StateService(FileStore):
         """Copy a checkpoint's state into the folder. It has no lease, and ends with the attempt."""
         path = self.folder / f"{secrets.token_hex(8)}-{secrets.token_hex(8)}"
         await asyncio.to_thread(checkpoint.fetch, STATE_FILE, path)
-        with storing_state(self.folder.parent):
+        with self._storing():
             info = StateInfo(path.name, path.stat().st_size, checkpoint.step)
         self._states[info.name] = _State(info, self._open(info))
         return info

@@ -66,6 +66,7 @@ class ProjectService(FileStore):
         folder: A directory to create for the blobs of returned files. The caller deletes it.
         attempt: Returns the run's current attempt, if it has one.
         timeout: The cluster's request timeout, in seconds.
+        on_write_error: Is told why a returned file could not be stored.
 
     Attributes:
         handlers: The handlers for the driver's peer.
@@ -80,7 +81,9 @@ class ProjectService(FileStore):
         folder: Path,
         attempt: Callable[[], int | None],
         timeout: float,
+        on_write_error: Callable[[str], None],
     ) -> None:
+        self._on_write_error = on_write_error
         self._snapshot = snapshot
         self._destination = destination
         self._attempt = attempt
@@ -135,6 +138,7 @@ class ProjectService(FileStore):
             if problem != self._problem and self._term is not None:
                 echo(f"warning: {problem}")
             self._problem = problem
+            self._on_write_error(problem)
             raise StorageFailed(problem) from None
 
     def _check(self, key: str) -> None:

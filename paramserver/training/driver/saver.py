@@ -107,6 +107,14 @@ class RunSaver(ABC):
 
     # Checkpoints
 
+    @property
+    def _is_due(self) -> bool:
+        """True if it is time for a periodic checkpoint, or to retry one that could not be stored."""
+        interval = self._plan.checkpoint_interval
+        if self._log.write_error is not None:
+            interval = min(interval, self._spec.timeout)
+        return self._loop.time() - self._saved_at >= interval
+
     @abstractmethod
     def maybe_checkpoint(self, number: int, *, requested: bool, group: asyncio.TaskGroup) -> None:
         """Start checkpoint ``number`` in ``group`` if it is due or requested."""
@@ -119,10 +127,6 @@ class RunSaver(ABC):
         """Write a checkpoint while training continues, and report the outcome to the scheduler."""
         directory, error = await self.checkpoint()
         self._saved_at = self._loop.time()
-        if (
-            self._log.write_error is not None
-        ):  # the next try comes soon, however long the interval is
-            self._saved_at -= max(self._plan.checkpoint_interval - self._spec.timeout, 0.0)
         path = str(directory.absolute()) if directory is not None else None
         done = CheckpointDone(self._spec.name, number, path, error)
         try:

@@ -47,9 +47,8 @@ class ScriptSaver(RunSaver):
     def maybe_checkpoint(self, number: int, *, requested: bool, group: asyncio.TaskGroup) -> None:
         """Ask the scheduler for checkpoint ``number`` if it is due and nobody has asked yet."""
         self._number = number
-        now = self._loop.time()
-        if not requested and now - self._saved_at >= self._plan.checkpoint_interval:
-            self._saved_at = now
+        if not requested and self._is_due:
+            self._saved_at = self._loop.time()
             group.create_task(self._request_checkpoint())
 
     async def _request_checkpoint(self) -> None:

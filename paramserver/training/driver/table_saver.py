@@ -102,7 +102,7 @@ class TableSaver(RunSaver):
         """
         if self._saving is not None and not self._saving.done():
             return
-        if not requested and self._loop.time() - self._saved_at < self._plan.checkpoint_interval:
+        if not requested and not self._is_due:
             return
         if self._solver is not None:
             self._solver.checkpoint_next(lambda: self._save_and_report(number))
