@@ -12,7 +12,7 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from paramserver.errors import NotReady
+from paramserver.errors import storage_error
 from paramserver.operating_system import sync_to_disk
 
 _SPECIAL_FILES = {
@@ -85,7 +85,7 @@ def open_atomic(path: Path, *, concurrent: bool = False) -> Iterator[BufferedWri
     writer's temporary file stays behind, because the next writer does not reuse its name.
 
     Raises:
-        NotReady: The disk is full, or the directory is not writable.
+        StorageFailed: The disk is full, or the directory is not writable.
     """
     name = f".{path.name}.{os.urandom(8).hex()}" if concurrent else path.name
     part = path.with_name(f"{name}.part")
@@ -100,7 +100,8 @@ def open_atomic(path: Path, *, concurrent: bool = False) -> Iterator[BufferedWri
             part.unlink()
         if not isinstance(error, OSError):
             raise
-        raise NotReady(f"cannot write {path}: {error.strerror}: free some disk space") from error
+        text = f"cannot write {path}: {error.strerror}: free some disk space"
+        raise storage_error(text, error) from error
 
 
 def pipe_with(content: bytes) -> BufferedReader:

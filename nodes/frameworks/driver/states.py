@@ -315,8 +315,8 @@ class StateService(FileStore):
     async def _load(self, checkpoint: Checkpoint) -> StateInfo:
         """Copy a checkpoint's state into the folder. It has no lease, and ends with the attempt."""
         path = self.folder / f"{secrets.token_hex(8)}-{secrets.token_hex(8)}"
-        await asyncio.to_thread(checkpoint.fetch, STATE_FILE, path)
         with self._storing():
+            await asyncio.to_thread(checkpoint.fetch, STATE_FILE, path)
             info = StateInfo(path.name, path.stat().st_size, checkpoint.step)
         self._states[info.name] = _State(info, self._open(info))
         return info
