@@ -60,7 +60,6 @@ if TYPE_CHECKING:
         PROGRESS_FILE,
         RunWriter,
         StoredDriver,
-        adopt_checkpoint,
     )
     from paramserver.training.driver.base import BaseDriver, StateListener
     from paramserver.training.driver.best_model import link, read_validation, set_aside

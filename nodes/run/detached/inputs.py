@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
@@ -10,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from nodes.run.settings import RunSettings
-from paramserver.checkpoint import Checkpoint, ObjectUrl, encode_manifest
+from paramserver.checkpoint import Checkpoint, ObjectUrl, decode_manifest, encode_manifest
 from paramserver.errors import BadCheckpoint, BlobUnavailable
 from paramserver.training import (
     CHECKPOINT_PREFIX,
@@ -18,7 +19,6 @@ from paramserver.training import (
     MANIFEST_FILE,
     RunWriter,
     Submission,
-    adopt_checkpoint,
     parse,
 )
 
@@ -119,9 +119,11 @@ class StoredInputs:
         """
         writer = self.writer
         self.extract([EVENTS_FILE])
-        if not writer.log.positions():
+        if MANIFEST_FILE in self.files and not writer.log.positions():
             self.extract(name for name in self.files if name.startswith(CHECKPOINT_PREFIX))
-            adopt_checkpoint(writer.directory, writer.log)
+            staging = writer.directory / CHECKPOINT_PREFIX
+            writer.log.add_copy(decode_manifest(self.read(MANIFEST_FILE)).flattened(), staging)
+            shutil.rmtree(staging)
         checkpoint = writer.log.latest()
         if checkpoint is None:
             return None

@@ -19,9 +19,6 @@ from paramserver.base import PauseAwareClock, cancel_and_wait, content_hash, ope
 from paramserver.checkpoint import (
     BEST_FILE,
     MODEL_FILE,
-    Manifest,
-    RunLog,
-    decode_manifest,
     encode_manifest,
 )
 from paramserver.errors import (
@@ -63,33 +60,6 @@ RUNNING_FILES = (PROGRESS_FILE, *GROWING_FILES, "*.toml", BEST_FILE)
 FINAL_FILES = (MODEL_FILE, RESULT_FILE)
 RETRIED_EXIT_CODES = (NotReady.exit_code, TryAgain.exit_code)
 """The exit codes of all failures that another driver, or a later try, may not meet."""
-
-
-def adopt_checkpoint(directory: Path, run_log: RunLog) -> Manifest | None:
-    """Move a detached run's downloaded checkpoint into ``run_log``, so that the run can resume from it.
-
-    Call this after copying the run's files from the cluster's storage into ``directory``. The call
-    blocks. It removes the checkpoint's downloaded files, even if it fails.
-
-    Returns:
-        Its manifest in that log, or None if the directory has no such checkpoint.
-
-    Raises:
-        BadCheckpoint: The checkpoint is damaged.
-    """
-    path = directory / MANIFEST_FILE
-    if not path.exists():
-        return None
-    names = [path.name]
-    try:
-        manifest = decode_manifest(path.read_bytes())
-        names += manifest.files
-        return run_log.add_copy(manifest.flattened(), path.parent)
-    finally:
-        for name in names:  # a user's directory may have a folder of this name, with other files
-            (path.parent / name).unlink(missing_ok=True)
-        with contextlib.suppress(OSError):
-            path.parent.rmdir()
 
 
 class RunWriter:

@@ -6,11 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 
-import paramserver.checkpoint
-from paramserver.base import open_atomic
-from paramserver.errors import BlobUnavailable
 from paramserver.training.files.messages import (
     MAX_BODY_SIZE,
     BlobRange,
@@ -21,7 +17,6 @@ from paramserver.training.files.messages import (
     ReadBlobs,
     batches,
     body_size,
-    split_blob,
     split_body,
     verify_blob,
     whole_blobs,
@@ -42,8 +37,8 @@ It takes the ``message``, ``body``, ``into`` and ``on_progress`` of `ConnectionP
 class FileClient:
     """The client of one scope of a `FileServer`. Its methods raise like `RangedTransfer.request`.
 
-    A checksum protects every range on its way. `fetch` and `download_file` also verify the digests,
-    and raise `BlobUnavailable` if the server's copy is damaged.
+    A checksum protects every range on its way. `fetch` also verifies the digests, and raises
+    `BlobUnavailable` if the server's copy is damaged.
 
     Attributes:
         route: Sends the requests.
@@ -93,21 +88,6 @@ class FileClient:
         await self.download(
             whole_blobs(sizes), lambda chunks: asyncio.to_thread(verify_and_keep, chunks)
         )
-
-    async def download_file(self, digest: str, size: int, path: Path) -> None:
-        """Replace ``path`` atomically with a blob of any size; raises also like `open_atomic`."""
-        with open_atomic(path) as file:
-
-            async def write(chunks: Chunks) -> None:
-                for one, content in chunks:
-                    file.seek(one.offset)
-                    file.write(content)
-
-            await self.download(split_blob(digest, size), write)
-            file.flush()
-            found = await asyncio.to_thread(paramserver.checkpoint.digest_of, Path(file.name))
-            if found.hash != digest:
-                raise BlobUnavailable(f"blob {digest:.12} of {self.scope} is damaged")
 
     async def upload(self, ranges: Iterable[BlobRange], read: Callable[[BlobRange], bytes]) -> None:
         """Write ranges, whose content ``read`` returns on another thread."""

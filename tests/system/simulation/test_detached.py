@@ -158,6 +158,6 @@ def test_a_client_says_once_that_it_waits_for_the_storage(
 
 
 def test_a_model_of_many_parts_is_downloaded_intact(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("client", "writer"):
+    for module in ("submission", "writer"):
         monkeypatch.setattr(f"paramserver.training.detached.{module}.PART_BYTES", 50)
     assert simulate(0, detached=True).failure is None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -91,21 +90,20 @@ async def test_many_small_blobs_take_few_requests(rng: np.random.Generator) -> N
     assert len(remote.requests) == 2 + 1 + 2
 
 
-async def test_damage_is_repaired_or_reported(tmp_path: Path, rng: np.random.Generator) -> None:
+async def test_damage_is_repaired_or_reported(rng: np.random.Generator) -> None:
     remote = Remote()
     client = remote.client()
     content = rng.bytes(2 * CHUNK_SIZE + 5)
     digest = content_hash(content)
     remote.blobs[digest] = content
     remote.flips = 2
-    await client.download_file(digest, len(content), tmp_path / "model")
+    kept: list[memoryview] = []
+    await client.fetch({digest: len(content)}, kept.append)
     for damaged in (content[::-1], content[:-1]):
         remote.blobs[digest] = damaged
         with pytest.raises(BlobUnavailable):
-            await client.download_file(digest, len(content), tmp_path / "model")
-        with pytest.raises(BlobUnavailable):
-            await client.fetch({digest: len(content)}, len)
-    assert (tmp_path / "model").read_bytes() == content
+            await client.fetch({digest: len(content)}, kept.append)
+    assert [*map(bytes, kept)] == [content]
 
 
 async def test_only_an_urgent_read_takes_the_control_connection() -> None:

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
 
 from paramserver.checkpoint.log import MIN_KEPT
-from paramserver.checkpoint.runs.run_log import RunLog
-from paramserver.checkpoint.runs.saved import BEST_FILE, open_log
+from paramserver.checkpoint.runs.saved import BEST_FILE
 from paramserver.checkpoint.storage.directory import Content, LocalDirectory
 from paramserver.checkpoint.storage.identity import init_storage
 from paramserver.config.sections import PeerConfig
@@ -20,7 +18,6 @@ from paramserver.errors import InvalidDocument, LockLost, NotReady, StorageFaile
 from paramserver.launch.driver_process import DriverJob
 from paramserver.training import Result, StoredDriver
 from paramserver.training.detached.stored import (
-    MANIFEST_FILE,
     Claim,
     Index,
     RunState,
@@ -31,8 +28,8 @@ from paramserver.training.detached.stored import (
     part_of,
     recent_states,
 )
-from paramserver.training.detached.writer import RunWriter, adopt_checkpoint
-from tests.harness.checkpoints import manifest_path, prepare, save, step_at, weights_of
+from paramserver.training.detached.writer import RunWriter
+from tests.harness.checkpoints import prepare, weights_of
 
 SUBMISSION = part_of(b"submission", 0)
 
@@ -266,15 +263,6 @@ def test_a_lost_claim_neither_stalls_its_driver_nor_revives_the_one_before(tmp_p
     new.sync({"steps": 1})
     with pytest.raises(LockLost):
         old.sync({"steps": 2})
-
-
-def test_a_download_keeps_other_files_in_the_folder_that_it_uses(tmp_path: Path) -> None:
-    (source := tmp_path / "source").mkdir()
-    folder = shutil.copytree(saved := save(source, 7), (tmp_path / MANIFEST_FILE).parent)
-    shutil.copy(manifest_path(saved), tmp_path / MANIFEST_FILE)
-    (mine := folder / "mine.pt").touch()
-    adopt_checkpoint(tmp_path, RunLog(open_log(tmp_path)))
-    assert (step_at(tmp_path), [*folder.iterdir()]) == (7, [mine])
 
 
 def new_writer(root: Path) -> RunWriter:

@@ -70,13 +70,15 @@ async def world(tmp_path: Path, seed: int) -> AsyncIterator[World]:
 async def test_a_new_host_continues_from_the_copy_and_nothing_travels_twice(world: World) -> None:
     await world.submit()
     (world.writer.directory / BEST_FILE).unlink()
-    (world.writer.directory / BEST_FILE).write_bytes(world.noise(SIZE))
+    model = world.noise(9 * SIZE)  # in three parts
+    (world.writer.directory / BEST_FILE).write_bytes(model)
     for _ in range(2):  # the writer merges the two halves into one part
         with (world.writer.directory / "driver-2.log").open("ab") as log:
             log.write(world.noise(SIZE // 2))
         await world.download()
     checkpoint = sum(load_latest(world.home).manifest.sizes.values())
-    assert 0 < world.runs.received - 2 * SIZE - checkpoint < 20_000
+    assert (world.home / BEST_FILE).read_bytes() == model
+    assert 0 < world.runs.received - 10 * SIZE - checkpoint < 20_000
     assert world.data.stat().st_nlink == world.checkpoint_file().stat().st_nlink == 2
     spare = world.spare
     for _ in range(2):
