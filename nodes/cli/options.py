@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, get_args
 
 import typer
 
 import nodes.builtin
 from nodes.run import PEER_KEYS, RunSettings, expand_ranges, read_variables
 from paramserver.cli import Join, Json, Secret, Sets, ZooKeeper, check_single_cluster, panel_option
+from paramserver.config import ManagerName
 from paramserver.errors import UserError
-from paramserver.launch import MANAGERS
 from paramserver.monitor import ProgressMode
 
 RecipeArgument = Annotated[
@@ -53,7 +53,9 @@ class LaunchOptions:
 
     on: Annotated[
         str | None,
-        peer_option(f"What starts the peers: {', '.join(MANAGERS)}. Default: local.", "MANAGER"),
+        peer_option(
+            f"What starts the peers: {', '.join(get_args(ManagerName))}. Default: local.", "MANAGER"
+        ),
     ] = None
     hosts: Annotated[
         str | None, peer_option("The machines for --on ssh; localhost is this one.", "HOST,…")

@@ -100,13 +100,14 @@ class ScriptSetup:
         settings: The run's `ScriptConfig`, as JSON.
         hash_seed: The ``PYTHONHASHSEED`` of all workers.
         states: The driver's folder for state files. Its name is random, so a worker that sees this path
-            shares a file system with the driver.
+            shares a file system with the driver. A worker writes there, so no other kind of name is
+            accepted: a file in ``~/.bashrc.d``, for example, would be executed.
     """
 
     run: Name
     settings: str
     hash_seed: Name
-    states: Text
+    states: Annotated[Text, Field(pattern=r"/\.states-[0-9a-f]{16}$")]
 
 
 @message(7001)

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from nodes.run.detached.successor import Successor
     from nodes.run.detached.watcher import RunWatcher
     from nodes.run.driver.auto_resume import AUTO, finished_result, resume_source
+    from nodes.run.driver.hosts import plan_templates
     from nodes.run.driver.joined import existing_cluster
     from nodes.run.driver.launched import LaunchedPeers, driver_config
     from nodes.run.driver.peers import (

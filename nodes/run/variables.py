@@ -49,11 +49,6 @@ def read_variables(assignments: Sequence[str], files: Sequence[Path]) -> dict[st
     }
 
 
-def keep_variables(values: Mapping[str, str]) -> None:
-    """Keep the values that the user's command has passed on to this process, a driver on a host."""
-    _given.update(values)
-
-
 def _read_file(file: Path) -> dict[str, str | None]:
     from dotenv.main import resolve_variables  # few commands need it
     from dotenv.parser import parse_stream
@@ -95,21 +90,24 @@ def sent_variables(launch: LaunchConfig) -> dict[str, str]:
     return {name: values[name] for name in names}
 
 
-def with_variables(job: LaunchJob, variables: Mapping[str, str]) -> LaunchJob:
-    """Return ``job`` with ``variables`` in each peer's environment.
+def check_variables(job: LaunchJob) -> None:
+    """Raise `UserError` if one of the user's variables would undo the assignment of GPUs to workers."""
+    for name in job.config.variable_names:
+        is_set = any(name in command.environment for command in job.commands.values())
+        if is_set and name.endswith("_VISIBLE_DEVICES"):
+            raise UserError(
+                f"--env {name}: the run sets it to give each worker its own GPU: set it for "
+                "this command instead, or choose a host's GPUs with --host-gpus"
+            )
 
-    Raises:
-        UserError: A variable would undo the assignment of GPUs to workers.
-    """
-    commands = {}
-    for peer, command in job.commands.items():
-        for name in variables:
-            if name.endswith("_VISIBLE_DEVICES") and name in command.environment:
-                raise UserError(
-                    f"--env {name}: the run sets it to give each worker its own GPU: set it for "
-                    "this command instead, or choose a host's GPUs with --host-gpus"
-                )
-        commands[peer] = replace(command, environment={**command.environment, **variables})
+
+def with_variables(job: LaunchJob, variables: Mapping[str, str]) -> LaunchJob:
+    """Return ``job`` with ``variables`` in each peer's environment; raises like `check_variables`."""
+    check_variables(job)
+    commands = {
+        peer: replace(command, environment={**command.environment, **variables})
+        for peer, command in job.commands.items()
+    }
     return replace(job, commands=commands)
 
 

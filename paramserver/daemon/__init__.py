@@ -8,6 +8,7 @@ whose storage is a private directory on its driver's host.
 - `service` is the daemon. On the driver's host, `driving` runs drivers and `readers` serves the run.
 - `peers` runs the peers that the driver's `launcher` wants on a host; they exchange `peer_messages`.
 - `login` starts a daemon through SSH, with its `job`; `__main__` is that process.
+- `local_driver` starts daemons that only run peers, for a driver on the user's machine.
 - `messages` defines what the user's command, the daemons and the driver say to each other.
 """
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from paramserver.daemon.job import TUNNEL_TIMEOUT, DaemonSettings, DriverSpec, Relays
     from paramserver.daemon.launcher import DaemonLauncher
     from paramserver.daemon.lifecycle import Role
+    from paramserver.daemon.local_driver import LocalDriverLauncher
     from paramserver.daemon.login import DaemonLogin, choose_port
 else:
     __getattr__ = lazy_exports(__name__)

@@ -1,4 +1,4 @@
-"""The process of a daemon. It reads its `DaemonJob`, and keeps the run in its working directory."""
+"""The process of a daemon. It reads its job, and keeps the run in its working directory."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from pydantic import TypeAdapter
+
 from paramserver.base import (
     POLL_INTERVAL,
     TERMINATION_SIGNALS,
@@ -20,7 +22,16 @@ from paramserver.base import (
     run_loop,
 )
 from paramserver.checkpoint import open_directory
-from paramserver.daemon.job import PORT_TAKEN, TUNNEL_TIMEOUT, DaemonJob, DriverSpec
+from paramserver.config import split_address
+from paramserver.daemon.job import (
+    PORT_TAKEN,
+    TUNNEL_TIMEOUT,
+    DaemonJob,
+    DriverSpec,
+    Job,
+    PeersJob,
+    Relays,
+)
 from paramserver.daemon.messages import Appointment, DriverEndpoint
 from paramserver.daemon.peers import run_peers
 from paramserver.daemon.service import Daemon
@@ -28,6 +39,7 @@ from paramserver.errors import AddressInUse, NotReady, ParamserverError, Unsuppo
 from paramserver.launch import (
     CACHED_FOLDER,
     LOOPBACK,
+    BootstrapInfo,
     HostedJob,
     announce_port,
     is_watched,
@@ -130,25 +142,44 @@ class DaemonProcess:
         return relays.daemon if relays is not None else appointment.address
 
     async def _run_driver(self, state: RunState, appointment: Appointment) -> str | None:
+        if self._job.relays is not None and not _was_submitted(state, self._job.relays):
+            return "this machine has no record of having submitted the inputs that the hosts hold"
         spec = DriverSpec.model_validate_json(appointment.job)
         own = self._job.host
         job = HostedJob(
-            module=spec.module,
+            module=self._job.settings.module,
             storage=self._storage,
             directory=self._scratch,
             state=state,
             cluster=self._cluster,
             hosts=(own, *(host for host in spec.hosts if host.name != own.name)),
-            host=own.name,
             address=self._address,
         )
         daemon = f"{LOOPBACK}:{self._job.port}"
-        return await run_hosted_driver(job, self._secret, daemon, self._job.settings.variables)
+        return await run_hosted_driver(job, self._secret, daemon)
 
     async def _run_peers(self, endpoint: DriverEndpoint, leaving: asyncio.Event) -> None:
         job = self._job
-        tunnel = job.relays.driver if job.relays is not None else None
-        await run_peers(endpoint, job.host, self._directory, self._cluster, tunnel, leaving)
+        # A host that has taken the driver over has its shards, even if the others cannot reach it.
+        has_driver = split_address(endpoint.address)[0] == self._address
+        tunneled = job.host.address is None and not has_driver
+        driver = BootstrapInfo(endpoint.secret, endpoint.address, remote=True, tunneled=tunneled)
+        peers = PeersJob(
+            host=job.host,
+            cluster=self._cluster,
+            templates=job.settings.templates,
+            variables=job.settings.variables,
+            driver=driver.encode(),
+            tunnel=job.relays.driver if job.relays is not None and not has_driver else None,
+        )
+        await run_peers(peers, self._directory, leaving)
+
+
+def _was_submitted(state: RunState, relays: Relays) -> bool:
+    """Return True if ``state``, which a host may have forged, has the inputs that the user has sent."""
+    with contextlib.suppress(OSError):
+        return relays.submitted.read_bytes() == state.submission.digest.encode()
+    return False
 
 
 def _open_cache() -> CachedBlobs | None:
@@ -160,8 +191,18 @@ def _open_cache() -> CachedBlobs | None:
     return None
 
 
-async def _serve(job: DaemonJob, directory: Path) -> None:
-    serving = asyncio.create_task(DaemonProcess(job, directory).run())
+async def _run(job: Job, directory: Path) -> None:
+    if isinstance(job, DaemonJob):
+        os.environ.update(run_variables(job.settings.submission, directory / CACHED_FOLDER))
+        await DaemonProcess(job, directory).run()
+        return
+    with contextlib.suppress(asyncio.CancelledError):  # the login has ended
+        await run_peers(job, directory, asyncio.Event())
+    shutil.rmtree(directory, ignore_errors=True)
+
+
+async def _serve(job: Job, directory: Path) -> None:
+    serving = asyncio.create_task(_run(job, directory))
     for number in TERMINATION_SIGNALS:
         asyncio.get_running_loop().add_signal_handler(number, serving.cancel)
     with contextlib.suppress(asyncio.CancelledError):
@@ -171,10 +212,9 @@ async def _serve(job: DaemonJob, directory: Path) -> None:
 def main() -> int:
     """Run the daemon, and return the exit code. The last line of its output explains a failure."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
-    job = DaemonJob.model_validate_json(sys.stdin.buffer.read())
-    if job.relays is not None:
+    job: Job = TypeAdapter(Job).validate_json(sys.stdin.buffer.read())
+    if isinstance(job, PeersJob) or job.relays is not None:
         die_with_parent()
-    os.environ.update(run_variables(job.settings.submission, Path.cwd() / CACHED_FOLDER))
     try:
         run_loop(_serve(job, Path.cwd()))
     except AddressInUse:

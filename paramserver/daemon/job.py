@@ -1,11 +1,17 @@
-"""What the user's command tells a daemon's process, and the drivers that it may start."""
+"""What the user's command tells a daemon's process.
+
+All that a daemon executes comes from its standard input, which only the user's command writes. The
+other hosts know the run's secrets, so no message may name a module, an argument or a variable.
+"""
 
 from __future__ import annotations
+
+from pathlib import Path
 
 from pydantic import Field
 
 from paramserver.config import ClusterConfig, FrozenModel
-from paramserver.launch import SurveyedHost
+from paramserver.launch import PeerTemplates, SurveyedHost
 
 PORT_TAKEN = 98
 """The exit code of a daemon whose port is in use. The command then chooses another."""
@@ -25,6 +31,8 @@ class DaemonSettings(FrozenModel):
         submission: A name for this submission, because a resumed run keeps its own name.
         cluster: The name of the run's clusters, and the timeouts.
         secret: Authenticates the daemons and the user's commands, in hex.
+        module: The module that drives this kind of run.
+        templates: The commands of its peers.
         variables: The user's environment variables for the peers.
         port: The loopback port that a daemon tries first. ``ssh -L`` must know it in advance.
     """
@@ -33,20 +41,24 @@ class DaemonSettings(FrozenModel):
     submission: str
     cluster: ClusterConfig
     secret: str = Field(repr=False)
+    module: str
+    templates: PeerTemplates
     variables: dict[str, str] = Field(repr=False)
     port: int
 
 
 class Relays(FrozenModel):
-    """The addresses on the user's machine that lead through SSH to the driver's current host.
+    """What the user's command relays to the daemon on its own machine.
 
     Attributes:
-        daemon: Leads to that host's daemon.
-        driver: Leads to the driver's peer.
+        daemon: The address that leads through SSH to the daemon of the driver's current host.
+        driver: The one that leads to the driver's peer.
+        submitted: The file with the digest of the run's inputs, which is known only once they are sent.
     """
 
     daemon: str
     driver: str
+    submitted: Path
 
 
 class DaemonJob(FrozenModel):
@@ -65,13 +77,37 @@ class DaemonJob(FrozenModel):
     relays: Relays | None
 
 
-class DriverSpec(FrozenModel):
-    """The content of `Appointment.job`.
+class PeersJob(FrozenModel):
+    """What a host needs to run peers for one driver.
+
+    If the driver stays on the user's machine, this is the standard input of a daemon.
 
     Attributes:
-        module: The module that drives this kind of run.
+        host: The daemon's host.
+        cluster: The cluster's name and timeouts.
+        templates: The peers' commands.
+        variables: The user's environment variables for the peers.
+        driver: The encoded `BootstrapInfo` with which they join the driver.
+        tunnel: A local ``host:port`` that leads to the driver, for use if its own address does not.
+    """
+
+    host: SurveyedHost
+    cluster: ClusterConfig
+    templates: PeerTemplates
+    variables: dict[str, str] = Field(repr=False)
+    driver: bytes = Field(repr=False)
+    tunnel: str | None = None
+
+
+Job = DaemonJob | PeersJob
+"""The standard input of either kind of daemon."""
+
+
+class DriverSpec(FrozenModel):
+    """The content of `Appointment.job`, which any host can forge.
+
+    Attributes:
         hosts: The run's hosts. A new driver waits only for those that are ready.
     """
 
-    module: str
     hosts: tuple[SurveyedHost, ...]

@@ -1,4 +1,4 @@
-"""Keeps the user's command connected to one host's daemon, through ``ssh -L``."""
+"""Keeps the user's command logged in to one host, and a daemon running there."""
 
 from __future__ import annotations
 
@@ -7,19 +7,18 @@ import secrets
 import socket
 import threading
 import time
+from abc import ABC, abstractmethod
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from dataclasses import replace
 
 from paramserver.base import echo, local_address
 from paramserver.config import SshConfig
-from paramserver.daemon.job import PORT_TAKEN, DaemonJob, DaemonSettings, Relays
+from paramserver.daemon.job import PORT_TAKEN, DaemonJob, DaemonSettings, Job, Relays
 from paramserver.errors import NotReady, TryAgain
 from paramserver.launch import (
     LOCALHOST,
     LOOPBACK,
-    RETRY_INTERVAL,
-    TUNNEL_PORTS,
     AgentConnection,
     Packages,
     SurveyedHost,
@@ -35,20 +34,26 @@ SILENCE_TIMEOUT = 20.0
 START_TIMEOUT = 300.0
 """Seconds within which a daemon must listen. Its first imports may be slow on a network disk."""
 RESTART_DELAY = 1.0
+RETRY_INTERVAL = 7.0
+"""Seconds between logins to a host that is down. ``ufw limit`` bans six connections in 30 s."""
+TUNNEL_PORTS = range(16_384, 32_768)
+"""The ports for a host's end of a tunnel, which are below those that systems assign by themselves.
+
+``ssh`` could let the server choose, but does not report that choice on a shared connection.
+"""
 
 
-class DaemonLogin:
-    """A thread that logs in to a host, starts the run's daemon if necessary, and forwards its port.
+class HostLogin(ABC):
+    """A thread that logs in to a host, and starts the run's daemon there if necessary.
 
-    It does all that again whenever the connection is lost or the daemon exits. Only the daemon on
-    the user's own machine ends with its login.
+    It does that again whenever the connection is lost or the daemon exits. The constructor starts the
+    thread, so a subclass calls it last.
 
     Args:
         host: The host, as it was surveyed.
-        settings: The run.
+        submission: Names the daemon's directory.
         config: How to log in.
         packages: What the host must install.
-        relays: How a daemon on the user's machine reaches the driver's host.
 
     Attributes:
         host: The host, as it has last described itself.
@@ -59,27 +64,17 @@ class DaemonLogin:
     """
 
     def __init__(
-        self,
-        host: SurveyedHost,
-        settings: DaemonSettings,
-        config: SshConfig,
-        packages: Packages,
-        relays: Relays,
+        self, host: SurveyedHost, submission: str, config: SshConfig, packages: Packages
     ) -> None:
         self.host = host
         self.address: str | None = None
         self.error: NotReady | TryAgain | None = None
         self.is_first = True
         self.restarts = True
-        self._settings = settings
+        self._submission = submission
         self._config = config
         self._packages = packages
-        self._relays = relays if host.name == LOCALHOST else None
-        self._port = settings.port
         self._source = ""  # this machine's address in the latest login
-        self._heard_at = 0.0  # by the time of day, which goes on while this machine sleeps
-        self._deletes = False
-        self._has_deleted = False
         self._stop = threading.Event()
         self._thread = ThreadPoolExecutor(1, "ssh")
         self._serving = self._thread.submit(copy_context().run, self._serve)
@@ -91,32 +86,6 @@ class DaemonLogin:
             return False
         self._serving.result()
         return True
-
-    @property
-    def is_down(self) -> bool:
-        """True if the host has probably failed, as opposed to this machine's own connection.
-
-        That is assumed if there is no route to a host that has answered recently, although this machine
-        still has the same address.
-        """
-        recently = 2 * (self._settings.cluster.recovery_timeout + SILENCE_TIMEOUT)
-        has_no_route = self.error is not None and self.error.detail.get("no_route")
-        if has_no_route and self.host.address and time.time() - self._heard_at < recently:
-            with contextlib.suppress(OSError):
-                return local_address(self.host.address) == self._source
-        return False
-
-    def delete_run(self) -> bool:
-        """Delete the run from the host if this login is open, and return True if that was done.
-
-        This method blocks, and ends the login.
-        """
-        self.restarts = False
-        self._deletes = True
-        if self.address is None:
-            self._stop.set()
-        self._thread.shutdown()
-        return self._has_deleted
 
     def close(self) -> None:
         """Log out. This method blocks."""
@@ -144,6 +113,89 @@ class DaemonLogin:
         self.error = error
         self.is_first = False
 
+    @abstractmethod
+    def _serve_login(self) -> None:
+        """Log in, start the daemon, and return once it has exited."""
+
+    def _prepare(self, connection: AgentConnection) -> None:
+        """Install the run's software unless the host has it, and update `host`."""
+        name = self.host.name
+        prepare_host(name, connection, self._config, self._packages)
+        connection.send("describe", token=None)
+        described = connection.wait_for("described")
+        host = describe_host(name, described)
+        if self.host.is_ready and self.host.address in (None, *described["addresses"]):
+            host = replace(host, address=self.host.address)  # which the other hosts have tested
+        self.host = host
+        self._source = described["client"]
+
+    def _start_daemon(self, connection: AgentConnection, job: Job, *, outlives: bool) -> None:
+        name = self.host.name
+        document = job.model_dump_json()
+        connection.send("daemon", run=self._submission, host=name, job=document, outlives=outlives)
+
+    def _record_success(self, entrance: str | None = None) -> None:
+        if self.error is not None:
+            echo(f"{self.host.name}: connected")
+        self.address = entrance
+        self.error = None
+        self.is_first = False
+
+    def _check_exit(self, code: int, output: str) -> None:
+        if code:
+            reason = last_line(output) or describe_exit(code)
+            raise TryAgain(f"the run's daemon has failed there: {reason}")
+
+
+class DaemonLogin(HostLogin):
+    """The login for a run that lives on its hosts. It forwards the daemon's port with ``ssh -L``.
+
+    Only the daemon on the user's own machine ends with its login. That one reaches the driver's host
+    through ``relays``.
+    """
+
+    def __init__(
+        self,
+        host: SurveyedHost,
+        settings: DaemonSettings,
+        config: SshConfig,
+        packages: Packages,
+        relays: Relays,
+    ) -> None:
+        self._settings = settings
+        self._relays = relays if host.name == LOCALHOST else None
+        self._port = settings.port
+        self._heard_at = 0.0  # by the time of day, which goes on while this machine sleeps
+        self._deletes = False
+        self._has_deleted = False
+        super().__init__(host, settings.submission, config, packages)
+
+    @property
+    def is_down(self) -> bool:
+        """True if the host has probably failed, as opposed to this machine's own connection.
+
+        That is assumed if there is no route to a host that has answered recently, although this machine
+        still has the same address.
+        """
+        recently = 2 * (self._settings.cluster.recovery_timeout + SILENCE_TIMEOUT)
+        has_no_route = self.error is not None and self.error.detail.get("no_route")
+        if has_no_route and self.host.address and time.time() - self._heard_at < recently:
+            with contextlib.suppress(OSError):
+                return local_address(self.host.address) == self._source
+        return False
+
+    def delete_run(self) -> bool:
+        """Delete the run from the host if this login is open, and return True if that was done.
+
+        This method blocks, and ends the login.
+        """
+        self.restarts = False
+        self._deletes = True
+        if self.address is None:
+            self._stop.set()
+        self._thread.shutdown()
+        return self._has_deleted
+
     def _serve_login(self) -> None:
         """Log in, and return once the daemon has exited, or has turned out to need another port."""
         name = self.host.name
@@ -151,7 +203,11 @@ class DaemonLogin:
         entrance = target if name == LOCALHOST else _free_address()
         forward = ["-L", f"{entrance}:{target}"]
         with log_in(name, self._config, SILENCE_TIMEOUT, self._stop, forward) as connection:
-            self._start_daemon(connection)
+            self._prepare(connection)
+            job = DaemonJob(
+                settings=self._settings, host=self.host, port=self._port, relays=self._relays
+            )
+            self._start_daemon(connection, job, outlives=name != LOCALHOST)
             deadline = time.monotonic() + START_TIMEOUT
             while self.address is not None or time.monotonic() < deadline:
                 if self._deletes:
@@ -166,44 +222,14 @@ class DaemonLogin:
                         return
                     case {"kind": "listening"}:
                         self._record_success(entrance)
+                    case {"kind": "exited", "code": code} if code == PORT_TAKEN:
+                        self._port = choose_port()
+                        return
                     case {"kind": "exited", "code": code, "output": output}:
-                        self._handle_exit(code, output)
+                        self._check_exit(code, output)
                         return
                 _check_forwarding(connection, entrance)
         raise TryAgain(f"the run's daemon has not started there within {START_TIMEOUT:g} s")
-
-    def _start_daemon(self, connection: AgentConnection) -> None:
-        name = self.host.name
-        prepare_host(name, connection, self._config, self._packages)
-        connection.send("describe", token=None)
-        described = connection.wait_for("described")
-        host = describe_host(name, described)
-        if self.host.is_ready and self.host.address in (None, *described["addresses"]):
-            host = replace(host, address=self.host.address)  # which the other hosts have tested
-        self.host = host
-        self._source = described["client"]
-        job = DaemonJob(settings=self._settings, host=host, port=self._port, relays=self._relays)
-        connection.send(
-            "daemon",
-            run=self._settings.submission,
-            host=name,
-            job=job.model_dump_json(),
-            outlives=name != LOCALHOST,
-        )
-
-    def _record_success(self, entrance: str) -> None:
-        if self.error is not None:
-            echo(f"{self.host.name}: connected")
-        self.address = entrance
-        self.error = None
-        self.is_first = False
-
-    def _handle_exit(self, code: int, output: str) -> None:
-        if code == PORT_TAKEN:
-            self._port = choose_port()
-        elif code:
-            reason = last_line(output) or describe_exit(code)
-            raise TryAgain(f"the run's daemon has failed there: {reason}")
 
 
 def choose_port() -> int:

@@ -5,12 +5,17 @@ The request and the reply describe a whole state, not a change, so either may be
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
+from pydantic import Field
+
+from paramserver.launch import PeerSpec
 from paramserver.rpc import RequestMessage, message
 
 SYNC_INTERVAL = 0.5
 """Seconds for which the driver holds a `SyncPeers` if it has no news for the host."""
+PeerName = Annotated[str, Field(pattern=r"^[A-Za-z0-9_][A-Za-z0-9._-]{0,99}$")]
+"""A name that can be neither an option on a command line nor a path to another directory."""
 
 
 class HostResources(NamedTuple):
@@ -43,21 +48,18 @@ class ProcessSpec(NamedTuple):
 
     Attributes:
         restarts: How often the driver has restarted the peer. Another number means another process.
-        command: The encoded `PeerCommand`, or "" if the daemon has reported this process.
+        peer: What the host needs to build the peer's command.
     """
 
     restarts: int
-    command: str
-
-    def __repr__(self) -> str:
-        return f"<ProcessSpec after {self.restarts} restarts>"  # the variables may be secrets
+    peer: PeerSpec
 
 
 @message(8501)
 class DesiredPeers:
     """The ``processes`` that a host should run, by peer name. Its daemon stops all others."""
 
-    processes: dict[str, ProcessSpec]
+    processes: dict[PeerName, ProcessSpec]
 
 
 @message(8500)

@@ -11,8 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from paramserver.base import Backoff, cancel_and_wait, new_identity
-from paramserver.config import ClusterConfig
-from paramserver.daemon.messages import DriverEndpoint
+from paramserver.daemon.job import PeersJob
 from paramserver.daemon.peer_messages import (
     SYNC_INTERVAL,
     HostResources,
@@ -28,7 +27,6 @@ from paramserver.launch import (
     BootstrapInfo,
     Child,
     PeerCommand,
-    SurveyedHost,
     stop_children,
 )
 from paramserver.operating_system import kill_group, kill_marked
@@ -46,29 +44,18 @@ DRAIN_PATIENCE = 5
 """The time after which a draining peer counts as hung, as a multiple of ``recovery_timeout``."""
 
 
-async def run_peers(
-    endpoint: DriverEndpoint,
-    host: SurveyedHost,
-    directory: Path,
-    cluster: ClusterConfig,
-    tunnel: str | None,
-    leaving: asyncio.Event,
-) -> None:
+async def run_peers(job: PeersJob, directory: Path, leaving: asyncio.Event) -> None:
     """Run this host's peers for one driver, until the call is cancelled or the host has left.
 
     The peers and all their descendants are killed at the end, and whenever the driver has been silent
     for ``cluster.recovery_timeout``. They start again if the driver answers later.
 
     Args:
-        endpoint: The driver.
-        host: This host. If it has no address, its peers accept no connections.
+        job: The driver, and the commands that it may ask for.
         directory: An existing private directory for the peers' logs.
-        cluster: The run's cluster name and timeouts.
-        tunnel: A local ``host:port`` that leads to the driver's peer, for use if no direct
-            connection does.
         leaving: Set this to drain the peers, and to tell the driver that the host has left.
     """
-    peers = _HostPeers(endpoint, host, directory, cluster, tunnel)
+    peers = _HostPeers(job, directory)
     try:
         async with asyncio.TaskGroup() as group:
             following = group.create_task(peers.follow())
@@ -82,14 +69,15 @@ async def run_peers(
 class _PeerProcess:
     """One process of a peer, with its descendants. A failure to start it is reported as its exit."""
 
-    def __init__(self, spec: ProcessSpec, bootstrap: BootstrapInfo, file: Path) -> None:
-        self.restarts = spec.restarts
+    def __init__(
+        self, restarts: int, command: PeerCommand, bootstrap: BootstrapInfo, file: Path
+    ) -> None:
+        self.restarts = restarts
         self.child: Child | None = None
         self._file = file
         self._mark = secrets.token_hex(8)
         self._acknowledged = file.stat().st_size if file.exists() else 0
         self._reported = self._acknowledged
-        command = PeerCommand.decode(spec.command)
         variables = {**command.environment, MARK_VARIABLE: self._mark}
         try:
             self.child = Child(replace(command, environment=variables), file)
@@ -124,27 +112,20 @@ class _PeerProcess:
 class _HostPeers:
     """The peers of this host. The arguments are those of `run_peers`."""
 
-    def __init__(
-        self,
-        endpoint: DriverEndpoint,
-        host: SurveyedHost,
-        directory: Path,
-        cluster: ClusterConfig,
-        tunnel: str | None,
-    ) -> None:
-        self._endpoint = endpoint
-        self._host = host
+    def __init__(self, job: PeersJob, directory: Path) -> None:
+        host = job.host
+        self._job = job
+        self._driver = BootstrapInfo.decode(job.driver, "in a daemon's job")
         self._directory = directory
-        self._cluster = cluster
-        self._tunnel = tunnel
+        self._cluster = job.cluster
         self._resources = HostResources(host.cores, host.gpu_variable, host.gpus, host.address)
         self._processes: dict[str, _PeerProcess] = {}
-        self._route = endpoint.address
-        identity = Identity(cluster.name, *new_identity(None, "daemon"))
+        self._route = self._driver.join
+        identity = Identity(job.cluster.name, *new_identity(None, "daemon"))
         # A shared network would take the tunnel for its gateway, and hide that the other route is down.
         self._pools = {
-            route: ConnectionPool(TcpNetwork(identity, endpoint.secret))
-            for route in filter(None, (endpoint.address, tunnel))
+            route: ConnectionPool(TcpNetwork(identity, self._driver.secret))
+            for route in filter(None, (self._route, job.tunnel))
         }
 
     async def follow(self) -> None:
@@ -187,7 +168,7 @@ class _HostPeers:
                     continue
                 limit = min(MAX_LOG_BYTES, MAX_OUTPUT_BYTES // max(len(self._processes), 1))
                 reports = {name: one.report(limit) for name, one in self._processes.items()}
-                request = SyncPeers(self._host.name, self._resources, reports, has_left)
+                request = SyncPeers(self._job.host.name, self._resources, reports, has_left)
                 try:
                     reply = await self._pools[route].request(route, request, timeout=timeout)
                 except ParamserverError as error:
@@ -204,7 +185,7 @@ class _HostPeers:
 
         If the route has changed, this host's peers are stopped, because they still use the old one.
         """
-        timeout = self._cluster.timeout if self._tunnel in (None, route) else DIRECT_TIMEOUT
+        timeout = self._cluster.timeout if self._job.tunnel in (None, route) else DIRECT_TIMEOUT
         try:
             await self._pools[route].connection(route, timeout)
         except ParamserverError as error:
@@ -229,11 +210,17 @@ class _HostPeers:
         finally:
             for process in unwanted:
                 process.kill()
-        tunneled = self._host.address is None or self._route == self._tunnel
-        info = BootstrapInfo(self._endpoint.secret, self._route, remote=True, tunneled=tunneled)
         for name, spec in desired.items():
-            if name not in self._processes and spec.command:
-                self._processes[name] = _PeerProcess(spec, info, self._directory / f"{name}.log")
+            if name not in self._processes:
+                self._processes[name] = self._start(name, spec)
+
+    def _start(self, name: str, spec: ProcessSpec) -> _PeerProcess:
+        job = self._job
+        command = job.templates.command(name, spec.peer, job.host, job.driver)
+        command = replace(command, environment={**command.environment, **job.variables})
+        tunneled = self._driver.tunneled or self._route == job.tunnel
+        info = replace(self._driver, join=self._route, tunneled=tunneled)
+        return _PeerProcess(spec.restarts, command, info, self._directory / f"{name}.log")
 
 
 async def _wait_for_exit(children: list[Child], timeout: float) -> None:

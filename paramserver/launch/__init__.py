@@ -5,7 +5,8 @@ Start reading at `launcher`, which defines the interface, and then read `supervi
 
     launcher        the `Launcher` interface, and the descriptions of a job and of a peer's status
     supervisor      polls a launcher, restarts peers, and reports queues and errors
-    managers/       one launcher each for this machine, SSH, Ray, Spark, Slurm and Kubernetes
+    managers/       one launcher each for this machine, Ray, Spark, Slurm and Kubernetes; SSH logins
+    templates       builds the commands of the peers on an SSH host
     bootstrap       the address and the secret that a new peer needs to join
     children        starts and stops a child process
     lifeline        the child's side of the pipe that makes it exit with its parent
@@ -25,9 +26,11 @@ if TYPE_CHECKING:
     from paramserver.launch.children import (
         KILL_TIMEOUT,
         POLL_INTERVAL,
+        SCRIPT_THREAD_VARIABLES,
         STOP_TIMEOUT,
+        THREAD_VARIABLES,
         Child,
-        gpu_environment,
+        cleared_settings,
         partition_cores,
         stop_children,
     )
@@ -42,7 +45,6 @@ if TYPE_CHECKING:
     from paramserver.launch.launcher import (
         LOCALHOST,
         MAX_LOG_BYTES,
-        HostPlan,
         Launcher,
         LaunchJob,
         Packages,
@@ -58,7 +60,7 @@ if TYPE_CHECKING:
     )
     from paramserver.launch.local_runs import LocalRun, find_local_run, register_local_run
     from paramserver.launch.logs import report_startup_progress
-    from paramserver.launch.managers import MANAGERS, create_launcher
+    from paramserver.launch.managers import create_launcher
     from paramserver.launch.managers.local import LOOPBACK
     from paramserver.launch.managers.ssh.connection import AgentConnection, log_in
     from paramserver.launch.managers.ssh.daemonize import (
@@ -68,7 +70,6 @@ if TYPE_CHECKING:
         is_watched,
     )
     from paramserver.launch.managers.ssh.failures import last_line
-    from paramserver.launch.managers.ssh.launcher import RETRY_INTERVAL, TUNNEL_PORTS
     from paramserver.launch.managers.ssh.project.discovery import ProjectDependencies
     from paramserver.launch.managers.ssh.requirements import find_packages
     from paramserver.launch.managers.ssh.survey import (
@@ -77,5 +78,6 @@ if TYPE_CHECKING:
         survey_hosts,
     )
     from paramserver.launch.supervisor import Supervisor, Verdict
+    from paramserver.launch.templates import HostPlan, PeerSpec, PeerTemplates
 else:
     __getattr__ = lazy_exports(__name__)

@@ -22,6 +22,13 @@ STOP_TIMEOUT = 3.0
 """Seconds within which a child should exit after its lifeline closes."""
 KILL_TIMEOUT = 1.0
 """Seconds to wait for a killed process, which may be stuck in uninterruptible I/O."""
+THREAD_VARIABLES = (
+    "POCL_MAX_PTHREAD_COUNT",
+    "OMP_NUM_THREADS",
+    "OPENBLAS_NUM_THREADS",
+    "VECLIB_MAXIMUM_THREADS",  # Apple's Accelerate, which is the BLAS of NumPy and PyTorch on macOS
+)
+SCRIPT_THREAD_VARIABLES = ("MKL_NUM_THREADS", "PJRT_NPROC")  # JAX ignores OMP_NUM_THREADS
 
 
 class Child:
@@ -118,6 +125,12 @@ def partition_cores(count: int) -> list[set[int]]:
     if total < count:
         return [set()] * count
     return [set(cores[total * i // count : total * (i + 1) // count]) for i in range(count)]
+
+
+def cleared_settings() -> dict[str, str]:
+    """Return overrides that clear this machine's peer settings, as a launcher configures its peers."""
+    prefixes = tuple(f"PARAMSERVER_{section}__" for section in ("CLUSTER", "DEVICE", "STATUS"))
+    return {name: "" for name in os.environ if name.startswith(prefixes)}
 
 
 def gpu_environment(ids: Collection[int | str]) -> dict[str, str]:

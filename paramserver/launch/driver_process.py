@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import logging
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 
 import paramserver.peer
@@ -57,8 +56,7 @@ class HostedJob(FrozenModel):
         directory: A private directory on the same file system, for the driver's temporary files.
         state: The run's stored state, with the tenure that the daemon has claimed for the driver.
         cluster: The cluster's name and the timeouts for requests to the daemon.
-        hosts: The run's hosts.
-        host: The name of this one.
+        hosts: The run's hosts, this one first.
         address: The IP address at which the others reach it.
     """
 
@@ -68,7 +66,6 @@ class HostedJob(FrozenModel):
     state: RunState
     cluster: ClusterConfig
     hosts: tuple[SurveyedHost, ...]
-    host: str
     address: str
 
 
@@ -84,34 +81,26 @@ def _started(module: str, job: DriverJob | HostedJob, output: Path) -> Iterator[
         stop_children([child], grace=0.0)
 
 
-async def run_hosted_driver(
-    job: HostedJob,
-    secret: ClusterSecret,
-    daemon: str,
-    variables: Mapping[str, str],
-) -> str | None:
+async def run_hosted_driver(job: HostedJob, secret: ClusterSecret, daemon: str) -> str | None:
     """Run the driver of a run over SSH until it exits; the result is that of `run_driver_process`.
 
     Args:
         job: What to drive.
         secret: The daemon's secret.
         daemon: The daemon's address on this host.
-        variables: The user's environment variables for the peers. Like the secret, they travel
-            only through the lifeline, as its second line.
     """
-    lines = BootstrapInfo(secret, daemon).encode() + json.dumps(dict(variables)).encode() + b"\n"
     try:
         job.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix="driver-", dir=job.directory) as directory:
             job = job.model_copy(update={"directory": Path(directory)})
             output = job.directory / LOG_FILE.format(job.state.tenure)
             with _started(job.module, job, output) as child:
-                await asyncio.to_thread(child.send_bootstrap, lines)  # they may fill the pipe
+                child.send_bootstrap(BootstrapInfo(secret, daemon))
                 while (code := child.process.poll()) is None:  # noqa: ASYNC110
                     await asyncio.sleep(POLL_INTERVAL)
                 return _describe_exit(child, code, "the driver")
     except OSError as error:
-        return f"cannot start a driver on {job.host}: {error.strerror}"
+        return f"cannot start a driver on {job.hosts[0].name}: {error.strerror}"
 
 
 async def run_driver_process(

@@ -8,11 +8,14 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol
 
 from paramserver.base import safe_path
 from paramserver.config import LaunchConfig
 from paramserver.launch.bootstrap import BootstrapInfo
+
+if TYPE_CHECKING:
+    from paramserver.launch.templates import HostPlan
 
 MAX_LOG_BYTES = 64 << 10
 """Maximum size of the output that `Launcher.logs` returns."""
@@ -118,25 +121,6 @@ class Packages:
 
 
 @dataclass(frozen=True, slots=True)
-class HostPlan:
-    """The placement of a run's peers on SSH hosts, and the settings for starting them there.
-
-    Attributes:
-        placement: Each peer's host, by the peer's name.
-        down: The hosts that have not answered so far.
-        driver: This machine's address as all hosts see it; None if they reach it through tunnels.
-        packages: What the hosts must install.
-        timeout: The seconds for which a host keeps its peers without hearing from this machine.
-    """
-
-    placement: Mapping[str, str]
-    down: frozenset[str]
-    driver: str | None
-    packages: Packages
-    timeout: float
-
-
-@dataclass(frozen=True, slots=True)
 class LaunchJob:
     """The peers of one run.
 
@@ -148,7 +132,7 @@ class LaunchJob:
         directory: The run's directory on this machine, which exists.
         advertise: This machine's address as the peers see it, if the user set ``cluster.advertise``.
         cpus: The CPU cores to reserve for each peer.
-        hosts: The peers' hosts, for ``--on ssh``.
+        hosts: The peers' hosts, for ``--on ssh``. Each builds its peers' commands again by itself.
     """
 
     name: str

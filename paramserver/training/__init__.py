@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     )
     from paramserver.training.detached.host import DriverHost, state_for_driver
     from paramserver.training.detached.replication import (
+        SUBMISSION_KEY,
         PinnedStorage,
         StoredCopy,
         SubmitterCopy,

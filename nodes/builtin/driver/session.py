@@ -235,12 +235,10 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             UserError: The settings, the data, the model or the checkpoint are invalid.
         """
         from nodes.builtin.driver.detached.submitting import DRIVER_MODULE, recipe_files
-        from nodes.run import RunInputs, inputs_for_hosts
+        from nodes.run import RunInputs, inputs_for_hosts, plan_templates
 
         self._track(recipe.tracking, recipe.dump_for_model())
         joins = self._joins(recipe)
-        if not joins:  # mistakes are reported here, and not on a host
-            plan_peers(recipe, self.result.run, self.directory)
         plan = self._build_plan(self._load_task(recipe, None, dataset), None)
         plan.spec(workers=1, min_workers=1, min_shards=1)
         self.result.settings = recipe.dump()
@@ -260,7 +258,9 @@ class TrainingSession(Session[Plan[RecipeTask]]):
                 _publish(plan.task.dataset, recipe.cluster.shared_cache)
                 yield RunInputs(recipe.dump(), files, DRIVER_MODULE)
             else:
-                yield inputs_for_hosts(recipe, files, DRIVER_MODULE, self.directory)
+                peers = partial(plan_peers, run=self.result.run, directory=self.directory)
+                inputs = inputs_for_hosts(recipe, files, DRIVER_MODULE, self.directory)
+                yield replace(inputs, templates=plan_templates(recipe, peers, script=False))
 
     def _write_recipe(self, recipe: Recipe) -> None:
         """Save the explicitly set keys as the run's recipe file, unless the user wrote that file."""

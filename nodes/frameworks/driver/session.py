@@ -118,7 +118,7 @@ class ScriptSession(Session[ScriptPlan]):
         if not (self.directory / EVENTS_FILE).exists():
             self.track_file(self.directory / EVENTS_FILE)
 
-    def _plan_peers(self, settings: RunSettings, join: Sequence[str] | None) -> Peers:
+    def _plan_peers(self, settings: RunSettings, join: Sequence[str] | None = None) -> Peers:
         peers = plan_peers(
             settings, self.result.run, self.directory, script=self._script, join=join
         )
@@ -141,14 +141,13 @@ class ScriptSession(Session[ScriptPlan]):
         The directory ``private`` gets the state of the run's `FileReceiver`. This method blocks.
         """
         from nodes.frameworks.project.stored import snapshot_files  # slow to import
-        from nodes.run import checkpoint_files, inputs_for_hosts
+        from nodes.run import checkpoint_files, inputs_for_hosts, plan_templates
 
         self._describe(config, script)
         self._joins(config)  # mistakes are reported here, and not on a host
-        plan_peers(config, self.result.run, self.directory, script=script)
         resumed = self._checkpoint.home if self._checkpoint is not None else None
-        project = DriverProject(config, script, self.directory, resumed, private)
-        files = snapshot_files(project.snapshot)
+        self._project = DriverProject(config, script, self.directory, resumed, private)
+        files = snapshot_files(self._project.snapshot)
         result = self.result
         document = {
             "name": result.recipe,
@@ -156,7 +155,7 @@ class ScriptSession(Session[ScriptPlan]):
             "hash_seed": self._hash_seed,
         }
         files[SCRIPT_INPUT] = json.dumps(document).encode
-        code_hash = project.snapshot.manifest.code_hash()
+        code_hash = self._project.snapshot.manifest.code_hash()
         self.origin = Origin(
             name=result.recipe,
             settings=result.settings or {},
@@ -170,7 +169,8 @@ class ScriptSession(Session[ScriptPlan]):
             self.origin.note_resume(load_resume(self._checkpoint, stored, config))
             for note in describe_changes(stored, config, local=False):
                 echo(note)
-        yield inputs_for_hosts(config, files, DRIVER_MODULE, self.directory)
+        inputs = inputs_for_hosts(config, files, DRIVER_MODULE, self.directory)
+        yield replace(inputs, templates=plan_templates(config, self._plan_peers, script=True))
 
     def _describe(self, config: ScriptConfig, script: Sequence[str]) -> None:
         self._config = config

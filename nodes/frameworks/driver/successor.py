@@ -28,8 +28,7 @@ class ScriptSuccessor(Successor[ScriptPlan], ScriptSession):
         self._joined = False
         self._show = lambda line: self._output.show_script_line(line.stream, line.text)
         self._project = StoredProject(inputs, in_place=self._config.works_in_place)
-        plan = partial(self._plan_peers, join=None)
-        self._connect(self._place(self._config, plan, script=Path(self._script[0])))
+        self._connect(self._place(self._config, self._plan_peers, script=Path(self._script[0])))
 
 
 if __name__ == "__main__":

@@ -43,15 +43,16 @@ class ProjectClient:
         self._driver = driver
 
     async def fetch_manifest(self, digest: str) -> ProjectManifest:
-        """Return the manifest with the hash ``digest``, or raise `BadMessage`.
+        """Return the manifest whose ``pinned_hash`` is ``digest``, or raise `BadMessage`.
 
         The digest comes from the worker's command line. So the worker's launcher decides what it
         executes, and a peer that impersonates the driver cannot.
         """
         text = await self.read_list(await self._list(ListProject()))
-        if content_hash(text) != digest:
+        manifest = await asyncio.to_thread(ProjectManifest.decode, text)
+        if await asyncio.to_thread(manifest.pinned_hash) != digest:
             raise BadMessage("the driver offers other code than this worker was started for")
-        return await asyncio.to_thread(ProjectManifest.decode, text)
+        return manifest
 
     async def begin_term(self, term: MainWorkerTerm) -> FileChanges:
         """Announce this worker as the main one, and return the files that its predecessors wrote.

@@ -23,7 +23,6 @@ from nodes.frameworks.project.manifest import (
     ProjectManifest,
     Stamp,
     blob_sizes,
-    is_code,
     path_in,
 )
 from nodes.frameworks.project.messages import MainWorkerTerm
@@ -83,6 +82,7 @@ class WorkingCopy:
         self.folder = cache.path(self.name).resolve()
         self._root = str(self.folder / FILES)
         self.shared_record = self.folder / "shared.json"
+        self._manifest: ProjectManifest
 
     def outputs_folder(self, term: MainWorkerTerm) -> Path:
         """Return the directory for a main worker's blobs, which exists only in that worker's copy."""
@@ -121,6 +121,7 @@ class WorkingCopy:
             OSError: The disk is full.
         """
         manifest = snapshot.manifest
+        self._manifest = manifest
         marker = self.folder / NESTED_SIZE_FILE
 
         def report(text: str) -> None:
@@ -190,7 +191,7 @@ class WorkingCopy:
         stale = {}
         for path, version in files.items():
             local = self.locate(path)
-            if path in open_files or is_code(path) or leads_through_link(local):
+            if path in open_files or self._manifest.is_pinned(path) or leads_through_link(local):
                 continue
             found = Stamp.of(os.stat(local)) if os.path.isfile(local) else None
             if found != (version and version.stamp):

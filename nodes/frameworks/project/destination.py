@@ -228,7 +228,7 @@ class Destination:
             if is_reserved and (directory == self._output or is_run_directory(directory)):
                 return "part of a run's directory"
             directory /= name
-        return "code" if is_code(path) or _is_program(path) else None
+        return "code" if is_code(path) or is_program(path) else None
 
     def _git_objection(self, path: str) -> str | None:
         """Return why ``path`` must stay as it is unless ``project.overwrite`` names it, or None."""
@@ -299,7 +299,7 @@ class Destination:
         self._notes.setdefault(f"{text} {place}", []).append(path)
 
 
-def _is_program(path: str) -> bool:
+def is_program(path: str) -> bool:
     """Return True for an existing program. Some file systems mark every file as executable."""
     if not (os.path.isfile(path) and os.access(path, os.R_OK | os.X_OK)):
         return False

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import unicodedata
 from collections.abc import Iterable, Iterator
+from functools import cached_property
 from typing import Annotated, Literal, NamedTuple, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
@@ -25,6 +28,8 @@ LOG_BLOB_BYTES = (BLOB_BYTES, BLOB_BYTES >> 4, BLOB_BYTES >> 8)
 MAX_FILES = 200_000
 MAX_DOCUMENT_BYTES = 128 << 20
 CODE_SUFFIXES = (".py", ".pyc", ".pyw", ".pyx", ".so", ".dylib", ".sh", ".ipynb")
+_NAMES_CODE = re.compile(r"/(\.git|[^/]*\.(dist|egg)-info)(/|$)|(?-i:/HEAD$)", re.IGNORECASE)
+"""Matches the paths in which git and Python look up the hooks and the plug-ins that they run."""
 
 
 def _check_path(path: str) -> str:
@@ -47,6 +52,21 @@ def is_within(path: str, directory: str) -> bool:
 def is_code(path: str) -> bool:
     """Return True if a file's name marks it as a module or a program."""
     return path.lower().endswith(CODE_SUFFIXES)
+
+
+def _fold(path: str) -> str:
+    """Return one spelling for all paths that macOS takes for the same."""
+    return unicodedata.normalize("NFD", path).casefold()
+
+
+def _with_parents(paths: Iterable[str]) -> set[str]:
+    """Return absolute ``paths`` together with all directories above them."""
+    found = {"/"}
+    for path in paths:
+        while path not in found:
+            found.add(path)
+            path = os.path.dirname(path)
+    return found
 
 
 class Stamp(NamedTuple):
@@ -144,6 +164,7 @@ class ProjectManifest(ProjectDocument):
         repository: The project's ``.git``, if that is a directory which ``--include`` could send.
         packs: The packs in which hosts keep the small blobs, by digest. They need not be trusted,
             because each blob is verified when it is read.
+        programs: The script and the project's executables, whose names need not mark them as code.
     """
 
     root: DriverPath
@@ -158,15 +179,35 @@ class ProjectManifest(ProjectDocument):
     overwrite: list[DriverPath] = []
     repository: DriverPath | None = None
     packs: dict[BlobDigest, Pack] = {}
+    programs: list[DriverPath] = []
+
+    def is_pinned(self, path: str) -> bool:
+        """Return True if only the user's snapshot may provide ``path``, because it decides what runs.
+
+        That includes the directories of code. For example, if a host could replace ``src`` with a ZIP
+        file, Python would import from that file.
+        """
+        folded = _fold(path)
+        return is_code(folded) or folded in self._code_paths or bool(_NAMES_CODE.search(path))
+
+    @cached_property
+    def _code_paths(self) -> set[str]:
+        paths = (self.directory, *self.search_path, *self.programs, *filter(is_code, self.files))
+        return _with_parents(map(_fold, paths))
+
+    def pinned_hash(self) -> str:
+        """Return the hash that a worker is started for.
+
+        It covers all but the files that a run may write, because a driver that takes a run over adds
+        those to the snapshot.
+        """
+        files = {path: file for path, file in self.files.items() if self.is_pinned(path)}
+        pinned = self.model_copy(update={"files": files, "returned": [], "packs": {}})
+        return content_hash(pinned.encode())
 
     def all_directories(self) -> set[str]:
         """Return every directory of a new working copy, including the parents of the project."""
-        found = {"/"}
-        for path in (self.directory, *self.directories, *map(os.path.dirname, self.files)):
-            while path not in found:
-                found.add(path)
-                path = os.path.dirname(path)
-        return found
+        return _with_parents((self.directory, *self.directories, *map(os.path.dirname, self.files)))
 
     def code_hash(self) -> str:
         """Return a hash of the Python sources, which stays the same if the project is moved."""

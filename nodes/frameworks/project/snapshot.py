@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from nodes.frameworks.command import ScriptCommand
+from nodes.frameworks.project.destination import is_program
 from nodes.frameworks.project.manifest import (
     FileVersion,
     ProjectDocument,
@@ -89,9 +90,8 @@ class ProjectSnapshot:
 
     def worker_options(self, *, in_place: bool) -> list[str]:
         """Return the options that make workers execute this snapshot, in place or in new copies."""
-        if in_place:
-            return ["--snapshot", self.digest]
-        return ["--snapshot", self.digest, "--copy", secrets.token_hex(8)]
+        options = ["--snapshot", self.manifest.pinned_hash()]
+        return options if in_place else [*options, "--copy", secrets.token_hex(8)]
 
 
 class _Index(ProjectDocument):
@@ -185,6 +185,7 @@ def take_snapshot(
             returned=sorted(resumed),
             overwrite=[*map(_normalize, config.project.overwrite)],
             repository=repository if os.path.isdir(repository) else None,
+            programs=[str(file), *(p for p in files if files[p].is_executable and is_program(p))],
         )
         snapshot = ProjectSnapshot(manifest, cache)
         snapshot.store.adopt(BlobStore(scratch), blob_sizes(files.values()))

@@ -17,7 +17,6 @@ from nodes.frameworks.project.manifest import (
     FileVersion,
     ProjectManifest,
     blob_sizes,
-    is_code,
 )
 from nodes.frameworks.project.packs import join_pack, plan_packs, unpack
 from nodes.frameworks.project.snapshot import ProjectSnapshot
@@ -66,7 +65,9 @@ class StoredProject:
         if LISTING in self._writer.returned:
             self._returned = FileChanges.decode(self._read_returned(LISTING)).files
         self._packs = plan_packs(self._returned, RETURNED_PREFIX)
-        changes = {path: one for path, one in self._returned.items() if not is_code(path)}
+        changes = {
+            path: one for path, one in self._returned.items() if not manifest.is_pinned(path)
+        }
         files = {
             path: one for path, one in {**manifest.files, **changes}.items() if one is not None
         }

@@ -13,6 +13,7 @@ from typing import Any
 from nodes.run.settings import RunSettings
 from paramserver.checkpoint import Checkpoint, ObjectUrl, decode_manifest, encode_manifest
 from paramserver.errors import BadCheckpoint, BlobUnavailable
+from paramserver.launch import PeerTemplates
 from paramserver.training import (
     CHECKPOINT_PREFIX,
     EVENTS_FILE,
@@ -44,11 +45,13 @@ class RunInputs:
         recipe: The run's settings.
         files: Its data or its project, and what it starts from.
         driver: The module that a host's daemon runs as the driver.
+        templates: The commands from which it builds those of its peers.
     """
 
     recipe: dict[str, Any]
     files: Mapping[str, Callable[[], bytes] | Path]
     driver: str
+    templates: PeerTemplates | None = None
 
 
 def inputs_for_hosts(

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import signal
 import sys
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from nodes.run.detached.successor import Successor
+from nodes.run.driver.peers import Daemons
 from paramserver.base import POLL_INTERVAL, cancel_and_wait, echo, new_identity, run_loop
 from paramserver.checkpoint import Manifest, attempt_and_step, open_directory
 from paramserver.cli import start_logging
@@ -54,8 +54,6 @@ async def drive_on_host(
     ``document`` is the run's `HostedJob` as JSON, and ``create`` returns the session that trains it.
     """
     job = HostedJob.model_validate_json(document)
-    with open(int(sys.argv[-1]), "rb", closefd=False) as lifeline:  # noqa: ASYNC230
-        variables = json.loads(lifeline.readline())
     stored = StoredRun(open_directory(job.storage, needs_links=False), job.state.run)
     stored.read_index(job.state)  # going on without it would silently drop the returned files
     session = create(RunWriter(stored, job.state, job.directory))
@@ -90,7 +88,7 @@ async def drive_on_host(
             await asyncio.sleep(POLL_INTERVAL / 4)
         raise NotReady("no other host copies the run")
 
-    session.use_daemons(job.hosts, job.host, job.address, variables, publish, wait_for_standby)
+    session.use_daemons(Daemons(job.hosts, job.address, publish, wait_for_standby))
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, session.stored.hand_over)
     beating = asyncio.create_task(send_heartbeats())
     try:

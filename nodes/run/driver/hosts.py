@@ -3,32 +3,29 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import cycle, islice, zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
-from nodes.run.driver.peers import (
-    SCRIPT_THREAD_VARIABLES,
-    THREAD_VARIABLES,
-    Daemons,
-    Peers,
-    workers_per_gpu,
-)
+from nodes.run.driver.peers import Daemons, Peers, daemon_cluster, workers_per_gpu
 from nodes.run.settings import RunSettings
-from nodes.run.variables import announce_variables
+from nodes.run.variables import announce_variables, check_variables, sent_variables
 from paramserver.base import echo, join_first, name_on_host, reachable_address
+from paramserver.daemon import DaemonLauncher, LocalDriverLauncher
 from paramserver.errors import UserError
 from paramserver.launch import (
     LOCALHOST,
     LOOPBACK,
     HostPlan,
+    Launcher,
+    LaunchJob,
     Packages,
-    PeerCommand,
+    PeerSpec,
+    PeerTemplates,
     SurveyedHost,
     find_packages,
-    gpu_environment,
     survey_hosts,
 )
 
@@ -73,71 +70,65 @@ def survey_for(settings: RunSettings, plan: PlanPeers, script: Path | None) -> S
     return Survey([_with_chosen_gpus(settings, host) for host in hosts], packages)
 
 
-def place_peers(
-    settings: RunSettings,
-    plan: PlanPeers,
-    hosts: Sequence[SurveyedHost],
-    packages: Packages,
-    slot: int | None,
-    *,
-    script: bool,
-) -> Peers:
-    """Assign a run's peers to ``hosts``, when the driver runs on the user's machine.
+def plan_templates(settings: RunSettings, plan: PlanPeers, *, script: bool) -> PeerTemplates:
+    """Return the commands from which each host builds those of its peers."""
+    counts = {"peers": None, "workers": 1, "shards": 1, "max_workers": None}
+    cluster = settings.cluster.model_copy(update=counts)
+    commands = plan(settings.model_copy(update={"cluster": cluster})).job.commands
+    return PeerTemplates(
+        shard=commands["shard-0"].encode(),
+        worker=commands["worker-0"].encode(),
+        is_script=script,
+        chosen_gpus=settings.launch.ssh.gpus_by_host,
+    )
 
-    ``slot`` is the run's index among the concurrent trials of a search, if it is one. Its workers take
-    the places that follow those of the earlier trials.
+
+class HostPlanner:
+    """Assigns one run's peers to hosts. A peer's name includes its host, so that messages show it.
+
+    Args:
+        settings: The run's settings. The methods raise `UserError` if they are invalid.
+        plan: Returns the peers' commands.
+        source: The hosts. It is a `Survey` if the driver runs on the user's machine.
+        slot: The run's index among the concurrent trials of a search, if it is one. Its workers take
+            the places that follow those of the earlier trials.
+        script: True if the workers run a script.
     """
-    driver = _driver_address(settings, hosts)
-    return _Planner(settings, plan, driver, packages, script=script).place(hosts, slot)
-
-
-def place_on_daemons(
-    settings: RunSettings, plan: PlanPeers, daemons: Daemons, *, script: bool
-) -> Peers:
-    """Assign a run's peers to the hosts of ``daemons``, when the driver runs on one of those hosts.
-
-    The result can also plan the peers of hosts that join later.
-
-    Raises:
-        UserError: The settings are invalid.
-    """
-    planner = _Planner(settings, plan, daemons.address, Packages((), {}), script=script)
-    outbound = {host.name for host in daemons.hosts[1:] if _is_outbound(host)}
-    peers = planner.place(daemons.hosts, None, outbound)
-    return replace(peers, plan_host=planner.add_host)
-
-
-def _is_outbound(host: SurveyedHost) -> bool:
-    """Return True if a host is known to accept no connections."""
-    return host.name == LOCALHOST or (host.is_ready and host.address is None)
-
-
-class _Planner:
-    """Assigns one run's peers to hosts. A peer's name includes its host, so that messages show it."""
 
     def __init__(
         self,
         settings: RunSettings,
         plan: PlanPeers,
-        driver: str | None,
-        packages: Packages,
+        source: Survey | Daemons,
+        slot: int | None = None,
         *,
         script: bool,
     ) -> None:
         self._settings = settings
-        self._plan = plan
-        self._driver = driver
-        self._packages = packages
-        self._is_script = script
-        self._is_dedicated = driver is None or script or settings.cluster.dedicated
-        self._chooses_shards = "shards" not in settings.cluster.model_fields_set
+        self._job = plan(settings).job
+        self._templates = plan_templates(settings, plan, script=script)
+        self._source = source
+        self._slot = slot
+        if isinstance(source, Survey):
+            self._driver = _driver_address(settings, source.hosts)
+        else:
+            self._driver = source.address
+        self._is_dedicated = self._driver is None or script or settings.cluster.dedicated
+        has_shard_count = "shards" in settings.cluster.model_fields_set
+        self._chooses_shards = self._driver is not None and not has_shard_count
         self._next_index: Counter[str] = Counter()  # by role
         self._quotas: dict[str, int] = {}  # each host's part of the user's number of workers
 
-    def place(
-        self, hosts: Sequence[SurveyedHost], slot: int | None, outbound: Collection[str] = ()
-    ) -> Peers:
-        """Return the peers with which the run starts. The ``outbound`` hosts get only workers.
+    def create_launcher(self, job: LaunchJob) -> Launcher:
+        """Return the launcher for the job that `place` has planned."""
+        source = self._source
+        if isinstance(source, Daemons):
+            return DaemonLauncher(job, source.hosts, awaited=source.hosts[:1])
+        cluster = daemon_cluster(self._settings.cluster)
+        return LocalDriverLauncher(job, source.packages, cluster, sent_variables(job.config))
+
+    def place(self) -> Peers:
+        """Return the peers with which the run starts.
 
         Unless the user has set a number, each host gets as many workers as fit on its GPUs, but at
         least one for each time that it is listed, and the run starts with those on the hosts that are
@@ -145,7 +136,8 @@ class _Planner:
         """
         settings = self._settings
         cluster = settings.cluster
-        hosts = [_with_chosen_gpus(settings, host) for host in hosts]
+        slot = self._slot
+        hosts = [_with_chosen_gpus(settings, host) for host in self._source.hosts]
         ready = [host for host in hosts if host.is_ready]
         down = [host for host in hosts if not host.is_ready]
         places = _places(settings, ready)
@@ -161,20 +153,19 @@ class _Planner:
         taken = list(islice(cycle(places), ((slot or 0) + 1) * most))
         if cluster.has_counts or cluster.max_workers is not None:
             self._quotas = {host.name: taken.count(host) for host in (*down, *taken)}
-
-        def storing(some: Sequence[SurveyedHost]) -> list[str]:
-            return list(dict.fromkeys(host.name for host in some if host.name not in outbound))
-
-        shard_hosts = [LOCALHOST] if self._driver is None else storing(ready)
-        shards = cluster.shards or min(len(shard_hosts), least)
+        shard_hosts = self._shard_hosts(ready)
         late_shards = 0
-        if self._is_dedicated and self._driver is not None and self._chooses_shards:
-            shard_hosts = storing(taken)
-            shards = len(shard_hosts)
-            late_shards = shards - len(storing(taken[:least]))
-        peers = self._assign(self._count(least, most, shards), taken, shard_hosts, outbound, slot)
-        job = replace(peers.job, min_peers=peers.job.min_peers - late_shards)
-        return replace(peers, job=job, late_shards=late_shards)
+        if self._is_dedicated and self._chooses_shards:
+            shard_hosts = self._shard_hosts(taken)
+            late_shards = len(shard_hosts) - len(self._shard_hosts(taken[:least]))
+        elif self._is_dedicated:
+            shards = cluster.shards or min(len(shard_hosts), least)
+            shard_hosts = list(islice(cycle(shard_hosts), shards))
+        else:
+            shard_hosts = []
+        peers = self._assign(shard_hosts, taken, first=len(taken) - most)
+        job = replace(peers.job, min_peers=least + len(shard_hosts) - late_shards)
+        return replace(peers, job=job, late_shards=late_shards, plan_host=self.add_host)
 
     def add_host(self, host: SurveyedHost) -> Peers:
         """Return the peers of a host that was added to the run, or was down at its start."""
@@ -183,77 +174,57 @@ class _Planner:
         if not count:
             del self._quotas[host.name]  # the user may still add it on purpose
             raise UserError("the other hosts have as many workers as were asked for")
-        outbound = [host.name] if _is_outbound(host) else []
-        shard_hosts = [host.name] if self._chooses_shards and not outbound else []
-        return self._assign(
-            self._count(count, count, 1), [host] * count, shard_hosts, outbound, None
-        )
+        has_shard = self._is_dedicated and self._chooses_shards
+        return self._assign(self._shard_hosts([host]) if has_shard else [], [host] * count)
 
-    def _count(self, least: int, most: int, shards: int) -> Peers:
-        """Plan ``least`` to ``most`` workers and any dedicated shards, not yet assigned to hosts."""
-        counts: dict[str, int | None] = {"peers": least, "max_workers": most}
-        if self._is_dedicated:
-            counts |= {"peers": None, "workers": least, "shards": shards}
-        cluster = self._settings.cluster.model_copy(update=counts)
-        return self._plan(self._settings.model_copy(update={"cluster": cluster}))
+    def _is_outbound(self, host: SurveyedHost) -> bool:
+        """Return True if a host is known to accept no connections from the driver's host."""
+        if isinstance(self._source, Survey) or host.name == self._source.hosts[0].name:
+            return False
+        return host.name == LOCALHOST or (host.is_ready and host.address is None)
+
+    def _shard_hosts(self, hosts: Sequence[SurveyedHost]) -> list[SurveyedHost]:
+        """Return those of ``hosts`` that can have a shard, or this machine if they use tunnels."""
+        if self._driver is None:
+            own = [host for host in hosts if host.name == LOCALHOST]
+            return own or [SurveyedHost(LOCALHOST, is_ready=True)]
+        return [host for host in dict.fromkeys(hosts) if not self._is_outbound(host)]
 
     def _assign(
-        self,
-        peers: Peers,
-        taken: Sequence[SurveyedHost],
-        shard_hosts: Sequence[str],
-        outbound: Collection[str],
-        slot: int | None,
+        self, shard_hosts: Sequence[SurveyedHost], taken: Sequence[SurveyedHost], first: int = 0
     ) -> Peers:
-        """Assign each peer to a host, and rename it after that host.
+        """Return a shard for each of ``shard_hosts``, and a worker for each of ``taken[first:]``.
 
-        ``taken`` has one host for each worker, after any entries that belong to earlier trials. The
-        shards are distributed over ``shard_hosts`` round-robin.
+        The earlier entries of ``taken`` belong to other trials.
         """
-        settings = self._settings
-        given = peers.job.commands
-        commands: dict[str, PeerCommand] = {}
-        placement: dict[str, str] = {}
+        plan = HostPlan({}, {}, self._driver, self._templates)
+        commands = {}
 
-        def add(old_name: str, command: PeerCommand, host: str) -> str:
-            role = old_name.partition("-")[0]
-            machine = host.removeprefix("ssh://").rpartition("@")[2].lstrip("_")
+        def add(role: str, spec: PeerSpec, host: SurveyedHost) -> str:
+            machine = host.name.removeprefix("ssh://").rpartition("@")[2].lstrip("_")
             name = name_on_host(f"{role}-{self._next_index[role]}", machine)
             self._next_index[role] += 1
-            commands[name] = _with_value(command, "--name", name)
-            placement[name] = host
+            plan.placement[name] = host
+            plan.specs[name] = spec
+            commands[name] = self._templates.command(name, spec, host)
             return name
 
-        shards = [name for name in given if name not in peers.workers]
-        for name, shard_host in zip(shards, cycle(shard_hosts)):
-            add(name, given[name], shard_host)
+        for host in shard_hosts:
+            add("shard", PeerSpec("shard"), host)
+        # A trial does not know how many others will share its hosts.
+        shares_cores = self._settings.device.cores is None and self._slot is None
         workers = []
-        first = len(taken) - len(peers.workers)
-        for index, name in enumerate(filter(peers.workers.__contains__, given), first):
-            host = taken[index]
-            command = given[name]
-            # A trial does not know how many others will share its hosts.
-            if settings.device.cores is None and slot is None:
-                command = _with_share_of_cores(command, host, taken.count(host))
-            is_chosen = host.name in settings.launch.ssh.gpus_by_host
-            if is_chosen or any(gpu != "0" for gpu in host.gpus):
-                command = _with_gpu(
-                    command, host, taken[:index].count(host), script=self._is_script
-                )
-            if is_chosen:  # by the numbers of nvidia-smi, whereas CUDA puts the fastest card first
-                variables = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID", **command.environment}
-                command = replace(command, environment=variables)
-            if host.name in outbound and not self._is_dedicated:
-                command = _with_value(command, "--roles", "worker")
-            workers.append(add(name, command, host.name))
-        down = frozenset(host.name for host in taken if not host.is_ready)
-        timeout = settings.cluster.recovery_timeout
-        hosts = HostPlan(placement, down, self._driver, self._packages, timeout)
-        return Peers(
-            replace(peers.job, commands=commands, hosts=hosts),
-            frozenset(workers),
-            outbound=frozenset(name for name in workers if placement[name] in outbound),
-        )
+        for index, host in enumerate(taken[first:], first):
+            spec = PeerSpec(
+                roles="worker" if self._is_dedicated or self._is_outbound(host) else "shard,worker",
+                number=taken[:index].count(host),
+                sharing=taken.count(host) if shares_cores else 0,
+            )
+            workers.append(add("worker" if self._is_dedicated else "peer", spec, host))
+        job = replace(self._job, commands=commands, hosts=plan)
+        check_variables(job)
+        outbound = frozenset(name for name in workers if self._is_outbound(plan.placement[name]))
+        return Peers(job, frozenset(workers), outbound=outbound)
 
 
 def _driver_address(settings: RunSettings, hosts: Sequence[SurveyedHost]) -> str | None:
@@ -300,24 +271,6 @@ def _places(settings: RunSettings, hosts: Sequence[SurveyedHost]) -> list[Survey
     return [host for row in zip_longest(*columns) for host in row if host is not None]
 
 
-def _with_share_of_cores(command: PeerCommand, host: SurveyedHost, workers: int) -> PeerCommand:
-    """Limit a worker's threads to an equal share of a host's cores, which ``workers`` workers use."""
-    variables = dict(command.environment)
-    for name in variables.keys() & {*THREAD_VARIABLES, *SCRIPT_THREAD_VARIABLES}:
-        if host.is_ready:
-            variables[name] = str(max(host.cores // workers, 1))
-        elif workers == 1:  # the libraries then count the cores themselves
-            del variables[name]
-    return replace(command, environment=variables)
-
-
-def _with_value(command: PeerCommand, option: str, value: str) -> PeerCommand:
-    """Replace the value of one of a command's options."""
-    arguments = list(command.arguments)
-    arguments[arguments.index(option) + 1] = value
-    return replace(command, arguments=tuple(arguments))
-
-
 def _with_chosen_gpus(settings: RunSettings, host: SurveyedHost) -> SurveyedHost:
     """Return ``host`` with only the chosen GPUs; raise `UserError` if it lacks one."""
     chosen = settings.launch.ssh.gpus_by_host.get(host.name, host.gpus)
@@ -328,10 +281,3 @@ def _with_chosen_gpus(settings: RunSettings, host: SurveyedHost) -> SurveyedHost
                 f"{', '.join(host.gpus) or 'none'}"
             )
     return replace(host, gpus=chosen)
-
-
-def _with_gpu(command: PeerCommand, host: SurveyedHost, index: int, *, script: bool) -> PeerCommand:
-    """Return the command of a host's worker number ``index``, with only that worker's GPU visible."""
-    gpu = host.gpus[index % len(host.gpus)]
-    variables = {host.gpu_variable: gpu} if script and host.is_ready else gpu_environment([gpu])
-    return replace(command, environment={**command.environment, **variables})

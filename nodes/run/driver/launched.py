@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, cast
 
 from nodes.run.driver.peers import Daemons, Launch, loopback_host, peer_config
 from nodes.run.settings import RunSettings
-from nodes.run.variables import sent_variables, with_variables
 from paramserver.base import echo, new_identity, pluralize
 from paramserver.config import (
     ClusterConfig,
@@ -23,7 +22,7 @@ from paramserver.config import (
 )
 from paramserver.daemon.messages import DriverEndpoint
 from paramserver.errors import UserError
-from paramserver.launch import BootstrapInfo, PeerCommand, Supervisor, Verdict, register_local_run
+from paramserver.launch import BootstrapInfo, Supervisor, Verdict, register_local_run
 from paramserver.monitor import RunPage
 from paramserver.peer import Peer
 from paramserver.scheduler import RunDocument
@@ -31,7 +30,7 @@ from paramserver.training import BaseDriver, BasePlan, Result
 
 if TYPE_CHECKING:
     from paramserver.daemon import DaemonLauncher
-    from paramserver.launch import SurveyedHost
+    from paramserver.launch import PeerSpec, SurveyedHost
 
 
 def driver_config(settings: RunSettings, host: str, *, shared: bool = False) -> PeerConfig:
@@ -196,12 +195,11 @@ class LaunchedPeers:
         finally:
             result.replaced_peers = self.supervisor.replaced
 
-    def _admit(self, host: SurveyedHost) -> Mapping[str, PeerCommand]:
-        """Add the peers of a host that has joined the run, and return their commands."""
+    def _admit(self, host: SurveyedHost) -> Mapping[str, PeerSpec]:
+        """Add the peers of a host that has joined the run, and return their specifications."""
         assert self._peers.plan_host is not None
         try:
             added = self._peers.plan_host(host)
-            job = with_variables(added.job, sent_variables(added.job.config))
         except UserError as error:
             echo(f"warning: {host.name} is left out: {error}")
             return {}
@@ -210,7 +208,8 @@ class LaunchedPeers:
         self._outbound |= added.outbound
         self._shards |= added.job.commands.keys() - added.workers
         self.supervisor.add(added.job.commands, added.workers)
-        return job.commands
+        assert added.job.hosts is not None
+        return added.job.hosts.specs
 
     def check(self) -> bool:
         """Check the peers with `Supervisor.check`, and return its result.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from itertools import cycle, islice
@@ -21,7 +20,16 @@ from paramserver.config import (
     to_options,
 )
 from paramserver.errors import ConfigurationError, UserError
-from paramserver.launch import LOOPBACK, Launcher, LaunchJob, PeerCommand, partition_cores
+from paramserver.launch import (
+    LOOPBACK,
+    SCRIPT_THREAD_VARIABLES,
+    THREAD_VARIABLES,
+    Launcher,
+    LaunchJob,
+    PeerCommand,
+    cleared_settings,
+    partition_cores,
+)
 from paramserver.operating_system import (
     allowed_cores,
     apple_chip,
@@ -36,7 +44,6 @@ if TYPE_CHECKING:
     from paramserver.launch import SurveyedHost
     from paramserver.training import CopyCheckpoint
 
-SECTIONS = ("CLUSTER", "DEVICE", "STATUS")
 PEERS_PER_CORE = 16
 """The most local peers per core.
 
@@ -49,19 +56,18 @@ DRIVER_KEYS = tuple(
     f"cluster.{key}" for key in ("peers", "workers", "shards", "min_in_use", "port")
 )
 """The keys of ``cluster`` that a run's peers never inherit from its driver."""
-THREAD_VARIABLES = (
-    "POCL_MAX_PTHREAD_COUNT",
-    "OMP_NUM_THREADS",
-    "OPENBLAS_NUM_THREADS",
-    "VECLIB_MAXIMUM_THREADS",  # Apple's Accelerate, which is the BLAS of NumPy and PyTorch on macOS
-)
-SCRIPT_THREAD_VARIABLES = ("MKL_NUM_THREADS", "PJRT_NPROC")  # JAX ignores OMP_NUM_THREADS
 
 
 def peer_config(settings: RunSettings) -> PeerConfig:
     """Return the configuration of the driver's peer in an existing cluster; it binds any free port."""
     cluster = settings.cluster.model_copy(update={"port": 0})
     return PeerConfig(cluster=cluster, status=settings.status)
+
+
+def daemon_cluster(cluster: ClusterConfig) -> ClusterConfig:
+    """Return the part of a run's settings that its daemons use: the cluster's name and timeouts."""
+    keys = {"name", "timeout", "session_timeout", "failure_timeout", "recovery_timeout"}
+    return ClusterConfig(**cluster.model_dump(include=keys))
 
 
 def loopback_host(cluster: ClusterConfig) -> str:
@@ -140,7 +146,14 @@ class Peers:
 
 @dataclass(frozen=True, slots=True)
 class Daemons:
-    """The daemons through which a driver on a host starts its peers; see `Session.use_daemons`."""
+    """The daemons through which a driver on a host starts its peers.
+
+    Attributes:
+        hosts: The run's hosts, this one first. The start does not wait for those that are not ready.
+        address: The IP address at which the other hosts reach this one.
+        on_endpoint: Called once the driver's peer listens.
+        standby: Waits until another host's daemon has copied a checkpoint.
+    """
 
     hosts: Sequence[SurveyedHost]
     address: str
@@ -422,10 +435,5 @@ def _inherited_keys(settings: RunSettings) -> dict[str, object]:
 
 
 def environment(cores: int) -> dict[str, str]:
-    """Return a child's environment overrides, which limit its thread pools to ``cores``.
-
-    ``PARAMSERVER_*`` peer settings are cleared, because the launcher configures its children.
-    """
-    prefixes = tuple(f"PARAMSERVER_{section}__" for section in SECTIONS)
-    cleared = {name: "" for name in os.environ if name.startswith(prefixes)}
-    return cleared | dict.fromkeys(THREAD_VARIABLES, str(cores))
+    """Return a child's environment overrides, which limit its thread pools to ``cores``."""
+    return cleared_settings() | dict.fromkeys(THREAD_VARIABLES, str(cores))

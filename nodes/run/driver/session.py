@@ -9,12 +9,10 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import (
     AsyncIterator,
-    Awaitable,
     Callable,
     Collection,
     Iterator,
     Mapping,
-    Sequence,
 )
 from dataclasses import replace
 from pathlib import Path
@@ -31,7 +29,7 @@ from nodes.run.driver.peers import (
 from nodes.run.driver.remote_output import RemoteOutput
 from nodes.run.driver.resume import flatten
 from nodes.run.settings import CheckpointConfig, RunSettings, TrackingConfig
-from nodes.run.variables import keep_variables, sent_variables, with_variables
+from nodes.run.variables import sent_variables, with_variables
 from paramserver.base import announce, echo, is_own_host, name_on_host, nonblocking_echo
 from paramserver.checkpoint import MODEL_FILE, Checkpoint, RunLog, TensorFile, open_log, row_counts
 from paramserver.cli import Interrupted
@@ -66,14 +64,13 @@ from paramserver_kernels.errors import KernelError
 
 if TYPE_CHECKING:
     from nodes.run.detached.handle import DetachedRun, OpenRun
-    from nodes.run.driver.hosts import Survey
+    from nodes.run.driver.hosts import HostPlanner, Survey
     from nodes.run.driver.launched import LaunchedPeers
-    from paramserver.daemon.messages import DriverEndpoint
-    from paramserver.launch import BootstrapInfo, SurveyedHost
+    from paramserver.launch import BootstrapInfo
     from paramserver.monitor import RunPage
     from paramserver.peer import Peer
     from paramserver.scheduler import RunDocument
-    from paramserver.training import BaseDriver, CopyCheckpoint, DriverSite, StateListener
+    from paramserver.training import BaseDriver, DriverSite, StateListener
 
 
 P = TypeVar("P", bound=BasePlan[RunSpec])
@@ -152,6 +149,7 @@ class Session(ABC, Generic[P]):
         self._plan: P | None = None
         self._launched: Launch | None = None
         self._daemons: Daemons | None = None
+        self._planner: HostPlanner | None = None
         self._driver: BaseDriver | None = None
         self._page: RunPage | None = None
         self._progress = ProgressDisplay()
@@ -178,28 +176,9 @@ class Session(ABC, Generic[P]):
         """Register a new file in the run's directory for removal if the run fails to start."""
         self._directory.track(path)
 
-    def use_daemons(
-        self,
-        hosts: Sequence[SurveyedHost],
-        own: str,
-        address: str,
-        variables: Mapping[str, str],
-        on_endpoint: Callable[[DriverEndpoint], Awaitable[None]],
-        standby: CopyCheckpoint | None = None,
-    ) -> None:
-        """Start the peers through the daemons of a run over SSH. Call this before preparing the run.
-
-        Args:
-            hosts: The run's hosts. The start does not wait for those that are not ready.
-            own: The name of this host, which is one of ``hosts``.
-            address: The IP address at which the other hosts reach this one.
-            variables: The values of the variables that ``--env`` and ``--env-file`` name.
-            on_endpoint: Called once the driver's peer listens.
-            standby: Waits until another host's daemon has copied a checkpoint.
-        """
-        keep_variables(variables)
-        hosts = sorted(hosts, key=lambda host: host.name != own)
-        self._daemons = Daemons(hosts, address, on_endpoint, standby)
+    def use_daemons(self, daemons: Daemons) -> None:
+        """Make this the session of a driver on an SSH host. Call this before preparing the run."""
+        self._daemons = daemons
 
     def _place(
         self,
@@ -212,25 +191,18 @@ class Session(ABC, Generic[P]):
         """Plan the run's peers by calling ``plan``. With ``--on ssh``, also assign them to hosts."""
         if settings.launch.on != "ssh":
             return plan(settings)
-        from nodes.run.driver.hosts import (  # slow to import
-            place_on_daemons,
-            place_peers,
-            survey_for,
-        )
+        from nodes.run.driver.hosts import HostPlanner, survey_for  # slow to import
 
-        if self._daemons is not None:
-            return place_on_daemons(settings, plan, self._daemons, script=script is not None)
-        survey = self.survey or survey_for(settings, plan, script)
-        return place_peers(settings, plan, *survey, slot, script=script is not None)
+        source = self._daemons or self.survey or survey_for(settings, plan, script)
+        self._planner = HostPlanner(settings, plan, source, slot, script=script is not None)
+        return self._planner.place()
 
     def _connect(self, peers: Peers) -> None:
-        peers = replace(peers, job=with_variables(peers.job, sent_variables(peers.job.config)))
-        if self._daemons is None:
-            launcher = create_launcher(peers.job)
+        if self._planner is not None:
+            launcher = self._planner.create_launcher(peers.job)
         else:
-            from paramserver.daemon import DaemonLauncher  # slow to import
-
-            launcher = DaemonLauncher(peers.job, self._daemons.hosts, self._daemons.address)
+            peers = replace(peers, job=with_variables(peers.job, sent_variables(peers.job.config)))
+            launcher = create_launcher(peers.job)
         logs = [self.directory / f"{name}.log" for name in peers.job.commands]
         self._exit_stack.callback(self._directory.track, *(log for log in logs if not log.exists()))
         self._exit_stack.callback(launcher.stop)

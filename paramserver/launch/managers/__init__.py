@@ -2,8 +2,9 @@
 
 A launcher only starts, observes and stops peers. The decision to restart a peer belongs to
 `paramserver.launch.supervisor`. Start reading at `local`, which is the simplest launcher. The
-subpackages `ssh`, `ray`, `spark`, `slurm` and `kubernetes` contain the others. `create_launcher`
+subpackages `ray`, `spark`, `slurm` and `kubernetes` contain the others. `create_launcher`
 imports a launcher only when a run selects it, because most launchers need an optional dependency.
+`ssh` only prepares hosts, whose launcher is in `paramserver.daemon`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,6 @@ from paramserver.launch.launcher import Launcher, LaunchJob
 
 MANAGERS = {
     "local": ("LocalLauncher", None),
-    "ssh": ("SshLauncher", None),
     "ray": ("RayLauncher", "ray"),
     "spark": ("SparkLauncher", "pyspark"),
     "slurm": ("SlurmLauncher", None),

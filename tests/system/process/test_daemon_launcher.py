@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,21 +14,26 @@ import pytest
 
 from paramserver.base import cancel_and_wait
 from paramserver.config import ClusterConfig, LaunchConfig
-from paramserver.daemon import launcher
-from paramserver.daemon.messages import DriverEndpoint
-from paramserver.daemon.peer_messages import SyncPeers
+from paramserver.daemon import DaemonSettings, Relays, launcher
+from paramserver.daemon.__main__ import DaemonProcess
+from paramserver.daemon.job import DaemonJob, PeersJob
+from paramserver.daemon.messages import Appointment
+from paramserver.daemon.peer_messages import DesiredPeers, ProcessSpec, SyncPeers
 from paramserver.daemon.peers import run_peers
 from paramserver.errors import NotReady
 from paramserver.launch import (
     BootstrapInfo,
     HostPlan,
     LaunchJob,
-    Packages,
     PeerCommand,
+    PeerSpec,
+    PeerTemplates,
     SurveyedHost,
     supervisor,
 )
 from paramserver.rpc import Request, Response
+from paramserver.training import RunState
+from paramserver.training.detached.stored import part_of
 from tests.harness.cluster import until
 from tests.harness.wire import ME, SECRET, serving
 
@@ -69,24 +75,38 @@ class Driver:
         return [psutil.Process(peer), psutil.Process(escaped)]
 
 
+def templates_of(command: PeerCommand) -> PeerTemplates:
+    return PeerTemplates(shard="", worker=command.encode(), is_script=True, chosen_gpus={})
+
+
+def laptop_job(directory: Path, tunnel: str, recovery_timeout: float = 60.0) -> PeersJob:
+    (directory / "fake_peer.py").write_text(PEER)
+    return PeersJob(
+        host=LAPTOP,
+        cluster=ClusterConfig(name=ME.cluster, recovery_timeout=recovery_timeout),
+        templates=templates_of(PeerCommand("fake_peer", ())),
+        variables={"PYTHONPATH": str(directory)},
+        driver=BootstrapInfo(SECRET, "127.0.0.1:1", remote=True).encode(),
+        tunnel=tunnel,
+    )
+
+
 @contextlib.asynccontextmanager
 async def driving(directory: Path, recovery_timeout: float = 60.0) -> AsyncIterator[Driver]:
     """Run a driver, and the daemon of a laptop that reaches it only through its tunnel."""
-    (directory / "fake_peer.py").write_text(PEER)
-    commands = {"peer": PeerCommand("fake_peer", (), {"PYTHONPATH": str(directory)})}
-    plan = HostPlan({"peer": LAPTOP.name}, frozenset(), None, Packages((), {}), 0.0)
+    peer = PeerCommand("never_executed", ())
+    commands = {"peer": peer}
+    plan = HostPlan({"peer": LAPTOP}, {"peer": PeerSpec("worker")}, None, templates_of(peer))
     job = LaunchJob("run", commands, 1, LaunchConfig(on="ssh"), directory / "run", hosts=plan)
     job.directory.mkdir()
-    own = launcher.DaemonLauncher(job, [SurveyedHost("box", is_ready=True), LAPTOP], "")
+    own = launcher.DaemonLauncher(job, [LAPTOP], awaited=[])
     info = BootstrapInfo(SECRET, "", remote=True)
     driver = Driver(
         own, supervisor.Supervisor(own, job, commands, info, review=lambda _: "crashed")
     )
-    cluster = ClusterConfig(name=ME.cluster, recovery_timeout=recovery_timeout)
     async with serving(driver.answer) as server:
-        endpoint = DriverEndpoint("127.0.0.1:1", SECRET)
-        peers = run_peers(endpoint, LAPTOP, directory, cluster, server.address, driver.leaving)
-        daemon = asyncio.create_task(peers)
+        peers = laptop_job(directory, server.address, recovery_timeout)
+        daemon = asyncio.create_task(run_peers(peers, directory, driver.leaving))
         try:
             async with own.serving(lambda _: {}), driver.supervisor.running():
                 yield driver
@@ -133,3 +153,50 @@ async def test_a_host_that_leaves_is_not_restarted(tmp_path: Path) -> None:
         driver.leaving.set()
         await until(lambda: "peer" in driver.supervisor.gone and all(map(is_dead, processes)))
         assert driver.supervisor.replaced == 0
+
+
+async def test_a_hostile_driver_chooses_no_option_and_no_path(tmp_path: Path) -> None:
+    wishes = [("../escaped", "worker"), ("--config", "worker"), ("a", "--help"), ("good", "worker")]
+
+    def answer(_: Request[SyncPeers]) -> Response:
+        name, roles = wishes.pop(0) if len(wishes) > 1 else wishes[0]
+        return Response(DesiredPeers({name: ProcessSpec(0, PeerSpec(roles))}))
+
+    logs = tmp_path / "logs"
+    logs.mkdir()
+    async with serving(answer) as server:
+        job = laptop_job(tmp_path, server.address)
+        daemon = asyncio.create_task(run_peers(job, logs, asyncio.Event()))
+        await until((logs / "good.log").exists)
+        await cancel_and_wait(daemon)
+    assert os.listdir(logs) == ["good.log"]
+    assert "escaped.log" not in os.listdir(tmp_path)
+
+
+async def test_the_laptop_drives_only_its_own_submission_with_its_own_module(
+    tmp_path: Path,
+) -> None:
+    settings = DaemonSettings(
+        run="run",
+        submission="run-0",
+        cluster=ClusterConfig(),
+        secret=SECRET.hex(),
+        module="the_users_module",
+        templates=templates_of(PeerCommand("", ())),
+        variables={},
+        port=0,
+    )
+    relays = Relays(daemon="", driver="", submitted=tmp_path / "submitted")
+    daemon = DaemonProcess(
+        DaemonJob(settings=settings, host=LAPTOP, port=0, relays=relays), tmp_path
+    )
+
+    async def drive(inputs: bytes) -> str:
+        state = RunState(run="run", tenure=1, submitted=0.0, submission=part_of(inputs, 0))
+        appointment = Appointment(2, 0, LAPTOP.name, "", (), job='{"hosts": []}')
+        return str(await daemon._run_driver(state, appointment))
+
+    assert "no record" in await drive(b"mine")
+    relays.submitted.write_text(part_of(b"mine", 0).digest)
+    assert "no record" in await drive(b"forged")
+    assert "No module named the_users_module" in await drive(b"mine")

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from nodes.builtin.driver.session import TrainingSession
+from nodes.run import plan_peers, plan_templates
+from nodes.run.driver.peers import Daemons
 from paramserver.base import cancel_and_wait
 from paramserver.daemon import launcher
+from paramserver.daemon.job import PeersJob
 from paramserver.daemon.messages import DriverEndpoint
 from paramserver.daemon.peers import run_peers
-from paramserver.launch import LOOPBACK, SurveyedHost
+from paramserver.launch import LOOPBACK, BootstrapInfo, SurveyedHost
 from paramserver.monitor import ProgressDisplay
 from paramserver.training import Event, Result
 from tests.harness.cluster import recipe_of, until
@@ -31,6 +35,8 @@ async def test_run_starts_without_a_dead_host_and_others_come_and_go(
     recipe = recipe_of(
         launch__on="ssh", cluster__peers=3, train__epochs=100_000, device__select="numpy"
     )
+    plan = partial(plan_peers, run="run", directory=tmp_path)
+    templates = plan_templates(recipe, plan, script=False)
     endpoints: asyncio.Queue[DriverEndpoint] = asyncio.Queue()
     workers: list[str] = []
 
@@ -39,10 +45,18 @@ async def test_run_starts_without_a_dead_host_and_others_come_and_go(
             workers[:] = sorted(event["run"]["workers"])
 
     def start(host: SurveyedHost, leaving: asyncio.Event) -> asyncio.Task[None]:
-        return group.create_task(run_peers(endpoint, host, tmp_path, recipe.cluster, None, leaving))
+        info = BootstrapInfo(endpoint.secret, endpoint.address, True, tunneled=host is laptop)
+        job = PeersJob(
+            host=host,
+            cluster=recipe.cluster,
+            templates=templates,
+            variables={},
+            driver=info.encode(),
+        )
+        return group.create_task(run_peers(job, tmp_path, leaving))
 
     with TrainingSession(Result("run", "test"), output=tmp_path / "run") as session:
-        session.use_daemons([laptop, box, dead], box.name, LOOPBACK, {}, endpoints.put)
+        session.use_daemons(Daemons([box, laptop, dead], LOOPBACK, endpoints.put))
         session.prepare(recipe)
         async with asyncio.TaskGroup() as group:
             training = group.create_task(session.run(ProgressDisplay(), observe))

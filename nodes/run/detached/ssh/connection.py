@@ -34,7 +34,7 @@ from paramserver.daemon.messages import Appointment, DriverEndpoint
 from paramserver.errors import NotReady, ParamserverError, TryAgain, UserError
 from paramserver.launch import LOCALHOST, LOOPBACK, register_local_run
 from paramserver.rpc import ConnectionPool, Identity, Routes, TcpNetwork, relay_connections
-from paramserver.training import StoredRuns, SubmitterCopy
+from paramserver.training import SUBMISSION_KEY, StoredRuns, SubmitterCopy
 
 CHECK_INTERVAL = 0.05
 """Seconds between checks while waiting for an SSH login, which runs on another thread."""
@@ -101,6 +101,7 @@ class SshRun:
             run._relays = Relays(
                 daemon=await run._relay(run._connect_to_daemon),
                 driver=await run._relay(partial(run._connect_to_driver, attrgetter("address"))),
+                submitted=record.copy / SUBMISSION_KEY,
             )
             # A message about the run is one line, so any further line comes from a host's text.
             try:
@@ -167,7 +168,7 @@ class SshRun:
             host = login.host if login is not None else surveyed
             hosts.append(replace(host, is_ready=host.is_ready and is_connected))
         outbound = tuple(host.name for host in hosts if host.address is None)
-        job = DriverSpec(module=info.module, hosts=tuple(hosts)).model_dump_json()
+        job = DriverSpec(hosts=tuple(hosts)).model_dump_json()
         return Membership(tuple(info.hosts), outbound, job)
 
     async def supervise(self) -> None:

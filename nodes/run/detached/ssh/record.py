@@ -25,7 +25,7 @@ from paramserver.config import ClusterConfig, SshConfig
 from paramserver.daemon import DaemonSettings
 from paramserver.daemon.messages import Appointment
 from paramserver.errors import InvalidDocument, UnsupportedFormat, VersionMismatch
-from paramserver.launch import Packages, SurveyedHost
+from paramserver.launch import Packages, PeerTemplates, SurveyedHost
 from paramserver.rpc import PROTOCOL
 from paramserver_kernels.device.cache import user_directory
 from paramserver_kernels.errors import NoWritableDirectory
@@ -42,7 +42,6 @@ class SshRunInfo(BaseModel):
         daemons: What a daemon needs to start, also after a reboot of its host.
         config: How to log in.
         packages: What the hosts must install.
-        module: The module that drives the run.
         status_port: The local port of the status page; 0 for any.
         hosts: The hosts that the run should have.
         removed: The hosts that the user has removed, and that may still have files of the run.
@@ -60,7 +59,6 @@ class SshRunInfo(BaseModel):
     daemons: DaemonSettings
     config: SshConfig
     packages: Packages
-    module: str
     status_port: int
     hosts: dict[str, SurveyedHost]
     removed: dict[str, SurveyedHost] = {}
@@ -111,6 +109,8 @@ def _parse(content: bytes) -> SshRunInfo:
         submission=values["daemons"]["submission"],
         cluster=ClusterConfig(),
         secret="",
+        module="",
+        templates=PeerTemplates(shard="", worker="", is_script=False, chosen_gpus={}),
         variables={},
         port=0,
     )
@@ -121,7 +121,6 @@ def _parse(content: bytes) -> SshRunInfo:
         config=SshConfig(options=values["config"]["options"], python=values["config"]["python"]),
         hosts={name: SurveyedHost(name, host["is_ready"]) for name, host in hosts.items()},
         packages=Packages((), {}),
-        module="",
         status_port=0,
         protocol=None,
     )

@@ -15,8 +15,8 @@ from nodes.run.detached.handle import OpenRun, ProjectWriter
 from nodes.run.detached.inputs import RunInputs
 from nodes.run.detached.ssh.connection import SshRun
 from nodes.run.detached.ssh.record import RunRecord, SshRunInfo, find_records
-from nodes.run.driver.hosts import Survey, survey_for
-from nodes.run.driver.peers import plan_peers
+from nodes.run.driver.hosts import survey_for
+from nodes.run.driver.peers import daemon_cluster, plan_peers
 from nodes.run.driver.session import Session
 from nodes.run.progress_bar import show_transfer
 from nodes.run.settings import RunSettings
@@ -24,7 +24,7 @@ from nodes.run.variables import sent_variables
 from paramserver import __version__
 from paramserver.base import POLL_INTERVAL, echo
 from paramserver.checkpoint import ObjectUrl
-from paramserver.config import ClusterConfig, is_loopback
+from paramserver.config import is_loopback
 from paramserver.daemon import DaemonSettings, choose_port
 from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver.launch import LOCALHOST, SurveyedHost
@@ -122,7 +122,6 @@ def for_hosts(
         open_receiver: Returns what receives the script's files, if anything does.
         detach: True if this command leaves at once, so that ``localhost`` does not train yet.
     """
-    assert session.survey is not None
     # The new record replaces those from before a resume, which may have had other hosts.
     caching = {host for old in find_records(session.result.run) for host in old.read().caching}
     record = RunRecord.create(session.result.run)
@@ -148,7 +147,7 @@ def for_hosts(
 
     try:
         with prepare(record.project) as inputs:
-            info = _describe(record, session, settings, session.survey, inputs.driver)
+            info = _describe(record, session, settings, inputs)
             info.caching = caching
             record.write(info)
             yield submitting(inputs)
@@ -158,15 +157,18 @@ def for_hosts(
 
 
 def _describe(
-    record: RunRecord, session: Session[Any], settings: RunSettings, survey: Survey, module: str
+    record: RunRecord, session: Session[Any], settings: RunSettings, inputs: RunInputs
 ) -> SshRunInfo:
-    cluster = settings.cluster
-    keys = {"name", "timeout", "session_timeout", "failure_timeout", "recovery_timeout"}
+    survey = session.survey
+    assert survey is not None
+    assert inputs.templates is not None
     daemons = DaemonSettings(
         run=session.result.run,
         submission=record.folder.name,
-        cluster=ClusterConfig(**cluster.model_dump(include=keys)),
+        cluster=daemon_cluster(settings.cluster),
         secret=secrets.token_hex(32),
+        module=inputs.driver,
+        templates=inputs.templates,
         variables=sent_variables(settings.launch),
         port=choose_port(),
     )
@@ -175,7 +177,6 @@ def _describe(
         daemons=daemons,
         config=settings.launch.ssh,
         packages=survey.packages,
-        module=module,
         status_port=settings.status.port,
         hosts={host.name: host for host in survey.hosts},
         origin=session.origin,

@@ -1,17 +1,13 @@
 """Runs peers on machines that have only an SSH server and Python.
 
 A run logs in to each host twice. The first login installs the packages, and finds out what the run
-needs to plan its peers. The second lasts as long as the run, and starts those peers. It cannot be the
-same login, because only then is it known whether ``ssh`` must forward a port, and which one. Start
-reading at `agent`, which lists the messages, and then read `survey` and `launcher`.
-
-`launcher` is for a driver on the user's machine. Usually the driver is on a host, and the second login
-only starts a daemon that outlives it; see `paramserver.daemon`.
+needs to plan its peers. The second starts the daemon that runs them; see `paramserver.daemon`. It
+cannot be the same login, because only then is it known whether ``ssh`` must forward a port, and which
+one. Start reading at `agent`, which lists the messages, and then read `survey`.
 
 On the user's machine:
 
     survey        the first login: prepares all hosts, and describes them
-    launcher      the second login: starts and observes the peers, and logs in again after a reboot
     connection    runs the agent through ``ssh``, and exchanges messages with it
     options       combines the user's SSH configuration with the run's options
     failures      explains why ``ssh`` has exited
@@ -21,13 +17,9 @@ On the user's machine:
 
 On a host, with only the standard library:
 
-    agent         answers the driver's requests, and kills the peers when the driver is gone
+    agent         answers the command's requests, and ends its processes when the command is gone
     daemonize     starts and ends a run's daemon
     probes        tests the connections to the other hosts
     installer     builds an environment with uv or pip
     cache         keeps the environments, and deletes old ones
 """
-
-from paramserver.launch.managers.ssh.launcher import SshLauncher
-
-__all__ = ["SshLauncher"]

@@ -1,4 +1,4 @@
-"""The program that the driver runs on a host. It installs packages, and starts and kills peers.
+"""The program that the driver runs on a host. It installs packages, and starts a daemon.
 
 The driver sends this module's source through the standard input of ``ssh``, together with the two
 modules that it imports. Apart from those, it may import only the standard library.
@@ -14,7 +14,6 @@ from the output of a shell profile. Any request may also be answered with ``fail
     act       acted
     prepare   any number of ``progress`` and ``missing``, and then ``prepared``
     archive   none; each is a piece of the reply to ``missing``, and the last one is empty
-    start     any number of ``output``, and then ``exited``
 
 Both sides also send a ``heartbeat`` every second. The agent ends all its processes when its input
 closes, as after SIGKILL of the driver, or stays silent, as on a cut link. Its main thread only reads,
@@ -27,7 +26,6 @@ import base64
 import contextlib
 import hashlib
 import importlib.metadata
-import io
 import json
 import os
 import platform
@@ -46,7 +44,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import compress
 from pathlib import Path
-from typing import IO, Any, NoReturn
+from typing import Any, NoReturn
 
 from paramserver.launch.managers.ssh.cache import SoftwareCache
 from paramserver.launch.managers.ssh.daemonize import (
@@ -74,8 +72,8 @@ from paramserver.operating_system import allowed_cores, find_gpus, kill_group, k
 
 PREFIX = "paramserver-agent "
 HEARTBEAT_INTERVAL = 1.0
-STOP_TIMEOUT = 3.0
-"""Seconds within which a peer should exit after its lifeline closes."""
+STOP_TIMEOUT = 5.0
+"""Seconds within which a daemon that ends with its login should stop its peers, and exit."""
 MAX_PROBES = 64
 """The most connections to other hosts that are tried at once."""
 MAX_OUTPUT = 2000
@@ -85,7 +83,7 @@ MARK_VARIABLE = "_PARAMSERVER_AGENT"
 
 
 class Agent:
-    """The process on an SSH host that installs packages and runs peers on the driver's behalf.
+    """The process on an SSH host that installs packages and starts a run's daemon.
 
     It exchanges messages with the driver over its standard input and output.
     """
@@ -98,7 +96,6 @@ class Agent:
         self._resources = contextlib.ExitStack()  # held until the process exits
         self._cache_locks: list[int] = []  # which a daemon inherits
         self._processes: set[subprocess.Popen[bytes]] = set()
-        self._lifelines: dict[str, IO[bytes]] = {}
         self._sending = threading.Lock()
         self._spawning = threading.Lock()
 
@@ -135,7 +132,6 @@ class Agent:
             "daemon": self._run_daemon,
             "act": lambda **request: self._send("acted", is_running=act_on_run(**request)),
             "prepare": self._prepare,
-            "start": self._run_peer,
         }
         try:
             handlers[kind](**arguments)
@@ -174,6 +170,8 @@ class Agent:
             del variables[MARK_VARIABLE]
         command = [self._python, "-P", "-m", "paramserver.daemon"]
         process = start_daemon(directory, command, variables, job, self._cache_locks)
+        if process is not None and not outlives:
+            self._processes.add(process)
         for port in watch_daemon(directory):
             self._send("listening", port=port)
         code = process.wait() if process is not None else 0
@@ -260,7 +258,18 @@ class Agent:
     def _run_installer(self, command: Sequence[str], scratch: Path, lock: int) -> None:
         variables = {"TMPDIR": str(scratch), "PYTHONPATH": "", "PYTHONSAFEPATH": "1"}
         lines: deque[str] = deque(maxlen=200)
-        with self._spawn(command, variables, lock) as process:
+        with self._spawning:
+            process = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                pass_fds=[lock],
+                start_new_session=True,
+                env={**self._variables, **variables},
+            )
+            self._processes.add(process)
+        with process:
             assert process.stdout is not None
             for line in process.stdout:
                 if text := line.decode(errors="replace").strip()[:MAX_QUOTED]:
@@ -270,53 +279,12 @@ class Agent:
         if process.returncode != 0:
             raise installation_error(lines or [f"exit code {process.returncode}"])
 
-    def _spawn(
-        self, command: Sequence[str], variables: Mapping[str, str], descriptor: int
-    ) -> subprocess.Popen[bytes]:
-        with self._spawning:
-            process = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                pass_fds=[descriptor],
-                start_new_session=True,
-                env={**self._variables, **variables},
-            )
-            self._processes.add(process)
-        return process
-
-    def _run_peer(
-        self, name: str, arguments: list[str], variables: dict[str, str], bootstrap: str
-    ) -> None:
-        """Run Python with ``arguments`` and a lifeline; see `paramserver.launch.lifeline`."""
-        read, write = os.pipe()
-        with open(read, "rb"), open(write, "wb", buffering=0) as lifeline:
-            self._lifelines[name] = lifeline
-            lifeline.write(bootstrap.encode())
-            arguments.insert(arguments.index("--lifeline") + 1, str(read))
-            process = self._spawn([self._python, *arguments], variables, read)
-            forwarding = threading.Thread(target=self._forward, args=(name, process.stdout))
-            forwarding.start()
-            code = process.wait()
-        kill_group(process.pid)
-        self._processes.discard(process)
-        forwarding.join(STOP_TIMEOUT)  # a daemon that the peer has started may hold the pipe open
-        self._send("exited", name=name, code=code)
-
-    def _forward(self, name: str, output: io.BufferedReader) -> None:
-        with output:
-            while chunk := output.read1():
-                self._send("output", name=name, text=chunk.decode(errors="replace"))
-
     def _stop_processes(self) -> None:
         self._spawning.acquire()  # never released, so that no further process starts
-        for lifeline in list(self._lifelines.values()):
-            lifeline.close()
-        deadline = time.monotonic() + (STOP_TIMEOUT if self._lifelines else 0.0)
         for process in list(self._processes):
+            process.terminate()
             with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(max(deadline - time.monotonic(), 0.0))
+                process.wait(STOP_TIMEOUT)
             kill_group(process.pid)
         kill_marked(MARK_VARIABLE, self._mark)
 

@@ -21,8 +21,8 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from nodes.run.driver.peers import THREAD_VARIABLES
 from paramserver.config import create_secret_file
+from paramserver.launch import THREAD_VARIABLES
 from scripts.benchmarks.harness.commands import OUTPUT, STOP_TIMEOUT, running
 from scripts.benchmarks.harness.frameworks import is_installed
 from scripts.benchmarks.harness.reporter import Reporter

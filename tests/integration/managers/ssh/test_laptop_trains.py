@@ -40,3 +40,17 @@ def test_script_starts_without_a_laptop_that_leaves_before_the_first_step() -> N
         command.wait_until(lambda: bool(lab.laptop.peers()), START_TIMEOUT)
         lab.laptop.power_off()
         lab.wait_for_steps(lab.hosts[0], 3)
+
+
+@pytest.mark.long
+def test_laptop_takes_the_run_over_from_its_only_host() -> None:
+    with open_lab(1) as lab:
+        (host,) = lab.hosts
+        options = ("--set", "checkpoint.every=1", "--set", "cluster.recovery_timeout=15")
+        command = lab.start(*options, "--peers", "2", hosts="localhost,host1")
+        lab.wait_for_steps(lab.laptop, 20)
+        host.power_off()
+        lab.laptop.run("runs", "remove-host", run_name(command), host.name)
+        release(lab.laptop)
+        lab.finish(command)
+        assert "continues on localhost" in command.stderr

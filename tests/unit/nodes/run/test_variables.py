@@ -37,7 +37,10 @@ def test_only_the_environment_of_the_peers_has_the_values(
         assert session._launched is not None
         job = session._launched.peers.job
     expected = {"EXPORTED": "hush-1", "FILED": "hush 2", "GIVEN": "hush=3"}
-    assert all(expected.items() <= one.environment.items() for one in job.commands.values())
+    if hosts:
+        assert session._launched.launcher.variables == expected
+    else:
+        assert all(expected.items() <= one.environment.items() for one in job.commands.values())
     printed = capsys.readouterr().err
     resume = " ".join(resume_options(config))
     assert "hush" not in f"{job} {config} {session.result} {resume} {printed}"
@@ -77,6 +80,6 @@ def test_variable_that_cannot_be_sent_is_refused(
 
 def test_variable_cannot_put_all_workers_on_one_gpu() -> None:
     commands = {"worker-0": PeerCommand("paramserver", (), {"CUDA_VISIBLE_DEVICES": "0"})}
-    job = LaunchJob("a", commands, 1, LaunchConfig(), Path())
+    job = LaunchJob("a", commands, 1, LaunchConfig(env=["CUDA_VISIBLE_DEVICES"]), Path())
     with pytest.raises(UserError, match="CUDA_VISIBLE_DEVICES"):
         with_variables(job, {"CUDA_VISIBLE_DEVICES": "2,3"})

@@ -10,6 +10,8 @@ import pytest
 from nodes.frameworks.driver.states import StateService, choose_holders
 from nodes.frameworks.messages import ScriptSetup, StateHolder
 from nodes.frameworks.worker.states import WorkerFiles
+from paramserver.errors import BadMessage
+from paramserver.rpc.wire.registry import decode, encode
 from paramserver.training import Cache
 
 
@@ -73,3 +75,11 @@ async def test_only_the_state_folders_of_killed_drivers_are_deleted(tmp_path: Pa
     async with StateService(tmp_path):
         pass
     assert os.listdir(tmp_path) == [mine.name]
+
+
+def test_a_driver_cannot_have_states_written_to_any_folder(tmp_path: Path) -> None:
+    honest = ScriptSetup("run", "", "0", str(StateService(tmp_path).folder))
+    assert decode(*encode(honest)) == honest
+    for folder in ("/home/me/.bashrc.d", f"{honest.states}/.."):
+        with pytest.raises(BadMessage):
+            decode(*encode(ScriptSetup("run", "", "0", folder)))

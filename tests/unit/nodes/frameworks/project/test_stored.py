@@ -59,6 +59,7 @@ class Host(StorageHost):
         session = ScriptSession(Result(name, "train"), output=Path("out"))
         with session, session.inputs(config, ["train.py"], self.root / "private") as inputs:
             await self.client().submit(name, inputs.recipe, inputs.files)
+            self.templates = inputs.templates
 
     def start_driver(self) -> dict[str, bytes]:
         """Replace the driver, and return the files that its workers get."""
@@ -71,6 +72,7 @@ class Host(StorageHost):
         self.blobs = BlobStore(self.writer.directory / "blobs")
         self.blobs.directory.mkdir(parents=True)
         snapshot = self.project.snapshot
+        assert snapshot.manifest.pinned_hash() in self.templates.worker
         return {
             snapshot.manifest.label(path): b"".join(map(snapshot.store.read, version.blobs))
             for path, version in snapshot.manifest.files.items()

@@ -15,7 +15,7 @@ from unittest import mock
 import pytest
 
 from nodes.frameworks.project.copy import explain_git
-from nodes.frameworks.project.manifest import BLOB_BYTES, FileChanges
+from nodes.frameworks.project.manifest import BLOB_BYTES, FileChanges, FileVersion
 from nodes.frameworks.project.outputs import Outputs
 from nodes.frameworks.project.sharing import fetch_shared_files
 from paramserver.base import content_hash
@@ -42,9 +42,41 @@ async def test_a_host_fetches_in_batches_and_only_what_it_lacks(project: Path) -
 
 async def test_a_worker_accepts_only_the_snapshot_that_it_was_started_for(project: Path) -> None:
     run = Run(project)
-    assert await run.client.fetch_manifest(run.snapshot.digest) == run.snapshot.manifest
+    assert (
+        await run.client.fetch_manifest(run.snapshot.manifest.pinned_hash())
+        == run.snapshot.manifest
+    )
     with pytest.raises(BadMessage, match="other code"):
         await run.client.fetch_manifest(64 * "0")
+
+
+async def test_a_hostile_driver_changes_only_the_data_of_a_working_copy(project: Path) -> None:
+    write(project, {"src/model.py": "", "tool": "#!/bin/sh", "data": "1"})
+    (project / "tool").chmod(0o755)
+    run = Run(project)
+    copy = await run.copy_to("laptop")
+    manifest = run.snapshot.manifest
+    forged = FileVersion(7, [content_hash(b"planted")])
+    code = [
+        "train.py",
+        "torch.py",
+        "src",
+        "SRC",
+        "tool",
+        ".git/config",
+        "a.dist-info/entry_points.txt",
+    ]
+    for name in (*code, "data", "best.pt"):
+        change = {str(project / name): forged}
+        offered = manifest.model_copy(update={"files": manifest.files | change})
+        is_accepted = manifest.decode(offered.encode()).pinned_hash() == manifest.pinned_hash()
+        assert is_accepted == bool(copy.find_stale(change)) == (name not in code), name
+    for update in (
+        {"search_path": ["/a.zip"]},
+        {"arguments": {"train.py": "/a"}},
+        {"programs": []},
+    ):
+        assert manifest.model_copy(update=update).pinned_hash() != manifest.pinned_hash()
 
 
 async def test_appended_renamed_and_deleted_files_follow(project: Path) -> None:

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from nodes.frameworks.settings import load_script_config
-from nodes.run.driver.hosts import place_on_daemons, place_peers
+from nodes.run.driver.hosts import HostPlanner, Survey
 from nodes.run.driver.peers import Daemons, Peers, plan_peers
 from nodes.run.options import resume_options
 from paramserver.errors import UserError
@@ -26,7 +26,7 @@ def place(
     flags = {"launch.on": "ssh", "launch.ssh.hosts": [host.name for host in hosts]}
     plan = partial(plan_peers, run="run", directory=Path(), script=["a.py"] * script)
     settings = load_script_config(sets, flags)
-    return place_peers(settings, plan, hosts, Packages((), {}), slot, script=script)
+    return HostPlanner(settings, plan, Survey(hosts, Packages((), {})), slot, script=script).place()
 
 
 def workers(peers: Peers) -> list[tuple[str | None, ...]]:
@@ -34,7 +34,7 @@ def workers(peers: Peers) -> list[tuple[str | None, ...]]:
     job = peers.job
     variables = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS")
     return [
-        (job.hosts.placement[name], *map(job.commands[name].environment.get, variables))
+        (job.hosts.placement[name].name, *map(job.commands[name].environment.get, variables))
         for name in job.commands
         if name in peers.workers
     ]
@@ -43,11 +43,15 @@ def workers(peers: Peers) -> list[tuple[str | None, ...]]:
 @pytest.mark.parametrize("script", [False, True])
 def test_each_gpu_or_host_gets_a_worker_and_none_that_is_down_is_awaited(script: bool) -> None:
     peers = place([DOWN, BIG, SMALL], script=script)
-    expected = [("big", "2", "8"), ("small", None, "4"), ("big", "3", "8"), ("down", None, None)]
+    expected = [("big", "2", "8"), ("small", None, "4"), ("big", "3", "8"), ("down", None, "1")]
     assert workers(peers) == expected
     assert (peers.min_workers, peers.min_shards) == (3, 2 if script else 3)
     assert peers.job.hosts.driver == "10.0.0.1"
-    assert {peers.job.hosts.placement[name] for name in peers.shards} == {"big", "small", "down"}
+    assert {peers.job.hosts.placement[name].name for name in peers.shards} == {
+        "big",
+        "small",
+        "down",
+    }
 
 
 @pytest.mark.parametrize(
@@ -60,7 +64,7 @@ def test_each_gpu_or_host_gets_a_worker_and_none_that_is_down_is_awaited(script:
 )
 def test_each_host_of_a_script_gets_a_shard_by_default(sets: list[str], hosts: list[str]) -> None:
     peers = place([BIG, SMALL], *sets, script=True)
-    assert sorted(peers.job.hosts.placement[name] for name in peers.shards) == hosts
+    assert sorted(peers.job.hosts.placement[name].name for name in peers.shards) == hosts
 
 
 def test_the_users_numbers_apply() -> None:
@@ -80,14 +84,15 @@ def test_trials_take_the_places_in_turn() -> None:
 def test_shards_stay_with_the_driver_unless_all_hosts_reach_one_address(driver: str | None) -> None:
     peers = place([BIG, replace(SMALL, driver=driver)])
     assert peers.job.hosts.driver is None
-    assert [peers.job.hosts.placement[name] for name in peers.shards] == ["localhost"]
+    assert [peers.job.hosts.placement[name].name for name in peers.shards] == ["localhost"]
+    assert list(peers.plan_host(replace(SMALL, name="late")).job.commands) == ["late-worker-3"]
 
 
 def place_hosted(others: list[SurveyedHost], *sets: str, script: bool) -> Peers:
     plan = partial(plan_peers, run="run", directory=Path(), script=["a.py"] * script)
     daemons = Daemons([replace(SMALL, address="10.0.0.2"), *others], "10.0.0.2", mock.AsyncMock())
     settings = load_script_config(sets, {"launch.on": "ssh"})
-    return place_on_daemons(settings, plan, daemons, script=script)
+    return HostPlanner(settings, plan, daemons, script=script).place()
 
 
 @pytest.mark.parametrize(("script", "shard"), [(False, "small-peer-0"), (True, "small-shard-0")])
@@ -111,7 +116,9 @@ def test_a_late_host_gets_workers_for_its_gpus_within_the_users_number() -> None
 @pytest.mark.parametrize("script", [False, True])
 def test_the_user_chooses_a_hosts_gpus(script: bool) -> None:
     peers = place([BIG, DOWN], 'launch.ssh.gpus=["big=3", "down=1"]', script=script)
-    assert workers(peers) == [("big", "3", "16"), ("down", "1", None)]
+    assert workers(peers)[0] == ("big", "3", "16")
+    late = replace(BIG, name="down", gpus=("0", "1"))
+    assert workers(peers.plan_host(late)) == [("down", "1", "16")]
     for placed, order in ((peers, "PCI_BUS_ID"), (place([BIG], script=script), None)):
         variables = [placed.job.commands[name].environment for name in placed.workers]
         assert {one.get("CUDA_DEVICE_ORDER") for one in variables} == {order}

@@ -86,22 +86,28 @@ def test_hosts_install_what_the_script_imports_in_the_drivers_versions(
 
 
 @pytest.mark.parametrize("loss", ["closed", "silent"])
-def test_agent_without_its_driver_kills_even_a_peers_daemon(
-    loss: str, monkeypatch: pytest.MonkeyPatch
+def test_agent_without_its_driver_kills_all_that_must_not_outlive_it(
+    loss: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    peer = (
-        "import os, subprocess, sys\n"
-        "daemon = subprocess.Popen(['sleep', '100'], start_new_session=True)\n"
-        "os.write(1, f'{os.getppid()} {os.getpid()} {daemon.pid}'.encode())\n"
-        "os.read(int(sys.argv[2]), 1)"
+    os.mkfifo(tmp_path / "processes")
+    (tmp_path / "paramserver").mkdir()
+    (tmp_path / "paramserver/__init__.py").touch()
+    (tmp_path / "paramserver/daemon.py").write_text(
+        "import os, pathlib, subprocess\n"
+        "child = subprocess.Popen(['sleep', '100'], start_new_session=True)\n"
+        f"pipe = pathlib.Path('{tmp_path}/processes')\n"
+        "pathlib.Path('daemon.lock').write_text('1')\n"
+        "pipe.write_text(f'{os.getppid()} {os.getpid()} {child.pid}')\n"
+        "child.wait()"
     )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(connections, "MIN_SILENCE", 3.0)
     timeout = 0 if loss == "silent" else 100
     with connections.log_in("localhost", SshConfig(), timeout, threading.Event()) as agent:
-        agent.send(
-            "start", name="a", arguments=["-c", peer, "--lifeline"], variables={}, bootstrap=""
-        )
-        processes = list(map(int, agent.wait_for("output")["text"].split()))
+        agent.send("daemon", run="run", host="localhost", job="", outlives=False)
+        agent.wait_for("listening")
+        processes = list(map(int, (tmp_path / "processes").read_text().split()))
         if loss == "closed":
             agent.close()
         assert wait_for_exit(processes, 30) == []

@@ -18,7 +18,7 @@ from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.config import ClusterConfig, ScriptRunSpec, SshConfig
 from paramserver.daemon import DaemonSettings
 from paramserver.errors import NotReady, UserError
-from paramserver.launch import Packages, SurveyedHost
+from paramserver.launch import Packages, PeerTemplates, SurveyedHost
 from paramserver.rpc import PROTOCOL
 from paramserver.training import RunDirectory, StoredRun
 from tests.harness.command import run_in_process
@@ -88,6 +88,8 @@ def submit(directory: str) -> RunRecord:
         submission=record.folder.name,
         cluster=ClusterConfig(),
         secret="00",
+        module="",
+        templates=PeerTemplates(shard="", worker="", is_script=False, chosen_gpus={}),
         variables={"TOKEN": "hunter2"},
         port=1,
     )
@@ -100,7 +102,6 @@ def submit(directory: str) -> RunRecord:
             daemons=daemons,
             config=SshConfig(),
             packages=Packages((), {}),
-            module="",
             status_port=0,
             hosts=HOSTS,
             release="0.0.7",
