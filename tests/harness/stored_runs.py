@@ -30,7 +30,7 @@ class StorageHost:
         self.copy = StoredCopy(self.storage, "run", root, cache)
         self.stored = self.copy.stored
         self.on_change = mock.Mock()
-        self._readers = Readers(self.storage, self.copy, 60.0, self.on_change, cache)
+        self.readers = Readers(self.storage, self.copy, 60.0, self.on_change, cache)
         self._connection = mock.Mock()
         self.sent: list[int] = []
         self.is_down = False
@@ -40,7 +40,7 @@ class StorageHost:
 
     def close(self) -> None:
         """Release the threads."""
-        self._readers.service.close()
+        self.readers.service.close()
         self.copy.close()
 
     def client(self, patience: float = 60.0) -> StoredRuns:
@@ -59,7 +59,7 @@ class StorageHost:
             await self.bulk.wait()
         self.sent += map(len, body)
         request = mock.Mock(message=message, body=b"".join(body), connection=self._connection)
-        response = await self._readers.serve(request)
+        response = await self.readers.serve(request)
         if into:
             into[0][:] = response.body[0]
         return response.message

@@ -114,7 +114,7 @@ async def test_a_server_that_shuts_down_is_an_outage(
     watching = asyncio.create_task(hosts.watch())
     await until(lambda: watching.done() or "shutting down" in capsys.readouterr().err)
     restarted.end()
-    hosts.service = restarted.service
+    hosts.readers = restarted.readers
     assert await watching is not None
 
 
