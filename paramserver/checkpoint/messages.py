@@ -9,7 +9,7 @@ from pydantic import Field
 from paramserver.base import PeerId
 from paramserver.cluster import Member
 from paramserver.cluster.messages import Folder, StoredTable
-from paramserver.rpc import Count, RequestMessage, Seconds, message
+from paramserver.rpc import Count, Done, RequestMessage, Seconds, message
 from paramserver.shard.messages import SliceRef, SlicesLeft
 
 RunName = Annotated[str, Field(max_length=128, pattern=r"^[A-Za-z0-9_-][A-Za-z0-9._-]*$")]
@@ -88,11 +88,6 @@ class StoragePath(NamedTuple):
 
     identity: str
     prefix: Annotated[str, Field(max_length=1000)]
-
-
-@message(4000)
-class Acknowledged:
-    """The reply to a request that returns nothing."""
 
 
 @message(4001)
@@ -193,7 +188,7 @@ class LastCheckpoint(NamedTuple):
 
 
 @message(4006)
-class EndCheckpoint(RequestMessage[Acknowledged]):
+class EndCheckpoint(RequestMessage[Done]):
     """Ask a shard to release the versions and buffers that it keeps for a checkpoint.
 
     ``last`` is set if this was the table's final checkpoint before a shutdown.
@@ -205,7 +200,7 @@ class EndCheckpoint(RequestMessage[Acknowledged]):
 
 
 @message(4007)
-class ReportCheckpoints(RequestMessage[Acknowledged]):
+class ReportCheckpoints(RequestMessage[Done]):
     """Tell the leader when durable tables were last checkpointed, for recording in the cluster map.
 
     Each entry of ``tables`` has a table's name, its attempt, and the Unix time of its newest
@@ -264,14 +259,14 @@ class ListStoredTables(RequestMessage[ListStoredTablesReply]):
 
 
 @message(4010)
-class DropStoredTable(RequestMessage[Acknowledged]):
+class DropStoredTable(RequestMessage[Done]):
     """Ask a shard to delete a table's checkpoints."""
 
     folder: Folder
 
 
 @message(4011)
-class RelayFile(RequestMessage[Acknowledged]):
+class RelayFile(RequestMessage[Done]):
     """Move a pending file between a shard and the run's driver.
 
     A file that the shard reads is the body of this request, and one that it writes is the reply's body.

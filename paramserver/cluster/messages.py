@@ -8,7 +8,7 @@ from pydantic import Field
 from typing_extensions import TypedDict
 
 from paramserver.config import FOLDER_PATTERN
-from paramserver.rpc import Count, RequestMessage, Seconds, message
+from paramserver.rpc import Count, Done, RequestMessage, Seconds, message
 
 Folder = Annotated[str, Field(pattern=FOLDER_PATTERN)]
 """One component of a path in the storage."""
@@ -42,14 +42,12 @@ class GetMap(RequestMessage[GetMapReply]):
     wait: Seconds
 
 
-@message(1002)
-class OfferMapReply:
-    """Reply to `OfferMap`, once the peer has that map or a newer one."""
-
-
 @message(1003)
-class OfferMap(RequestMessage[OfferMapReply]):
-    """Send a shard a serialized `ClusterMap` directly, in case the coordinator cannot deliver it."""
+class OfferMap(RequestMessage[Done]):
+    """Send a shard a serialized `ClusterMap` directly, in case the coordinator cannot deliver it.
+
+    The peer replies once it has that map or a newer one.
+    """
 
     document: dict[str, object]
 

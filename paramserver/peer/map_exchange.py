@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 
 from paramserver.base import LONG_POLL_FRACTION, MIN_RETRY_DELAY, POLL_INTERVAL, PeerId
 from paramserver.cluster import ClusterMap, Coordinator, MapView, parse_map
-from paramserver.cluster.messages import GetMap, OfferMap, OfferMapReply, Probe
+from paramserver.cluster.messages import GetMap, OfferMap, Probe
 from paramserver.errors import ParamserverError
-from paramserver.rpc import ConnectionPool, Request, Response, handles
+from paramserver.rpc import ConnectionPool, Done, Request, Response, handles
 
 log = logging.getLogger(__name__)
 
@@ -110,7 +110,7 @@ class MapExchange:
     @handles(OfferMap)
     async def _receive(self, request: Request[OfferMap]) -> Response:
         await self._accept(parse_map(request.message.document))
-        return Response(OfferMapReply())
+        return Response(Done())
 
     async def _accept(self, cluster_map: ClusterMap) -> None:
         """Adopt a map from another shard, after giving the coordinator time to deliver it.

@@ -26,6 +26,7 @@ from paramserver.errors import NotReady, Unsupported
 from paramserver.peer.authorization import authorize
 from paramserver.rpc import (
     ConnectionPool,
+    Done,
     Handler,
     HandlerResult,
     Request,
@@ -33,12 +34,7 @@ from paramserver.rpc import (
     collect_handlers,
     handles,
 )
-from paramserver.shard.replication.messages import (
-    ReportCaughtUp,
-    ReportCaughtUpReply,
-    ReportUnreachable,
-    ReportUnreachableReply,
-)
+from paramserver.shard.replication.messages import ReportCaughtUp, ReportUnreachable
 
 
 @dataclass(eq=False, repr=False)
@@ -130,7 +126,7 @@ class RequestRouter:
         message = request.message
         leader = self._require_leader()
         await leader.finish_catch_up(*_link_of(message), message.chain_version, message.owners)
-        return Response(ReportCaughtUpReply())
+        return Response(Done())
 
     @handles(ReportUnreachable)
     async def _report_unreachable(self, request: Request[ReportUnreachable]) -> Response:
@@ -138,7 +134,7 @@ class RequestRouter:
         leader = self._require_leader()
         chains = message.revision, message.owners
         await leader.remove_unreachable(*_link_of(message), *chains, snapshots=message.snapshots)
-        return Response(ReportUnreachableReply())
+        return Response(Done())
 
     @handles(SetSpareHosts)
     async def _set_spare_hosts(self, request: Request[SetSpareHosts]) -> Response:

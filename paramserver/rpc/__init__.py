@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from paramserver.rpc.wire.codec import pack, unpack
     from paramserver.rpc.wire.frames import PROTOCOL, Limits
     from paramserver.rpc.wire.handshake import MAX_NAME, Identity
-    from paramserver.rpc.wire.messages import Fingerprints
+    from paramserver.rpc.wire.messages import Done, Fingerprints
     from paramserver.rpc.wire.registry import (
         Count,
         RequestMessage,

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from paramserver.base import LONG_POLL_FRACTION, POLL_INTERVAL, gather_or_cancel
 from paramserver.checkpoint.calls import THREADS, StorageCalls
 from paramserver.checkpoint.messages import (
-    Acknowledged,
     DropStoredTable,
     ListStoredTables,
     ListStoredTablesReply,
@@ -25,7 +24,7 @@ from paramserver.checkpoint.tables.catalog import list_tables, table_log, with_a
 from paramserver.checkpoint.tables.holders import list_holders
 from paramserver.cluster import MapView, TableStorage
 from paramserver.errors import BadCheckpoint, BadMessage, NotReady, ParamserverError, WrongAttempt
-from paramserver.rpc import LongPoll, Request, Response, collect_handlers, handles
+from paramserver.rpc import Done, LongPoll, Request, Response, collect_handlers, handles
 from paramserver.shard import DEMOTED, Applier, ShardTable, Slice, SliceStore
 from paramserver.shard.messages import CountUnloaded, SlicesLeft
 
@@ -216,7 +215,7 @@ class SliceLoader:
     @handles(DropStoredTable)
     async def _drop(self, request: Request[DropStoredTable]) -> Response:
         await self.calls.run(table_log(self.calls.storage, request.message.folder).drop)
-        return Response(Acknowledged())
+        return Response(Done())
 
 
 def _needs_loading(slice_: Slice) -> bool:

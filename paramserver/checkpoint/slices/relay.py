@@ -14,7 +14,6 @@ from dataclasses import dataclass
 
 from paramserver.base import LONG_POLL_FRACTION, Notifier, root_cause
 from paramserver.checkpoint.messages import (
-    Acknowledged,
     PendingFile,
     RelayFile,
     SliceFile,
@@ -23,7 +22,7 @@ from paramserver.checkpoint.messages import (
 )
 from paramserver.checkpoint.storage.directory import Content
 from paramserver.errors import NotReady
-from paramserver.rpc import Request, Response, collect_handlers, handles
+from paramserver.rpc import Done, Request, Response, collect_handlers, handles
 
 SESSION_TIMEOUTS = 3
 """The multiple of ``cluster.timeout`` after which a shard gives up on a requester that is silent."""
@@ -124,7 +123,7 @@ class FileRelay:
         del self._waiting[key]
         content = bytes(request.body)
         # The writer waits until the pieces are sent, which bounds the files that are in memory.
-        return Response(Acknowledged(), waiting.pieces, lambda: waiting.moved.set_result(content))
+        return Response(Done(), waiting.pieces, lambda: waiting.moved.set_result(content))
 
 
 @dataclass(frozen=True, slots=True)

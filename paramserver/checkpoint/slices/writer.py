@@ -13,7 +13,6 @@ from paramserver.base import LONG_POLL_FRACTION, POLL_INTERVAL, PeerId, gather_o
 from paramserver.checkpoint.calls import THREADS, StorageCalls
 from paramserver.checkpoint.log import CheckpointLog
 from paramserver.checkpoint.messages import (
-    Acknowledged,
     EndCheckpoint,
     LastCheckpoint,
     PinSlices,
@@ -27,7 +26,7 @@ from paramserver.checkpoint.slices.files import FolderFiles, SliceFiles, write_s
 from paramserver.checkpoint.slices.relay import SESSION_TIMEOUTS, FileRelay, RelayedFiles
 from paramserver.cluster import MapView
 from paramserver.errors import BadMessage, NotReady, ParamserverError, WrongAttempt
-from paramserver.rpc import LongPoll, Request, Response, collect_handlers, handles
+from paramserver.rpc import Done, LongPoll, Request, Response, collect_handlers, handles
 from paramserver.shard import (
     Applier,
     PinAtWork,
@@ -293,7 +292,7 @@ class SliceWriter:
             self._free_reserve(self.store.tables[name])
         if message.last is not None:
             self._pause(name, request.attempt, message.last.leaving, 0, saved=message.last)
-        return Response(Acknowledged())
+        return Response(Done())
 
     def _find(self, name: str, checkpoint: str) -> _Purpose | None:
         """Return the key of the table's session that has this ID, if it is still in progress."""

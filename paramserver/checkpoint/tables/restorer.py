@@ -18,7 +18,6 @@ from paramserver.base import (
     pluralize,
 )
 from paramserver.checkpoint.messages import (
-    Acknowledged,
     DropStoredTable,
     Holder,
     ListStoredTables,
@@ -44,7 +43,7 @@ from paramserver.cluster import (
 from paramserver.cluster.messages import Problem, StoredTable
 from paramserver.config import ClusterConfig
 from paramserver.errors import NotReady, ParamserverError, StorageFailed, WrongCluster
-from paramserver.rpc import ConnectionPool, Request, Response, collect_handlers, handles
+from paramserver.rpc import ConnectionPool, Done, Request, Response, collect_handlers, handles
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +85,7 @@ class Restorer:
     @handles(ReportCheckpoints)
     async def _record(self, request: Request[ReportCheckpoints]) -> Response:
         await self.leader.update_map(lambda v: with_checkpoints(v.map, request.message.tables))
-        return Response(Acknowledged())
+        return Response(Done())
 
     async def drop_checkpoints(self, name: str, attempt: int) -> None:
         """Delete a table's checkpoints.

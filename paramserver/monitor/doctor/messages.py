@@ -6,18 +6,13 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from paramserver.rpc import Fingerprints, RequestMessage, message
+from paramserver.rpc import Done, Fingerprints, RequestMessage, message
 
 MAX_REPLY_BYTES = 16 << 20
 
 
-@message(6000)
-class BytesReply:
-    """Reply to `BytesRequest`; the body carries the payload."""
-
-
 @message(6001)
-class BytesRequest(RequestMessage[BytesReply]):
+class BytesRequest(RequestMessage[Done]):
     """Request a reply body of ``size`` bytes. The request's own body is discarded."""
 
     size: Annotated[int, Field(ge=0)]

@@ -8,8 +8,8 @@ from functools import cache
 
 from paramserver.base import Clock
 from paramserver.errors import BadMessage
-from paramserver.monitor.doctor.messages import MAX_REPLY_BYTES, BytesReply, BytesRequest
-from paramserver.rpc import Channel, Request, Response
+from paramserver.monitor.doctor.messages import MAX_REPLY_BYTES, BytesRequest
+from paramserver.rpc import Channel, Done, Request, Response
 
 InterfaceCounters = Callable[[], Mapping[str, tuple[int, int]]]
 """Returns the bytes that each network interface of this machine has received and sent, by its name."""
@@ -45,7 +45,7 @@ def send_bytes(request: Request[object]) -> Response:
     message = request.message
     if not isinstance(message, BytesRequest) or message.size > MAX_REPLY_BYTES:
         raise BadMessage(f"expected a BytesRequest for at most {MAX_REPLY_BYTES} bytes")
-    return Response(BytesReply(), [_zeros()[: message.size]])
+    return Response(Done(), [_zeros()[: message.size]])
 
 
 class LinkProbe:

@@ -1,4 +1,4 @@
-"""Transport-level messages: handshake, errors, liveness and shared memory."""
+"""Transport-level messages: handshake, acknowledgments, errors, liveness and shared memory."""
 
 from __future__ import annotations
 
@@ -103,6 +103,11 @@ class Failure:
     text: str
     detail: dict[str, object]
     bases: tuple[str, ...] = ()
+
+
+@message(13)
+class Done:
+    """The reply to a request that has succeeded, and has no result other than a body, if any."""
 
 
 @message(6)

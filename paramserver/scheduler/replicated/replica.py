@@ -16,6 +16,7 @@ from paramserver.config import RunSpec
 from paramserver.errors import Moved, NotReady, WrongAttempt
 from paramserver.rpc import (
     ConnectionPool,
+    Done,
     Handler,
     Request,
     Response,
@@ -25,7 +26,7 @@ from paramserver.rpc import (
     unpack,
 )
 from paramserver.scheduler.replicated.replicated_run import LogEntry, ReplicatedRun
-from paramserver.shard.replication.messages import ReplicateCommands, ReplicateCommandsReply
+from paramserver.shard.replication.messages import ReplicateCommands
 
 
 class RunReplica:
@@ -142,4 +143,4 @@ class RunReplica:
 
         if not await self.changes.until(is_acked, wait):
             raise NotReady(f"timed out waiting for downstream replicas of run {message.run}")
-        return Response(ReplicateCommandsReply())
+        return Response(Done())

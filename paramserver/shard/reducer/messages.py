@@ -13,7 +13,7 @@ from typing import Annotated, Literal, NamedTuple
 from pydantic import Field
 
 from paramserver.base import Span
-from paramserver.rpc import Count, RequestMessage, message
+from paramserver.rpc import Count, Done, RequestMessage, message
 from paramserver_kernels.codec import CodecName
 
 MAX_CHUNK_SIZE = 1 << 21
@@ -131,11 +131,6 @@ class Route(NamedTuple):
     may_round: bool
 
 
-@message(2400)
-class Received:
-    """Reply to `RestoreTotal`."""
-
-
 @message(2402)
 class ChunkTotal:
     """Reply to `ReduceChunk`, whose body is the total if the request has ``room`` for it.
@@ -188,7 +183,7 @@ class ReduceChunk(RequestMessage[ChunkTotal]):
 
 
 @message(2404)
-class RestoreTotal(RequestMessage[Received]):
+class RestoreTotal(RequestMessage[Done]):
     """Send a reducer a chunk's total that the worker received before the reducers changed.
 
     The body is the total. The reducer serves it to the workers that still lack it, so that all get the

@@ -14,6 +14,7 @@ from paramserver.errors import BadMessage, Evicted, Moved
 from paramserver.rpc import (
     ConnectionPool,
     DeferredResponse,
+    Done,
     HandlerResult,
     LongPoll,
     Request,
@@ -31,13 +32,7 @@ from paramserver.shard.reducer.chunks import (
     check_gathered,
 )
 from paramserver.shard.reducer.lossless import compress_lossless, decompress_lossless
-from paramserver.shard.reducer.messages import (
-    ChunkRef,
-    ChunkTotal,
-    Received,
-    ReduceChunk,
-    RestoreTotal,
-)
+from paramserver.shard.reducer.messages import ChunkRef, ChunkTotal, ReduceChunk, RestoreTotal
 from paramserver.shard.reducer.payloads import compress_total, decompress
 from paramserver.shard.reducer.precision import STORAGE_TYPES
 
@@ -151,7 +146,7 @@ class Reducer:
                 chunk.restored[message.rank] = ChunkSum(total)
             reduction.check_in(chunk, message.rank, message.live, b"")
             self._settle(served, reduction, ref, chunk)
-        return Response(Received())
+        return Response(Done())
 
     @handles(ReduceChunk)
     def _reduce(self, request: Request[ReduceChunk]) -> HandlerResult:

@@ -9,7 +9,7 @@ from pydantic import Field, Strict
 
 from paramserver.base import ChainOwner
 from paramserver.config import MAX_SLICES, RateValue
-from paramserver.rpc import Count, RequestMessage, Seconds, message
+from paramserver.rpc import Count, Done, RequestMessage, Seconds, message
 from paramserver.shard.messages import Magnitude, Name, PullReply, SliceRef
 
 SNAPSHOT_ROWS = -1
@@ -252,16 +252,13 @@ class PullBackup(RequestMessage[PullReply]):
     wait: Seconds
 
 
-@message(2203)
-class StageRowsReply:
-    """Reply to `StageRows`: the piece is kept until its batch arrives."""
-
-
 @message(2204)
-class StageRows(RequestMessage[StageRowsReply]):
+class StageRows(RequestMessage[Done]):
     """Send one piece of a batch's rows before the batch itself. Body: the piece's block of rows.
 
     ``position`` is the number of earlier pieces in the same ``transfer``.
+
+    The receiver keeps the piece until its batch arrives.
     """
 
     table: str
@@ -272,17 +269,14 @@ class StageRows(RequestMessage[StageRowsReply]):
     piece: RowPiece
 
 
-@message(2205)
-class ReplicateCommandsReply:
-    """Reply to `ReplicateCommands`: all downstream replicas have the commands."""
-
-
 @message(2206)
-class ReplicateCommands(RequestMessage[ReplicateCommandsReply]):
+class ReplicateCommands(RequestMessage[Done]):
     """Send scheduler commands to the successor in the run's chain.
 
     See `paramserver.cluster.chain.ChangeBatch`. Body: the commands, or a snapshot if ``prev_index`` is
     None.
+
+    The reply means that all downstream replicas have the commands.
     """
 
     control = True  # every reply of the scheduler waits for this message
@@ -293,13 +287,8 @@ class ReplicateCommands(RequestMessage[ReplicateCommandsReply]):
     last_index: Count
 
 
-@message(2207)
-class ReportUnreachableReply:
-    """Reply to `ReportUnreachable`: the leader has processed the report."""
-
-
 @message(2208)
-class ReportUnreachable(RequestMessage[ReportUnreachableReply]):
+class ReportUnreachable(RequestMessage[Done]):
     """Report to the leader that ``sender`` cannot replicate to ``successor``, which may be alive.
 
     Attributes:
@@ -318,13 +307,8 @@ class ReportUnreachable(RequestMessage[ReportUnreachableReply]):
     snapshots: bool
 
 
-@message(2209)
-class ReportCaughtUpReply:
-    """Reply to `ReportCaughtUp`: the leader has processed the report."""
-
-
 @message(2210)
-class ReportCaughtUp(RequestMessage[ReportCaughtUpReply]):
+class ReportCaughtUp(RequestMessage[Done]):
     """Report to the leader that ``successor`` has caught up with ``sender``, after a snapshot.
 
     Attributes:

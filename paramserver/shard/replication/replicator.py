@@ -42,6 +42,7 @@ from paramserver.errors import (
 from paramserver.rpc import (
     ConnectionPool,
     DeferredResponse,
+    Done,
     Handler,
     HandlerResult,
     LongPoll,
@@ -75,7 +76,6 @@ from paramserver.shard.replication.messages import (
     RowPiece,
     SliceBatch,
     StageRows,
-    StageRowsReply,
 )
 from paramserver.shard.replication.replay import UpdateReplay
 from paramserver.shard.replication.replicated_table import ReplicatedTable
@@ -575,7 +575,7 @@ class Replicator:
         wait = LONG_POLL_FRACTION * self._timeout
         await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
         self._replicated(request).stage(request.message, request.body)
-        return Response(StageRowsReply())
+        return Response(Done())
 
     def _replicated(
         self, request: Request[ReplicateSlices | StageRows | PullBackup | ConfirmChains]

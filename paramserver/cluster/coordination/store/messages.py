@@ -10,7 +10,7 @@ from paramserver.cluster.coordination.store.interface import (
     OpResult,
     Stat,
 )
-from paramserver.rpc import RequestMessage, message
+from paramserver.rpc import Done, RequestMessage, message
 
 
 class Caller(NamedTuple):
@@ -38,11 +38,6 @@ class OpenSession(RequestMessage[SessionOpened]):
 
     session: int
     timeout: float
-
-
-@message(1502)
-class Done:
-    """Reply to a request that has no result."""
 
 
 @message(1503)

@@ -14,7 +14,6 @@ from paramserver.cluster.coordination.store.messages import (
     AwaitEventsReply,
     Caller,
     CloseSession,
-    Done,
     GetNode,
     GetNodeReply,
     KeepAlive,
@@ -28,7 +27,7 @@ from paramserver.cluster.coordination.store.messages import (
 )
 from paramserver.cluster.coordination.store.tree import Tree
 from paramserver.errors import BadMessage, Unavailable, Unsupported
-from paramserver.rpc import Handler, Request, RequestMessage, Response
+from paramserver.rpc import Done, Handler, Request, RequestMessage, Response
 
 A = TypeVar("A")
 

@@ -35,7 +35,6 @@ from paramserver.cluster.coordination.store.messages import (
     AwaitEvents,
     AwaitEventsReply,
     CloseSession,
-    Done,
     GetNode,
     GetNodeReply,
     KeepAlive,
@@ -63,7 +62,7 @@ from paramserver.errors import (
     SessionExpired,
     Unsupported,
 )
-from paramserver.rpc import RequestMessage
+from paramserver.rpc import Done, RequestMessage
 
 A = TypeVar("A")
 

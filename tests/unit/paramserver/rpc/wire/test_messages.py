@@ -10,6 +10,7 @@ import pytest
 
 from paramserver.base.package_names import INSTALL_ROOT
 from paramserver.errors import BadMessage, RolledBack, UnknownTable
+from paramserver.rpc import Done
 from paramserver.rpc.requests import from_failure, to_failure
 from paramserver.rpc.wire import registry
 from paramserver.rpc.wire.codec import pack
@@ -124,7 +125,8 @@ def test_every_message_is_a_reply_or_declares_its_replies() -> None:
     answers = {FAILURE}
     for known in ours.values():
         answers |= {*known.replies}
-    assert answers - {FAILURE} <= ours.keys()
+    done, _ = encode(Done())
+    assert answers - {FAILURE, done} <= ours.keys()
     requests = {kind for kind, known in ours.items() if known.replies != (FAILURE,)}
     missing = ours.keys() - answers - requests
     assert not missing, f"{[ours[kind].cls.__name__ for kind in missing]} declare no replies"
