@@ -6,6 +6,7 @@ assigns no examples (see `paramserver.scheduler`).
 
     map                 the cluster map; start reading here
     map_entries         its members, chains, tables and runs
+    member_info         what a peer tells the cluster about itself
     map_view            a process's cached map, and how a client refreshes it
     client_map          how a client reads the map of a newer release
     history             the cluster's ID, which maps descend from which, and how diverged maps merge
@@ -38,7 +39,6 @@ if TYPE_CHECKING:
     from paramserver.cluster.coordination.coordinator import Coordinator
     from paramserver.cluster.coordination.documents import Document
     from paramserver.cluster.coordination.layout import is_name
-    from paramserver.cluster.coordination.members import MAX_UNREACHABLE, MemberInfo
     from paramserver.cluster.coordination.records import Records
     from paramserver.cluster.coordination.store.embedded import EmbeddedStore
     from paramserver.cluster.coordination.store.reconnect import use_private_jitter
@@ -92,6 +92,7 @@ if TYPE_CHECKING:
         MapView,
         RemoteMap,
     )
+    from paramserver.cluster.member_info import MAX_UNREACHABLE, MemberInfo
     from paramserver.cluster.run_specs import read_spec
     from paramserver.cluster.sender import LinkMonitor, ReplicationLink, ReplicationSender
     from paramserver.cluster.stored_map import StoredMap

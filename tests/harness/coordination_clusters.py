@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from paramserver.base.clock import Clock
-from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
+from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.cluster.coordination.records import Records
 from paramserver.cluster.coordination.store.embedded import TreeHost
 from paramserver.cluster.coordination.store.ensemble import EnsembleDialer, parse_address
@@ -22,6 +22,7 @@ from paramserver.cluster.coordination.store.messages import (
     Transact,
 )
 from paramserver.cluster.coordination.store.session import CoordinationStore
+from paramserver.cluster.member_info import MemberInfo
 from paramserver.errors import ConnectionLost, DeadlineExceeded, Unreachable
 from tests.harness.faults.proxy import FaultProxy
 from tests.harness.virtual_time import VirtualLoop

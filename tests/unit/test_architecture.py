@@ -33,6 +33,7 @@ SANS_IO = (
     "paramserver.cluster.chain",
     "paramserver.cluster.map",
     "paramserver.cluster.map_entries",
+    "paramserver.cluster.member_info",
     "paramserver.cluster.leader.admission",
     "paramserver.cluster.leader.allocation",
     "paramserver.cluster.leader.decisions",

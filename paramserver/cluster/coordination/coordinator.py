@@ -6,19 +6,17 @@ import asyncio
 from collections.abc import Callable
 
 from paramserver.base import Notifier, root_cause
-from paramserver.cluster.coordination.documents import ABSENT, Documents
+from paramserver.cluster.coordination.documents import Documents
 from paramserver.cluster.coordination.election import Election, LeaderInfo
 from paramserver.cluster.coordination.gate import Judge, SessionGate
 from paramserver.cluster.coordination.layout import Layout, ParentNodes
-from paramserver.cluster.coordination.members import MemberInfo, Members
+from paramserver.cluster.coordination.members import Members
 from paramserver.cluster.coordination.node_data import NodeReader
 from paramserver.cluster.coordination.records import Records
 from paramserver.cluster.coordination.removal import Removals
 from paramserver.cluster.coordination.store.interface import StoreSession
 from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.cluster.coordination.watching import WatchSet
-
-__all__ = ["ABSENT", "Coordinator", "LeaderInfo", "MemberInfo"]
 
 
 class Coordinator:

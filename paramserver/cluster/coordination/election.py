@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 
 from paramserver.base import Notifier, PeerId
 from paramserver.cluster.coordination.layout import Layout, ParentNodes
-from paramserver.cluster.coordination.members import MemberInfo
+from paramserver.cluster.coordination.members import read_member_info
 from paramserver.cluster.coordination.node_data import NodeReader, encode
 from paramserver.cluster.coordination.store.interface import (
     ANY,
@@ -32,6 +32,7 @@ from paramserver.cluster.coordination.store.interface import (
 )
 from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.cluster.coordination.watching import WatchSet
+from paramserver.cluster.member_info import MemberInfo
 from paramserver.errors import BadVersion, Fenced, Forbidden, InvalidDocument, NoNode
 
 log = logging.getLogger(__name__)
@@ -352,7 +353,7 @@ class Election:
         except Forbidden as error:
             return _Candidate(path, UNREADABLE_STAT, b"", None, str(error))
         try:
-            return _Candidate(path, stat, data, MemberInfo.read(self._reader, data, stat))
+            return _Candidate(path, stat, data, read_member_info(self._reader, data, stat))
         except InvalidDocument as error:
             return _Candidate(path, stat, data, None, str(error))
 

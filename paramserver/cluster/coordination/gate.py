@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 
 from paramserver.base import KEEPALIVE_FRACTION, POLL_INTERVAL
 from paramserver.cluster.coordination.documents import Document, Documents
@@ -107,7 +107,7 @@ class SessionGate:
         The znode is named after the session, because a member may have the same name as this peer.
         """
         if (own := self.members.own_info) is not None:
-            data = encode(replace(own, refusal=reason).dump())
+            data = encode(asdict(replace(own, refusal=reason)))
             create = Create(self.layout.member(f"refused-{caller.session:x}"), data, ephemeral=True)
             with contextlib.suppress(NodeExists, NoNode, Forbidden):
                 await link.request(Transact(caller=caller, ops=[create]), timeout=timeout)

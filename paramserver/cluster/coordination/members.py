@@ -6,14 +6,12 @@ import asyncio
 import contextlib
 import logging
 import uuid
-from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import cache
-from typing import Annotated
 
-from pydantic import AfterValidator, Field, RootModel
+from pydantic import RootModel
 
-from paramserver.base import PREDECESSOR_POLL_FRACTION, PREDECESSOR_WAIT_SESSIONS, Notifier, PeerId
+from paramserver.base import PREDECESSOR_POLL_FRACTION, PREDECESSOR_WAIT_SESSIONS, Notifier
 from paramserver.cluster.coordination.layout import Layout, ParentNodes, is_name
 from paramserver.cluster.coordination.node_data import NodeReader, encode
 from paramserver.cluster.coordination.store.interface import ANY, Delete, Stat
@@ -24,7 +22,8 @@ from paramserver.cluster.coordination.watching import (
     wait_to_retry,
     with_retries,
 )
-from paramserver.config import RECIPE_TASK, WorkerScope, is_peer_address, parse_strict
+from paramserver.cluster.member_info import MemberInfo
+from paramserver.config import parse_strict
 from paramserver.errors import (
     BadVersion,
     Forbidden,
@@ -38,89 +37,17 @@ log = logging.getLogger(__name__)
 
 MAX_MEMBER_BYTES = 16 * 1024
 """Maximum size of a member znode, whose content appears on the status page."""
-MAX_UNREACHABLE = 32
-"""The most shards that a member reports as unreachable."""
 
 
-def _address(text: str) -> str:
-    if not is_peer_address(text):
-        raise ValueError(f"must be host:port, not {text!r:.100}")
-    return text
+def read_member_info(reader: NodeReader, data: bytes, stat: Stat) -> MemberInfo:
+    """Parse a member or election znode, ignoring unknown keys.
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MemberInfo:
-    """The data that a peer registers in its member znode. Only `read` validates the fields.
-
-    Attributes:
-        name: Peer name, unique in the cluster.
-        incarnation: Distinguishes restarts of the peer.
-        address: host:port for requests from other peers.
-        roles: The peer's roles, such as "shard" or "worker".
-        status: host:port of the status page, if any.
-        device: Description of the compute device, if any.
-        driver: True for a driver, which is a member only during its run.
-        leaving: True while the peer drains: it hands off its slices and is assigned no new ones.
-        task: The kind of task that a worker computes; see `WorkerScope`.
-        run: The only run that a worker computes for, if it is pinned to one.
-        declined: The name and attempt of each active run in which this worker failed or was banned.
-        unreachable: The names of the shards that this peer keeps failing to connect to.
-        memory: The bytes that a shard offers for slices; None for no limit.
-        storage: The ID of a shard's ``cluster.storage``, if it has one.
-        placement_group: A shard's ``cluster.placement_group``.
-        refusal: Set in the notice of a peer that is no member, to the reason; see `SessionGate`.
+    Raises:
+        InvalidDocument: The data is invalid, or the znode is not ephemeral.
     """
-
-    name: str
-    incarnation: Annotated[int, Field(ge=0, lt=1 << 63)]
-    address: Annotated[str, AfterValidator(_address)]
-    roles: Sequence[str] = ()
-    status: str = ""
-    device: str = ""
-    driver: bool = False
-    leaving: bool = False
-    task: str = RECIPE_TASK
-    run: str | None = None
-    declined: tuple[tuple[str, int], ...] = ()
-    unreachable: Annotated[tuple[str, ...], Field(max_length=MAX_UNREACHABLE)] = ()
-    memory: Annotated[int, Field(ge=0, lt=1 << 63)] | None = None
-    storage: Annotated[str, Field(max_length=64)] | None = None
-    placement_group: Annotated[str, Field(max_length=64)] | None = None
-    refusal: Annotated[str, Field(max_length=1000)] | None = None
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "roles", tuple(self.roles))
-
-    @property
-    def id(self) -> PeerId:
-        """The peer's name and incarnation."""
-        return PeerId(self.name, self.incarnation)
-
-    @property
-    def host(self) -> str:
-        """The host part of the peer's address."""
-        return self.address.rpartition(":")[0]
-
-    def serves(self, run: str, task: str) -> bool:
-        """Return True if the peer is a worker that is not draining and can compute for this run."""
-        scope = WorkerScope(self.task, self.run)
-        return "worker" in self.roles and not self.leaving and scope.covers(run, task)
-
-    def dump(self) -> dict[str, object]:
-        """Return the fields as a JSON-serializable dict."""
-        lists = {"roles": [*self.roles], "unreachable": [*self.unreachable]}
-        return {**asdict(self), **lists, "declined": [*map(list, self.declined)]}
-
-    @classmethod
-    def read(cls, reader: NodeReader, data: bytes, stat: Stat) -> MemberInfo:
-        """Parse a member or election znode, ignoring unknown keys.
-
-        Raises:
-            InvalidDocument: The data is invalid, or the znode is not ephemeral.
-        """
-        if not stat.owner:
-            raise InvalidDocument("znode is not ephemeral, so no peer created it")
-        return parse_strict(_member_model(), reader.decode(data, MAX_MEMBER_BYTES)).root
+    if not stat.owner:
+        raise InvalidDocument("znode is not ephemeral, so no peer created it")
+    return parse_strict(_member_model(), reader.decode(data, MAX_MEMBER_BYTES)).root
 
 
 @cache
@@ -310,7 +237,7 @@ class Members:
 
     def _parse_node(self, name: str, data: bytes, stat: Stat, before: _Node | None) -> _Node:
         try:
-            info = MemberInfo.read(self._reader, data, stat)
+            info = read_member_info(self._reader, data, stat)
             if info.name != name and not info.refusal:
                 raise InvalidDocument(f"znode data names another peer: {info.name!r:.100}")
         except InvalidDocument as error:
@@ -356,7 +283,7 @@ class Members:
         store = self._store
         path = self._layout.member(info.name)
         session = store.session.id
-        data = encode({**info.dump(), "request": uuid.uuid4().hex})
+        data = encode({**asdict(info), "request": uuid.uuid4().hex})
         # Set the watch first, so that a deletion during the attempt is not missed.
         changed = store.watch(path, "data")
         try:

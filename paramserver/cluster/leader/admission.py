@@ -165,8 +165,8 @@ def _hosts_outside_preferred_group(view: LeaderView) -> set[str]:
     then be missing only for a moment.
     """
     shards = [peer for _, peer in sorted(view.present.items()) if "shard" in peer.roles]
-    groups = {peer.member.host: "" for peer in shards}
-    groups |= {peer.member.host: peer.placement_group for peer in shards if peer.placement_group}
+    groups = {peer.host: "" for peer in shards}
+    groups |= {peer.host: peer.placement_group for peer in shards if peer.placement_group}
     sizes = Counter(groups.values())
     held = Counter[str | None]()
     if len(sizes) < 2:
@@ -203,7 +203,7 @@ def _primary_bytes(view: LeaderView, cluster_map: ClusterMap, name: str) -> int:
     size = shadow_bytes(entry.spec) + (checkpoint_bytes(entry.spec) if is_saved else 0)
     if any(run.table_name == name and run.uses_diloco for run in view.runs.values()):
         size += ROUND_COPIES * ITEMSIZE * entry.spec.size
-    if len({peer.member.host for peer in view.present.values() if peer.roles}) > 1:
+    if len({peer.host for peer in view.present.values() if peer.roles}) > 1:
         size += gradient_bytes(entry.spec, len({block.chain[0] for block in entry.blocks}))
     return size
 

@@ -185,7 +185,7 @@ def restore_tables(
     shards = storage_shards(view)
     if not _all_shards_have(view, identity):
         raise NotReady("a shard with another storage has joined")
-    registered = [peer.member.id for peer in view.present.values()]
+    registered = [peer.id for peer in view.present.values()]
     absent = {name for name, _ in absent_chains(cluster_map, registered)}
     for name, table in tables.items():
         old = before.tables.get(name)

@@ -267,7 +267,7 @@ def _last_resorts(
         return set()
     ids = {peer.id for peer in members}
     ends = {end for link in view.broken_links if not ids.isdisjoint(link) for end in link}
-    return {*avoided, *(p.member for p in view.present.values() if p.member.id in ends)}
+    return {*avoided, *(p.member for p in view.present.values() if p.id in ends)}
 
 
 def _replacements(

@@ -20,8 +20,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from paramserver.base import PeerId
-from paramserver.cluster.leader.view import LeaderView, Registration
+from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map_entries import Member
+from paramserver.cluster.member_info import MemberInfo
 
 
 def with_cut_off_shards(view: LeaderView, leader_host: str) -> LeaderView:
@@ -48,7 +49,7 @@ def with_cut_off_shards(view: LeaderView, leader_host: str) -> LeaderView:
         needed |= {peer.member for peer in view.present.values() if "worker" in peer.roles}
         losers = _losers(view, others, needed)
     shards = [member for member in losers if "shard" in view.present[member.name].roles]
-    unusable = losers | {p.member for p in view.present.values() if p.member.id in view.unreachable}
+    unusable = losers | {p.member for p in view.present.values() if p.id in view.unreachable}
     return replace(
         view,
         broken_links=view.broken_links | {(one.id, other.id) for one, other in links},
@@ -63,9 +64,9 @@ def hidden_from(view: LeaderView, leader_host: str) -> set[PeerId]:
     loses both ends of a broken link: the shard that is cut off, and the peer that the leader cannot
     reach. The leader therefore steps down.
     """
-    if all(view.present[shard.name].member.host != leader_host for shard in view.cut_off):
+    if all(view.present[shard.name].host != leader_host for shard in view.cut_off):
         return set()
-    return {peer.member.id for peer in view.present.values() if peer.member.id in view.unreachable}
+    return {peer.id for peer in view.present.values() if peer.id in view.unreachable}
 
 
 def _reported_links(view: LeaderView, leader_host: str) -> list[tuple[Member, Member]]:
@@ -75,15 +76,15 @@ def _reported_links(view: LeaderView, leader_host: str) -> list[tuple[Member, Me
     about the leader's own host do count, because that host may be the faulty one.
     """
 
-    def has_failed(peer: Registration) -> bool:
-        return "shard" in peer.roles and peer.member.id in view.unreachable
+    def has_failed(peer: MemberInfo) -> bool:
+        return "shard" in peer.roles and peer.id in view.unreachable
 
     return [
         (peer.member, shard.member)
         for peer in view.present.values()
         for shard in map(view.present.get, peer.unreachable)
         if shard is not None and shard is not peer and not has_failed(shard)
-        if not has_failed(peer) or shard.member.host == leader_host
+        if not has_failed(peer) or shard.host == leader_host
     ]
 
 

@@ -28,10 +28,10 @@ from paramserver.base import (
     Notifier,
     PeerId,
 )
-from paramserver.cluster.coordination.coordinator import ABSENT, Coordinator
+from paramserver.cluster.coordination.coordinator import Coordinator
+from paramserver.cluster.coordination.documents import ABSENT
 from paramserver.cluster.coordination.election import Term
 from paramserver.cluster.coordination.layout import is_name
-from paramserver.cluster.coordination.members import MemberInfo
 from paramserver.cluster.coordination.store.interface import MAX_ZNODE_BYTES
 from paramserver.cluster.failure_detector import FailureDetector
 from paramserver.cluster.history import (
@@ -55,14 +55,15 @@ from paramserver.cluster.leader.partitions import hidden_from, with_cut_off_shar
 from paramserver.cluster.leader.recovery_timer import RecoveryTimer
 from paramserver.cluster.leader.roll_call import RollCall
 from paramserver.cluster.leader.spares import set_spare_hosts
-from paramserver.cluster.leader.view import LeaderView, Registration, is_registered
+from paramserver.cluster.leader.view import LeaderView, is_registered
 from paramserver.cluster.map import ClusterMap, parse_map, read_map
-from paramserver.cluster.map_entries import Member, RunEntry
+from paramserver.cluster.map_entries import RunEntry
 from paramserver.cluster.map_view import MapView
+from paramserver.cluster.member_info import MemberInfo
 from paramserver.cluster.messages import GetMap, MapVersion, ProbeReply, SetSpareHosts
 from paramserver.cluster.run_specs import RunSpecs
 from paramserver.cluster.stored_map import StoredMap
-from paramserver.config import RunSpec, TableSpec, WorkerScope
+from paramserver.config import RunSpec, TableSpec
 from paramserver.errors import (
     BadVersion,
     Fenced,
@@ -244,7 +245,7 @@ class Leader:
         own = self.coordinator.members.own_info
         if own is None or "shard" in own.roles:
             return False
-        shards = {one.member.id for one in view.present.values() if "shard" in one.roles}
+        shards = {one.id for one in view.present.values() if "shard" in one.roles}
         replies = self.detector.replies.items()
         names = sorted(
             p.name for p, r in replies if p in shards and own.address in r.health.unreachable
@@ -432,7 +433,7 @@ class Leader:
             if (map_lost or run.config_lost) and name in runs and run.supersedes(runs[name]):
                 del runs[name]  # from a backup: the current configuration is lost
         ended, stale_outcomes = await self._outcomes({**current.runs, **runs})
-        present = self._registrations()
+        present = self.coordinator.members.current
         awaits_storage = not self._has_consulted_storage and any(
             p.storage for p in present.values()
         )
@@ -472,24 +473,6 @@ class Leader:
         finished = [run for run in preemptible if await self._has_finished(view.map, run)]
         view = replace(view, finished=frozenset(finished))
         return view, version
-
-    def _registrations(self) -> dict[str, Registration]:
-        """Return what each member has registered with the coordinator, by the member's name."""
-        return {
-            info.name: Registration(
-                Member(name=info.name, incarnation=info.incarnation, address=info.address),
-                tuple(info.roles),
-                info.leaving,
-                WorkerScope(info.task, info.run),
-                info.declined,
-                info.memory,
-                storage=info.storage,
-                placement_group=info.placement_group,
-                driver=info.driver,
-                unreachable=info.unreachable,
-            )
-            for info in self.coordinator.members.current.values()
-        }
 
     def _warn_of_absent_peers(
         self, peers: Collection[tuple[str, int]], runs: Collection[RunSpec]

@@ -9,23 +9,8 @@ from dataclasses import dataclass, field
 from paramserver.base import ChainOwner, PeerId
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_entries import Member, RunEntry
-from paramserver.config import RunSpec, WorkerScope
-
-
-@dataclass(frozen=True, slots=True)
-class Registration:
-    """A peer's registration in the coordinator. Its fields are those of `MemberInfo`."""
-
-    member: Member
-    roles: tuple[str, ...]
-    leaving: bool = False
-    scope: WorkerScope = field(default_factory=WorkerScope)
-    declined: tuple[tuple[str, int], ...] = ()
-    memory: int | None = None
-    storage: str | None = None
-    placement_group: str | None = None
-    driver: bool = False
-    unreachable: tuple[str, ...] = ()
+from paramserver.cluster.member_info import MemberInfo
+from paramserver.config import RunSpec
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +50,7 @@ class LeaderView:
         row_bytes: The memory of one replica of each table's sparse rows, as far as it is known.
     """
 
-    present: Mapping[str, Registration]
+    present: Mapping[str, MemberInfo]
     map: ClusterMap
     runs: Mapping[str, RunSpec]
     outcomes: frozenset[str] = frozenset()
@@ -141,17 +126,14 @@ def workers_for(view: LeaderView, run: RunSpec | RunEntry) -> list[str]:
     return sorted(
         name
         for name, peer in view.present.items()
-        if "worker" in peer.roles
-        and not peer.leaving
-        and peer.scope.covers(run.name, run.task)
-        and (run.name, run.attempt) not in peer.declined
+        if peer.serves(run.name, run.task) and (run.name, run.attempt) not in peer.declined
     )
 
 
 def is_registered(view: LeaderView, peer: tuple[str, int] | None) -> bool:
     """Return True if exactly this incarnation of a peer is registered."""
     entry = view.present.get(peer[0]) if peer is not None else None
-    return entry is not None and peer is not None and entry.member.incarnation == peer[1]
+    return entry is not None and entry.id == peer
 
 
 def is_unavailable(view: LeaderView, member: Member) -> bool:

@@ -158,7 +158,7 @@ class _Assessment:
 
     def _slow_link(self) -> Iterator[_Finding]:
         view = self._view
-        links = {view.present[name].member.host: one for name, one in self._links.items() if one}
+        links = {view.present[name].host: one for name, one in self._links.items() if one}
         if not view.map.runs or len(links) < 3:
             return
         fast = sorted(links.values())[-2]
@@ -247,13 +247,13 @@ class _Assessment:
             return f"a new replica is still being copied to {joining.name}", ()
         others = [shard for shard in self._shards if shard.member not in chain.members]
         vacated = view.map.vacated_hosts(chain.owner)
-        if vacated and all(shard.member.host in vacated for shard in others):
+        if vacated and all(shard.host in vacated for shard in others):
             return None
         if blocked := [shard.member for shard in others if shard.member in self._blocked]:
             return self._explain_loss(blocked)
         if any(not shard.leaving for shard in others):
             return "the leader has not placed a new replica yet", ()
-        if draining := [shard.member.name for shard in others]:
+        if draining := [shard.name for shard in others]:
             return f"{_names(draining)} cannot hold slices while draining", tuple(draining)
         shards = f"the cluster has {pluralize(len(self._shards), 'shard')}"
         if gone := [member.name for member in view.map.members if member.name not in view.present]:

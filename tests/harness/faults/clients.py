@@ -10,10 +10,11 @@ from typing import Any, Protocol
 from aiozk import ZKClient, protocol
 from aiozk.states import States
 
-from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
+from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.cluster.coordination.store.ensemble import open_zookeeper
 from paramserver.cluster.coordination.store.interface import ANY, Check, Create, SessionState
 from paramserver.cluster.coordination.store.session import CoordinationStore
+from paramserver.cluster.member_info import MemberInfo
 from paramserver.config.sections import ClusterConfig, ZooKeeperConfig
 from paramserver.errors import Unavailable
 

@@ -18,11 +18,12 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoAuthError
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 
-from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
+from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.cluster.coordination.store.ensemble import open_zookeeper
 from paramserver.cluster.coordination.store.interface import SessionState
 from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.cluster.coordination.store.zookeeper import ZooKeeperCredentials
+from paramserver.cluster.member_info import MemberInfo
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import (
     AuthenticationFailed,

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from paramserver.base import hosts
-from paramserver.cluster.coordination.members import MemberInfo
 from paramserver.cluster.joining import advertised_host, register
+from paramserver.cluster.member_info import MemberInfo
 from paramserver.config.sections import ClusterConfig, ZooKeeperConfig
 from paramserver.errors import NotReady
 from tests.harness.wire import in_virtual_time

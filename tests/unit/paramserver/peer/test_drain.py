@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from paramserver.cluster.coordination.coordinator import MemberInfo
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_entries import Member
 from paramserver.cluster.map_view import MapView
+from paramserver.cluster.member_info import MemberInfo
 from paramserver.config.spec.table import TableSpec
 from paramserver.peer.drain import Drain
 

@@ -10,11 +10,13 @@ import pytest
 from paramserver.cluster.leader.admission import MAX_ACTIVE_RUNS, MAX_QUEUED_RUNS
 from paramserver.cluster.leader.decisions import decide
 from paramserver.cluster.leader.recovery_timer import RecoveryTimer
-from paramserver.cluster.leader.view import LeaderView, Registration
+from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import ClusterMap, read_map
 from paramserver.cluster.map_entries import PAUSED, Member, TableStorage
+from paramserver.cluster.member_info import MemberInfo
 from paramserver.config.spec.run import DilocoSpec, TableRunSpec, WorkerScope
 from paramserver.config.spec.table import Compression, Optimizer, TableSpec
+from tests.harness.registrations import registration
 
 MIB = 1 << 20
 
@@ -23,7 +25,7 @@ class Cluster:
     """One shard and some workers, with a leader that acts until it has nothing left to do."""
 
     def __init__(self, workers: int, memory: int | None = None) -> None:
-        self.present: dict[str, Registration] = {}
+        self.present: dict[str, MemberInfo] = {}
         self.runs: dict[str, TableRunSpec] = {}
         self.map = ClusterMap()
         self.join("shard", "shard", memory=memory)
@@ -40,7 +42,7 @@ class Cluster:
 
     def join(self, name: str, role: str = "worker", **more: Any) -> None:
         member = Member(name=name, incarnation=1, address=f"{name}:7000")
-        self.present[name] = Registration(member, (role,), **more)
+        self.present[name] = registration(member, (role,), **more)
         self.settle()
 
     def submit(self, name: str, mib: int = 1, **more: Any) -> None:
@@ -57,7 +59,10 @@ class Cluster:
         """The workers that each active run gets, as the workers themselves decide it."""
         shares: dict[str, list[str]] = {name: [] for name in self.map.runs}
         for name, peer in self.present.items():
-            if "worker" in peer.roles and (run := self.map.run_for(name, peer.scope)) is not None:
+            if (
+                "worker" in peer.roles
+                and (run := self.map.run_for(name, WorkerScope(peer.task, peer.run))) is not None
+            ):
                 shares[run.name].append(name)
         return shares
 
@@ -174,7 +179,7 @@ def test_runs_with_their_own_workers_do_not_wait_for_the_shared_ones() -> None:
     cluster.submit("first")
     cluster.submit("second")
     for run in "st":
-        cluster.join(f"of-{run}", scope=WorkerScope("custom", run))
+        cluster.join(f"of-{run}", task="custom", run=run)
         cluster.submit(run, task="custom")
     assert cluster.shares == {"first": ["w0"], "s": ["of-s"], "t": ["of-t"]}
     assert [name for name, *_ in cluster.queue] == ["second"]

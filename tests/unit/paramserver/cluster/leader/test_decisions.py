@@ -8,22 +8,24 @@ from typing import Any
 import pytest
 
 from paramserver.cluster.leader.decisions import add_table, decide, drop_table
-from paramserver.cluster.leader.view import LeaderView, Registration
+from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_entries import Member, QueuedRun
+from paramserver.cluster.member_info import MemberInfo
 from paramserver.config.spec.rows import RowsSpec, SparseOptimizer
 from paramserver.config.spec.run import TableRunSpec, WorkerScope
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import NotReady, Rejected, TableExists
+from tests.harness.registrations import registration
 
 
 def member(name: str, incarnation: int = 1) -> Member:
     return Member(name=name, incarnation=incarnation, address=f"{name}:7000")
 
 
-def present(**roles: str) -> dict[str, Registration]:
-    return {name: Registration(member(name), tuple(has.split())) for name, has in roles.items()}
+def present(**roles: str) -> dict[str, MemberInfo]:
+    return {name: registration(member(name), tuple(has.split())) for name, has in roles.items()}
 
 
 RUN = TableRunSpec(
@@ -63,7 +65,7 @@ def test_run_starts_once_enough_members_are_registered() -> None:
 )
 def test_only_workers_that_can_compute_for_a_run_count(scope: WorkerScope, starts: bool) -> None:
     here = {
-        name: replace(one, scope=scope)
+        name: replace(one, task=scope.task, run=scope.run)
         for name, one in present(a="shard worker", b="worker").items()
     }
     runs = {"r": RUN.model_copy(update={"task": "script"})}
@@ -180,7 +182,7 @@ def test_lost_shard_fails_the_run_and_is_named_in_the_error() -> None:
 
 def test_restarted_peer_counts_as_lost() -> None:
     cluster_map = ClusterMap().with_run(RUN, [member("a")])
-    reborn = {"a": Registration(member("a", 2), ("shard", "worker"))}
+    reborn = {"a": registration(member("a", 2), ("shard", "worker"))}
     decision = decide(LeaderView(reborn, cluster_map, {"r": RUN}))
     assert "the scheduler" in decision.outcomes["r"]["error"]
 

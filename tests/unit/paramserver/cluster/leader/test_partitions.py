@@ -8,9 +8,10 @@ import pytest
 
 from paramserver.cluster.leader.failover import repair_chains
 from paramserver.cluster.leader.partitions import with_cut_off_shards
-from paramserver.cluster.leader.view import LeaderView, Registration
+from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_entries import Member
+from tests.harness.registrations import registration
 from tests.unit.paramserver.cluster.leader.test_decisions import RUN
 
 ROLES = {"s": ("shard",), "w": ("worker",), "d": ()}
@@ -20,7 +21,7 @@ def view_of(peers: str, links: str, holders: str = "as bs cs", replicas: int = 2
     """Return a view in which a peer's name is its host and its role, and "x>y" is x's report of y."""
     pairs = [link.split(">") for link in links.split()]
     present = {
-        name: Registration(
+        name: registration(
             Member(name=name, incarnation=1, address=f"{name[0]}:{7000 + ord(name[1])}"),
             ROLES[name[1]],
             driver=name[1] == "d",

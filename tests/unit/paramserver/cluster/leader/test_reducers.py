@@ -9,10 +9,11 @@ import pytest
 
 from paramserver.cluster.history import initial_map, merged, needs_merge, stamped
 from paramserver.cluster.leader.decisions import decide
-from paramserver.cluster.leader.view import LeaderView, Registration
+from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import ClusterMap, read_map, removed_members
 from paramserver.cluster.map_entries import Member
-from paramserver.config import ScriptRunSpec, WorkerScope
+from paramserver.config import ScriptRunSpec
+from tests.harness.registrations import registration
 
 SPEC = ScriptRunSpec(name="r", driver=("driver", 1))
 
@@ -22,9 +23,9 @@ def member(name: str) -> Member:
 
 
 def view_of(shards: str, cluster_map: ClusterMap, **fields: Any) -> LeaderView:
-    present = {name: Registration(member(name), ("shard",)) for name in shards}
-    present["driver"] = Registration(member("driver"), (), driver=True)
-    present["worker"] = Registration(member("worker"), ("worker",), scope=WorkerScope("script"))
+    present = {name: registration(member(name), ("shard",)) for name in shards}
+    present["driver"] = registration(member("driver"), (), driver=True)
+    present["worker"] = registration(member("worker"), ("worker",), task="script")
     return LeaderView(present, cluster_map, {"r": SPEC}, replicas=2, **fields)
 
 

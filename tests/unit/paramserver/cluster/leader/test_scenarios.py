@@ -16,12 +16,14 @@ import pytest
 
 from paramserver.cluster.leader.decisions import decide
 from paramserver.cluster.leader.failover import finish_catch_up, remove_unreachable
-from paramserver.cluster.leader.view import LeaderView, Registration
+from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_entries import Chain, Member
+from paramserver.cluster.member_info import MemberInfo
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
+from tests.harness.registrations import registration
 
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 SLICE = 1024
@@ -32,8 +34,8 @@ def member(name: str, host: str, incarnation: int = 1) -> Member:
     return Member(name=name, incarnation=incarnation, address=f"{host}:7000")
 
 
-def registered(*members: Member) -> dict[str, Registration]:
-    return {one.name: Registration(one, ("shard", "worker")) for one in members}
+def registered(*members: Member) -> dict[str, MemberInfo]:
+    return {one.name: registration(one, ("shard", "worker")) for one in members}
 
 
 def play(text: str) -> str:

@@ -8,12 +8,13 @@ import pytest
 
 from paramserver.cluster.leader.decisions import add_table
 from paramserver.cluster.leader.spares import set_spare_hosts
-from paramserver.cluster.leader.view import LeaderView, Registration
+from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.messages import SetSpareHosts
 from paramserver.config.spec.rows import RowsSpec
-from paramserver.config.spec.run import ScriptRunSpec, WorkerScope
+from paramserver.config.spec.run import ScriptRunSpec
 from paramserver.config.spec.table import TableSpec
+from tests.harness.registrations import registration
 from tests.unit.paramserver.cluster.leader.test_placement_groups import (
     RUN,
     TABLE,
@@ -74,8 +75,8 @@ def test_a_scripts_reducers_and_rows_leave_until_the_rows_need_the_memory() -> N
     rows = TableSpec(size=0, consistency="bsp", rows={"rows": RowsSpec(dim=8)}, row_slices=8)
     spec = ScriptRunSpec(name="r", table=rows, driver=tuple(driver.id))
     present = {name: replace(peer, memory=10**7) for name, peer in START.present.items()}
-    present["driver"] = Registration(driver, (), driver=True)
-    present["w"] = Registration(member("w", "b"), ("worker",), scope=WorkerScope("script"))
+    present["driver"] = registration(driver, (), driver=True)
+    present["w"] = registration(member("w", "b"), ("worker",), task="script")
     view = settled(with_spare_hosts(replace(START, present=present, runs={"r": spec}), "a"))
     assert used(view) == {*"bcd"}
     view = settled(replace(view, row_bytes={spec.table_name: 9 * 10**6}))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from paramserver.cluster.coordination.members import MemberInfo
+from paramserver.cluster.member_info import MemberInfo
 from paramserver.monitor.events.peer_log import AttemptLog, MembershipLog
 from tests.harness.run_states import FakeClock, epoch_end, notice, state
 

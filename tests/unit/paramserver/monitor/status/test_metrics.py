@@ -15,8 +15,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from paramserver.base.histogram import Histogram
 from paramserver.base.identity import PeerId
-from paramserver.cluster.coordination.members import MemberInfo
 from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.member_info import MemberInfo
 from paramserver.cluster.messages import GetHealthReply
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from paramserver.cluster.coordination.members import MemberInfo
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_entries import Member
+from paramserver.cluster.member_info import MemberInfo
 from paramserver.cluster.messages import GetHealthReply
 from paramserver.config.spec.run import ScriptRunSpec
 from paramserver.config.spec.table import TableSpec

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from paramserver.cluster.coordination.coordinator import Coordinator, MemberInfo
+from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.cluster.coordination.store.embedded import EmbeddedStore, TreeHost
 from paramserver.cluster.coordination.store.interface import SessionState, StoreLink
 from paramserver.cluster.coordination.store.messages import (
@@ -18,6 +18,7 @@ from paramserver.cluster.coordination.store.messages import (
 from paramserver.cluster.coordination.store.remote import open_remote
 from paramserver.cluster.coordination.store.service import StoreService
 from paramserver.cluster.coordination.store.session import CoordinationStore
+from paramserver.cluster.member_info import MemberInfo
 from paramserver.errors import AuthenticationFailed, Unavailable, Unreachable, Unsupported
 from paramserver.rpc.tcp.network import TcpNetwork
 from paramserver.rpc.tcp.server import Server
