@@ -38,7 +38,7 @@ async def run_candidate(address: str, name: str, log: TextIO, timeout: float) ->
 async def increment_counter(coordinator: Coordinator, name: str, log: TextIO) -> None:
     began = time.monotonic()
     term = coordinator.election.term
-    valid = term is not None and term.valid
+    valid = coordinator.election.leads
     if term is None or not valid:
         return
     line: dict[str, Any] = {"name": name, "term": [term.generation, term.czxid], "began": began}

@@ -13,8 +13,8 @@ from __future__ import annotations
 import logging
 import re
 import uuid
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass
 
 from paramserver.base import Notifier, PeerId
 from paramserver.cluster.coordination.layout import Layout, ParentNodes
@@ -55,19 +55,9 @@ class Term:
 
     generation: int
     czxid: int
-    _holds: Callable[[int], bool] | None = field(default=None, compare=False, repr=False)
 
     def __str__(self) -> str:
         return f"{self.generation}.{self.czxid}"
-
-    @property
-    def valid(self) -> bool:
-        """True if this peer may act as leader in this term now. Do not cache the result.
-
-        False if the session is suspended or may have expired, the leader was deposed, or the term
-        belongs to another peer.
-        """
-        return self._holds is not None and self._holds(self.czxid)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,13 +125,19 @@ class Election:
 
     @property
     def term(self) -> Term | None:
-        """This peer's term, or None if it is not the leader. See also `Term.valid`."""
+        """This peer's term, or None if it is not the leader. See also `leads`."""
         return self._held[0] if self._held is not None else None
 
     @property
     def leads(self) -> bool:
-        """True if this peer may act as the leader now. Do not cache the result."""
-        return self._held is not None and self._held[0].valid
+        """True if this peer may act as the leader now. Do not cache the result.
+
+        It is False if the session is suspended or may have expired, or if this peer was deposed.
+        """
+        if self._held is None:
+            return False
+        _, node = self._held
+        return node.stat.owner == self._store.session.id and self._store.session.is_valid
 
     def join(self, info: MemberInfo) -> None:
         """Enter this peer in the leader election. Its candidate znode is created in the background."""
@@ -183,7 +179,7 @@ class Election:
             StoreError: The error of the first failed operation; ``detail["op"]`` is its index.
         """
         held = self._held
-        if held is None or not held[0].valid:
+        if held is None or not self.leads:
             raise Fenced("this peer is not the cluster leader")
         term, node = held
         try:
@@ -394,20 +390,10 @@ class Election:
         if node is None:
             self._held = None
         else:
-            self._held = Term(self._layout.generation, node.stat.czxid, self._holds), node
+            self._held = Term(self._layout.generation, node.stat.czxid), node
         if self.term != before:
             log.debug("term %s", self.term or f"{before} ended")
             self.changes.notify()
-
-    def _holds(self, czxid: int) -> bool:
-        held = self._held
-        session = self._store.session
-        return (
-            held is not None
-            and held[0].czxid == czxid
-            and held[1].stat.owner == session.id
-            and session.is_valid
-        )
 
     def _set_leader(self, node: _Candidate | None) -> None:
         """Record the observed leader."""

@@ -101,7 +101,9 @@ def test_chaos(number: int, faults: tuple[str, ...], seed: int) -> None:
 
         def look() -> None:
             """Record a violation if two terms are valid at once or the term decreases."""
-            valid = [term for p in peers if (term := p.election.term) is not None and term.valid]
+            valid = [
+                term for p in peers if (term := p.election.term) is not None and p.election.leads
+            ]
             if len(valid) > 1 or min(valid, default=terms[-1]) < terms[-1]:
                 wrong.append((cluster.clock(), valid))
             elif valid and valid[0] != terms[-1]:

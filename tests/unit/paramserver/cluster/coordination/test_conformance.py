@@ -198,13 +198,13 @@ async def test_term_ends_on_suspension_and_resumes_on_reconnect(cluster: Cluster
     assert term is not None
     a.faults.cut(refuse=True)
     assert await a.election.changes.until(lambda: a.election.term is None, T / 3)
-    assert not term.valid
+    assert not a.election.leads
     with pytest.raises(Fenced):
         await a.coordinator.records.put_map({}, ABSENT)
     a.faults.refuses = False
     assert await a.leads()
     assert a.election.term == term
-    assert term.valid
+    assert a.election.leads
 
 
 @on_every_backend
@@ -216,9 +216,11 @@ async def test_validity_ends_before_the_session(
     assert term is not None
     a.faults.frozen = True
     overlap = []
-    b.election.changes.subscribe(lambda: overlap.append(term.valid and b.election.term is not None))
+    b.election.changes.subscribe(
+        lambda: overlap.append(a.election.leads and b.election.term is not None)
+    )
     assert await b.leads()
-    assert not term.valid
+    assert not a.election.leads
     assert not any(overlap)
     assert b.election.term is not None
     assert b.election.term > term
@@ -307,7 +309,7 @@ async def test_stale_leader_is_fenced_by_the_store(cluster: Cluster) -> None:
     assert a.election.term is not None
     # No await in between: the leader still believes in its term when it writes.
     cluster.delete(f"/test/1/election/{candidate}")
-    assert a.election.term.valid
+    assert a.election.leads
     with pytest.raises(Fenced, match="deposed"):
         await a.election.fenced([Create("/test/1/map", b"")])
     assert await a.coordinator.records.map_document() is None
