@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from paramserver.cluster.coordination.records import Records
     from paramserver.cluster.coordination.store.embedded import EmbeddedStore
     from paramserver.cluster.coordination.store.reconnect import use_private_jitter
-    from paramserver.cluster.coordination.store.service import StoreService
     from paramserver.cluster.coordination.store.session import CoordinationStore
     from paramserver.cluster.failure_detector import FailureDetector, has_exited, is_gone
     from paramserver.cluster.history import initial_map, last_change

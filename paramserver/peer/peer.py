@@ -355,7 +355,7 @@ class Peer:
         if self._hosts_coordinator:
             timeout = self.config.cluster.session_timeout
             embedded = paramserver.cluster.EmbeddedStore(session_timeout=timeout, clock=self._clock)
-            self.requests.add(paramserver.cluster.StoreService(embedded.tree, self._clock).handlers)
+            self.requests.add(embedded.service.handlers)
             stack.push_async_callback(embedded.close)
         await self._listen(stack)
         await self._join_coordinator(stack, embedded)

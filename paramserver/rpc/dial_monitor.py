@@ -5,9 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from paramserver.base import FORGET_FAILED_DIAL_AFTER, Clock
-from paramserver.rpc.network import Channel, Listener, Network, Traffic
-from paramserver.rpc.receive_budget import ReceiveBudget
-from paramserver.rpc.requests import Handler
+from paramserver.rpc.network import Channel, Network
 
 
 @dataclass(slots=True)
@@ -36,17 +34,6 @@ class DialMonitor:
         self._network = network
         self._clock = clock
         self._dials: dict[str, _Dials] = {}
-
-    @property
-    def traffic(self) -> Traffic:
-        """The number of frames and bytes that this process has sent through the wrapped network."""
-        return self._network.traffic
-
-    async def listen(
-        self, host: str, port: int, handler: Handler, budget: ReceiveBudget
-    ) -> tuple[str, Listener]:
-        """Listen on the wrapped network, and return the bound address and the listener."""
-        return await self._network.listen(host, port, handler, budget)
 
     async def connect(self, address: str, timeout: float) -> Channel:
         """Connect to ``address``, and keep track of how long attempts to reach it have been failing."""

@@ -108,12 +108,8 @@ class Listener(Protocol):
         """Stop listening, and close every channel, within ``timeout`` seconds."""
 
 
-class Network(Protocol):
-    """Opens channels to other processes, and accepts channels from them."""
-
-    @property
-    def traffic(self) -> Traffic:
-        """The number of frames and bytes that this process has sent on all of its channels."""
+class Dialer(Protocol):
+    """Opens channels to other processes."""
 
     async def connect(self, address: str, timeout: float) -> Channel:
         """Open a channel to ``address`` within ``timeout`` seconds.
@@ -123,6 +119,14 @@ class Network(Protocol):
             AuthenticationFailed: The server has another secret or belongs to another cluster.
             VersionMismatch: The server uses another protocol version.
         """
+
+
+class Network(Dialer, Protocol):
+    """Opens channels to other processes, and accepts channels from them."""
+
+    @property
+    def traffic(self) -> Traffic:
+        """The number of frames and bytes that this process has sent on all of its channels."""
 
     async def listen(
         self, host: str, port: int, handler: Handler, budget: ReceiveBudget

@@ -9,7 +9,7 @@ from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from paramserver.errors import ConnectionLost, Unreachable
-from paramserver.rpc.network import Channel, Network
+from paramserver.rpc.network import Channel, Dialer
 from paramserver.rpc.requests import Buffer
 from paramserver.rpc.wire.registry import RequestMessage
 
@@ -29,7 +29,7 @@ class ConnectionPool:
     its connection, which must not fail the replication of unrelated updates.
     """
 
-    def __init__(self, network: Network) -> None:
+    def __init__(self, network: Dialer) -> None:
         self._network = network
         self._channels: dict[_Key, Channel] = {}
         self._locks: MutableMapping[_Key, asyncio.Lock] = WeakValueDictionary()
@@ -51,7 +51,7 @@ class ConnectionPool:
 
         Raises:
             Unreachable: No connection within ``timeout`` seconds.
-            NotReady: The handshake failed; see `paramserver.rpc.network.Network.connect`.
+            NotReady: The handshake failed; see `paramserver.rpc.network.Dialer.connect`.
             ConnectionLost: The pool is closed, or `drop` was called for the address meanwhile.
         """
         key = address, bulk, replication

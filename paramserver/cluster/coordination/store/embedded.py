@@ -60,7 +60,7 @@ class TreeHost:
 class EmbeddedStore(CoordinationStore):
     """A coordination store that hosts its znode tree in this process.
 
-    Requires a running event loop. Other processes access ``tree`` through a `StoreService`. The
+    Requires a running event loop. Other processes access ``tree`` through ``service``. The
     tree stays readable after `close`.
 
     Args:
@@ -69,17 +69,12 @@ class EmbeddedStore(CoordinationStore):
     """
 
     def __init__(self, *, session_timeout: float, clock: Clock = time.monotonic) -> None:
-        self._tree_host = TreeHost(clock)
-        super().__init__(
-            self._tree_host.dial, "this process", session_timeout=session_timeout, clock=clock
-        )
-        self._ticking = asyncio.create_task(self._tree_host.run(), name="embedded coordinator")
+        host = TreeHost(clock)
+        self.tree = host.tree
+        self.service = host.service
+        super().__init__(host.dial, "this process", session_timeout=session_timeout, clock=clock)
+        self._ticking = asyncio.create_task(host.run(), name="embedded coordinator")
         self._keeper.start(None)
-
-    @property
-    def tree(self) -> Tree:
-        """The hosted znode tree."""
-        return self._tree_host.tree
 
     async def close(self) -> None:
         """Close this process's session and stop the session expiry timer."""

@@ -261,7 +261,8 @@ class SessionKeeper:
                 group.create_task(self._poll_events(link))
                 # Awaited here: a group that fails after its body has ended leaves this task marked
                 # as cancelling, and before Python 3.11.3 a later timeout would then cancel it.
-                await self._until_broken()
+                if self._broken is not None:
+                    await self._broken
         except BaseExceptionGroup as several:
             raise root_cause(several) from several
 
@@ -288,10 +289,6 @@ class SessionKeeper:
             for number, path, kind in reply.events:
                 self._last_event = max(self._last_event, number)
                 self.fire(path, cast(WatchKind, kind))
-
-    async def _until_broken(self) -> None:
-        if self._broken is not None:
-            await self._broken
 
     async def request(
         self,

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections import deque
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any
@@ -101,9 +100,6 @@ class ZooKeeperConnection:
         self.close_reason: str | None = None
         self._xid = 0
         self._pending: dict[int, asyncio.Future[tuple[int, bytes]]] = {}
-        self._special: dict[int, deque[asyncio.Future[tuple[int, bytes]]]] = {
-            protocol.AUTH_XID: deque()
-        }
         self._reading: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
@@ -130,14 +126,12 @@ class ZooKeeperConnection:
         if self.close_reason is not None:
             raise Unreachable(f"the connection to ZooKeeper at {self.host}: {self.close_reason}")
         future: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
-        if request.special_xid is not None:
-            self._special[request.special_xid].append(future)
-            payload = request.serialize(request.special_xid)
-        else:
+        xid = request.special_xid  # only authentication has one, and happens once per connection
+        if xid is None:
             self._xid = self._xid % 0x7FFFFFFF + 1
-            self._pending[self._xid] = future
-            payload = request.serialize(self._xid)
-        self.write(payload)
+            xid = self._xid
+        self._pending[xid] = future
+        self.write(request.serialize(xid))
         try:
             return await future
         except ErrorCode as error:
@@ -196,8 +190,7 @@ class ZooKeeperConnection:
         if xid == protocol.WATCH_XID:
             self.on_event(payload)
             return
-        waiting = self._special.get(xid)
-        future = waiting.popleft() if waiting else self._pending.pop(xid)
+        future = self._pending.pop(xid)
         if future.done():
             return
         if code:
@@ -214,8 +207,7 @@ class ZooKeeperConnection:
         self.close_reason = why
         self.writer.close()
         error = ConnectionLost(f"the connection to ZooKeeper at {self.host}: {why}")
-        special = [future for waiting in self._special.values() for future in waiting]
-        for future in (*self._pending.values(), *special):
+        for future in self._pending.values():
             if not future.done():
                 future.set_exception(error)
                 future.exception()  # mark as retrieved: the caller may have been canceled

@@ -104,7 +104,7 @@ async def test_embedded_store_connects_itself_and_serves_remote_clients() -> Non
     async with AsyncExitStack() as stack:
         hosted = EmbeddedStore(session_timeout=T, clock=now)
         stack.push_async_callback(hosted.close)
-        handlers = StoreService(hosted.tree).handlers
+        handlers = hosted.service.handlers
         server = Server(
             Identity("test", "host", 1, "host"),
             SECRET,
