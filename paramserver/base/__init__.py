@@ -147,6 +147,7 @@ if TYPE_CHECKING:
     from paramserver.base.waiting import (
         Backoff,
         Notifier,
+        RootCauseTaskGroup,
         cancel_and_wait,
         gather_or_cancel,
         hedged_request,

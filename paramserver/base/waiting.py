@@ -234,6 +234,17 @@ async def cancel_and_wait(*tasks: asyncio.Task[object]) -> None:
         raise cancelled
 
 
+class RootCauseTaskGroup(asyncio.TaskGroup):
+    """A task group that raises its `root_cause`, so that callers can catch that error by its class."""
+
+    async def __aexit__(self, *exception: Any) -> None:
+        """Wait for the tasks, and raise one error if any of them, or the body, has failed."""
+        try:
+            await super().__aexit__(*exception)
+        except BaseExceptionGroup as errors:
+            raise root_cause(errors) from errors
+
+
 def root_cause(group: BaseExceptionGroup[BaseException]) -> BaseException:
     """Return the first `ParamserverError` in an exception group, or else its first exception."""
     return _preferred(list(_flatten(group)))

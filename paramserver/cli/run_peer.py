@@ -9,7 +9,7 @@ import socket
 from collections.abc import Callable, Coroutine
 from functools import partial
 
-from paramserver.base import PeerId, echo, local_address, root_cause, run_loop
+from paramserver.base import PeerId, RootCauseTaskGroup, echo, local_address, run_loop
 from paramserver.checkpoint import Directory, open_directory, open_storage
 from paramserver.cli.options import PeerOptions, name_listen_in_errors, without_zookeeper
 from paramserver.cli.signals import Signals
@@ -216,33 +216,30 @@ async def _serve(
     host = None
     if peer.storage is not None and "shard" in peer.roles:
         host = DriverHost(peer, peer.storage, partial(run_driver_process, peer, secret))
-    try:
-        async with asyncio.TaskGroup() as group, contextlib.AsyncExitStack() as stack:
+    async with RootCauseTaskGroup() as group, contextlib.AsyncExitStack() as stack:
 
-            def start(work: Coroutine[None, None, None]) -> None:
-                stack.callback(group.create_task(work).cancel)
+        def start(work: Coroutine[None, None, None]) -> None:
+            stack.callback(group.create_task(work).cancel)
 
-            # The stack unwinds in reverse, so the lifeline is still watched if the shutdown hangs.
-            if lifeline is not None:
-                start(watch_lifeline(lifeline, lambda: leave("the launcher exited")))
-            try:
-                async with startup:
-                    await stack.enter_async_context(peer.running())
-            except TimeoutError:
-                if not startup.expired():
-                    raise
-                return signals
-            finally:
-                starting = False
-            ready()
-            start(log_cluster_events(peer))
-            if monitor is not None:
-                start(monitor(peer))
-            if host is not None:
-                start(host.run())
-            await stop.wait()
-            if signals.received is not None:
-                await peer.drain()
-    except BaseExceptionGroup as errors:
-        raise root_cause(errors) from errors
+        # The stack unwinds in reverse, so the lifeline is still watched if the shutdown hangs.
+        if lifeline is not None:
+            start(watch_lifeline(lifeline, lambda: leave("the launcher exited")))
+        try:
+            async with startup:
+                await stack.enter_async_context(peer.running())
+        except TimeoutError:
+            if not startup.expired():
+                raise
+            return signals
+        finally:
+            starting = False
+        ready()
+        start(log_cluster_events(peer))
+        if monitor is not None:
+            start(monitor(peer))
+        if host is not None:
+            start(host.run())
+        await stop.wait()
+        if signals.received is not None:
+            await peer.drain()
     return signals

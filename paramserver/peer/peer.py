@@ -21,7 +21,7 @@ from paramserver.base import (
     STORE_CONNECT_TIMEOUT_FRACTION,
     Clock,
     PeerId,
-    root_cause,
+    RootCauseTaskGroup,
 )
 from paramserver.checkpoint import (
     Directory,
@@ -311,21 +311,18 @@ class Peer:
     async def running(self) -> AsyncIterator[Peer]:
         """Run the peer for the duration of the context; a component's failure is raised from it."""
         async with contextlib.AsyncExitStack() as stack:
-            try:
-                await self._prepare(stack)
-                async with asyncio.TaskGroup() as group:
-                    tasks = [group.create_task(service) for service in self._services(group)]
-                    try:
-                        await self._join_members()
-                    except (Unavailable, OutcomeUnknown, SessionExpired) as error:
-                        raise NotReady(f"cannot join the cluster: {error}") from error
-                    try:
-                        yield self
-                    finally:
-                        for task in [*tasks, *self.runs.tasks]:
-                            task.cancel()
-            except BaseExceptionGroup as errors:
-                raise root_cause(errors) from errors
+            await self._prepare(stack)
+            async with RootCauseTaskGroup() as group:
+                tasks = [group.create_task(service) for service in self._services(group)]
+                try:
+                    await self._join_members()
+                except (Unavailable, OutcomeUnknown, SessionExpired) as error:
+                    raise NotReady(f"cannot join the cluster: {error}") from error
+                try:
+                    yield self
+                finally:
+                    for task in [*tasks, *self.runs.tasks]:
+                        task.cancel()
 
     def show_run(self, document: Callable[[], dict[str, object]]) -> None:
         """Add the run that this process drives to the status document, as ``document`` returns it."""

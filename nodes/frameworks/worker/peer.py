@@ -27,7 +27,7 @@ from nodes.frameworks.worker.output import Output
 from nodes.frameworks.worker.project import WorkerProject
 from nodes.frameworks.worker.restart import Restarter
 from nodes.frameworks.worker.states import WorkerFiles, WorkerStore
-from paramserver.base import POLL_INTERVAL, echo, root_cause, run_loop
+from paramserver.base import POLL_INTERVAL, RootCauseTaskGroup, echo, run_loop
 from paramserver.config import SCRIPT_TASK, WorkerScope
 from paramserver.errors import Banned, ParamserverError, RunEnded, TryAgain
 from paramserver.launch import watch_lifeline
@@ -240,28 +240,25 @@ class WorkerPeer:
         )
         peer.requests.add(CopyStore().serve(peer.files))
         gone = ScriptEnd(TryAgain.exit_code, "the launcher exited")
-        try:
-            async with asyncio.TaskGroup() as group:
-                tasks: list[asyncio.Task[None]] = []
-                if lifeline is not None:
-                    watching = watch_lifeline(lifeline, lambda: self._dismiss(gone))
-                    tasks.append(group.create_task(watching))
-                async with peer.running():
-                    await self._connect(peer, run)
-                    try:
-                        await self._report(peer, group, tasks)
-                        self._has_signed_off = True
-                    except ParamserverError as error:
-                        # Stopping the peer ends the member too, with a less specific reason.
-                        self._dismiss(ScriptEnd(error.exit_code, str(error)))
-                        raise
-                    finally:
-                        self.files.clear()
-                        await self.project.close()
-                for task in tasks:
-                    task.cancel()
-        except BaseExceptionGroup as errors:
-            raise root_cause(errors) from errors
+        async with RootCauseTaskGroup() as group:
+            tasks: list[asyncio.Task[None]] = []
+            if lifeline is not None:
+                watching = watch_lifeline(lifeline, lambda: self._dismiss(gone))
+                tasks.append(group.create_task(watching))
+            async with peer.running():
+                await self._connect(peer, run)
+                try:
+                    await self._report(peer, group, tasks)
+                    self._has_signed_off = True
+                except ParamserverError as error:
+                    # Stopping the peer ends the member too, with a less specific reason.
+                    self._dismiss(ScriptEnd(error.exit_code, str(error)))
+                    raise
+                finally:
+                    self.files.clear()
+                    await self.project.close()
+            for task in tasks:
+                task.cancel()
         if self._restart_with is not None:
             self._restarter.is_deferred = self.join_status.is_deferred
             self._restarter.restart(self._restart_with)

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
-from paramserver.base import LONG_POLL_FRACTION, Notifier, root_cause
+from paramserver.base import LONG_POLL_FRACTION, Notifier, RootCauseTaskGroup
 from paramserver.checkpoint.messages import (
     PendingFile,
     RelayFile,
@@ -163,14 +163,11 @@ async def follow_transfer(
         await move(file)
         del moving[file]
 
-    try:
-        async with asyncio.TaskGroup() as group:
+    async with RootCauseTaskGroup() as group:
+        status = await poll([*moving])
+        while status.written is None:
+            for file in status.pending:
+                moving[file] = None
+                group.create_task(move_one(file))
             status = await poll([*moving])
-            while status.written is None:
-                for file in status.pending:
-                    moving[file] = None
-                    group.create_task(move_one(file))
-                status = await poll([*moving])
-    except BaseExceptionGroup as errors:
-        raise root_cause(errors) from None
     return status.written

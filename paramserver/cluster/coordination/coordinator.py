@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 
-from paramserver.base import Notifier, root_cause
+from paramserver.base import Notifier, RootCauseTaskGroup
 from paramserver.cluster.coordination.documents import Documents
 from paramserver.cluster.coordination.election import Election, LeaderInfo
 from paramserver.cluster.coordination.gate import Judge, SessionGate
@@ -115,12 +114,10 @@ class Coordinator:
             subscriptions.append(self.members.changes.subscribe(self._join_election))
             self._join_election()
         try:
-            async with asyncio.TaskGroup() as group:
+            async with RootCauseTaskGroup() as group:
                 group.create_task(self.members.run())
                 group.create_task(self.election.run())
                 group.create_task(self._watch_runs())
-        except BaseExceptionGroup as several:
-            raise root_cause(several) from several
         finally:
             for unsubscribe in subscriptions:
                 unsubscribe()

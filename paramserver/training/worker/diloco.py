@@ -38,10 +38,10 @@ from paramserver.base import (
     MIN_REPORT_INTERVAL,
     Floats,
     Notifier,
+    RootCauseTaskGroup,
     Span,
     aligned,
     report_interval,
-    root_cause,
 )
 from paramserver.client import PulledTable
 from paramserver.config import MAX_STEPS_PER_CALL
@@ -183,15 +183,13 @@ class DilocoTrainer(Trainer):
         ]
         session = _Session(PulledTable(self.spec.table), fragments, deque([work]), work.assignment)
         try:
-            async with asyncio.TaskGroup() as group:
+            async with RootCauseTaskGroup() as group:
                 reporting = group.create_task(self._report(session))
                 await self._pull(session, range(count))
                 await self.thread.run(np.copyto, self._local, session.shared.weights)
                 if await self._train(session, group):
                     await self._flush(session, group)
                 reporting.cancel()
-        except BaseExceptionGroup as errors:
-            raise root_cause(errors) from errors
         finally:  # also if a failed heartbeat cancels this call
             self.reporter.pending.repeated += session.unsynced_examples
             self.reporter.pending.sync = None

@@ -8,7 +8,13 @@ from concurrent.futures import Executor
 from dataclasses import dataclass
 from typing import cast
 
-from paramserver.base import LEAVE_TIMEOUT, Backoff, Span, precise_clock, root_cause
+from paramserver.base import (
+    LEAVE_TIMEOUT,
+    Backoff,
+    RootCauseTaskGroup,
+    Span,
+    precise_clock,
+)
 from paramserver.config import TableRunSpec
 from paramserver.errors import (
     BlobUnavailable,
@@ -168,19 +174,16 @@ class RunWorker:
         return None
 
     async def _work(self) -> Finished:
-        try:
-            async with asyncio.TaskGroup() as group:
-                sending = self.reporter.send_heartbeats(
-                    lambda: self.table.router.transferred + self.blobs.transferred
-                )
-                heartbeats = group.create_task(sending)
-                try:
-                    return await self._loop(group)
-                finally:
-                    heartbeats.cancel()
-                    self._prefetcher.stop()
-        except BaseExceptionGroup as errors:
-            raise root_cause(errors) from errors
+        async with RootCauseTaskGroup() as group:
+            sending = self.reporter.send_heartbeats(
+                lambda: self.table.router.transferred + self.blobs.transferred
+            )
+            heartbeats = group.create_task(sending)
+            try:
+                return await self._loop(group)
+            finally:
+                heartbeats.cancel()
+                self._prefetcher.stop()
 
     async def _loop(self, group: asyncio.TaskGroup) -> Finished:
         while True:

@@ -24,8 +24,8 @@ from paramserver.base import (
     STORE_CONNECT_TIMEOUT_FRACTION,
     STORE_REPLY_TIMEOUT_FRACTION,
     STORE_RETRY_DELAY,
+    RootCauseTaskGroup,
     echo,
-    root_cause,
 )
 from paramserver.cluster.coordination.store.interface import (
     Dial,
@@ -255,16 +255,13 @@ class SessionKeeper:
 
     async def _serve(self, link: StoreLink) -> None:
         """Send keepalives and poll for watch events until the link fails."""
-        try:
-            async with asyncio.TaskGroup() as group:
-                group.create_task(self._send_keepalives(link))
-                group.create_task(self._poll_events(link))
-                # Awaited here: a group that fails after its body has ended leaves this task marked
-                # as cancelling, and before Python 3.11.3 a later timeout would then cancel it.
-                if self._broken is not None:
-                    await self._broken
-        except BaseExceptionGroup as several:
-            raise root_cause(several) from several
+        async with RootCauseTaskGroup() as group:
+            group.create_task(self._send_keepalives(link))
+            group.create_task(self._poll_events(link))
+            # Awaited here: a group that fails after its body has ended leaves this task marked
+            # as cancelling, and before Python 3.11.3 a later timeout would then cancel it.
+            if self._broken is not None:
+                await self._broken
 
     async def _send_keepalives(self, link: StoreLink) -> None:
         session = self.session
