@@ -415,6 +415,11 @@ class ClusterMap(FrozenModel):
         owner = ChainOwner("table", table)
         return [self._chain(block, entry.replicas, owner) for block in entry.blocks]
 
+    def replicas_of(self, table: str) -> list[Member]:
+        """Return the shards that hold a slice of ``table``, or are receiving one, each once."""
+        members = (member for chain in self.chains_of(table) for member in chain.all_members)
+        return list(dict.fromkeys(members))
+
     def _chain(self, block: SliceBlock, replicas: int, owner: ChainOwner) -> Chain:
         joining = self.members[block.joining] if block.joining is not None else None
         members = tuple(self.members[i] for i in block.chain)
@@ -542,7 +547,7 @@ def removed_members(before: ClusterMap, after: ClusterMap) -> set[Member]:
         if name in after.tables and after.tables[name].attempt == entry.attempt
     ]
     remaining = {member for chain in after.chains for member in chain.all_members}
-    previous = {m for name in kept for c in before.chains_of(name) for m in c.all_members}
+    previous = {member for name in kept for member in before.replicas_of(name)}
     for name, run in before.runs.items():
         if run.script is not None and after.has_run(name, run.attempt):
             previous.update(before.members[index] for index in run.script.reducers)

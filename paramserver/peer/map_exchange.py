@@ -67,8 +67,7 @@ class MapExchange:
             member.id: member.address
             for name, entry in cluster_map.tables.items()
             if entry.storage is not None
-            for chain in cluster_map.chains_of(name)
-            for member in chain.all_members
+            for member in cluster_map.replicas_of(name)
         }
         if shards:  # the others may have an older map, in which they are still replicas
             registered = self.coordinator.members.current.values()

@@ -62,7 +62,7 @@ class Primaries:
         self._name = name
         self._timeout = timeout
         self.entry = entry = find_table(cluster_map, name)
-        self.replicas = [*{m: None for c in cluster_map.chains_of(name) for m in c.all_members}]
+        self.replicas = cluster_map.replicas_of(name)
         self._slices: dict[Member, list[SliceRef]] = {}
         for index, chain in enumerate(entry.chains):
             refs = self._slices.setdefault(cluster_map.members[chain[0]], [])

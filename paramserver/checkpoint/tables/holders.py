@@ -106,9 +106,8 @@ class HolderRecord:
         }
         for name, entry in cluster_map.tables.items():
             if entry.storage is not None and entry.storage.identity == self.calls.storage.identity:
-                for chain in cluster_map.chains_of(name):
-                    for member in chain.all_members:
-                        folders[member][entry.storage.folder] = None
+                for member in cluster_map.replicas_of(name):
+                    folders[member][entry.storage.folder] = None
         is_restored = cluster_map.restored == self.calls.storage.identity
         if own := next((member for member in folders if member.id == self.me), None):
             # Without any of these, the storage may be another cluster's.

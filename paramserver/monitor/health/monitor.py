@@ -220,8 +220,7 @@ class HealthMonitor:
             member.id == self.me
             for name, entry in cluster_map.tables.items()
             if entry.spec.rows
-            for chain in cluster_map.chains_of(name)
-            for member in chain.all_members
+            for member in cluster_map.replicas_of(name)
         ):
             return None
         tables = {}
