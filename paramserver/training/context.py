@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 import paramserver.cluster
 import paramserver.scheduler
@@ -19,10 +19,12 @@ from paramserver.client import Router
 from paramserver.cluster import LocalMap, MapView
 from paramserver.config import PeerConfig, RunSpec, WorkerScope
 from paramserver.errors import ParamserverError
-from paramserver.rpc import ConnectionPool, Handler
+from paramserver.rpc import ConnectionPool, Handler, RequestMessage
 from paramserver.training.files.server import FileServer
 
 log = logging.getLogger(__name__)
+
+A = TypeVar("A")
 
 
 class PeerContext(Protocol):
@@ -88,6 +90,11 @@ def run_router(peer: PeerContext, spec: RunSpec, timeout: float | None = None) -
     """
     timeout = timeout or spec.timeout
     return Router(peer.pool, peer.maps, spec.table_name, spec.attempt, timeout=timeout)
+
+
+async def ask_scheduler(peer: PeerContext, spec: RunSpec, message: RequestMessage[A]) -> A:
+    """Send ``message`` once to the current scheduler of the run ``spec``, and return the reply."""
+    return await peer.pool.request(peer.runs.address(spec.name), message, timeout=spec.timeout)
 
 
 async def wait_for_primaries(

@@ -28,7 +28,7 @@ from paramserver.scheduler.messages import (
     FetchEvalStats,
 )
 from paramserver.training.blobs.server import BlobServer
-from paramserver.training.context import PeerContext
+from paramserver.training.context import PeerContext, ask_scheduler
 from paramserver.training.driver.base import BaseDriver, StateListener
 from paramserver.training.driver.best_model import set_best_aside
 from paramserver.training.driver.follower import FileFollower, Rewound
@@ -188,12 +188,10 @@ class Driver(BaseDriver):
 
     async def _fetch_test_payload(self, start: int) -> bytes:
         """Download a worker's statistics for the range of test examples that begins at ``start``."""
-        name = self._spec.name
         payload = b""
         while True:
-            request = FetchEvalStats(name, start, len(payload))
-            address = self._peer.runs.address(name)
-            reply = await self._peer.pool.request(address, request, timeout=self._spec.timeout)
+            request = FetchEvalStats(self._spec.name, start, len(payload))
+            reply = await ask_scheduler(self._peer, self._spec, request)
             payload += reply.chunk
             if not reply.chunk or len(payload) >= reply.size:
                 return payload

@@ -25,7 +25,7 @@ from paramserver.config import Phase, TableRunSpec
 from paramserver.errors import Diverged, Moved, NonFinite, TryAgain, UserError
 from paramserver.scheduler import RunDocument
 from paramserver.scheduler.messages import DataFile, FeedStatus, StartFilePass, VersionDone
-from paramserver.training.context import PeerContext
+from paramserver.training.context import PeerContext, ask_scheduler
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.rollback import apply_rollback
 from paramserver.training.driver.table_saver import TableSaver
@@ -277,12 +277,10 @@ class FileFollower:
 
     async def _send(self, message: StartFilePass | FeedStatus) -> None:
         """Send a request to the scheduler, through failovers. The driver bounds the wait."""
-        peer = self._peer
-        spec = self._spec
         backoff = Backoff()
         while True:
             try:
-                await peer.pool.request(peer.runs.address(spec.name), message, timeout=spec.timeout)
+                await ask_scheduler(self._peer, self._spec, message)
                 return
             except SCHEDULER_UNAVAILABLE:
                 await backoff.sleep()

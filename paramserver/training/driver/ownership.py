@@ -30,7 +30,7 @@ from paramserver.cluster import ClusterMap, Coordinator, Document, Records, read
 from paramserver.config import RunSpec, TableRunSpec, parse_run_spec
 from paramserver.errors import InvalidDocument, LockLost, ParamserverError, UserError
 from paramserver.scheduler.messages import AwaitDirective
-from paramserver.training.context import PeerContext
+from paramserver.training.context import PeerContext, ask_scheduler
 from paramserver.training.driver.best_model import read_validation
 
 log = logging.getLogger(__name__)
@@ -120,9 +120,7 @@ async def can_adopt(
         if _lacks_replicas(peer, spec.name):
             return False
         try:
-            directive = await peer.pool.request(
-                peer.runs.address(spec.name), AwaitDirective(spec.name, -1), timeout=spec.timeout
-            )
+            directive = await ask_scheduler(peer, spec, AwaitDirective(spec.name, -1))
         except SCHEDULER_UNAVAILABLE:  # it may have died with the previous driver
             await peer.maps.wait_for_newer(peer.view.map.revision, MAX_RETRY_DELAY)
             continue

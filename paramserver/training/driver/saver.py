@@ -33,7 +33,7 @@ from paramserver.errors import (
     TryAgain,
 )
 from paramserver.scheduler.messages import CheckpointDone, Directive
-from paramserver.training.context import PeerContext, run_router
+from paramserver.training.context import PeerContext, ask_scheduler, run_router
 from paramserver.training.driver.plan import BasePlan
 from paramserver.training.result import RESULT_FILE, Result
 
@@ -77,13 +77,11 @@ class RunSaver(ABC):
         self._loop = asyncio.get_running_loop()
         self._blocking = partial(self._loop.run_in_executor, None)
         self._router = run_router(peer, spec)
-        self._checkpointer = Checkpointer(spec, self._router, self._scheduler, output)
+        scheduler = partial(peer.runs.address, spec.name)
+        self._checkpointer = Checkpointer(spec, self._router, scheduler, output)
         self.close = self._checkpointer.close
         self._saved_at = self._loop.time()
         self._transfers = 0  # the snapshots that were pinned
-
-    def _scheduler(self) -> str:
-        return self._peer.runs.address(self._spec.name)
 
     async def unblock(self, directive: Directive) -> None:
         """Do what training is waiting for: load the checkpoint if the run is initializing.
@@ -130,7 +128,7 @@ class RunSaver(ABC):
         path = str(directory.absolute()) if directory is not None else None
         done = CheckpointDone(self._spec.name, number, path, error)
         try:
-            await self._peer.pool.request(self._scheduler(), done, timeout=self._spec.timeout)
+            await ask_scheduler(self._peer, self._spec, done)
         except ParamserverError as failure:
             log.debug("could not report the checkpoint to the scheduler: %s", failure)
 

@@ -24,7 +24,7 @@ from paramserver.scheduler.messages import (
     Outcome,
     SetTurnedAway,
 )
-from paramserver.training.context import PeerContext
+from paramserver.training.context import PeerContext, ask_scheduler
 from paramserver.training.driver.base import BaseDriver, StateListener
 from paramserver.training.driver.plan import ScriptPlan
 from paramserver.training.driver.script_saver import ScriptSaver
@@ -124,9 +124,8 @@ class ScriptDriver(BaseDriver):
         workers = {name: reason[:MAX_REASON_CHARS] for name, reason in first}
         if workers != state["turned_away"]:
             with contextlib.suppress(ParamserverError):  # the next state causes another try
-                address = self._peer.runs.address(self._spec.name)
                 request = SetTurnedAway(self._spec.name, workers)
-                await self._peer.pool.request(address, request, timeout=self._spec.timeout)
+                await ask_scheduler(self._peer, self._spec, request)
 
     def _check_tenure(self) -> None:
         # A commit raises `LockLost` if another driver has taken over the checkpoints.

@@ -15,6 +15,7 @@ from paramserver.config import Phase
 from paramserver.errors import NotReady, ParamserverError, StorageFailed
 from paramserver.scheduler import RunDocument
 from paramserver.scheduler.messages import AwaitDirective, RequestCheckpoint
+from paramserver.training.context import ask_scheduler
 from paramserver.training.driver.plan import ScriptPlan
 from paramserver.training.driver.saver import RunSaver
 from paramserver.training.result import Result
@@ -54,7 +55,7 @@ class ScriptSaver(RunSaver):
     async def _request_checkpoint(self) -> None:
         with contextlib.suppress(ParamserverError):  # the next interval asks again
             request = RequestCheckpoint(self._spec.name)
-            await self._peer.pool.request(self._scheduler(), request, timeout=self._spec.timeout)
+            await ask_scheduler(self._peer, self._spec, request)
 
     async def fetch_ending(self, status: str, timeout: Callable[[], float]) -> RunDocument:
         """Fetch the run's status document, and return it marked as finished with ``status``.
@@ -64,8 +65,7 @@ class ScriptSaver(RunSaver):
 
         async def fetch() -> RunDocument:
             request = AwaitDirective(self._spec.name, -1)
-            seconds = self._spec.timeout
-            reply = await self._peer.pool.request(self._scheduler(), request, timeout=seconds)
+            reply = await ask_scheduler(self._peer, self._spec, request)
             return {**reply.state, "phase": Phase.FINISHED.value, "status": status, "error": None}
 
         return await self._retry(fetch, timeout)

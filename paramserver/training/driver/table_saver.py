@@ -41,7 +41,7 @@ from paramserver.errors import (
     UnknownTable,
 )
 from paramserver.scheduler.messages import BestModelSaved, BestWeights, Directive
-from paramserver.training.context import PeerContext
+from paramserver.training.context import PeerContext, ask_scheduler
 from paramserver.training.driver import best_model
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.saver import RunSaver, record_counts
@@ -235,7 +235,7 @@ class TableSaver(RunSaver):
         finally:
             await cancel_and_wait(reporting)
         saved = BestModelSaved(self._spec.name, pass_id)
-        await self._peer.pool.request(self._scheduler(), saved, timeout=self._spec.timeout)
+        await ask_scheduler(self._peer, self._spec, saved)
         self._best_pass = pass_id
 
     async def _download_best(self, step: int | None, export: ModelExport) -> Floats | None:
@@ -278,7 +278,6 @@ class TableSaver(RunSaver):
 
     async def _report_download(self, pass_id: int) -> None:
         """Ask the scheduler to keep training paused for as long as a slow download progresses."""
-        pool = self._peer.pool
         message = BestModelSaved(self._spec.name, pass_id, in_progress=True)
         # Rows take long enough for a failover to interrupt them, and for their file to sync slowly.
         patience = self._spec.recovery_timeout if self._spec.table.rows else 0.0
@@ -290,7 +289,7 @@ class TableSaver(RunSaver):
             progressed = now if self._client.router.transferred > before else progressed
             if now - progressed <= patience:
                 with contextlib.suppress(ParamserverError):
-                    await pool.request(self._scheduler(), message, timeout=self._spec.timeout)
+                    await ask_scheduler(self._peer, self._spec, message)
 
     async def _export(self, result: Result, checkpoint: Checkpoint | None, *, final: bool) -> None:
         """Write the run's model from a checkpoint, or from the shards of a run that has ended.
