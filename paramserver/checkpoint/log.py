@@ -43,6 +43,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
@@ -168,20 +169,16 @@ class CheckpointLog:
             following = LogPosition(last.segment, last.number + 1)
         else:  # a seal has ended the segment
             following = LogPosition(last.segment + 1, 0)
-        newest_first = sorted(checkpoints, reverse=True)
-        dropped = _TOMBSTONE in sizes
         aside = having(".aside")
-        lineage = sorted(checkpoints - having(".superseded") - aside, reverse=True)
-        seals = having(".json") - checkpoints
         return LogListing(
-            following,
-            newest_first,
-            acknowledged,
-            having(".damaged"),
-            dropped,
-            lineage,
-            seals,
-            aside,
+            next=following,
+            checkpoints=sorted(checkpoints, reverse=True),
+            acknowledged=acknowledged,
+            damaged=having(".damaged"),
+            dropped=_TOMBSTONE in sizes,
+            lineage=sorted(checkpoints - having(".superseded") - aside, reverse=True),
+            seals=having(".json") - checkpoints,
+            aside=aside,
         )
 
     def orphans(self) -> list[str]:
@@ -379,6 +376,13 @@ class CheckpointLog:
     def read_file(self, folder: str, name: str, digest: FileDigest) -> bytes:
         """Return the verified content of a checkpoint's file; raises like `stream`."""
         return b"".join(self.stream(folder, name, digest))
+
+    def verify(self, manifest: Manifest, names: Iterable[str]) -> None:
+        """Read some of a checkpoint's files, and raise `BadCheckpoint` if one is damaged."""
+        files = manifest.files
+        folders = manifest.folders
+        for name in names:
+            deque(self.stream(folders[name], name, files[name]), maxlen=0)
 
     def damaged(self, key: str, reason: str) -> BadCheckpoint:
         """Return the error that reports the file ``key`` as damaged."""

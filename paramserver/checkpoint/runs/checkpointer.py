@@ -290,19 +290,13 @@ class Checkpointer:
         return slices
 
     def new_export(self) -> ModelExport:
-        """Return a `ModelExport` in which `export_snapshot` or `export_checkpoint` collects weights."""
+        """Return a `ModelExport` that collects the weights of a snapshot or of a checkpoint."""
         assert self._spec.table is not None
         return ModelExport(self._spec.table, self._scratch, self._calls)
 
     async def export_snapshot(self, snapshot: Snapshot, export: ModelExport) -> None:
         """Download the weights of a snapshot that was pinned for an export."""
         export.slices = await self._write(snapshot, snapshot.id, None, export.write)
-
-    async def export_checkpoint(
-        self, checkpoint: Checkpoint, export: ModelExport, *, rows: bool = True
-    ) -> None:
-        """Read a checkpoint's weights into ``export``; raise `BadCheckpoint` if it is damaged."""
-        await export.read_from(checkpoint, rows=rows)
 
     async def restore(self, checkpoint: Checkpoint) -> None:
         """Have the shards load a checkpoint, and resume the run from its state.

@@ -16,7 +16,6 @@ import logging
 import os
 import re
 import shlex
-from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -151,10 +150,7 @@ class Checkpoint:
 
     def verify(self) -> None:
         """Read all files that a run needs to resume; raises like `read`."""
-        files = self.manifest.files
-        folders = self.manifest.folders
-        for name in sorted(files.keys() - {BEST_FILE}):
-            deque(self.log.stream(folders[name], name, files[name]), maxlen=0)
+        self.log.verify(self.manifest, sorted(self.manifest.files.keys() - {BEST_FILE}))
 
     def with_advice(self, damage: BadCheckpoint) -> BadCheckpoint:
         """Return the error ``damage``, extended with advice on which older checkpoint to use."""
@@ -337,8 +333,7 @@ def _first_valid(
             if parse_position(manifest.folder)[0] != position:
                 raise checkpoints.damaged(f"log/{position}.json", "it is another checkpoint's")
             _raise_if_shared(manifest, damage)
-            for name in sorted(manifest.opaque.keys() - {BEST_FILE}):
-                deque(checkpoints.stream(manifest.folder, name, manifest.opaque[name]), maxlen=0)
+            checkpoints.verify(manifest, sorted(manifest.opaque.keys() - {BEST_FILE}))
         except BadCheckpoint as error:
             damage[position] = error
             continue
@@ -391,11 +386,9 @@ def _announce_fallback(
     repeated = pluralize(max(*steps, checkpoint.step) - checkpoint.step, "step") if steps else None
     log.warning(
         "%s: falling back to the checkpoint of step %d, which repeats %s",
-        *(
-            _describe(damage),
-            checkpoint.step,
-            repeated or "the steps since then",
-        ),
+        _describe(damage),
+        checkpoint.step,
+        repeated or "the steps since then",
     )
     if not has_settings and any(attempt > checkpoint.spec.attempt for attempt, _ in lost):
         log.warning(

@@ -184,18 +184,15 @@ class RunSnapshots:
                 if failed:
                     raise
                 failed = True  # retry once: this process may have stalled for the whole timeout
-                continue
             except _StateUnavailable:
                 continue  # if training has ended, the next reply has the final state
             except (NonFinite, Quarantined, UnknownTable):
                 raise  # there will be no later step
             except Moved:
                 await asyncio.sleep(RETRY_DELAY)  # for the new map; the step was not too close
-                continue
             except Rejected as error:
                 log.debug("the snapshot at step %s was missed: %s", reply.step, error)
                 self._ahead = min(self._ahead * 2, MAX_STEPS_AHEAD)
-                continue
         if inconsistent:
             raise TryAgain(
                 f"cannot checkpoint run {self.spec.name}: the last step reached only some shards, "

@@ -23,7 +23,7 @@ from paramserver.checkpoint.slices.relay import follow_transfer
 from paramserver.client import find_table
 from paramserver.cluster import ClusterMap, Member
 from paramserver.errors import BadMessage, Moved, ParamserverError, UnknownTable
-from paramserver.rpc import ConnectionPool
+from paramserver.rpc import ConnectionPool, RequestMessage
 from paramserver.shard.messages import SliceRef
 
 T = TypeVar("T")
@@ -59,7 +59,7 @@ class Primaries:
         self, pool: ConnectionPool, cluster_map: ClusterMap, name: str, timeout: float
     ) -> None:
         self._pool = pool
-        self._name = name
+        self.table = name
         self._timeout = timeout
         self.entry = entry = find_table(cluster_map, name)
         self.replicas = cluster_map.replicas_of(name)
@@ -68,6 +68,12 @@ class Primaries:
             refs = self._slices.setdefault(cluster_map.members[chain[0]], [])
             refs.append(SliceRef(index, entry.chain_versions[index]))
 
+    async def _request(self, shard: Member, message: RequestMessage[T]) -> T:
+        """Send a request that concerns this attempt of the table, and return the reply."""
+        return await self._pool.request(
+            shard.address, message, timeout=self._timeout, attempt=self.entry.attempt
+        )
+
     async def reserve(self) -> None:
         """Ask a large table's primaries to allocate the buffers that updates need during a checkpoint.
 
@@ -75,7 +81,7 @@ class Primaries:
         """
 
         async def reserve(primary: Member) -> None:
-            message = ReserveBuffers(self._name)
+            message = ReserveBuffers(self.table)
             left = self.entry.slices + 1
             while left:
                 reply = await self._pool.request(primary.address, message, timeout=self._timeout)
@@ -100,15 +106,11 @@ class Primaries:
         """
 
         async def pin(primary: Member, refs: list[SliceRef]) -> dict[int, tuple[int, int]]:
+            message = PinSlices(
+                self.table, checkpoint, refs, leaving, catch_up, target, export, open_step
+            )
             try:
-                reply = await self._pool.request(
-                    primary.address,
-                    PinSlices(
-                        self._name, checkpoint, refs, leaving, catch_up, target, export, open_step
-                    ),
-                    timeout=self._timeout,
-                    attempt=self.entry.attempt,
-                )
+                reply = await self._request(primary, message)
             except UnknownTable as error:  # its last slice has left, or its first is yet to come
                 raise Moved(f"{primary.name}: {error}") from None
             return dict(zip((ref.slice for ref in refs), reply.versions, strict=True))
@@ -128,16 +130,11 @@ class Primaries:
         async def write(primary: Member, refs: list[SliceRef]) -> dict[int, StoredSlice]:
             async def poll(known: list[PendingFile]) -> TransferStatus:
                 # The primary bounds the whole wait: it fails if its storage makes no progress.
-                return await self._pool.request(
-                    primary.address,
-                    replace(message, known=tuple(known)),
-                    timeout=self._timeout,
-                    attempt=self.entry.attempt,
-                )
+                return await self._request(primary, replace(message, known=tuple(known)))
 
             async def move(file: PendingFile) -> None:
                 if relay is None:
-                    raise BadMessage(f"{primary.name} must write table {self._name!r} itself")
+                    raise BadMessage(f"{primary.name} must write table {self.table!r} itself")
                 await relay(primary.address, file)
 
             written = await follow_transfer(poll, move)
@@ -152,7 +149,7 @@ class Primaries:
         that the table is saved, so that they may exit.
         """
         last = LastCheckpoint(saved_for, [one.id for one in self._slices]) if saved_for else None
-        message = EndCheckpoint(self._name, checkpoint, last)
+        message = EndCheckpoint(self.table, checkpoint, last)
 
         async def end(member: Member) -> None:
             with contextlib.suppress(ParamserverError):  # its session expires

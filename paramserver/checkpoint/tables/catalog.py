@@ -6,7 +6,6 @@ Each table has a `CheckpointLog` in ``tables/FOLDER``. All calls block.
 from __future__ import annotations
 
 import re
-from collections import deque
 from collections.abc import Collection
 
 from paramserver.checkpoint.log import CheckpointLog, LogPosition
@@ -92,8 +91,7 @@ def roll_back(log: CheckpointLog) -> tuple[Manifest, list[str]]:
     for position in listing.checkpoints:
         try:
             manifest = log.read(position)
-            for name, digest in manifest.files.items():
-                deque(log.stream(manifest.folder, name, digest), maxlen=0)
+            log.verify(manifest, manifest.files)
         except BadCheckpoint as error:
             damage[position] = str(error)
             continue

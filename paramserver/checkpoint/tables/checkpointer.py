@@ -24,7 +24,7 @@ from paramserver.checkpoint.log import MIN_KEPT, CheckpointLog
 from paramserver.checkpoint.manifest import Manifest
 from paramserver.checkpoint.messages import ReportCheckpoints, StoredSlice, WriteSlices
 from paramserver.checkpoint.slices.primaries import Primaries
-from paramserver.cluster import ClusterMap, MapView
+from paramserver.cluster import MapView
 from paramserver.cluster.messages import CleanShutdown, Problem
 from paramserver.errors import Moved, NotReady, ParamserverError, StorageFailed
 from paramserver.rpc import ConnectionPool, Request, Response, collect_handlers, handles
@@ -202,9 +202,8 @@ class TableCheckpointer:
         try:
             if self._schedules.get(name) is not schedule:
                 raise Moved(f"{self.me.name} no longer checkpoints table {name!r}")
-            checkpoint = _Checkpoint(
-                self.pool, self.calls, self.store, self.view.map, name, leaving, self.timeout
-            )
+            primaries = Primaries(self.pool, self.view.map, name, self.timeout)
+            checkpoint = _Checkpoint(primaries, self.calls, self.store, leaving)
             await checkpoint.take(schedule, f"{self._id:x}-{schedule.started}", taken)
         except ParamserverError as error:
             schedule.error = error.copy()
@@ -246,21 +245,14 @@ class _Checkpoint:
     """One attempt to checkpoint a table, using the primaries that one cluster map names."""
 
     def __init__(
-        self,
-        pool: ConnectionPool,
-        calls: StorageCalls,
-        store: SliceStore,
-        cluster_map: ClusterMap,
-        name: str,
-        leaving: PeerId | None,
-        timeout: float,
+        self, primaries: Primaries, calls: StorageCalls, store: SliceStore, leaving: PeerId | None
     ) -> None:
+        self._primaries = primaries
         self._calls = calls
         self._store = store
-        self._name = name
         self._leaving = leaving
-        self._primaries = Primaries(pool, cluster_map, name, timeout)
-        self._entry = self._primaries.entry
+        self._name = primaries.table
+        self._entry = primaries.entry
         self._id = ""
 
     async def take(self, schedule: _Schedule, writer: str, started: float) -> None:

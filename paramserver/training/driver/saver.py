@@ -213,8 +213,7 @@ class RunSaver(ABC):
                 return await self._export(result, checkpoint, final=True)
             except (BadCheckpoint, StorageFailed) as error:
                 log.warning("%s: exporting the model from the shards instead", error)
-        await self._retry(partial(self._export, result, None, final=True), timeout)
-        return None
+        return await self._retry(partial(self._export, result, None, final=True), timeout)
 
     async def _retry(self, save: Callable[[], Awaitable[T]], timeout: Callable[[], float]) -> T:
         """Await ``save`` until it succeeds, through failovers and outages of the cluster's storage.

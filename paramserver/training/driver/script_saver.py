@@ -117,7 +117,7 @@ class ScriptSaver(RunSaver):
         """Read the rows of ``checkpoint``, or else download those that belong to the newest state."""
         checkpointer = self._checkpointer
         if checkpoint is not None:
-            await checkpointer.export_checkpoint(checkpoint, rows)
+            await rows.read_from(checkpoint, rows=True)
         elif self._state is not None:
             async with checkpointer.snapshots.session(export=True) as pin:
                 await checkpointer.export_snapshot(await pin(self._state[1]), rows)

@@ -202,7 +202,7 @@ class TableSaver(RunSaver):
         if table.size > MAX_PROBED_PARAMETERS:
             return
         with self._checkpointer.new_export() as export:
-            await self._checkpointer.export_checkpoint(checkpoint, export, rows=False)
+            await export.read_from(checkpoint, rows=False)
             weights = export.weights()
         if table.rows and isinstance(task, SparseTask):
             rows = RowFetcher(table, self._client)
@@ -300,7 +300,7 @@ class TableSaver(RunSaver):
         checkpointer = self._checkpointer
         with checkpointer.new_export() as export:
             if checkpoint is not None:
-                await checkpointer.export_checkpoint(checkpoint, export)
+                await export.read_from(checkpoint, rows=True)
             else:
                 async with checkpointer.snapshots.session(export=True) as pin:
                     run, snapshot = await checkpointer.snapshots.take(pin)
