@@ -148,6 +148,7 @@ if TYPE_CHECKING:
         Backoff,
         Notifier,
         RootCauseTaskGroup,
+        Wakeup,
         cancel_and_wait,
         gather_or_cancel,
         hedged_request,

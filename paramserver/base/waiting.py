@@ -131,6 +131,24 @@ def _wake(waiter: asyncio.Future[None]) -> None:
         waiter.set_result(None)
 
 
+class Wakeup:
+    """Ends the pause of a periodic task early. A call while the task works ends its next pause."""
+
+    def __init__(self, *, is_set: bool = False) -> None:
+        self.is_set = is_set
+        self._changes = Notifier()
+
+    def set(self) -> None:
+        """Make the task run again as soon as possible."""
+        self.is_set = True
+        self._changes.notify()
+
+    async def wait(self, seconds: float) -> None:
+        """Pause for ``seconds``, or until `set` has been called since the previous pause."""
+        await self._changes.until(lambda: self.is_set, seconds)
+        self.is_set = False
+
+
 async def gather_or_cancel(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run coroutines concurrently and return their results in order.
 

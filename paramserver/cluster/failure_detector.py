@@ -32,6 +32,7 @@ from paramserver.base import (
     Backoff,
     Notifier,
     PeerId,
+    Wakeup,
 )
 from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.cluster.map_entries import Member
@@ -125,8 +126,7 @@ class FailureDetector:
 
     def __post_init__(self) -> None:
         self._max_missed = math.ceil(self.failure_timeout / PROBE_INTERVAL)
-        self._changes = Notifier()
-        self._dirty = False
+        self._wakeup = Wakeup()
         self._watched: dict[PeerId, tuple[str, asyncio.Task[None]]] = {}
         self._seen_alive: set[PeerId] = set()
         self._suspects: set[PeerId] = set()
@@ -217,14 +217,12 @@ class FailureDetector:
 
     def wake(self) -> None:
         """Make the detector check the peers soon, as the members or the leader may have changed."""
-        self._dirty = True
-        self._changes.notify()
+        self._wakeup.set()
 
     async def run(self) -> None:
         """Monitor peers and remove dead ones, until cancelled."""
         try:
             while True:
-                self._dirty = False
                 known = self._members() | self._leader()
                 self._seen_alive &= known.keys()
                 self._suspects &= known.keys()
@@ -242,7 +240,7 @@ class FailureDetector:
                     await self._remove(peer, known[peer])
                 if self.coordinator.election.leads and self._majority_missed(self._max_missed):
                     await self._step_down()
-                await self._changes.until(lambda: self._dirty, POLL_INTERVAL)
+                await self._wakeup.wait(POLL_INTERVAL)
         finally:
             tasks = [task for _, task in self._watched.values()]
             for task in tasks:

@@ -16,8 +16,8 @@ from paramserver.base import (
     STORE_POLL_PEERS,
     STORE_RETRY_DELAY,
     STORE_RETRY_SESSIONS,
-    Notifier,
     PauseAwareClock,
+    Wakeup,
 )
 from paramserver.cluster.coordination.store.interface import SessionState, StoreSession, WatchKind
 from paramserver.cluster.coordination.store.session import CoordinationStore
@@ -78,8 +78,7 @@ class WatchSet:
     def __init__(self, store: CoordinationStore) -> None:
         self.peers = 0
         self._store = store
-        self._stale = True
-        self._changes = Notifier()
+        self._stale = Wakeup(is_set=True)
         self._armed: dict[tuple[str, WatchKind], asyncio.Future[None]] = {}
 
     def arm(self, path: str, kind: WatchKind) -> bool:
@@ -113,14 +112,12 @@ class WatchSet:
 
     def invalidate(self) -> None:
         """Mark the cache as stale, so that `refresh_loop` reads the store again."""
-        self._stale = True
-        self._changes.notify()
+        self._stale.set()
 
     async def wait_until_stale(self) -> None:
         """Wait up to one poll interval for the cache to become stale, then reset it to not stale."""
         seconds = STORE_POLL_INTERVAL * max(1.0, self.peers / STORE_POLL_PEERS)
-        await self._changes.until(lambda: self._stale, seconds)
-        self._stale = False
+        await self._stale.wait(seconds)
 
     async def refresh_loop(
         self,

@@ -25,8 +25,8 @@ from paramserver.base import (
     PROBE_TIMEOUT,
     ChainOwner,
     Clock,
-    Notifier,
     PeerId,
+    Wakeup,
 )
 from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.cluster.coordination.documents import ABSENT
@@ -134,9 +134,8 @@ class Leader:
         self._storage_map: ClusterMap | None = None
         self._has_consulted_storage = False  # since the map was last recovered
         self._roll_call = RollCall(self.pool, self.recovery_timeout, self.clock)
-        self._changes = Notifier()
+        self._wakeup = Wakeup(is_set=True)
         self._specs = RunSpecs()
-        self._dirty = True
         self._last_error = ""
         self._timer = RecoveryTimer(self.clock(), self.recovery_timeout)
         self._awaited: frozenset[tuple[str, int]] = frozenset()
@@ -173,14 +172,12 @@ class Leader:
 
     def wake(self) -> None:
         """Make the leader examine the cluster again, as the members, runs or map may have changed."""
-        self._dirty = True
-        self._changes.notify()
+        self._wakeup.set()
 
     async def run(self) -> None:
         """Update the cluster map as peers and runs change while this peer leads, until cancelled."""
         while True:
-            await self._changes.until(lambda: self._dirty, POLL_INTERVAL)
-            self._dirty = False
+            await self._wakeup.wait(POLL_INTERVAL)
             if not self.leads:
                 self.last_view = None
                 if self.view.map.has_seen(self._last_stored.version):

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine
 
-from paramserver.base import POLL_INTERVAL, REJOIN_GRACE, Notifier
+from paramserver.base import POLL_INTERVAL, REJOIN_GRACE, Wakeup
 from paramserver.checkpoint import Directory, StorageCalls
 from paramserver.errors import (
     InvalidDocument,
@@ -81,31 +81,23 @@ class DriverHost:
         self._exits: dict[str, str | None] = {}  # by run: how this shard's last driver ended
         self._ownerless: dict[tuple[str, int], float] = {}  # by run and tenure: since when
         self._errors: set[str] = set()
-        self._changes = Notifier()
-        self._dirty = True
+        self._wakeup = Wakeup(is_set=True)
         self._service = StoredRunService(
-            storage, peer.config.cluster.recovery_timeout, self._wake, self._is_live
+            storage, peer.config.cluster.recovery_timeout, self._wakeup.set, self._is_live
         )
         peer.handlers.update(self._service.serve(peer.files))
-
-    def _wake(self) -> None:
-        self._dirty = True
-        self._changes.notify()
 
     async def run(self) -> None:
         """Start a driver for each detached run that needs one, until cancelled.
 
         Cancellation also terminates the drivers that were started.
         """
-        unsubscribe = self._peer.coordinator.changes.subscribe(self._wake)
+        unsubscribe = self._peer.coordinator.changes.subscribe(self._wakeup.set)
         try:
             async with self._group:
                 while True:
                     soon = self._ownerless or self._errors
-                    await self._changes.until(
-                        lambda: self._dirty, POLL_INTERVAL if soon else SCAN_INTERVAL
-                    )
-                    self._dirty = False
+                    await self._wakeup.wait(POLL_INTERVAL if soon else SCAN_INTERVAL)
                     await self._scan()
         finally:
             unsubscribe()
@@ -126,7 +118,7 @@ class DriverHost:
             try:
                 await self._check(StoredRun(self._storage, name), before)
             except LockLost:
-                self._dirty = True
+                self._wakeup.set()
             except ParamserverError as error:
                 errors.add(str(error))
         for text in sorted(errors - self._errors):
@@ -183,7 +175,7 @@ class DriverHost:
         if state is not None:
             await call(run.write_state, state)
         if state is None or state.ended:
-            self._wake()
+            self._wakeup.set()
             return
         log.info("driving run %s in tenure %d", run.name, tenure)
         self._drivers[run.name] = self._group.create_task(self._drive(state))
@@ -194,7 +186,7 @@ class DriverHost:
         if crash is not None:
             log.warning("the driver of run %s failed: %s", state.run, crash)
         del self._drivers[state.run]
-        self._wake()
+        self._wakeup.set()
 
     def _is_live(self, run: str) -> bool:
         cluster_map = self._peer.view.map

@@ -410,7 +410,7 @@ async def test_peers_survive_unreadable_znodes(zookeeper: str, path: str) -> Non
         await closed(f"{base}/election")
         for peer in (a, b):
             await until(peer, lambda peer: "cannot determine the leader" in str(peer.faults))
-            await until(peer, lambda peer: not peer.election._watches._stale)
+            await until(peer, lambda peer: not peer.election._watches._stale.is_set)
             assert (peer.election.term, peer.leader()) == (None, None)
         await closed(f"{base}/election", closed=False)
         await until(b, lambda b: b.election.leads)
