@@ -8,10 +8,12 @@ import ipaddress
 import socket
 import threading
 from collections.abc import Sequence
+from concurrent.futures import Future
 from typing import Any, NamedTuple
 
 from aiohappyeyeballs import start_connection
 
+from paramserver.base.threads import call_in_daemon_thread
 from paramserver.operating_system import bind_to_interface, bindable_interfaces
 
 HAPPY_EYEBALLS_DELAY = 0.25
@@ -32,10 +34,8 @@ class Address(NamedTuple):
     name: Any
 
 
-_Result = Sequence[Address] | OSError
-
-_waiters: dict[tuple[str, int], list[asyncio.Future[Sequence[Address]]]] = {}
-"""The DNS lookups in progress, and the futures that wait for each."""
+_lookups: dict[tuple[str, int], Future[Sequence[Address]]] = {}
+"""The DNS lookups in progress, by host and port."""
 _lock = threading.Lock()
 
 
@@ -119,40 +119,15 @@ async def resolve_host(host: str, port: int = 0) -> Sequence[Address]:
     """
     with contextlib.suppress(socket.gaierror):
         return _getaddrinfo(host, port, socket.AI_NUMERICHOST)  # an IP address needs no DNS
-    future: asyncio.Future[Sequence[Address]] = asyncio.get_running_loop().create_future()
     with _lock:
-        waiting = _waiters.setdefault((host, port), [])
-        waiting.append(future)
-        if len(waiting) == 1:
-            name = f"resolve {host}"
-            threading.Thread(
-                target=_resolve_in_thread, args=(host, port), name=name, daemon=True
-            ).start()
-    return await future
+        lookup = _lookups.get((host, port))
+        if lookup is None:
+            lookup = call_in_daemon_thread(f"resolve {host}", _getaddrinfo, host, port)
+            _lookups[host, port] = lookup
+            lookup.add_done_callback(lambda _: _lookups.pop((host, port)))
+    return await asyncio.wrap_future(lookup)
 
 
 def _getaddrinfo(host: str, port: int, flags: int = 0) -> Sequence[Address]:
     result = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
     return list(dict.fromkeys(Address(family, name) for family, _, _, _, name in result))
-
-
-def _resolve_in_thread(host: str, port: int) -> None:
-    result: _Result
-    try:
-        result = _getaddrinfo(host, port)
-    except OSError as error:
-        result = error
-    with _lock:
-        waiting = _waiters.pop((host, port))
-    for future in waiting:
-        with contextlib.suppress(RuntimeError):  # the caller's event loop has closed
-            future.get_loop().call_soon_threadsafe(_set_result, future, result)
-
-
-def _set_result(future: asyncio.Future[Sequence[Address]], result: _Result) -> None:
-    if future.done():
-        return
-    if isinstance(result, OSError):
-        future.set_exception(result)
-    else:
-        future.set_result(result)

@@ -11,10 +11,9 @@ import json
 import re
 import shlex
 import shutil
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import wait
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -22,7 +21,7 @@ from typing import Any
 from nodes.run.driver.resume import latest
 from nodes.run.locations import RECIPE_FILE, SAVED_DATA_FILES, parse_path
 from nodes.run.progress_bar import show_transfer
-from paramserver.base import POLL_INTERVAL, echo, open_atomic, write_atomic
+from paramserver.base import POLL_INTERVAL, call_in_daemon_thread, echo, open_atomic, write_atomic
 from paramserver.checkpoint import (
     BEST_FILE,
     CHECKPOINTS_DIR,
@@ -317,7 +316,6 @@ def _unless_stalled(
 
     It runs on a daemon thread, so that a request that hangs does not keep the process from exiting.
     """
-    outcome = Future[None]()
     progressed = time.monotonic()
 
     def report(size: int) -> None:
@@ -325,14 +323,7 @@ def _unless_stalled(
         progressed = time.monotonic()
         on_progress(size)
 
-    def work() -> None:
-        try:
-            transfer(report)
-            outcome.set_result(None)
-        except Exception as error:
-            outcome.set_exception(error)
-
-    threading.Thread(target=work, name="upload", daemon=True).start()
+    outcome = call_in_daemon_thread("upload", transfer, report)
     while not wait([outcome], POLL_INTERVAL).done:
         if time.monotonic() - progressed > timeout:
             return False

@@ -7,12 +7,12 @@ import socket
 import sys
 import threading
 import warnings
-from concurrent.futures import Future
+from concurrent.futures import wait
 from pathlib import Path
 from typing import Any, ClassVar
 from urllib.parse import urlsplit
 
-from paramserver.base import describe_failure, echo, translate_spark_errors
+from paramserver.base import call_in_daemon_thread, describe_failure, echo, translate_spark_errors
 from paramserver.config import SparkConfig
 from paramserver.errors import NotReady, UserError
 from paramserver.launch.children import read_tail
@@ -98,23 +98,17 @@ def _create_in_thread(settings: dict[str, str], log: Path, timeout: float) -> An
     The thread makes the timeout possible. It also keeps PySpark from replacing the handler of SIGINT,
     which PySpark does on the main thread.
     """
-    created: Future[Any] = Future()
 
-    def create() -> None:
-        try:
-            with translate_spark_errors("cannot start Spark"):
-                created.set_result(_create(settings, log))
-        except BaseException as error:
-            created.set_exception(error)
+    def create() -> Any:
+        with translate_spark_errors("cannot start Spark"):
+            return _create(settings, log)
 
     echo(f"starting a Spark application; its log is {log}")
-    thread = threading.Thread(target=create, name="start Spark", daemon=True)
-    thread.start()
+    created = call_in_daemon_thread("start Spark", create)
     waited = 0.0
     while waited < timeout:
         step = min(NOTICE_INTERVAL, timeout - waited)
-        thread.join(step)
-        if created.done():
+        if wait([created], step).done:
             return created.result()
         waited += step
         echo(f"waiting for Spark to start the application, for {waited:.0f} s so far")
