@@ -148,6 +148,14 @@ groups:
           summary: A follow run cannot use a part of its files.
           description: "`paramserver status` names the columns."
 
+      - alert: ParamserverNoProgress
+        expr: max by (job) (paramserver_health_problems{kind="no_progress"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: A run waits for a worker that makes no progress.
+          description: "`paramserver status` says where it is."
+
       - alert: ParamserverLoneHost
         expr: max by (job) (paramserver_health_problems{kind="lone_host"}) > 0
         for: 10m

@@ -82,6 +82,8 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="lone_host", peer=""}'
         values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="no_progress", peer=""}'
+        values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="replay_mismatch", peer="b"}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="peer_refused", peer="b"}'
@@ -103,6 +105,14 @@ tests:
             exp_annotations:
               summary: "Shard b cannot reproduce the updates of its primaries."
               description: "Replication to it falls back to the full state. Check its hardware and its versions."
+      - { eval_time: 29m, alertname: ParamserverNoProgress }
+      - eval_time: 30m
+        alertname: ParamserverNoProgress
+        exp_alerts:
+          - exp_labels: { job: lab, severity: warning }
+            exp_annotations:
+              summary: "A run waits for a worker that makes no progress."
+              description: "`paramserver status` says where it is."
       - { eval_time: 29m, alertname: ParamserverFollowStalled }
       - eval_time: 30m
         alertname: ParamserverFollowStalled

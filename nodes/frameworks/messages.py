@@ -9,6 +9,7 @@ from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field
 
+from paramserver.base import Stall
 from paramserver.errors import ModelTooLarge
 from paramserver.rpc import Count, RequestMessage, message
 from paramserver.scheduler.messages import Outcome, Rejection
@@ -130,6 +131,8 @@ class ScriptDirective:
         grants_main: The answer to `ReportScript.claims_main`, or None if the worker must ask again.
         size_limits: The latest limit of each worker that has run out of memory.
         is_done: True if the run has succeeded.
+        restart_reason: If set, the worker must start its script again.
+        stalled_step: The last step in which a worker has seemed to hang, or `SETUP`.
     """
 
     accepted: bool = False
@@ -137,6 +140,8 @@ class ScriptDirective:
     grants_main: bool | None = None
     size_limits: list[SizeLimit] = []  # noqa: RUF012
     is_done: bool = False
+    restart_reason: Text | None = None
+    stalled_step: int = SETUP
 
 
 @message(7003)
@@ -161,6 +166,7 @@ class ReportScript(RequestMessage[ScriptDirective]):
             whether the worker tries again at the start of an epoch, or exits.
         claims_main: True if its script asks, before it joins, whether it will be the main worker.
         has_started: True once it has the project's files, and runs the script.
+        stall: Set if its script has not called the run for ``cluster.timeout``.
     """
 
     run: Name
@@ -176,6 +182,7 @@ class ReportScript(RequestMessage[ScriptDirective]):
     rejection: Rejection | None = None
     claims_main: bool = False
     has_started: bool = False
+    stall: Stall | None = None
 
 
 class StateInfo(NamedTuple):

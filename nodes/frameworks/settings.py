@@ -12,7 +12,7 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from nodes.frameworks.command import ScriptCommand
 from nodes.run import RunSettings, check_fixed_keys, restore_settings, stored_settings
-from paramserver.base import content_hash, open_file
+from paramserver.base import PATIENCE, content_hash, open_file
 from paramserver.checkpoint import Checkpoint
 from paramserver.config import (
     DilocoSpec,
@@ -94,6 +94,17 @@ class ScriptConfig(RunSettings):
     warn_only: list[CheckName] = Field(default_factory=list)
     lossless_compression: bool | None = None
     project: ProjectConfig = Field(default_factory=ProjectConfig)
+
+    def max_silence(self, *, has_joined: bool) -> float:
+        """Return the seconds for which a script may hold the GIL before its worker is restarted.
+
+        By then, the scheduler has evicted even a lone member, and the run needs its replacement.
+        """
+        cluster = self.cluster
+        limit = cluster.progress_timeout
+        if has_joined:
+            limit = min(limit, PATIENCE * cluster.recovery_timeout)
+        return max(limit, cluster.timeout)
 
     @property
     def works_in_place(self) -> bool:

@@ -115,6 +115,7 @@ class ScriptTask:
             min_in_use=settings.cluster.min_in_use,
             timeout=settings.cluster.timeout,
             recovery_timeout=settings.cluster.recovery_timeout,
+            progress_timeout=settings.cluster.progress_timeout,
             recipe=script_recipe(
                 settings, self.command, self.hash_seed, self.code_hash, self.follows_gpus
             ),

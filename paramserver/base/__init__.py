@@ -15,6 +15,7 @@ contain no protocol and no configuration key. Each stands alone; `timing` is the
     lakehouse         recognizes Delta, Hudi and Iceberg tables, and reads the log of a Spark stream
     arrays, spans     aligned float32 arrays; half-open ranges of indices
     histogram         a histogram of integers in bounded memory
+    watchdog          notices that a thread makes no progress
     wording           formatting of text for users, and output to stderr
     line_writer       console output that never blocks
     json_documents    JSON encoding of status documents
@@ -120,6 +121,7 @@ if TYPE_CHECKING:
         MIN_TIMEOUT,
         MIN_TRANSFER_RATE,
         NEW_LEADER_HEALTH_DELAY,
+        PATIENCE,
         POLL_INTERVAL,
         PREDECESSOR_POLL_FRACTION,
         PREDECESSOR_WAIT_SESSIONS,
@@ -157,6 +159,7 @@ if TYPE_CHECKING:
         precise_clock,
         root_cause,
     )
+    from paramserver.base.watchdog import Stall, Watchdog, user_frames
     from paramserver.base.wording import (
         announce,
         describe_repeated,

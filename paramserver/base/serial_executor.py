@@ -12,6 +12,8 @@ from concurrent.futures import Executor
 from queue import Empty, SimpleQueue
 from typing import Any
 
+from paramserver.base.watchdog import Watchdog
+
 _Call = tuple[asyncio.Future[Any], Callable[..., object], tuple[object, ...]]
 _EXECUTORS = weakref.WeakSet[Executor]()
 _THREADS = weakref.WeakSet[threading.Thread]()  # a thread may outlive its executor
@@ -28,10 +30,12 @@ class SerialExecutor(Executor):
 
     Attributes:
         name: The thread's name.
+        watchdog: Measures how long the current call has taken.
     """
 
     def __init__(self, name: str) -> None:
         self.name = name
+        self.watchdog = Watchdog()
         self._calls: SimpleQueue[_Call | None] = SimpleQueue()
         self._thread: threading.Thread | None = None
         self._is_shut_down = False
@@ -51,7 +55,7 @@ class SerialExecutor(Executor):
             raise RuntimeError(f"the {self.name} thread has been shut down")
         if self._thread is None:
             thread = threading.Thread(
-                target=_serve, args=[self._calls], name=self.name, daemon=True
+                target=_serve, args=[self._calls, self.watchdog], name=self.name, daemon=True
             )
             thread.start()
             self._thread = thread
@@ -84,14 +88,16 @@ def _join_threads() -> None:
         thread.join()
 
 
-def _serve(calls: SimpleQueue[_Call | None]) -> None:
+def _serve(calls: SimpleQueue[_Call | None], watchdog: Watchdog) -> None:
     for future, function, arguments in iter(calls.get, None):
         result = error = None
+        watchdog.resume()
         try:
             if not future.cancelled():
                 result = function(*arguments)
         except BaseException as raised:
             error = raised
+        watchdog.pause()
         del function, arguments  # the loop reuses an array only once nobody refers to it
         loop = future.get_loop()
         try:

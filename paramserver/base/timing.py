@@ -55,6 +55,8 @@ STRAGGLER_FACTOR = 3.0
 """A worker is a straggler once it takes this multiple of the slowest worker's last duration, and
 at least `cluster.timeout`.
 """
+PATIENCE = 10
+"""How long a script may take for work of unknown duration, as a multiple of ``recovery_timeout``."""
 
 # BSP reports
 

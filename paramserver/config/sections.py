@@ -231,6 +231,8 @@ class ClusterConfig(Section):
         timeout: How long a request may go without progress.
         recovery_timeout: How long a run survives without workers, or while it is unreachable; and
             how long ``start`` and ``worker`` wait for their coordinator.
+        progress_timeout: How long a worker may spend in a script's own code, in a compiler or in one
+            call of its device. It is then restarted, and a second expiry at that place stops the run.
         pause_timeout: How long a standing cluster keeps the state of a detached run whose driver is
             gone. The run is paused until a shard has started another driver.
         session_timeout: How long the coordinator keeps a silent peer's session. Defaults to 4, or to
@@ -279,6 +281,7 @@ class ClusterConfig(Section):
     shard_memory: Annotated[PositiveInt, BeforeValidator(parse_size)] | None = None
     timeout: Seconds = DEFAULT_TIMEOUT
     recovery_timeout: Seconds = 60.0
+    progress_timeout: Annotated[Seconds, Field(le=1e9)] = 1800.0  # more would overflow a timer
     pause_timeout: Seconds = 900.0
     session_timeout: Seconds = SESSION_TIMEOUT
     failure_timeout: Annotated[Seconds, Field(ge=MIN_FAILURE_TIMEOUT)] = FAILURE_TIMEOUT

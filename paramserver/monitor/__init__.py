@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     )
     from paramserver.monitor.events.run_page import RunPage
     from paramserver.monitor.events.speed import count_contributors, summarize_speed
-    from paramserver.monitor.health.monitor import HealthMonitor
+    from paramserver.monitor.health.monitor import HealthMonitor, stall_problems
     from paramserver.monitor.links.measurement import InterfaceCounters, send_bytes
     from paramserver.monitor.links.meter import LinkMeter
     from paramserver.monitor.status.connections import HttpConnection, HttpServer

@@ -348,11 +348,12 @@ class FollowDocument(TypedDict):
 
 
 EvictionCause = Literal[
-    "failed", "left", "restarting", "switching", "not_admitted", "out_of_memory"
+    "failed", "stalled", "left", "restarting", "switching", "not_admitted", "out_of_memory"
 ]
 """Why a worker is no longer in a run.
 
 - "failed": it has died, hung or reported an error, or it depended on a worker that has.
+- "stalled": one call of its device has outlasted ``cluster.progress_timeout``.
 - "left": it has shut down gracefully.
 - "restarting": it starts its script again, to become the main worker.
 - "switching": it does so to wait as a spare, or to take the main role from one. Nothing has failed.
@@ -388,6 +389,7 @@ class RunDocument(TypedDict):
         crash_risk: What the loss of the only host in use would cost, if the others are spare hosts.
         spares: The workers that are set aside, by name. They may also be among the `workers`.
         stragglers: Why each straggling worker is making no progress, by name.
+        stalls: Describes each worker of a built-in model whose device holds up the run.
         evicted: Why each absent worker was removed from the run, by name.
         eviction_causes: The cause of each entry of `evicted`.
         disabled: The names of the workers that an operator has disabled, present or not.
@@ -442,6 +444,7 @@ class RunDocument(TypedDict):
     workers: dict[str, WorkerDocument]
     spares: dict[str, SpareDocument]
     stragglers: dict[str, str]
+    stalls: list[str]
     evicted: dict[str, str]
     eviction_causes: dict[str, EvictionCause]
     disabled: list[str]

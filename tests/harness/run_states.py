@@ -35,6 +35,7 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "speed": None,
         "spares": {},
         "stragglers": {},
+        "stalls": [],
         "evicted": {},
         "eviction_causes": {},
         "disabled": [],

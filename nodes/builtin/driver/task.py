@@ -178,6 +178,7 @@ class RecipeTask:
             min_in_use=recipe.cluster.min_in_use,
             timeout=recipe.cluster.timeout,
             recovery_timeout=recipe.cluster.recovery_timeout,
+            progress_timeout=recipe.cluster.progress_timeout,
             recipe=recipe.dump(),
             follows=recipe.follow.enabled,
         )

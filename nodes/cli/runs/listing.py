@@ -101,6 +101,8 @@ def list_runs(
     lines = []
     for row, line in zip(local, format_columns([*map(_local_cells, local)]), strict=True):
         lines.append(line)
+        if row.get("waits_for"):
+            lines.append(f"    waiting for {row['waits_for']}")
         if row["resume"]:
             lines.append(f"    resume with: {row['resume']}")
         if row.get("write_error"):

@@ -9,4 +9,5 @@ reports. Starting the cluster and driving the run are inherited from `nodes.run.
 - `states` receives the script's state from the main worker, and serves it to joining workers.
 - `project` takes the snapshot of the user's files.
 - `roster` tracks the state of each worker, and decides whose output is shown. It does no I/O.
+- `stalls` restarts the workers that make no progress. It does no I/O either.
 """

@@ -67,6 +67,8 @@ class ScriptWorker:
         final: True if the worker must not be restarted, because that would not help.
         has_claim: True if it was told before it joined to run the main worker's set-up.
         is_in_run: False if it has joined, but is missing from the run's latest status.
+        absent_at: The last time at which the launcher knew of no process with its name.
+        restart_reason: Set once it has made no progress for too long.
     """
 
     report: ReportScript
@@ -82,6 +84,8 @@ class ScriptWorker:
     final: bool = False
     has_claim: bool = False
     is_in_run: bool = True
+    absent_at: float = -math.inf
+    restart_reason: str | None = None
 
 
 class _Rejection(NamedTuple):
@@ -110,6 +114,7 @@ class Roster:
         last_failure: The latest error of a launched worker.
         turned_away: The reason for each worker that was refused, quarantined or given up, by name.
             After `dismiss`, it includes the deferred workers that have never got in.
+        stalled_step: See `ScriptDirective`.
     """
 
     def __init__(
@@ -127,6 +132,7 @@ class Roster:
         self.error: ParamserverError | None = None
         self.last_failure: ParamserverError | None = None
         self.turned_away: dict[str, str] = {}
+        self.stalled_step = SETUP
         self._kept_out: dict[str, str] = {}  # these count as turned away unless they take a step
         self._steps: int | None = None  # None until the run has started
         self._is_done = False
@@ -170,9 +176,14 @@ class Roster:
         grants_main = None
         if report.claims_main and end is None:
             grants_main = self._answer_claim(worker, now)
-        limits = list(self._size_limits.values())
         return ScriptDirective(
-            worker.accepted_at is not None, end, grants_main, limits, self._is_done
+            worker.accepted_at is not None,
+            end,
+            grants_main,
+            list(self._size_limits.values()),
+            self._is_done,
+            worker.restart_reason,
+            self.stalled_step,
         )
 
     def _record_end(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
@@ -432,6 +443,10 @@ class Roster:
                 earlier.append(False)
         return bool(earlier) and (self._is_last(worker) or (report.main and any(earlier)))
 
+    def is_awaited(self, worker: ScriptWorker) -> bool:
+        """Return True unless the others train on without a worker, which is starting or was evicted."""
+        return (worker.report.step != SETUP and worker.is_in_run) or self._is_last(worker)
+
     def _is_last(self, worker: ScriptWorker) -> bool:
         """Return True if no other live worker has the script's state."""
         others = [one for one in self.live(worker.seen_at) if one is not worker]
@@ -474,6 +489,8 @@ class Roster:
             return "final"
         if self._is_done and worker is not None and worker.report.step == SETUP:
             return "final"  # a spare exits at once, perhaps without a last report
+        if worker is not None and worker.restart_reason is not None:
+            return "crashed"
         in_loop = worker is not None and worker.accepted_at is not None
         if name not in self._launched or (self._steps is None and not in_loop):
             return None

@@ -6,9 +6,11 @@ import asyncio
 import json
 from collections.abc import Callable, Sequence, Set
 
+import paramserver.monitor
 import paramserver.peer
 from nodes.frameworks.description import ADD_PREPARE, Description
 from nodes.frameworks.driver.roster import Roster
+from nodes.frameworks.driver.stalls import StallMonitor
 from nodes.frameworks.messages import (
     MAX_DESCRIPTION_BYTES,
     SETUP,
@@ -42,6 +44,7 @@ class ScriptService:
 
     Args:
         roster: The state of the workers.
+        stalls: Watches their progress.
         setup: What each worker must know before it starts the script.
         peer: The driver's running peer, which gets this service's handlers.
         supervisor: Restarts the launched workers.
@@ -56,6 +59,7 @@ class ScriptService:
     def __init__(
         self,
         roster: Roster,
+        stalls: StallMonitor,
         setup: ScriptSetup,
         peer: paramserver.peer.Peer,
         supervisor: Supervisor,
@@ -64,6 +68,7 @@ class ScriptService:
         progress: ProgressDisplay,
     ) -> None:
         self._roster = roster
+        self._stalls = stalls
         self._setup = setup
         self._peer = peer
         self._progress = progress
@@ -75,6 +80,9 @@ class ScriptService:
         self._clock = PauseAwareClock(self._loop.time(), peer.config.cluster.timeout)
         self.changes = Notifier()
         peer.requests.add(collect_handlers(self))
+        peer.health.sources.append(
+            lambda: paramserver.monitor.stall_problems(setup.run, stalls.awaited)
+        )
 
     def _now(self) -> float:
         return self._clock.read(self._loop.time())
@@ -115,8 +123,9 @@ class ScriptService:
         """True if the script has failed in a way that restarts cannot fix."""
         return self._roster.error is not None
 
-    def check(self) -> None:
+    def check(self, *, is_stopping: bool = False) -> None:
         """Raise an error if the script has failed fatally, or if no worker is left to run it."""
+        self._stalls.check(self._now(), is_stopping=is_stopping)
         if self._roster.error is not None:
             raise self._roster.error
         gone = self._supervisor.gone
@@ -134,8 +143,7 @@ class ScriptService:
     async def wait_for_description(self, workers: Callable[[], int]) -> Description:
         """Wait until ``workers()`` scripts have called ``prepare``, and return their description.
 
-        The wait has no time limit as long as the workers are alive, because a script may take long to
-        load its data.
+        A script may take long to load its data, so only ``cluster.progress_timeout`` limits the wait.
 
         Raises:
             ParamserverError: A worker or a shard failed, or two workers have different models.

@@ -22,6 +22,7 @@ from nodes.frameworks.description import Description
 from nodes.frameworks.driver.project import DriverProject
 from nodes.frameworks.driver.roster import Roster
 from nodes.frameworks.driver.service import CHECK_INTERVAL, ScriptService
+from nodes.frameworks.driver.stalls import StallMonitor
 from nodes.frameworks.driver.states import StateService
 from nodes.frameworks.messages import Line, ScriptEnd, ScriptSetup
 from nodes.frameworks.project.messages import PROJECT_STORE
@@ -235,8 +236,17 @@ class ScriptSession(Session[ScriptPlan]):
             roster = Roster(result.run, peers.workers, peers.preferred_to)
             peer.requests.add(collect_handlers(states))
             peer.files.stores[STATE_STORE] = states
+            stalls = StallMonitor(roster, config, peers.supervisor.is_running)
+            page.stalls = lambda: stalls.awaited
             service = ScriptService(
-                roster, setup, peer, peers.supervisor, peers.workers, self._show, self._progress
+                roster,
+                stalls,
+                setup,
+                peer,
+                peers.supervisor,
+                peers.workers,
+                self._show,
+                self._progress,
             )
             page.waits_for = lambda: peers.supervisor.waits_for or RunState.SCRIPT_START
             files = self._serve_project(peer, states)
@@ -415,7 +425,7 @@ class ScriptSession(Session[ScriptPlan]):
                     lambda: not failures and service.has_failed, CHECK_INTERVAL
                 )
                 try:
-                    service.check()
+                    service.check(is_stopping=self._stop_requested or bool(failures))
                 except ParamserverError as error:
                     if not failures:
                         failures.append(error)

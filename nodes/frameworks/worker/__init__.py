@@ -14,6 +14,7 @@ framework. Adding the workers' gradients is the job of `paramserver.training.mem
 - `open_files` and `erasures` tell whether a restart would damage the script's files.
 - `torchrun` explains the failure of a script that was written for that launcher.
 - `identity` hashes the user's code and arguments, which must be those of the run.
+- `stalls` recognizes a compilation, and ends a process whose script never releases the GIL.
 - `output` records what the script prints.
 """
 

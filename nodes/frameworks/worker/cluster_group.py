@@ -58,6 +58,7 @@ class ClusterGroup:
         is_exiting: True once the script has ended, or was made to exit.
         code: The user's code. It must be set before the script starts.
         erasures: What the script's set-up has erased, if the worker works in place.
+        watchdog: Measures the time since the script has last called this group.
     """
 
     def __init__(self, worker: WorkerPeer) -> None:
@@ -70,6 +71,7 @@ class ClusterGroup:
         self.in_host_first = False
         self.joined = False
         self.memory = worker.memory
+        self.watchdog = worker.watchdog
         self._calls: deque[Callable[[], object]] = deque()
         self._is_awake = False
         self.is_exiting = False
@@ -79,6 +81,7 @@ class ClusterGroup:
         self._save: SaveState | None = None
         self._start: Path | None = None
         self.joining: Joining | None = None
+        self._stalled_step = SETUP  # as of the last boundary
         self._is_confirmed = False
         self._needs_main = False
         self._shares_setup = False
@@ -275,12 +278,25 @@ class ClusterGroup:
     def boundary(self, save: SaveState, *, checkpoint: bool = False, place: Place = "step") -> None:
         """See `Group.boundary`."""
         self.arrive()
+        if place != "epoch_start" and self._may_hang_soon():
+            checkpoint = True
         if self._call(partial(self._member.boundary, checkpoint=checkpoint, place=place)):
             self._publish(save)
         number = self._member.joins.due_preview
         if number is not None and place != "prepare":
             file = self._write(save, preview=True)
             self._call(partial(self._member.joins.offer_preview, number, file))
+
+    def _may_hang_soon(self) -> bool:
+        """Return True if this boundary needs a checkpoint, because a script that hangs cannot save one.
+
+        That is so at the first boundary after another worker has hung, and before a step that has hung
+        is repeated. A step may load its data before its boundary, so the previous step counts too.
+        """
+        step = self._worker.stalled_step
+        is_new = step != self._stalled_step
+        self._stalled_step = step
+        return is_new or step in (self.step, self.step + 1)
 
     def at_exit(self, save: SaveState) -> None:
         """See `Group.at_exit`."""
@@ -403,6 +419,7 @@ class ClusterGroup:
         self._post(partial(self._member.report_inexact, reason))
 
     def _post(self, call: Callable[[], object], *, wake: bool = True) -> None:
+        self.watchdog.record_progress()
         self._calls.append(call)
         self._noted.clear()
         if wake and not self._is_awake:
@@ -446,9 +463,11 @@ class ClusterGroup:
             task.add_done_callback(self._tasks.discard)
 
         self._post(start)
+        self.watchdog.pause()
         while worker.dismissal is None:
             with contextlib.suppress(TimeoutError):
                 error = result.exception(CHECK_INTERVAL)
+                self.watchdog.resume()
                 if not isinstance(error, RunEnded | TryAgain):
                     return result.result()
                 worker.on_member_end(error)

@@ -26,8 +26,9 @@ from nodes.frameworks.worker.membership import JoinSettings
 from nodes.frameworks.worker.output import Output
 from nodes.frameworks.worker.project import WorkerProject
 from nodes.frameworks.worker.restart import Restarter
+from nodes.frameworks.worker.stalls import is_compiling
 from nodes.frameworks.worker.states import WorkerFiles, WorkerStore
-from paramserver.base import POLL_INTERVAL, RootCauseTaskGroup, echo, run_loop
+from paramserver.base import POLL_INTERVAL, RootCauseTaskGroup, Stall, Watchdog, echo, run_loop
 from paramserver.config import SCRIPT_TASK, WorkerScope
 from paramserver.errors import Banned, ParamserverError, RunEnded, TryAgain
 from paramserver.launch import watch_lifeline
@@ -59,6 +60,8 @@ class WorkerPeer:
         name: The worker's name.
         output: The script's lines for the driver.
         memory: The workers' limits on their microbatches.
+        watchdog: Measures the time since the script has last called its run.
+        stalled_step: See `ScriptDirective`.
         dismissal: How the script must end, once that has been decided.
         on_join: Called on the script's thread once it has joined the other workers.
         on_report: Called on the peer's thread with each report, and with the driver's reply.
@@ -77,6 +80,8 @@ class WorkerPeer:
         self.name = membership.me.name
         self.output = Output()
         self.memory = MemoryLimits()
+        self.watchdog = Watchdog()
+        self.stalled_step = SETUP
         self.dismissal: ScriptEnd | None = None
         self.on_join: Callable[[], None] = lambda: None
         self.on_report: Callable[[ReportScript, ScriptDirective], None] = lambda *_: None
@@ -167,7 +172,7 @@ class WorkerPeer:
     def _dismiss(self, end: ScriptEnd) -> None:
         """Make the script end, and terminate the process if the script does not end in time.
 
-        A script that has completed the run keeps all the time that its exit handlers need.
+        A script that has completed the run gets ``progress_timeout`` for its exit handlers.
         """
         if self._ended or self.dismissal is not None:
             return
@@ -177,6 +182,8 @@ class WorkerPeer:
             exit_within(2 * REPORT_INTERVAL, end)
         elif end.exit_code:
             exit_within(EXIT_TIMEOUT, end)
+        else:
+            exit_within(self.settings.cluster.progress_timeout, end)
 
     # The background thread
 
@@ -382,17 +389,29 @@ class WorkerPeer:
             rejection=self.join_status.rejection,
             claims_main=claims_main,
             has_started=self.has_started,
+            stall=self._check_progress(),
         )
         async with self._sending:
             directive = await self._link.request(report, body)
         self._reports += 1
         self.memory.found = directive.size_limits
+        self.stalled_step = directive.stalled_step
         self.on_report(report, directive)
         if directive.end is not None:
             self._dismiss(directive.end)
+        elif directive.restart_reason is not None:
+            restart = self.on_member_end if self._member is None else self._member.abort
+            restart(TryAgain(directive.restart_reason))
         elif directive.accepted:
             self._accepted.set()
         return directive
+
+    def _check_progress(self) -> Stall | None:
+        """Return the script's stall, if any. In a compiler, only ``progress_timeout`` limits that."""
+        stall = self.watchdog.check(self._loop.time(), self.settings.cluster.timeout)
+        if self._member is not None and self.watchdog.seconds > POLL_INTERVAL and is_compiling():
+            self._member.report_compiling()
+        return stall
 
     async def _watch(self, member: ScriptMember) -> None:
         self.on_member_end(await self.explain_end(await member.ended()))
@@ -403,7 +422,7 @@ class WorkerPeer:
         A run leaves the cluster as soon as it is done. A worker that asks the scheduler a moment later
         learns only that the attempt is over, so it asks the driver before it starts its script again.
         """
-        if isinstance(reason, TryAgain) and self._member is not None and self._member.is_at_end:
+        if isinstance(reason, TryAgain):
             with contextlib.suppress(ParamserverError):
                 if (await self._send(None)).is_done:
                     return RunEnded(f"run {self._link.run} is done", status="done")

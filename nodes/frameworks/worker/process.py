@@ -22,7 +22,7 @@ from nodes.errors import FaultyWorker, NotAdmitted
 from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.description import ADD_PREPARE
 from nodes.frameworks.memory import SAVE_MEMORY, find_memory_error
-from nodes.frameworks.messages import MAX_TRACEBACK_CHARS, ScriptEnd
+from nodes.frameworks.messages import MAX_TRACEBACK_CHARS, SETUP, ScriptEnd
 from nodes.frameworks.project.sources import compile_source
 from nodes.frameworks.worker.cluster_group import ClusterGroup
 from nodes.frameworks.worker.identity import UserCode
@@ -32,8 +32,9 @@ from nodes.frameworks.worker.peer import EXIT_TIMEOUT, WorkerPeer, exit_within
 from nodes.frameworks.worker.project import WorkerProject
 from nodes.frameworks.worker.restart import Restarter
 from nodes.frameworks.worker.setup import set_up
+from nodes.frameworks.worker.stalls import exit_if_frozen
 from nodes.frameworks.worker.torchrun import explain_torchrun
-from paramserver.base import TERMINATION_SIGNALS, check_script_directory, echo
+from paramserver.base import TERMINATION_SIGNALS, check_script_directory, echo, user_frames
 from paramserver.cli import SignalDebouncer, exit_by_signal
 from paramserver.cluster import use_private_jitter
 from paramserver.errors import (
@@ -50,9 +51,6 @@ MAX_ERROR_CHARS = 16_000
 """The limit on an error message, which may list several findings with their remedies."""
 MAX_QUOTED_CHARS = 160
 """How much of an allocator's message is quoted. It begins with the sizes."""
-_PACKAGES = tuple(
-    str(Path(__file__).parents[3] / name) + os.sep for name in ("nodes", "paramserver")
-)
 
 
 def run_script(
@@ -103,6 +101,8 @@ def run_script(
     main.__file__ = path
     group.code = UserCode(command, Path(path), project.read_source)
     set_up(group)
+    worker.watchdog.resume()
+    exit_if_frozen(lambda: worker.settings.max_silence(has_joined=group.step != SETUP))
     if project.copy is None:
         sys.addaudithook(group.erasures.audit)
     try:
@@ -299,12 +299,7 @@ def describe_end(error: BaseException | None, script: str, *, joined: bool) -> S
         trace = trace.tb_next
     mistake = str(error) if isinstance(error, UserError) else explain_torchrun(error)
     if mistake is not None:
-        frames = [
-            one
-            for one in traceback.extract_tb(trace)
-            if not one.filename.startswith((*_PACKAGES, "<frozen "))
-        ]
-        frames = [one for one in frames if "site-packages" not in one.filename] or frames
+        frames = user_frames(traceback.extract_tb(trace))
         where = f"{_short(frames[-1].filename)}:{frames[-1].lineno}: " if frames else ""
         source = f" (at `{frames[-1].line}`)" if frames and frames[-1].line else ""
         return ScriptEnd(UserError.exit_code, _line(f"{where}{mistake}{source}"))

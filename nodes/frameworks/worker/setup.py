@@ -158,7 +158,9 @@ def host_first() -> Iterator[bool]:
     group.in_host_first = True
     try:
         if not is_done():
+            group.watchdog.pause()
             fcntl.flock(descriptor, fcntl.LOCK_EX)  # the kernel releases it if this process dies
+            group.watchdog.resume()
         if was_done := is_done():
             fcntl.flock(descriptor, fcntl.LOCK_UN)
         yield not was_done

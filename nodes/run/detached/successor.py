@@ -88,7 +88,7 @@ class Successor(Session[P]):
         return spec
 
     def _waits_for(self) -> str | None:
-        return self._page.waits_for() if self._page is not None else RunState.DRIVER_START
+        return self._page.describe_wait() if self._page is not None else RunState.DRIVER_START
 
     def _try_to_stop(self, reason: str) -> bool:
         """Stop the session if that is safe now, and return whether it was stopped.

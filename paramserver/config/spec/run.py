@@ -169,6 +169,7 @@ class RunSpec(FrozenModel):
         min_shards: The number of shards required to start.
         timeout: ``cluster.timeout``, in seconds.
         recovery_timeout: ``cluster.recovery_timeout``, in seconds.
+        progress_timeout: ``cluster.progress_timeout``, in seconds.
         driver: The (name, incarnation) of the peer that collects the result.
         tenure: Increases each time another driver takes the run over; 0 for the one that submitted it.
         pause_timeout: If set, the run pauses while its driver is gone, and is kept for this many
@@ -195,6 +196,7 @@ class RunSpec(FrozenModel):
     min_shards: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 1
     timeout: Annotated[float, Field(ge=MIN_TIMEOUT)] = 10.0
     recovery_timeout: Annotated[float, Field(gt=0)] = 60.0
+    progress_timeout: Annotated[float, Field(gt=0)] = 1800.0
     driver: tuple[str, int] | None = None
     tenure: Attempt = 0
     pause_timeout: Annotated[float, Field(gt=0)] | None = None

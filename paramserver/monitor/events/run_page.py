@@ -35,6 +35,7 @@ class RunPage:
 
     Attributes:
         waits_for: Returns what the driver is waiting for, or None.
+        stalls: Describes the workers that the run is waiting for, and that make no progress.
     """
 
     def __init__(self, result: Result) -> None:
@@ -45,6 +46,7 @@ class RunPage:
         self._port = 0
         self._tokens: StatusTokens | None = None
         self.waits_for: Callable[[], str | None] = lambda: "its peers"
+        self.stalls: Callable[[], list[str]] = lambda: self._run["stalls"] if self._run else []
 
     def __call__(self, event: Event) -> None:
         """Store the run's status from a progress event; the status includes the journal."""
@@ -69,6 +71,10 @@ class RunPage:
             self._outcome = {"phase": "finished", "status": "failed", "error": str(error)}
             raise
 
+    def describe_wait(self) -> str | None:
+        """Return what the run is waiting for, followed by the first worker that makes no progress."""
+        return ": ".join(filter(None, [self.waits_for(), *self.stalls()[:1]])) or None
+
     def document(self) -> dict[str, object]:
         """Return the ``run`` section of the status document."""
         run = {
@@ -78,7 +84,7 @@ class RunPage:
             "output": self._result.output,
         }
         if run.get("phase") != "finished":
-            waits_for = self.waits_for()
+            waits_for = self.describe_wait()
             if waits_for is not None:
                 run["waits_for"] = waits_for
         return run

@@ -54,7 +54,7 @@ from paramserver.shard import SliceStore
 
 log = logging.getLogger(__name__)
 
-LOGGED_ELSEWHERE = ("coordinator_disconnected", "invalid_document")
+LOGGED_ELSEWHERE = ("coordinator_disconnected", "invalid_document", "no_progress")
 
 
 @dataclass(eq=False, repr=False)
@@ -181,6 +181,7 @@ class HealthMonitor:
         self._checkpoints = {}
         problems += [problem for source in self.sources for problem in source()]
         for run in self.runs.served_documents():
+            problems += stall_problems(run["run"], run["stalls"])
             key = run["run"], run["attempt"], run["checkpoint"]["number"]
             if run["follow"] is not None:
                 self._checkpoints[key] = None
@@ -296,6 +297,11 @@ class HealthMonitor:
                     await coordinator.records.put_health(assessed.model_dump())
             except ParamserverError as error:
                 log.debug("cannot write the health report, will retry: %s", error)
+
+
+def stall_problems(run: str, stalls: Iterable[str]) -> list[Problem]:
+    """Return a problem for each of a run's ``stalls``, which are results of `Stall.describe`."""
+    return [_problem("no_progress", f"run {run} is waiting for {stall}") for stall in stalls]
 
 
 def _refused(peer: MemberInfo, reason: str | None) -> Problem:

@@ -26,9 +26,6 @@ from paramserver.scheduler.state.records import Worker
 from paramserver.scheduler.state.serialization import Peer
 from paramserver.scheduler.state.workers import Workers
 
-PATIENCE = 10
-"""How long a script may take for work of unknown duration, as a multiple of ``recovery_timeout``."""
-
 
 @dataclass
 class Vacancy:

@@ -18,6 +18,7 @@ from paramserver.scheduler.machine.events import (
 from paramserver.scheduler.machine.instructions import Answer
 from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.machine.safeguard import record_safeguard
+from paramserver.scheduler.machine.stragglers import record_stall
 from paramserver.scheduler.messages import (
     CheckpointDone,
     CheckpointRequested,
@@ -48,6 +49,7 @@ def dispatch_shared(run: BaseRun, event: Event, now: float) -> Answer | None:
             run.workers.record_heartbeat(peer, now)
             if event.transferring and peer in run.workers.active:
                 run.workers.active[peer].transferred_at = now
+            record_stall(run, peer, event.stall, now)
         case ReportLink():
             if event.link is not None:
                 run.workers.links[event.host] = event.link

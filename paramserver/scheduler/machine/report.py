@@ -11,7 +11,7 @@ from paramserver.config import Phase
 from paramserver.scheduler.machine.explanation import describe_spares, describe_speed
 from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.machine.safeguard import describe_risk
-from paramserver.scheduler.machine.stragglers import stragglers
+from paramserver.scheduler.machine.stragglers import stalls, stragglers
 from paramserver.scheduler.messages import Directive
 from paramserver.scheduler.run_document import (
     CheckpointDocument,
@@ -136,6 +136,7 @@ def describe(run: BaseRun, now: float) -> RunDocument:
         },
         "spares": describe_spares(run, now),
         "stragglers": stragglers(run, now),
+        "stalls": stalls(run),
         "evicted": {name: str(why) for name, why in evicted.items()},
         "eviction_causes": {name: why.cause for name, why in evicted.items()},
         "disabled": sorted(run.workers.disabled),

@@ -1,7 +1,8 @@
-"""Tells the user which workers make no progress."""
+"""Tells the user which workers make no progress, and evicts those whose device hangs."""
 
 from __future__ import annotations
 
+from paramserver.base import PeerId, Stall
 from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.run_document import WorkerEventKind
 
@@ -21,6 +22,25 @@ def stragglers(run: BaseRun, now: float) -> dict[str, str]:
             and now - worker.assigned_at > run.spec.timeout
         )
     }
+
+
+def stalls(run: BaseRun) -> list[str]:
+    """Describe each worker whose device makes no progress, unless others have taken over its work."""
+    return [
+        worker.stall.describe(worker.id.name)
+        for worker in run.workers.in_use
+        if worker.stall is not None and worker.straggling is None
+    ]
+
+
+def record_stall(run: BaseRun, peer: PeerId, stall: Stall | None, now: float) -> None:
+    """Record the stall in a heartbeat, and evict the worker if that has lasted too long."""
+    if peer not in run.workers.active:
+        return
+    run.workers.active[peer].stall = stall
+    limit = run.spec.progress_timeout if run.stop_reason is None else run.spec.recovery_timeout
+    if stall is not None and stall.seconds >= limit:
+        run.evict(peer, f"no progress for {limit:g} s in {stall.place}", now, cause="stalled")
 
 
 def record_stragglers(run: BaseRun, now: float) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import field
 from typing import NamedTuple
 
+from paramserver.base import Stall
 from paramserver.config import Sums
 from paramserver.rpc import RequestMessage, message
 from paramserver.scheduler.messages.common import Ack, Duration, Increment, Weight
@@ -197,6 +198,7 @@ class Heartbeat(RequestMessage[Ack]):
     Attributes:
         preparing: What a worker that has not joined the run yet is doing, such as "loading data".
         transferring: True if a slow transfer made progress since the previous heartbeat.
+        stall: Set if one call of the worker's device has lasted ``cluster.timeout``.
     """
 
     run: str
@@ -204,6 +206,7 @@ class Heartbeat(RequestMessage[Ack]):
     incarnation: int
     preparing: str | None = None
     transferring: bool = False
+    stall: Stall | None = None
 
 
 @message(3033)

@@ -12,7 +12,7 @@ from typing import Annotated
 from pydantic import Field, PlainSerializer, PositiveInt
 from typing_extensions import TypedDict
 
-from paramserver.base import Count, Span
+from paramserver.base import Count, Span, Stall
 from paramserver.config import METRIC_LIMIT, MetricLimit, MetricName, is_tunneled
 from paramserver.scheduler.messages import LoneHost, Speed
 from paramserver.scheduler.run_document import CurveDocument, Metrics
@@ -277,6 +277,7 @@ class Worker:
         calibrate_at: Earliest time at which it is measured again if it has no BSP work.
         calibrations: Calibrations since it last advanced to another BSP step.
         transient_error: Why its last attempt at a task failed.
+        stall: The stall in its last heartbeat.
         straggling: Why it counts as a straggler; None if it does not.
         reported_straggling: Whether the journal last reported it as a straggler.
     """
@@ -311,6 +312,7 @@ class Worker:
     calibrate_at: float = 0.0
     calibrations: int = 0
     transient_error: str | None = None
+    stall: Stall | None = None
     straggling: str | None = None
     reported_straggling: bool = False
 

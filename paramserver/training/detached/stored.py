@@ -170,7 +170,7 @@ class RunState(FrozenModel):
     @property
     def is_starting(self) -> bool:
         """True if the run is only waiting for its driver or its script to start."""
-        return self.waits_for in (self.DRIVER_START, self.SCRIPT_START)
+        return (self.waits_for or "").startswith((self.DRIVER_START, self.SCRIPT_START))
 
     @property
     def ended(self) -> bool:

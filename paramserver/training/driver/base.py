@@ -118,6 +118,8 @@ class BaseDriver(ABC):
         self._unreachable = False
         self._warned_unreachable = False
         self._warned_idle = False
+        self._expiries: set[str] = set()  # over all attempts; see `_stop_if_stalled_again`
+        self._is_stalled = False
         self._saver: RunSaver | None = None  # while `_drive` runs
         self._copies = CopyKeeper(self.plan, self._spec, peer)
         self._loop = asyncio.get_running_loop()
@@ -139,6 +141,7 @@ class BaseDriver(ABC):
         driver = type(self)(plan, spec, self._peer, self.output, self._listener, self._poll_peers)
         driver._stop_reason = self._stop_reason
         driver._copies = self._copies
+        driver._expiries = self._expiries
         return driver
 
     def require_peers(self, *, workers: int, shards: int) -> None:
@@ -433,6 +436,18 @@ class BaseDriver(ABC):
         result.update(state)
         self._listener(state)
         self._warn_about_workers(state)
+        self._stop_if_stalled_again(state)
+
+    def _stop_if_stalled_again(self, state: RunDocument) -> None:
+        """Stop a run that has lost all workers to ``progress_timeout`` twice, at the same place."""
+        causes = state["eviction_causes"]
+        reasons = {state["evicted"][name] for name in causes if causes[name] == "stalled"}
+        was_stalled = self._is_stalled
+        self._is_stalled = bool(reasons) and not state["workers"]
+        if self._is_stalled and not was_stalled:
+            for reason in sorted(reasons & self._expiries):
+                self.stop(f"{reason}, twice: if it is only slow, raise cluster.progress_timeout")
+            self._expiries |= reasons
 
     async def _next_directive(self, address: str, revision: int) -> Directive | None:
         """Wait for a directive after ``revision``; return None if `stop` is called meanwhile."""

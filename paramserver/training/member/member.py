@@ -79,7 +79,6 @@ class ScriptMember:
             the boundary at which the state was saved, and continue as if `boundary` had returned there.
             If `has_preview` is true, it is only a preview, and `await_state` returns the state.
         joins: Fetches this worker's first state, and offers previews to newcomers.
-        is_at_end: True once the script has called `end`.
         main_role: Tracks the code that only the main worker runs.
     """
 
@@ -94,7 +93,6 @@ class ScriptMember:
         self.spec = session.spec
         self.start = preview
         self.joins = joins
-        self.is_at_end = False
         self._session = session
         self._store = store
         self._plan = plan  # the adopted plan
@@ -504,7 +502,6 @@ class ScriptMember:
                 If all other members pass False, the run can finish without a lost main worker.
         """
         session = self._session
-        self.is_at_end = True
         await self._flush_as_source()
         if self._was_main:
             note = b"main"
@@ -728,6 +725,10 @@ class ScriptMember:
         self._session.set_activity("seeking" if is_seeking else "script")
         self._session.record_progress()
 
+    def report_compiling(self) -> None:
+        """Report that the script is still compiling, so that the scheduler's limits begin afterward."""
+        self._session.record_progress()
+
     def report_epoch(self, epoch: int, metrics: Mapping[str, float]) -> None:
         """Report that ``epoch`` (from 1, over all loops) has ended."""
         record = ScriptRecord("epoch", self._session.step, epoch).with_metrics(metrics)
@@ -761,6 +762,10 @@ class ScriptMember:
             self._session.spawn(self._say_goodbye("left"))
         self._leaving = True
         self._session.changes.notify()
+
+    def abort(self, reason: ParamserverError) -> None:
+        """End this member at once. The run treats that like the death of its process."""
+        self._session.end(reason)
 
     async def finish_upload(self) -> None:
         """Wait until the state that was saved last is published, or the member has ended."""

@@ -119,10 +119,12 @@ class ScriptRole:
             me = new_identity(me.name)
 
     async def _next_attempt(self, peer: PeerContext) -> ScriptRunSpec:
-        """Wait until the cluster allots this worker to an attempt of its run that it can reach."""
+        """Wait until the cluster allots this worker to an attempt of its run that it can reach.
+
+        The driver may still be waiting for a slower script, for up to ``progress_timeout``. The
+        worker's process exits if that driver gives up or is lost, which bounds this wait.
+        """
         name = str(self.scope.run)
-        limit = peer.config.cluster.recovery_timeout
-        absent = 0.0
         while not self._leaving:
             entry = self._entry(peer)
             spec = None
@@ -133,13 +135,7 @@ class ScriptRole:
                 if peer.view.map.has_run(spec.name, spec.attempt) and not self._leaving:
                     return spec
                 continue
-            is_known = name in peer.view.map.runs or peer.view.map.queued(name) is not None
-            if not await peer.maps.wait_for_newer(peer.view.map.revision, POLL_INTERVAL):
-                absent = 0.0 if is_known else absent + POLL_INTERVAL
-            if absent > limit:
-                raise RunEnded(
-                    f"the cluster has had no run {name} for {limit:g} s", status="failed"
-                )
+            await peer.maps.wait_for_newer(peer.view.map.revision, POLL_INTERVAL)
         raise RunEnded(f"{peer.me.name} has left run {name}", status="left")
 
     async def leave(self, seconds: float) -> None:

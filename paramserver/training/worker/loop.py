@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from concurrent.futures import Executor
 from dataclasses import dataclass
 from typing import cast
 
@@ -12,6 +11,7 @@ from paramserver.base import (
     LEAVE_TIMEOUT,
     Backoff,
     RootCauseTaskGroup,
+    SerialExecutor,
     Span,
     precise_clock,
 )
@@ -69,7 +69,7 @@ class RunWorker:
     reporter: Reporter
     table: WorkerTable
     compute: Compute
-    executor: Executor
+    executor: SerialExecutor
     blobs: BlobClient
     shard: Shard | None
 
@@ -176,7 +176,8 @@ class RunWorker:
     async def _work(self) -> Finished:
         async with RootCauseTaskGroup() as group:
             sending = self.reporter.send_heartbeats(
-                lambda: self.table.router.transferred + self.blobs.transferred
+                lambda: self.table.router.transferred + self.blobs.transferred,
+                self.executor.watchdog,
             )
             heartbeats = group.create_task(sending)
             try:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from operator import add
 from typing import TypeVar
 
-from paramserver.base import MIN_RETRY_DELAY, PauseAwareClock, PeerId
+from paramserver.base import MIN_RETRY_DELAY, PauseAwareClock, PeerId, Watchdog
 from paramserver.client import PushResult
 from paramserver.config import RunSpec
 from paramserver.errors import (
@@ -237,7 +237,9 @@ class Reporter:
         """Set the activity that heartbeats report, such as "loading data". Any thread may call this."""
         self.activity = activity
 
-    async def send_heartbeats(self, transferred: Callable[[], int] = lambda: 0) -> None:
+    async def send_heartbeats(
+        self, transferred: Callable[[], int] = lambda: 0, watchdog: Watchdog | None = None
+    ) -> None:
         """Send heartbeats until cancelled.
 
         A failed heartbeat is retried at once, because it has used up much of the eviction timeout.
@@ -245,17 +247,22 @@ class Reporter:
         Args:
             transferred: Returns a byte count that grows while the worker's own pulls, pushes and
                 downloads make progress. Other traffic of its peer would hide a hung device.
+            watchdog: Watches the compute thread, which may be waiting for those transfers.
         """
         delay = interval = self.spec.heartbeat_interval
         progress = transferred()
         warned = False
+        watchdog = watchdog or Watchdog()
         while True:
             await asyncio.sleep(delay)
             transferring = transferred() > progress
             progress = transferred()
+            if transferring:
+                watchdog.record_progress()
+            stall = watchdog.check(asyncio.get_running_loop().time(), self.spec.timeout)
             try:
                 await self._request(
-                    Heartbeat(self.spec.name, *self.me, self.activity, transferring)
+                    Heartbeat(self.spec.name, *self.me, self.activity, transferring, stall)
                 )
                 delay = interval
             except (RequestFailed, NotReady) as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -16,6 +17,7 @@ from paramserver.base import (
     PeerId,
     SerialExecutor,
     cancel_and_wait,
+    echo,
     new_identity,
 )
 from paramserver.cluster import RunEntry
@@ -91,6 +93,7 @@ class WorkerRole:
         self._worker: RunWorker | None = None
         self._idle = Notifier()
         self._leaving = False
+        self._is_launched = exit_on_failure
         self._exit_on_failure = exit_on_failure or run is not None
         self._history: dict[tuple[str, int], _Participation] = {}  # by active run and attempt
 
@@ -308,8 +311,7 @@ class WorkerRole:
                         backoff.reset()
                     delay = 0 if reporter.has_reported_work else backoff.next() - spec.timeout
                     log.warning("%s: rejoining in %g s", error, delay)
-                    loop = asyncio.get_running_loop()
-                    await loop.run_in_executor(self._thread, compute.release_buffers)
+                    await self._release_buffers(spec, compute)
                 except Exception as error:
                     broken = isinstance(error, DeviceError) and bool(error.reason)
                     if isinstance(error, ParamserverError) or broken or self._exit_on_failure:
@@ -319,6 +321,27 @@ class WorkerRole:
                     return
                 await asyncio.sleep(delay)
                 await wait_for_primaries(peer, spec, lambda: self._leaving or is_moved())
+
+    async def _release_buffers(self, spec: TableRunSpec, compute: Compute) -> None:
+        """Wait for the compute thread after an eviction, and free its buffers.
+
+        Only a new process cures a hung device, so a launched worker exits. It waits a little first,
+        because a run that is stopping may need this peer's slices for its last checkpoint.
+
+        Raises:
+            Banned: The device hangs, and no launcher would replace this process.
+        """
+        left = spec.progress_timeout - self._thread.watchdog.seconds
+        loop = asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(max(left, spec.recovery_timeout / 2)):
+                await loop.run_in_executor(self._thread, compute.release_buffers)
+        except TimeoutError:
+            problem = "its device has made no progress for cluster.progress_timeout"
+            if self._is_launched:
+                echo(f"paramserver: {problem}")
+                os._exit(TryAgain.exit_code)  # a normal exit would wait for the thread
+            raise Banned(f"{problem}: restart this worker") from None
 
     async def _build(
         self, peer: PeerContext, spec: TableRunSpec, blobs: BlobClient

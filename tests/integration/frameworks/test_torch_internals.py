@@ -15,6 +15,7 @@ from torch import nn
 import paramserver.torch
 from nodes.frameworks.torch import internals
 from nodes.frameworks.versions import warn_if_untested
+from nodes.frameworks.worker.stalls import is_compiling
 from tests.harness.scripts import new_script
 
 
@@ -221,3 +222,18 @@ def test_a_gradient_shares_memory_only_while_a_view_exists() -> None:
     assert internals.shares_memory(layer.weight.grad)
     del view
     assert not internals.shares_memory(layer.weight.grad)
+
+
+def test_a_compilation_is_recognized_but_not_its_result() -> None:
+    seen = []
+
+    def backend(graph: torch.fx.GraphModule, inputs: object) -> object:
+        def forward(*tensors: torch.Tensor) -> object:
+            seen.append(is_compiling())
+            return graph(*tensors)
+
+        seen.append(is_compiling())
+        return forward
+
+    torch.compile(lambda x: x + 1, backend=backend)(torch.ones(1))
+    assert seen == [True, False]

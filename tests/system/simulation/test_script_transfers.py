@@ -10,7 +10,7 @@ import pytest
 
 from nodes.frameworks.state_files import StateFile
 from nodes.frameworks.worker.states import WorkerStore
-from paramserver.scheduler.dispatch.worker_group import PATIENCE
+from paramserver.base import PATIENCE
 from paramserver.training import SavedState, ScriptMember
 from paramserver.training.files.messages import BlobRange, Chunks
 from tests.harness.simulation.runner import simulate_scenario

@@ -17,6 +17,7 @@ const KIND_LABELS = {
   peer_unreachable: "Unreachable",
   unused_input: "Input not used",
   lone_host: "Only one host in use",
+  no_progress: "No progress",
   checkpoint_failed: "Checkpoint failed",
   follow_stalled: "No new versions",
   bad_input: "Files quarantined",

@@ -2,6 +2,7 @@
 
 A script may hold the GIL, sleep, or compile for minutes, and evicting its worker restarts it from the
 top. So a worker is evicted only if its process has gone, or if it keeps another worker waiting.
+The driver restarts a worker that hangs where none of these limits applies.
 """
 
 from __future__ import annotations
@@ -9,10 +10,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 
-from paramserver.base import STRAGGLER_FACTOR, PeerId
+from paramserver.base import PATIENCE, STRAGGLER_FACTOR, PeerId
 from paramserver.config import Phase
 from paramserver.errors import SlicesLost, UserError, WorkersOutOfMemory
-from paramserver.scheduler.dispatch.worker_group import PATIENCE
 from paramserver.scheduler.machine.script import succession, switching
 from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.machine.script.succession import RESTARTING
@@ -372,7 +372,7 @@ def _dead(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
             worker.suspected or closed - worker.last_seen <= 2 * spec.heartbeat_interval
         )
         has_replacement = group.outside or group.awaiting_state or group.newcomers
-        limit = spec.recovery_timeout * (1 if has_replacement else PATIENCE)
+        limit = spec.recovery_timeout * (1 if has_replacement or run.stop_reason else PATIENCE)
         if peer in group.previews.assigned and peer not in group.awaiting_state:  # it delays nobody
             is_awaited = False
             limit = spec.recovery_timeout * PATIENCE
@@ -419,7 +419,8 @@ def _time_limit(run: ScriptRun, peer: PeerId) -> float:
     assert group.plan is not None
     own = group.progress[peer]
     reports = group.progress.values()
-    # Nobody would repeat what only the main worker does, such as a validation. Holds have a bound.
+    # Nobody would repeat what only the main worker does, such as a validation.
+    # The driver limits that code to `progress_timeout`, and holds have a bound of their own.
     if own.holding or (own.activity == "script" and peer == group.plan.main):
         return math.inf
     if own.activity == "computing" and own.examples:  # its first microbatches may be compiling

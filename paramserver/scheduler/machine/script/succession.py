@@ -12,8 +12,8 @@ it would fail on the first object that it lacks, and so would each member after 
 
 from __future__ import annotations
 
-from paramserver.base import PeerId
-from paramserver.scheduler.dispatch.worker_group import PATIENCE, Vacancy
+from paramserver.base import PATIENCE, PeerId
+from paramserver.scheduler.dispatch.worker_group import Vacancy
 from paramserver.scheduler.gaps import Gap, merge_gaps
 from paramserver.scheduler.machine.script.run import ScriptRun
 

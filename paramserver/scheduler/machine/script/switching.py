@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import math
 
-from paramserver.base import PeerId
-from paramserver.scheduler.dispatch.worker_group import PATIENCE, Handover
+from paramserver.base import PATIENCE, PeerId
+from paramserver.scheduler.dispatch.worker_group import Handover
 from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.machine.script.succession import RESTARTING
 from paramserver.scheduler.messages import PlanSwitch

@@ -12,7 +12,8 @@ from paramserver.training.files import messages as files
 from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.loop import Process
 from tests.harness.simulation.scripts.deposition import Deposition
-from tests.harness.simulation.scripts.scenario import MAIN, OTHERS
+from tests.harness.simulation.scripts.scenario import MAIN, OTHERS, HangPlace
+from tests.harness.simulation.scripts.threads import sleep
 from tests.harness.simulation.scripts.worker import WorkerProcess
 
 if TYPE_CHECKING:
@@ -51,6 +52,16 @@ class Triggers:
         is_first = not self._run.events[event]
         self._run.events[event] = 1
         return is_first
+
+    def maybe_hang(self, worker: WorkerProcess, place: HangPlace) -> None:
+        """Block the script's thread for good, while the worker's heartbeats go on."""
+        events = self._run.events
+        is_due = place == self._scenario.hangs_in and events["hangs"] < self._scenario.hangs
+        if is_due and (worker.member is None or worker.member.is_main):
+            events["hangs"] += 1
+            self._run.expelled.add(worker.name)
+            self._run.disturb(asyncio.sleep(0))  # so that the invariants allow for a fault
+            sleep(1e6)
 
     def in_setup(self, worker: WorkerProcess) -> None:
         """Kill a worker whose claim of the main role has just been granted."""

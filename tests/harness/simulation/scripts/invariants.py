@@ -14,7 +14,14 @@ from nodes.frameworks.messages import CommitState, StateLocation
 from nodes.frameworks.project.messages import ReturnFiles
 from paramserver.checkpoint.runs.saved import MODEL_FILE, STATE_FILE, has_checkpoints, load_latest
 from paramserver.checkpoint.tensor_files import TensorFile
-from paramserver.errors import Fenced, NoWorkers, ParamserverError, SlicesLost, UserError
+from paramserver.errors import (
+    Fenced,
+    NoWorkers,
+    ParamserverError,
+    ScriptFailed,
+    SlicesLost,
+    UserError,
+)
 from paramserver.rpc.wire.messages import Failure
 from paramserver.scheduler.messages import Place
 from paramserver.shard.reducer.messages import ChunkRef, ChunkTotal, ReduceChunk
@@ -136,6 +143,8 @@ class ScriptInvariants:
             return
         if isinstance(error, SlicesLost) and run.stopped_session == run.sessions:
             return  # a run that is stopping starts no further attempt
+        if isinstance(error, ScriptFailed) and run.events["hangs"] > 1:
+            return
         if isinstance(error, NoWorkers) and self._has_lost_all_workers():
             return
         # Until a run has started, it takes a worker's error for a mistake in the cluster's set-up.

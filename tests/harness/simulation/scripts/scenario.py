@@ -50,6 +50,10 @@ SMALL_WINDOW = ("paramserver.training.member.totals.WINDOW_SIZE", 200)
 """The limit with which the collectives of mixed types, and the compressed ones, are large."""
 
 
+HangPlace = Literal["set-up", "optimizer", "validation", "saving", "end"]
+SHORT_PROGRESS_TIMEOUT = 12.0
+
+
 class HostLoss(NamedTuple):
     """The loss of the shards and workers of ``hosts``, ``delay`` seconds after ``step`` has begun.
 
@@ -100,6 +104,8 @@ class ScriptScenario:
         has_barriers: True if the workers read the main worker's files after a barrier in each step.
         spares: The steps in which the spares change, each with the new ones. `MAIN` stands for the
             main worker, and `OTHERS` for all other workers.
+        hangs_in: Where the main worker hangs, or in the set-up any worker.
+        hangs: How often that happens.
     """
 
     members: tuple[tuple[bool, bool], ...]
@@ -145,6 +151,9 @@ class ScriptScenario:
     rolls_back_in: int | None = None
     has_barriers: bool = False
     spares: tuple[tuple[int, tuple[str, ...]], ...] = ()
+    hangs_in: HangPlace | None = None
+    hangs: int = 1
+    progress_timeout: float = 1800.0
 
     @classmethod
     def generate(cls, seed: int) -> ScriptScenario:
@@ -160,6 +169,10 @@ class ScriptScenario:
             scenario = replace(scenario, mixes_types=True, limits=(*scenario.limits, SMALL_WINDOW))
         if seed % 7 < 3 and scenario.members.count(WORKER) > 1:
             scenario = scenario._with_spares(rng)
+        # The invariants of host losses take every worker on the other hosts for healthy.
+        if seed % 13 in (4, 5) and not scenario.losses:
+            place = rng.choice(get_args(HangPlace))
+            scenario = replace(scenario, hangs_in=place, progress_timeout=SHORT_PROGRESS_TIMEOUT)
         return scenario
 
     def _with_shared_hosts(self, rng: Random) -> ScriptScenario:
@@ -346,6 +359,7 @@ class ScriptScenario:
                 "cluster": {
                     "timeout": self.timeout,
                     "recovery_timeout": self.recovery_timeout,
+                    "progress_timeout": self.progress_timeout,
                     "replicas": self.replicas,
                     "min_in_use": 1024,
                 },

@@ -146,6 +146,7 @@ class Script:
                 self._pass_boundary("epoch_start")
             self._step()
             self._pass_boundary("step" if state.step % STEPS_PER_EPOCH else "loop_end")
+        self._run.triggers.maybe_hang(self._worker, "end")
         if self._is_main():
             self._run.triggers.at_end(self._worker)
             self._compute()
@@ -162,6 +163,7 @@ class Script:
                 self._run.invariants.on_grant(self._worker)
                 self._run.triggers.in_setup(self._worker)
             self._set_up()
+        self._run.triggers.maybe_hang(self._worker, "set-up")
         start = group.join(scenario.description())
         group.at_exit(self._save)
         group.report_length(scenario.steps, scenario.steps // STEPS_PER_EPOCH)
@@ -228,6 +230,7 @@ class Script:
         self._seek(self._state.step)
 
     def _save(self, file: Path, *, preview: bool = False) -> None:
+        self._run.triggers.maybe_hang(self._worker, "saving")
         state = State(step=self._state.step) if preview else self._state
         file.write_text(json.dumps(asdict(state)))
 
@@ -262,6 +265,7 @@ class Script:
 
     def _close_epoch(self) -> None:
         wait_for(self._run.before_closing(self._member))
+        self._run.triggers.maybe_hang(self._worker, "validation")
         self._group.report_metrics({"val_f1": 0.5})
         self._group.report_epoch(self._state.step // STEPS_PER_EPOCH, {"loss": 1.0})
         if self._is_main():
@@ -289,6 +293,8 @@ class Script:
             self._compressed()
         for sizes in sizes_of(scenario.seed, step):
             self._collective(sizes)
+        if step >= 2:
+            self._run.triggers.maybe_hang(self._worker, "optimizer")
         if scenario.has_rows:
             group.push_rows(step, (RowBlock(KEYS, np.full((len(KEYS), 1), -1, np.float32)),))
         if self._is_main():

@@ -137,6 +137,7 @@ class WorkerProcess:
             self._project.enter(ScriptCommand.parse([SCRIPT]), lambda _: None, patience)
         except ParamserverError as error:
             return self._control.fail(ScriptEnd(error.exit_code, str(error)))
+        self.peer.watchdog.resume()
         try:
             self.launched.script(self)
         except (ParamserverError, SystemExit, MemoryError) as error:

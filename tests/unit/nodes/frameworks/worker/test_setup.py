@@ -14,13 +14,16 @@ import pytest
 
 from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.worker import setup
+from paramserver.base import Watchdog
 from paramserver.errors import NotReady, UserError
 
 
 def test_the_block_is_exclusive_until_one_worker_has_completed_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    group = SimpleNamespace(lock_file=tmp_path / "lock", in_host_first=False, step=0)
+    group = SimpleNamespace(
+        lock_file=tmp_path / "lock", in_host_first=False, step=0, watchdog=Watchdog()
+    )
     monkeypatch.setattr(setup, "_group", group)
     exclusive = []
 

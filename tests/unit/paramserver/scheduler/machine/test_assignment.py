@@ -6,11 +6,12 @@ from itertools import pairwise
 
 import pytest
 
+from paramserver.base import Stall
 from paramserver.base.identity import PeerId
 from paramserver.config.spec.table import Combine, TableSpec
 from paramserver.scheduler.machine.events import Tick
 from paramserver.scheduler.machine.instructions import Assign
-from paramserver.scheduler.machine.stragglers import stragglers
+from paramserver.scheduler.machine.stragglers import record_stall, stalls, stragglers
 from paramserver.scheduler.machine.table.assignment import reassign
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
@@ -352,3 +353,12 @@ def test_stale_evaluation_assignment_is_not_used_for_training() -> None:
     work = request_work(run, A, 11.0)
     assert isinstance(work, TrainRange)
     assert (work.epoch, work.start, work.stop) == (1, 0, 16)
+
+
+def test_lone_worker_whose_device_hangs_is_named_and_then_evicted() -> None:
+    run = TableRun(spec(timeout=TIMEOUT), 0.0)
+    start_run(run, A)
+    record_stall(run, A, Stall(1799.0, "queue.py:7"), 1799.0)
+    assert "queue.py:7" in stalls(run)[0]
+    record_stall(run, A, Stall(1800.0, "queue.py:7"), 1800.0)
+    assert run.workers.has_left_for(A, "stalled")
