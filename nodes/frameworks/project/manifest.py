@@ -54,7 +54,7 @@ def is_code(path: str) -> bool:
     return path.lower().endswith(CODE_SUFFIXES)
 
 
-def _fold(path: str) -> str:
+def fold_path(path: str) -> str:
     """Return one spelling for all paths that macOS takes for the same."""
     return unicodedata.normalize("NFD", path).casefold()
 
@@ -187,13 +187,13 @@ class ProjectManifest(ProjectDocument):
         That includes the directories of code. For example, if a host could replace ``src`` with a ZIP
         file, Python would import from that file.
         """
-        folded = _fold(path)
+        folded = fold_path(path)
         return is_code(folded) or folded in self._code_paths or bool(_NAMES_CODE.search(path))
 
     @cached_property
     def _code_paths(self) -> set[str]:
         paths = (self.directory, *self.search_path, *self.programs, *filter(is_code, self.files))
-        return _with_parents(map(_fold, paths))
+        return _with_parents(map(fold_path, paths))
 
     def pinned_hash(self) -> str:
         """Return the hash that a worker is started for.

@@ -6,11 +6,10 @@ import os
 import re
 import stat
 import subprocess
-import unicodedata
 from collections.abc import Collection
 from pathlib import Path
 
-from nodes.frameworks.project.manifest import MAX_FILES, is_within
+from nodes.frameworks.project.manifest import MAX_FILES, fold_path, is_within
 from paramserver.errors import UserError
 from paramserver.training import EVENTS_FILE, LOCK_FILE, PARTIAL_PREFIX, RESULT_FILE
 
@@ -74,15 +73,10 @@ class TrackedFiles:
         if root is None:
             return False
         if root not in self._tracked:
-            self._tracked[root] = set(_fold(_git(str(root), "ls-files", "-z")).split("\0"))
-        name = Path(_fold(os.path.relpath(path, root)))
+            self._tracked[root] = set(fold_path(_git(str(root), "ls-files", "-z")).split("\0"))
+        name = Path(fold_path(os.path.relpath(path, root)))
         # A tracked parent is a submodule that is not checked out.
         return any(str(one) in self._tracked[root] for one in (name, *name.parents))
-
-
-def _fold(name: str) -> str:
-    """Return one text for all names of a file on macOS, such as "uv.lock" and "UV.lock"."""
-    return unicodedata.normalize("NFD", name).casefold()
 
 
 def is_environment(directory: str | Path) -> bool:

@@ -167,6 +167,7 @@ class Story:
                 and not any(one.has_driver for one in self._others)
                 and term_of(tenure) == max(world.terms) == max(copies)[0]
                 and max(copies) > before
+                and bool(world.steps[tenure])
             )
 
         await self._until("a healthy run", is_healthy, 240.0)
@@ -394,7 +395,7 @@ class Story:
             await asyncio.sleep(self._random.uniform(0.0, 3.0))
             world.driver_host.power_off()
         else:
-            world.last_step = max(step for steps in world.steps.values() for step in steps) + 1
+            world.last_step = world.steps[max(world.steps)][-1] + 1
         drivers = len(world.steps)
         if ending in ("overnight", "lost_result") and world.driver_host.name != LOCALHOST:
             world.detach()
