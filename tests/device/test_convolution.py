@@ -1,7 +1,8 @@
 import numpy as np
 import pytest
 
-from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.engine.convolution import Convolution, ConvolutionShape
+from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.errors import DeviceError, KernelError
@@ -46,6 +47,18 @@ CASES: list[tuple[Shape, int, SlidingWindow]] = [
 HEAVY = [*CASES[1:4], CASES[9], NHWC_CASES[-1]]
 
 
+def _call(
+    x: np.ndarray,
+    w: np.ndarray,
+    y: np.ndarray,
+    window: SlidingWindow,
+    epilogue: Epilogue[np.ndarray] = NO_EPILOGUE,
+) -> Convolution[np.ndarray]:
+    batch, channels, height, width = x.shape
+    shape = ConvolutionShape(batch, channels, (height, width), len(w), window)
+    return Convolution(shape, x, w, y, epilogue)
+
+
 def out_shape(shape: Shape, filters: int, window: SlidingWindow) -> Shape:
     return (shape[0], filters, *window.output_size((shape[2], shape[3])))
 
@@ -82,11 +95,13 @@ def test_convolution_and_its_gradients(
     expected_x = np.empty(shape)
     expected_w = np.empty(w.shape)
     expected_bias = np.empty(filters)
-    reference.convolve(xs, ws, expected_out, window, Epilogue(bias.astype(float), "tanh"))
+    reference.convolve(_call(xs, ws, expected_out, window, Epilogue(bias.astype(float), "tanh")))
     reference.convolve_backward_data(
-        grad64, ws, expected_x, window, Epilogue(derivative=("relu", xs))
+        _call(expected_x, ws, grad64, window, Epilogue(derivative=("relu", xs)))
     )
-    reference.convolve_backward_filter(xs, grad64, expected_w, window, grad_bias=expected_bias)
+    reference.convolve_backward_filter(
+        _call(xs, expected_w, grad64, window, Epilogue(expected_bias))
+    )
     np.testing.assert_array_equal(expected_bias, grad64.sum(axis=(0, 2, 3)))
     np.testing.assert_allclose(get(engine, out), expected_out, rtol=1e-4, atol=2e-5)
     for actual, expected in (
@@ -112,13 +127,13 @@ def test_gradients_match_finite_differences(
 
     def objective(x: np.ndarray, w: np.ndarray) -> float:
         out = np.empty(output_shape)
-        reference.convolve(x, w, out, window)
+        reference.convolve(_call(x, w, out, window))
         return float((out * grad_output).sum())
 
     grad_x = np.empty(shape)
     grad_w = np.empty(w.shape)
-    reference.convolve_backward_data(grad_output, w, grad_x, window)
-    reference.convolve_backward_filter(x, grad_output, grad_w, window)
+    reference.convolve_backward_data(_call(grad_x, w, grad_output, window))
+    reference.convolve_backward_filter(_call(x, grad_w, grad_output, window))
     for number in range(12):
         index = tuple(source.integers(0, side) for side in shape)
         step = np.zeros(shape)

@@ -32,6 +32,12 @@ class SlidingWindow:
         """The number of kernel elements (filter taps): height times width."""
         return self.size[0] * self.size[1]
 
+    @property
+    def span(self) -> Pair:
+        """The height and width that the window covers, including the gaps of its dilation."""
+        height, width = self.size
+        return (height - 1) * self.dilation[0] + 1, (width - 1) * self.dilation[1] + 1
+
     def same(self, plane: Pair) -> tuple["SlidingWindow", Pair]:
         """Return this window with TensorFlow's "same" padding for an input of size `plane`.
 
@@ -42,10 +48,8 @@ class SlidingWindow:
             1) that must be added only at the bottom and on the right.
         """
         rows, columns = (
-            max((side - 1) // stride * stride + (size - 1) * dilation + 1 - side, 0)
-            for side, size, stride, dilation in zip(
-                plane, self.size, self.stride, self.dilation, strict=True
-            )
+            max((side - 1) // stride * stride + span - side, 0)
+            for side, stride, span in zip(plane, self.stride, self.span, strict=True)
         )
         return replace(self, padding=(rows // 2, columns // 2)), (rows % 2, columns % 2)
 
@@ -55,10 +59,7 @@ class SlidingWindow:
         Raises:
             KernelError: The window is larger than the padded input.
         """
-        spans = [
-            (size - 1) * dilation + 1
-            for size, dilation in zip(self.size, self.dilation, strict=True)
-        ]
+        spans = self.span
         slack = [
             side + 2 * padding - span
             for side, padding, span in zip(plane, self.padding, spans, strict=True)

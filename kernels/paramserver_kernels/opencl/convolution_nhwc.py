@@ -86,8 +86,8 @@ class NhwcConvolution(ConvolutionKernels):
             self._backward_data_by_rows(call)
             return
         window = shape.window
-        sides = zip(window.size, window.dilation, window.padding, strict=True)
-        pad_y, pad_x = ((size - 1) * dilation - pad for size, dilation, pad in sides)
+        sides = zip(window.span, window.padding, strict=True)
+        pad_y, pad_x = (span - 1 - pad for span, pad in sides)
         full = replace(window, padding=(pad_y, pad_x))
         transposed = ConvolutionShape(
             shape.batch, shape.filters, shape.output_size, shape.channels, full
@@ -214,8 +214,8 @@ def use_forward_kernel(shape: ConvolutionShape) -> bool:
     window = shape.window
     h, w = shape.plane
     oh, ow = shape.output_size
-    sides = zip(window.size, window.dilation, window.padding, strict=True)
-    fits = all((size - 1) * dilation >= pad for size, dilation, pad in sides)
+    sides = zip(window.span, window.padding, strict=True)
+    fits = all(span > pad for span, pad in sides)
     return fits and window.stride == (1, 1) and h * w <= MAX_INPUT_TO_OUTPUT_RATIO * oh * ow
 
 
@@ -239,7 +239,7 @@ def strip_layout(shape: ConvolutionShape) -> tuple[int, int, int]:
     window = shape.window
     _, w = shape.plane
     oh = shape.output_size[0]
-    span = (window.size[0] - 1) * window.dilation[0] + 1
+    span = window.span[0]
     row = (w + 2 * window.padding[1]) * shape.channels
     max_rows = max(1, (STRIP_ELEMENTS // row - span) // window.stride[0] + 1)
     strips = -(-oh // max_rows)

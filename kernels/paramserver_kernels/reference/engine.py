@@ -23,6 +23,12 @@ from paramserver_kernels.errors import DeviceOutOfMemory, KernelError
 from paramserver_kernels.reference import matmul_conv
 from paramserver_kernels.reference.optimizer import ReferenceOptimizer
 
+_CONVOLUTIONS = {
+    "forward": matmul_conv.convolve,
+    "backward_data": matmul_conv.convolve_backward_data,
+    "backward_filter": matmul_conv.convolve_backward_filter,
+}
+
 
 class HostArray:
     """An array in host memory."""
@@ -184,15 +190,7 @@ class NumpyEngine(Engine):
         self._dispatch(matmul_conv.matmul, *arrays, **options)
 
     def _convolve(self, kind: ConvolutionPass, call: Convolution[np.ndarray]) -> None:
-        shape, x, weights, y, epilogue = call
-        run = self._dispatch
-        if kind == "forward":
-            run(matmul_conv.convolve, x, weights, y, shape.window, epilogue)
-        elif kind == "backward_data":
-            run(matmul_conv.convolve_backward_data, y, weights, x, shape.window, epilogue)
-        else:
-            bias = epilogue.bias
-            run(matmul_conv.convolve_backward_filter, x, y, weights, shape.window, grad_bias=bias)
+        self._dispatch(_CONVOLUTIONS[kind], call)
 
     def _run(self, operation: Operation, arrays: Any, scalars: Any, *schedule: Any) -> None:
         self._dispatch(operation.reference, *arrays, *scalars)

@@ -1,13 +1,15 @@
 """NumPy references of matmul and convolution, used by the NumPy engine and as the test oracle.
 
 They compute in the arrays' dtype, so gradients can be checked by finite differences in float64.
-Arguments are as in `paramserver_kernels.engine.interface.Engine`.
+Arguments are as in `paramserver_kernels.engine.interface.Engine` and `Convolution`.
 """
 
 import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
 
 from paramserver_kernels.engine.activations import get_activation
 from paramserver_kernels.engine.arrays import GemmLayout
+from paramserver_kernels.engine.convolution import Convolution
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
 from paramserver_kernels.engine.window import SlidingWindow
 
@@ -34,15 +36,10 @@ def matmul(
     _apply_epilogue(out, epilogue)
 
 
-def convolve(
-    x: np.ndarray,
-    weights: np.ndarray,
-    out: np.ndarray,
-    window: SlidingWindow,
-    epilogue: Epilogue[np.ndarray] = NO_EPILOGUE,
-) -> None:
+def convolve(call: Convolution[np.ndarray]) -> None:
     """Compute `out[B,F,OH,OW] = epilogue(conv2d(x, weights))`."""
-    patches = _patches(_padded(x, window), window)
+    shape, x, weights, out, epilogue = call
+    patches = _patches(_padded(x, shape.window), shape.window)
     # tensordot copies the patches, which are many times larger than x, so process the batch in chunks.
     images = max(1, MAX_PATCH_ELEMENTS // (patches.size // len(x)))
     for start in range(0, len(x), images):
@@ -53,20 +50,15 @@ def convolve(
     _apply_epilogue(out, epilogue)
 
 
-def convolve_backward_data(
-    grad_output: np.ndarray,
-    weights: np.ndarray,
-    out: np.ndarray,
-    window: SlidingWindow,
-    epilogue: Epilogue[np.ndarray] = NO_EPILOGUE,
-) -> None:
+def convolve_backward_data(call: Convolution[np.ndarray]) -> None:
     """Compute a convolution's gradient with respect to its input into `out[B,C,H,W]`."""
-    pad_y, pad_x = window.padding
+    shape, out, weights, grad_output, epilogue = call
+    pad_y, pad_x = shape.window.padding
     h, w = out.shape[2:]
     padded = np.zeros((*out.shape[:2], h + 2 * pad_y, w + 2 * pad_x), out.dtype)
     # col2im: accumulate each patch's gradient at the input positions it was read from.
-    patches = _patches(padded, window)
-    for y, x in np.ndindex(*window.size):
+    patches = _patches(padded, shape.window)
+    for y, x in np.ndindex(*shape.window.size):
         patches[..., y, x] += np.tensordot(grad_output, weights[:, :, y, x], (1, 0)).transpose(
             0, 3, 1, 2
         )
@@ -74,18 +66,12 @@ def convolve_backward_data(
     _apply_epilogue(out, epilogue)
 
 
-def convolve_backward_filter(
-    x: np.ndarray,
-    grad_output: np.ndarray,
-    out: np.ndarray,
-    window: SlidingWindow,
-    *,
-    grad_bias: np.ndarray | None = None,
-) -> None:
+def convolve_backward_filter(call: Convolution[np.ndarray]) -> None:
     """Compute a convolution's gradient with respect to its weights into `out[F,C,h,w]`."""
+    shape, x, out, grad_output, (grad_bias, _, _) = call
     if grad_bias is not None:
         np.sum(grad_output, axis=(0, 2, 3), out=grad_bias)
-    patches = _patches(_padded(x, window), window)
+    patches = _patches(_padded(x, shape.window), shape.window)
     out[...] = np.tensordot(grad_output, patches, ((0, 2, 3), (0, 2, 3)))
 
 
@@ -103,11 +89,7 @@ def _padded(x: np.ndarray, window: SlidingWindow) -> np.ndarray:
 
 def _patches(padded: np.ndarray, window: SlidingWindow) -> np.ndarray:
     """Return a writable im2col view [B,C,OH,OW,h,w] of the input patch at each output position."""
-    spans = [
-        (size - 1) * dilation + 1
-        for size, dilation in zip(window.size, window.dilation, strict=True)
-    ]
-    windows = np.lib.stride_tricks.sliding_window_view(padded, spans, (2, 3), writeable=True)
+    windows = sliding_window_view(padded, window.span, (2, 3), writeable=True)
     stride_y, stride_x = window.stride
     dilation_y, dilation_x = window.dilation
     return windows[:, :, ::stride_y, ::stride_x, ::dilation_y, ::dilation_x]

@@ -23,83 +23,54 @@ CHUNK = 65536
 """The number of elements that are updated at a time, so that all arrays involved fit in the cache."""
 
 
-def _sgd(c: Coefficients, w: np.ndarray, out: np.ndarray, g: np.ndarray, t: np.ndarray) -> None:
+def _sgd(c: Coefficients, g: np.ndarray, t: np.ndarray) -> np.ndarray:
     multiply(g, c.rate, t)
-    subtract(w, t, out)
+    return t
 
 
-def _momentum(
-    c: Coefficients,
-    w: np.ndarray,
-    out: np.ndarray,
-    g: np.ndarray,
-    t: np.ndarray,
-    velocity: np.ndarray,
-) -> None:
+def _momentum(c: Coefficients, g: np.ndarray, t: np.ndarray, velocity: np.ndarray) -> np.ndarray:
     velocity *= c.beta1
     velocity += g
     multiply(velocity, c.rate, out=t)
-    subtract(w, t, out=out)
+    return t
 
 
-def _nesterov(
-    c: Coefficients,
-    w: np.ndarray,
-    out: np.ndarray,
-    g: np.ndarray,
-    t: np.ndarray,
-    velocity: np.ndarray,
-) -> None:
+def _nesterov(c: Coefficients, g: np.ndarray, t: np.ndarray, velocity: np.ndarray) -> np.ndarray:
     velocity *= c.beta1
     velocity += g
     multiply(velocity, c.beta1, out=t)
     t += g
     t *= c.rate
-    subtract(w, t, out=out)
+    return t
 
 
-def _adagrad(
-    c: Coefficients, w: np.ndarray, out: np.ndarray, g: np.ndarray, t: np.ndarray, sums: np.ndarray
-) -> None:
+def _adagrad(c: Coefficients, g: np.ndarray, t: np.ndarray, sums: np.ndarray) -> np.ndarray:
     multiply(g, g, out=t)
     sums += t
-    _adaptive_step(c, w, out, g, t, sums)
+    return _adaptive_step(c, g, t, sums)
 
 
-def _rmsprop(
-    c: Coefficients, w: np.ndarray, out: np.ndarray, g: np.ndarray, t: np.ndarray, mean: np.ndarray
-) -> None:
+def _rmsprop(c: Coefficients, g: np.ndarray, t: np.ndarray, mean: np.ndarray) -> np.ndarray:
     multiply(g, g, out=t)
     t *= c.one_minus_beta1
     mean *= c.beta1
     mean += t
-    _adaptive_step(c, w, out, g, t, mean)
+    return _adaptive_step(c, g, t, mean)
 
 
 def _adaptive_step(
-    c: Coefficients,
-    w: np.ndarray,
-    out: np.ndarray,
-    g: np.ndarray,
-    t: np.ndarray,
-    squares: np.ndarray,
-) -> None:
+    c: Coefficients, g: np.ndarray, t: np.ndarray, squares: np.ndarray
+) -> np.ndarray:
     np.sqrt(squares, out=t)
     t += c.epsilon
     g *= c.rate
     g /= t
-    subtract(w, g, out=out)
+    return g
 
 
 def _adam(
-    c: Coefficients,
-    w: np.ndarray,
-    out: np.ndarray,
-    g: np.ndarray,
-    t: np.ndarray,
-    mean: np.ndarray,
-    square: np.ndarray,
-) -> None:
+    c: Coefficients, g: np.ndarray, t: np.ndarray, mean: np.ndarray, square: np.ndarray
+) -> np.ndarray:
     multiply(g, c.one_minus_beta1, out=t)
     mean *= c.beta1
     mean += t
@@ -112,10 +83,10 @@ def _adam(
     t += c.epsilon
     multiply(mean, c.rate, out=g)
     g /= t
-    subtract(w, g, out=out)
+    return g
 
 
-_STEPS: dict[str, Callable[..., None]] = {
+_STEPS: dict[str, Callable[..., np.ndarray]] = {
     "sgd": _sgd,
     "momentum": _momentum,
     "nesterov": _nesterov,
@@ -124,6 +95,10 @@ _STEPS: dict[str, Callable[..., None]] = {
     "adam": _adam,
     "adamw": _adam,
 }
+"""Each updates its state from the gradient `g`, and returns what to subtract from the weights.
+
+The result is written to `g`, or to the temporary array `t`.
+"""
 
 
 class _FloatErrorFlag:
@@ -156,7 +131,7 @@ class ReferenceOptimizer:
 
     def __init__(self, spec: OptimizerSpec) -> None:
         self._coefficients = CoefficientCache(spec)
-        self._run = _STEPS[spec.name]
+        self._step = _STEPS[spec.name]
         self._decoupled = spec.name == "adamw"
         self._scaled = not is_plain_sgd(spec)
         self._scratch = np.empty((3, CHUNK), np.float32)
@@ -224,4 +199,4 @@ class ReferenceOptimizer:
             np.sign(w, t)
             t *= c.l1
             g += t
-        self._run(c, w, out, g, t, *state)
+        subtract(w, self._step(c, g, t, *state), out)
