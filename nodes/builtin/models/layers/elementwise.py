@@ -12,6 +12,7 @@ from nodes.builtin.models.layers.interface import (
     Shape,
     Weight,
     as_matrix,
+    only_grad,
 )
 from nodes.builtin.models.layers.rearranging import broadcast_view
 from paramserver_kernels.engine.arrays import Array
@@ -46,9 +47,7 @@ class Activation(SameShapeLayer):
 
         The caller has already multiplied `grad_output` by the activation's derivative.
         """
-        grad_input = grad_inputs[0]
-        if grad_input is not None:
-            affine(ctx.engine, grad_output, grad_input.out)
+        affine(ctx.engine, grad_output, only_grad(grad_inputs).out)
 
 
 @dataclass(frozen=True)
@@ -61,9 +60,7 @@ class Gelu(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        grad_input = grad_inputs[0]
-        if grad_input is not None:
-            gelu_gradient(ctx.engine, grad_output, ctx.inputs[0], grad_input.out)
+        gelu_gradient(ctx.engine, grad_output, ctx.inputs[0], only_grad(grad_inputs).out)
 
 
 @dataclass(frozen=True)
@@ -78,9 +75,8 @@ class Nonlinear(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        grad = grad_inputs[0]
-        if grad is not None:
-            nonlinearity_gradient(ctx.engine, self.function, grad_output, ctx.inputs[0], grad.out)
+        grad = only_grad(grad_inputs)
+        nonlinearity_gradient(ctx.engine, self.function, grad_output, ctx.inputs[0], grad.out)
 
 
 @dataclass(frozen=True)
@@ -95,10 +91,8 @@ class Softmax(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        grad_input = grad_inputs[0]
-        if grad_input is not None:
-            arrays = (grad_output, ctx.out, grad_input.out)
-            softmax_gradient(ctx.engine, *(as_matrix(one, self.shape[-1]) for one in arrays))
+        arrays = (grad_output, ctx.out, only_grad(grad_inputs).out)
+        softmax_gradient(ctx.engine, *(as_matrix(one, self.shape[-1]) for one in arrays))
 
 
 @dataclass(frozen=True)
@@ -177,9 +171,7 @@ class Affine(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        grad_input = grad_inputs[0]
-        if grad_input is not None:
-            affine(ctx.engine, grad_output, grad_input.out, scale=self.scale)
+        affine(ctx.engine, grad_output, only_grad(grad_inputs).out, scale=self.scale)
 
 
 @dataclass(frozen=True)
@@ -215,9 +207,7 @@ class Dropout(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Apply the forward pass's mask to the gradient."""
-        grad_input = grad_inputs[0]
-        if grad_input is not None:
-            self._mask(ctx, grad_output, grad_input.out)
+        self._mask(ctx, grad_output, only_grad(grad_inputs).out)
 
     def _mask(self, ctx: LayerContext, x: Array, out: Array) -> None:
         engine = ctx.engine

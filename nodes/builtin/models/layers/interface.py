@@ -176,6 +176,17 @@ class SameShapeLayer(BaseLayer):
         return self.shape
 
 
+def only_grad(grad_inputs: InputGrads) -> InputGrad:
+    """Return the destination of the input's gradient, for a layer with one input and nothing to train.
+
+    It is never None, because such a layer has a backward pass only if its input needs a gradient (see
+    `BackwardPlan.requires_grad`).
+    """
+    (grad_input,) = grad_inputs
+    assert grad_input is not None
+    return grad_input
+
+
 def as_matrix(array: Array, columns: int) -> Array:
     """Return a 2-D view of `array` with `columns` columns."""
     return array.view(0, (array.size // columns, columns))

@@ -12,6 +12,7 @@ from nodes.builtin.models.layers.interface import (
     SameShapeLayer,
     Shape,
     as_matrix,
+    only_grad,
 )
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.ops.merge import (
@@ -103,10 +104,9 @@ class SliceLayer(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input, which is zero outside the slice."""
-        grad_input = grad_inputs[0]
-        if grad_input is not None:
-            fill(ctx.engine, grad_input.out, 0.0)
-            self._copy(ctx, grad_output, grad_input.out)
+        grad_input = only_grad(grad_inputs)
+        fill(ctx.engine, grad_input.out, 0.0)
+        self._copy(ctx, grad_output, grad_input.out)
 
     def _copy(self, ctx: LayerContext, source: Array, out: Array) -> None:
         inner = math.prod(self.inputs[self.axis + 1 :])
@@ -134,9 +134,7 @@ class Transpose(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the transposition of the gradient."""
-        grad_input = grad_inputs[0]
-        if grad_input is not None:
-            transpose(ctx.engine, grad_output, grad_input.out)
+        transpose(ctx.engine, grad_output, only_grad(grad_inputs).out)
 
 
 @dataclass(frozen=True)
@@ -150,11 +148,9 @@ class UnitNorm(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        grad_input = grad_inputs[0]
-        if grad_input is not None:
-            arrays = (grad_output, ctx.inputs[0], grad_input.out)
-            dy, x, out = (as_matrix(array, math.prod(self.shape)) for array in arrays)
-            l2_normalize_gradient(ctx.engine, dy, x, out)
+        arrays = (grad_output, ctx.inputs[0], only_grad(grad_inputs).out)
+        dy, x, out = (as_matrix(array, math.prod(self.shape)) for array in arrays)
+        l2_normalize_gradient(ctx.engine, dy, x, out)
 
 
 @dataclass(frozen=True)

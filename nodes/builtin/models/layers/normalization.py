@@ -11,6 +11,7 @@ from nodes.builtin.models.layers.interface import (
     SameShapeLayer,
     Weight,
     as_matrix,
+    only_grad,
 )
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.ops.batch_norm import (
@@ -102,7 +103,7 @@ class BatchNorm(SameShapeLayer):
         (x,) = ctx.inputs
         gain, _, running = ctx.weights
         if ctx.grad_weights is None:
-            self._backward_frozen(ctx, grad_output, grad_inputs)
+            self._backward_frozen(ctx, grad_output, only_grad(grad_inputs).out)
             return
         moments, sums = self._buffers(ctx)
         out = grad_inputs[0].out if grad_inputs[0] is not None else grad_output
@@ -115,16 +116,11 @@ class BatchNorm(SameShapeLayer):
         momentum = 1 - self.decay
         running_stats_update(engine, *arrays, x.shape, momentum=momentum, epsilon=self.epsilon)
 
-    def _backward_frozen(
-        self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads
-    ) -> None:
+    def _backward_frozen(self, ctx: LayerContext, grad_output: Array, grad_input: Array) -> None:
         """Enqueue the input gradient of a frozen layer, which is `grad_output * gain / std`.
 
         This reuses the inference kernel, with the running variance but a mean and a bias of zero.
         """
-        grad_input = grad_inputs[0]
-        if grad_input is None:
-            return
         engine = ctx.engine
         gain, _, running = ctx.weights
         channels = self.shape[0]
@@ -133,7 +129,7 @@ class BatchNorm(SameShapeLayer):
         fill(engine, ctx.scratch.view(0, (2 * channels,)), 0.0)
         affine(engine, running.view(channels, (channels,)), centered.view(channels, (channels,)))
         moments = ctx.saved.view(0, running.shape)
-        arrays = grad_output, gain, zeros, centered, grad_input.out, moments
+        arrays = grad_output, gain, zeros, centered, grad_input, moments
         batch_norm_inference(engine, *arrays, epsilon=self.epsilon)
 
 

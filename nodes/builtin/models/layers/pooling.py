@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from nodes.builtin.models.layers.interface import BaseLayer, InputGrads, LayerContext, Shape
+from nodes.builtin.models.layers.interface import (
+    BaseLayer,
+    InputGrads,
+    LayerContext,
+    Shape,
+    only_grad,
+)
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.window import Pair, SlidingWindow
 from paramserver_kernels.ops.pooling import Pooling, pool, pool_gradient
@@ -35,8 +41,6 @@ class Pool2d(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        grad_input = grad_inputs[0]
-        if grad_input is not None:
-            out, name = grad_input
-            operands = grad_output, ctx.inputs[0], out, self.window
-            pool_gradient(ctx.engine, self.kind, *operands, extra=self.extra, derivative=name)
+        out, name = only_grad(grad_inputs)
+        operands = grad_output, ctx.inputs[0], out, self.window
+        pool_gradient(ctx.engine, self.kind, *operands, extra=self.extra, derivative=name)

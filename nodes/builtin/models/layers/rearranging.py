@@ -6,7 +6,13 @@ import math
 from abc import abstractmethod
 from dataclasses import dataclass
 
-from nodes.builtin.models.layers.interface import BaseLayer, InputGrads, LayerContext, Shape
+from nodes.builtin.models.layers.interface import (
+    BaseLayer,
+    InputGrads,
+    LayerContext,
+    Shape,
+    only_grad,
+)
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.ops.strided import View, contiguous_strides, gather, scatter
 from paramserver_kernels.ops.vectors import fill
@@ -36,9 +42,7 @@ class _Gather(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the input gradient, by scattering `grad_output` back through the view."""
-        grad_input = grad_inputs[0]
-        if grad_input is not None:
-            scatter(ctx.engine, grad_output, self._view(ctx), grad_input.out)
+        scatter(ctx.engine, grad_output, self._view(ctx), only_grad(grad_inputs).out)
 
 
 @dataclass(frozen=True)
@@ -122,9 +126,7 @@ class Pad(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the input gradient, which is `grad_output` without the padding."""
-        grad_input = grad_inputs[0]
-        if grad_input is not None:
-            gather(ctx.engine, grad_output, self._interior(ctx), grad_input.out)
+        gather(ctx.engine, grad_output, self._interior(ctx), only_grad(grad_inputs).out)
 
 
 def broadcast_view(source: Shape, target: Shape) -> View:

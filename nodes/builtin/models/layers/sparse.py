@@ -10,6 +10,7 @@ from nodes.builtin.models.layers.interface import (
     LayerContext,
     Shape,
     Weight,
+    only_grad,
 )
 from paramserver.config import RowsSpec
 from paramserver_kernels.engine.arrays import Array
@@ -136,6 +137,5 @@ class Interactions(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the embeddings."""
-        grad_input = grad_inputs[0]
-        if grad_input is not None:
-            sparse.interactions_gradient(ctx.engine, ctx.inputs[0], grad_output, grad_input.out)
+        grad_input = only_grad(grad_inputs)
+        sparse.interactions_gradient(ctx.engine, ctx.inputs[0], grad_output, grad_input.out)
