@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Mapping
+from dataclasses import asdict
 from typing import Any
 
 from nodes.builtin.solvers.interface import Objective, Summands, Vectors
@@ -109,12 +110,7 @@ class Solver:
         """Return the state as JSON-serializable values. Resuming also requires `live_vectors`."""
         return {
             "prefix": self._prefix,
-            "point": {
-                "position": self.point.position,
-                "gradient": self.point.gradient,
-                "objective": self.point.objective,
-                "gradient_norm": self.point.gradient_norm,
-            },
+            "point": asdict(self.point),
             "passes": self.passes,
             "trials": self._trials,
             "first_norm": self._first_norm,
@@ -135,10 +131,7 @@ class Solver:
             method: A new instance of the same method, with the same settings.
         """
         method.load(values["method"])
-        saved = values["point"]
-        point = Point(
-            saved["position"], saved["gradient"], saved["objective"], saved["gradient_norm"]
-        )
+        point = Point(**values["point"])
         loaded = cls(vectors, objective, method, point, values["prefix"])
         loaded.passes = values["passes"]
         loaded._trials = values["trials"]
