@@ -29,8 +29,7 @@ __kernel void unpad(
   const __global float *x, VIEW float *out, const VIEW float *y_data, int h, int w, int padded_h,
   int row, int run, int phases, int pad_y, int pad_x, int derivative, ulong items, int per_thread)
 {
-  const ulong first = get_global_id(0) * (ulong)per_thread;
-  for (ulong item = first; item < min(first + per_thread, items); item++) {
+  EACH_ITEM(item) {
     const __global float *from = x + item * padded_h * row;
     __global float *to = out + item * h * w;
     for (int y = 0; y < h; y++) {
@@ -49,8 +48,7 @@ __kernel void unpad(
 __kernel void transpose_weights(
   const VIEW float *w, __global float *out, int filters, int k, ulong items, int per_thread)
 {
-  const ulong first = get_global_id(0) * (ulong)per_thread;
-  for (ulong item = first; item < min(first + per_thread, items); item++)
+  EACH_ITEM(item)
     for (int f = 0; f < filters; f++) out[item * filters + f] = w[(ulong)f * k + item];
 }
 

@@ -58,12 +58,6 @@
 DEFINE_NONLINEARITIES(1, float)
 #if LANES == 16
 DEFINE_NONLINEARITIES(16, float16)
-#define EACH_ELEMENT(EXPRESSION)                                                                   \
-  EACH_16(i, end) STORE16(out + i, EXPRESSION(16, LOAD16));                                        \
-  for (; i < end; i++) out[i] = EXPRESSION(1, *);
-#else
-#define EACH_ELEMENT(EXPRESSION)                                                                   \
-  for (; i < end; i++) out[i] = EXPRESSION(1, *);
 #endif
 
 /* An item is one element. */
@@ -71,20 +65,16 @@ __kernel void nonlinearity(
   const VIEW float *x, VIEW float *out, int code, float alpha, float limit, ulong items,
   int per_thread)
 {
-  ELEMENT_RANGE
-  ulong i = first;
 #define VALUE(SUFFIX, LOAD) value_##SUFFIX(LOAD(x + i), code, alpha, limit)
-  EACH_ELEMENT(VALUE)
+  MAP_ELEMENTS(VALUE)
 }
 
 __kernel void nonlinearity_gradient(
   const VIEW float *grad_output, const VIEW float *x, VIEW float *out, int code, float alpha,
   float limit, ulong items, int per_thread)
 {
-  ELEMENT_RANGE
-  ulong i = first;
 #define GRADIENT(SUFFIX, LOAD) LOAD(grad_output + i) * slope_##SUFFIX(LOAD(x + i), code, alpha, limit)
-  EACH_ELEMENT(GRADIENT)
+  MAP_ELEMENTS(GRADIENT)
 }
 
 /* An item is one row of n elements; y is the softmax's output. */

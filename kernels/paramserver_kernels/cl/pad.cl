@@ -4,8 +4,7 @@ __kernel void pad(
   const VIEW float *x, __global float *out, int h, int w, int padded_h, int row, int run,
   int phases, int pad_y, int pad_x, ulong items, int per_thread)
 {
-  const ulong first = get_global_id(0) * (ulong)per_thread;
-  for (ulong item = first; item < min(first + per_thread, items); item++) {
+  EACH_ITEM(item) {
     const __global float *plane = x + item * h * w;
     __global float *to = out + item * padded_h * row;
     for (int y = 0; y < padded_h; y++, to += row) {
