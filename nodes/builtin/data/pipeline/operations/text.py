@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Annotated, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 import numpy as np
 import pyarrow as pa
@@ -147,15 +147,13 @@ class TfIdf(ColumnOperation):
 
     @classmethod
     @override
-    def fit(cls, step: StepConfig, value: Tokens, column: str, output: str) -> Self:
+    def _learn(cls, step: StepConfig, value: Tokens, column: str) -> dict[str, Any]:
         vocabulary, frequencies = fit_vocabulary(value, step)
-        return cls(
-            column=column,
-            output=output,
-            vocabulary=vocabulary,
-            frequencies=tuple(frequencies.tolist()),
-            documents=value.row_count,
-        )
+        return {
+            "vocabulary": vocabulary,
+            "frequencies": tuple(frequencies.tolist()),
+            "documents": value.row_count,
+        }
 
     @cached_property
     def _tokens(self) -> pa.Array:
