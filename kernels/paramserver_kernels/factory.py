@@ -13,7 +13,6 @@ def open_engine(
     select: str = "auto",
     memory: float | None = None,
     *,
-    target: str | None = None,
     autotune: bool = False,
     on_progress: ProgressCallback = lambda _: None,
 ) -> Engine:
@@ -25,7 +24,6 @@ def open_engine(
     Args:
         select: The `device.select` setting; see `select_device`.
         memory: Limit on device allocations: bytes, or a fraction of device memory if at most 1.
-        target: The CPU that PoCL compiles for; see `paramserver_kernels.device.target_cpu.start`.
         autotune: Spend up to 10 s autotuning GEMM on the first use of a CPU device that is not
             pretuned. The configuration is cached on disk and does not affect numerical results.
         on_progress: Called with a message about each step that takes more than two seconds.
@@ -36,7 +34,7 @@ def open_engine(
     Raises:
         DeviceError: No matching device works, or `memory` is set for the NumPy engine.
     """
-    info = select_device(select, target, on_progress)
+    info = select_device(select, on_progress=on_progress)
     if info.type == "numpy":
         from paramserver_kernels.reference.engine import NumpyEngine
 
