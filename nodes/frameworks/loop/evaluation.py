@@ -97,7 +97,7 @@ class SharedEvaluation:
         framework = self._script.framework
         if max_bytes is None:
             return encode(output, framework)
-        leaves = Packer(framework, lambda *_: None).leaves(output, "the output")
+        leaves = Packer(framework).leaves(output, "the output")
         if sum(getattr(leaf, "nbytes", 0) for _, leaf in leaves) > max_bytes:
             return _UNSENT
         data = encode(output, framework)

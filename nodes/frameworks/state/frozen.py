@@ -78,9 +78,7 @@ class FrozenTensors:
             elif isinstance(value, list | tuple | deque):
                 yield from self._find({name: dict(enumerate(value))})
             else:
-                for key, leaf in Packer(framework, lambda *_: None).leaves(
-                    framework.frozen(value), ""
-                ):
+                for key, leaf in Packer(framework).leaves(framework.frozen(value), ""):
                     if framework.is_tensor(leaf):
                         yield name, value, key, leaf
 

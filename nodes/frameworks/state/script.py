@@ -127,7 +127,7 @@ class ScriptState:
         for value in objects:
             label = self.framework.label(value)
             try:
-                node = Packer(self.framework, lambda *_: None).pack(value, label)
+                node = Packer(self.framework).pack(value, label)
                 if not isinstance(node, list) or node[0] == "code" or isinstance(value, tuple):
                     raise UserError(f"a {label} cannot be changed in place, so put it in run.state")
             except UserError as error:
@@ -601,7 +601,7 @@ class ScriptState:
         found = {}
         seen: set[Hashable] = set()
         for label, root in self.named_objects().items():
-            for name, value in Packer(framework, lambda *_: None).leaves(root, label):
+            for name, value in Packer(framework).leaves(root, label):
                 key = framework.address(value) if framework.is_tensor(value) else name
                 # An optimizer may share a table among its parameters, or copy it when it is loaded.
                 if key not in seen or name.startswith(f"{label}.state."):

@@ -113,6 +113,7 @@ class Packer:
     Args:
         framework: Converts the tensors and objects.
         store: Receives each tensor with its name, and returns the plain data that stands for it.
+            By default, tensors are left out.
         identities: Whether to record which values are the same object.
         devices: Whether to record if a tensor is on the accelerator.
         limit: The most elements that all containers together may have. More raise `OverflowError`.
@@ -121,7 +122,7 @@ class Packer:
     def __init__(
         self,
         framework: Framework,
-        store: Callable[[Any, str], Any],
+        store: Callable[[Any, str], Any] = lambda *_: None,
         *,
         identities: bool = False,
         devices: bool = True,

@@ -39,7 +39,7 @@ class Variables:
 
     def __setattr__(self, name: str, value: Any) -> None:
         if vars(self).get(name) is not value:
-            Packer(self._framework, lambda *_: None).pack(value, f"run.state.{name}")
+            Packer(self._framework).pack(value, f"run.state.{name}")
         vars(self)[name] = value
 
     __setitem__ = __setattr__
@@ -175,7 +175,7 @@ class Attributes:
 def _can_be_saved(value: Any, framework: Framework) -> bool:
     """Return False if a part of a value cannot be saved. Only `MAX_ELEMENTS` parts are looked at."""
     try:
-        Packer(framework, lambda *_: None, limit=MAX_ELEMENTS).pack(value, "")
+        Packer(framework, limit=MAX_ELEMENTS).pack(value, "")
     except OverflowError:
         return True
     except Exception:  # as in `fingerprint`

@@ -317,7 +317,7 @@ class TorchBackend(FrameworkBackend):
                     f"DiLoCo cannot train {name}, a {type(parameter).__name__}: freeze it"
                 )
             else:
-                parts = Packer(TORCH, lambda *_: None).leaves(parameter, name)
+                parts = Packer(TORCH).leaves(parameter, name)
                 tensors |= {key: (part, "buffer") for key, part in parts}
         for prefix, module in self._modules.items():
             for name, buffer in module.named_buffers(recurse=False):
