@@ -87,9 +87,11 @@ class StallMonitor:
         problem = f"{report.name} has made no progress for {stall.seconds:.0f} s in {stall.place}"
         recurs = False
         if roster.is_awaited(worker):  # a faulty host that cannot rejoin does not end the run
+            # A frozen worker's step is unknown: it may have taken more since its last report.
             recurs = any(
-                time < now - stall.seconds and (place == stall.place or step == report.step)
+                place == stall.place or (step == report.step and FROZEN not in (place, stall.place))
                 for time, place, step in self._expiries
+                if time < now - stall.seconds
             )
             self._expiries.append((now, stall.place, report.step))
         options = "cluster.progress_timeout"
