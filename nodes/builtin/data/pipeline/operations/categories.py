@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -83,9 +83,9 @@ class OneHot(ColumnOperation):
 
     @classmethod
     @override
-    def _learn(
-        cls, step: StepConfig, value: Strings | Tokens | Doubles, column: str
-    ) -> dict[str, Any]:
+    def fit(
+        cls, step: StepConfig, value: Strings | Tokens | Doubles, column: str, output: str
+    ) -> Self:
         strings = value if isinstance(value, Tokens) else _as_strings(value)
         if step.categories is None:
             categories, _ = fit_vocabulary(strings, step)
@@ -93,14 +93,16 @@ class OneHot(ColumnOperation):
             normalized = read_strings(pa.array(step.categories)).decode()
             categories = tuple(pc.unique(normalized).drop_null().to_pylist())
         if isinstance(strings, Tokens):
-            return {"categories": categories}
+            return cls(column=column, output=output, categories=categories)
         missing = strings.missing
         other = (strings.lookup(pa.array(categories, pa.string())) < 0) & ~missing
-        return {
-            "categories": categories,
-            "other": bool(other.any()),
-            "missing": bool(missing.any()),
-        }
+        return cls(
+            column=column,
+            output=output,
+            categories=categories,
+            other=bool(other.any()),
+            missing=bool(missing.any()),
+        )
 
     @cached_property
     def _vocabulary(self) -> pa.Array:

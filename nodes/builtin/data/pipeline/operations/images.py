@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import Any, Literal, Self
+from typing import Literal, Self
 
 import numpy as np
 from pydantic import model_validator
@@ -48,15 +48,17 @@ class EditImages(ColumnOperation):
     format: ImageFormat
 
     @classmethod
-    def _learn(cls, step: StepConfig, value: Images, column: str) -> dict[str, Any]:
-        """Return the column's `ImageFormat`, with ``step`` appended."""
+    def fit(cls, step: StepConfig, value: Images, column: str, output: str) -> Self:
+        """Create the operation for ``step``, by appending the step to the column's `ImageFormat`."""
         if value.format is None:
             image = fitting.fit_decoding(step, value.present)
         elif step.type in DECODING_STEPS:
             raise DataError(f"column {column!r} is already decoded")
         else:
             image = fitting.with_edit(value.format, step)
-        return {"format": image}
+        return cls.model_validate(
+            {"column": column, "output": output, "type": step.type, "format": image}
+        )
 
     def apply(self, value: Images, report: ValueCounts) -> list[Value]:
         """Attach the updated `ImageFormat` to the image column.
@@ -81,14 +83,14 @@ class Normalize(ColumnOperation):
         return self
 
     @classmethod
-    def _learn(cls, step: StepConfig, value: Images, column: str) -> dict[str, Any]:
-        """Return the format with the mean and standard deviation by which pixels are normalized.
+    def fit(cls, step: StepConfig, value: Images, column: str, output: str) -> Self:
+        """Create the operation with the mean and standard deviation by which pixels are normalized.
 
         They are measured on the training images, unless ``step`` specifies them.
         """
         assert value.format is not None
         image = fitting.fit_normalization(step, value.format, value.present)
-        return {"format": image}
+        return cls(column=column, output=output, format=image)
 
     @property
     def width(self) -> int:

@@ -33,19 +33,13 @@ class ColumnOperation(Section):
     def fit(cls, step: StepConfig, value: Any, column: str, output: str) -> Self:
         """Fit ``step`` to the training values of a column.
 
-        A field that is not learned gets the value of the step's key of that name, if there is one.
+        By default nothing is learned, and each field gets the value of the step's key of that name.
 
         Raises:
             DataError: The step cannot be fitted to these values.
         """
-        given = {name: getattr(step, name) for name in cls.model_fields if hasattr(step, name)}
-        learned = cls._learn(step, value, column)
-        return cls.model_validate(given | learned | {"column": column, "output": output})
-
-    @classmethod
-    def _learn(cls, step: StepConfig, value: Any, column: str) -> dict[str, Any]:
-        """Return the fields that depend on the training values of ``column``."""
-        return {}
+        keys = {name: getattr(step, name, None) for name in cls.model_fields}
+        return cls.model_validate(keys | {"column": column, "output": output})
 
     def outputs(self, kind: Kind) -> dict[str, Kind]:
         """Return the names and types of the columns that this operation makes from its input.

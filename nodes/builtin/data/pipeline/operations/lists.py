@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Literal, Self
 
 import numpy as np
 from pydantic import Field, model_validator
@@ -43,7 +43,7 @@ class Vector(ColumnOperation):
 
     @classmethod
     @override
-    def _learn(cls, step: StepConfig, value: Ragged, column: str) -> dict[str, Any]:
+    def fit(cls, step: StepConfig, value: Ragged, column: str, output: str) -> Self:
         lengths = np.diff(value.indptr)
         if not lengths.any():
             raise DataError(f"column {column!r} has no number in any training row")
@@ -52,7 +52,7 @@ class Vector(ColumnOperation):
         centers, factors = (
             tuple(np.asarray(one).tolist()) for one in (scaling.mean, scaling.factor)
         )
-        return {"centers": centers, "factors": factors}
+        return cls(column=column, output=output, centers=centers, factors=factors)
 
     @override
     def feature_names(self) -> list[str]:
@@ -136,7 +136,7 @@ class SelectSparse(ColumnOperation):
 
     @classmethod
     @override
-    def _learn(cls, step: StepConfig, value: Ragged, column: str) -> dict[str, Any]:
+    def fit(cls, step: StepConfig, value: Ragged, column: str, output: str) -> Self:
         magnitudes = np.abs(value.values, dtype=np.float64)
         nonzero = magnitudes > 1e-150
         indices, codes, counts = np.unique(
@@ -150,11 +150,13 @@ class SelectSparse(ColumnOperation):
         kept = np.sort(frequent[counts[frequent] >= step.min_count])
         dense = ((2 * counts > value.row_count) & (low < high))[kept]
         dense &= dense.sum() <= MAX_UNPACKED
-        return {
-            "indices": tuple(indices[kept[~dense]].tolist()),
-            "factors": tuple((1 / high[kept[~dense]]).tolist()),
-            "unpacked": tuple(indices[kept[dense]].tolist()),
-        }
+        return cls(
+            column=column,
+            output=output,
+            indices=tuple(indices[kept[~dense]].tolist()),
+            factors=tuple((1 / high[kept[~dense]]).tolist()),
+            unpacked=tuple(indices[kept[dense]].tolist()),
+        )
 
     @override
     def outputs(self, kind: Kind) -> dict[str, Kind]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 from statistics import NormalDist
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Literal, Self
 
 import numpy as np
 from pydantic import AfterValidator, Field, model_validator
@@ -81,7 +81,7 @@ class Impute(_NumberOperation):
 
     @classmethod
     @override
-    def _learn(cls, step: StepConfig, value: Doubles, column: str) -> dict[str, Any]:
+    def fit(cls, step: StepConfig, value: Doubles, column: str, output: str) -> Self:
         if step.value is not None:
             fill = step.value
         elif step.strategy == "most_frequent":
@@ -91,7 +91,7 @@ class Impute(_NumberOperation):
             known = present(value, column)
             fill = float(known.mean() if step.strategy == "mean" else _median(known))
         indicator = bool(np.isnan(value).any()) if step.indicator is None else step.indicator
-        return {"value": float(fill), "indicator": indicator}
+        return cls(column=column, output=output, value=float(fill), indicator=indicator)
 
     @override
     def outputs(self, kind: Kind) -> dict[str, Kind]:
@@ -140,14 +140,14 @@ class Clip(_NumberOperation):
 
     @classmethod
     @override
-    def _learn(cls, step: StepConfig, value: Doubles, column: str) -> dict[str, Any]:
+    def fit(cls, step: StepConfig, value: Doubles, column: str, output: str) -> Self:
         value = present(value, column)
         low = step.min
         high = step.max
         if step.quantiles is not None:
             low, high = np.quantile(value, step.quantiles).tolist()
         seen = (float(value.min()), float(value.max()))
-        return {"min": low, "max": high, "seen": seen}
+        return cls(column=column, output=output, min=low, max=high, seen=seen)
 
     @override
     def apply(self, value: Doubles, report: ValueCounts) -> list[Value]:
@@ -171,9 +171,10 @@ class Scale(_NumberOperation):
 
     @classmethod
     @override
-    def _learn(cls, step: StepConfig, value: Doubles, column: str) -> dict[str, Any]:
+    def fit(cls, step: StepConfig, value: Doubles, column: str, output: str) -> Self:
+        keys = {"type": step.type, "column": column, "output": output}
         if step.type == "passthrough":
-            return {}
+            return cls.model_validate(keys)
         value = present(value, column)
         if step.type == "standardize":
             center = value.mean()
@@ -186,7 +187,7 @@ class Scale(_NumberOperation):
             spread = value.std() if is_constant(np.array([low, high])) else high - low
         # The weights of a constant feature are never trained, so no later value may reach them.
         factor = 0.0 if is_constant(value) else float(1 / spread)
-        return {"center": float(center), "factor": factor}
+        return cls.model_validate({**keys, "center": float(center), "factor": factor})
 
     @override
     def apply(self, value: Doubles, report: ValueCounts) -> list[Value]:
@@ -211,14 +212,14 @@ class Quantile(_NumberOperation):
 
     @classmethod
     @override
-    def _learn(cls, step: StepConfig, value: Doubles, column: str) -> dict[str, Any]:
+    def fit(cls, step: StepConfig, value: Doubles, column: str, output: str) -> Self:
         normal = NormalDist()
         ordered = np.sort(present(value, column))
         knots = np.unique(ordered[np.rint(QUANTILE_LEVELS * (len(ordered) - 1)).astype(np.intp)])
         # Tied values share their mean rank.
         ranks = np.searchsorted(ordered, knots) + np.searchsorted(ordered, knots, side="right")
         scores = tuple(normal.inv_cdf(rank / (2 * len(ordered))) for rank in ranks.tolist())
-        return {"knots": tuple(knots.tolist()), "scores": scores}
+        return cls(column=column, output=output, knots=tuple(knots.tolist()), scores=scores)
 
     @override
     def apply(self, value: Doubles, report: ValueCounts) -> list[Value]:
@@ -241,12 +242,12 @@ class Bucketize(_NumberOperation):
 
     @classmethod
     @override
-    def _learn(cls, step: StepConfig, value: Doubles, column: str) -> dict[str, Any]:
+    def fit(cls, step: StepConfig, value: Doubles, column: str, output: str) -> Self:
         if step.boundaries is not None:
-            return {"boundaries": step.boundaries}
+            return cls(column=column, output=output, boundaries=step.boundaries)
         edges = _quantile_edges(present(value, column), step.bins)
         inner = edges[1:-1] if len(edges) > 2 else edges[-1:]
-        return {"boundaries": tuple(inner.tolist())}
+        return cls(column=column, output=output, boundaries=tuple(inner.tolist()))
 
     @override
     def feature_names(self) -> list[str]:
@@ -273,15 +274,15 @@ class PiecewiseLinear(_NumberOperation):
 
     @classmethod
     @override
-    def _learn(cls, step: StepConfig, value: Doubles, column: str) -> dict[str, Any]:
+    def fit(cls, step: StepConfig, value: Doubles, column: str, output: str) -> Self:
         if step.boundaries is not None:
-            return {"boundaries": step.boundaries}
+            return cls(column=column, output=output, boundaries=step.boundaries)
         distinct, counts = np.unique(present(value, column), return_counts=True)
         # A spike, such as the zeros of a mostly unused amount, must not use up all the intervals.
         edges = _quantile_edges(
             np.repeat(distinct, np.minimum(counts, -(-len(value) // step.bins))), step.bins
         )
-        return {"boundaries": tuple(edges.tolist())}
+        return cls(column=column, output=output, boundaries=tuple(edges.tolist()))
 
     @override
     def feature_names(self) -> list[str]:

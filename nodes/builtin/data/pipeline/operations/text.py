@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Literal, Self
 
 import numpy as np
 import pyarrow as pa
@@ -147,13 +147,15 @@ class TfIdf(ColumnOperation):
 
     @classmethod
     @override
-    def _learn(cls, step: StepConfig, value: Tokens, column: str) -> dict[str, Any]:
+    def fit(cls, step: StepConfig, value: Tokens, column: str, output: str) -> Self:
         vocabulary, frequencies = fit_vocabulary(value, step)
-        return {
-            "vocabulary": vocabulary,
-            "frequencies": tuple(frequencies.tolist()),
-            "documents": value.row_count,
-        }
+        return cls(
+            column=column,
+            output=output,
+            vocabulary=vocabulary,
+            frequencies=tuple(frequencies.tolist()),
+            documents=value.row_count,
+        )
 
     @cached_property
     def _tokens(self) -> pa.Array:
