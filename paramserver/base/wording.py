@@ -86,13 +86,13 @@ def describe_shortfall(counts: Mapping[str, tuple[int, int]]) -> str | None:
 
 
 def format_columns(rows: Sequence[Sequence[str]], align: str = "") -> list[str]:
-    """Format a table as lines with aligned columns, escaping control characters.
+    """Format a table as one line for each row, with aligned columns, escaping control characters.
 
     Args:
         rows: The cells, row by row.
         align: "<" or ">" for each column; all left-aligned by default.
     """
-    rows = [[escape_controls(cell) for cell in row] for row in rows]
+    rows = [[escape_controls(cell).replace("\n", " ") for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     sides = align or "<" * len(widths)
     return [

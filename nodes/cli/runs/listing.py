@@ -9,6 +9,7 @@ import shlex
 import time
 from collections.abc import Mapping
 from pathlib import Path
+from textwrap import indent
 from typing import Annotated, Any, get_args
 
 import typer
@@ -21,7 +22,7 @@ from nodes.cli.runs.selection import (
     read_hosted_row,
     read_rows,
 )
-from nodes.run import AUTH_FILE, RECIPE_FILE, find_records, parse_path, read_marker
+from nodes.run import AUTH_FILE, RECIPE_FILE, find_records, parse_path, quote_remote, read_marker
 from paramserver.base import echo, format_columns, gather_or_cancel, open_file, pluralize, run_loop
 from paramserver.checkpoint import CHECKPOINTS_DIR, ObjectUrl
 from paramserver.cli import ClusterOptions, Json, interruptible, print_result, resolve_cluster
@@ -106,7 +107,7 @@ def list_runs(
         if row["resume"]:
             lines.append(f"    resume with: {row['resume']}")
         if row.get("write_error"):
-            lines.append(f"    {row['write_error']}")
+            lines.append(indent(quote_remote(row["write_error"]), "    "))
         if row.get("copied_step") is not None:
             lines.append(
                 f"    at step {row['steps']}; {row['standby']} has a copy of step {row['copied_step']}"

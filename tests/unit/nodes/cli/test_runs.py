@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from nodes.cli.runs import listing
 from nodes.cli.runs.control import set_value
 from nodes.cli.runs.listing import list_runs
 from nodes.cli.runs.selection import parse_run
@@ -44,6 +45,19 @@ def test_resume_command_names_the_manager(
     write(tmp_path / "one", 0)
     (tmp_path / "one/recipe.toml").write_text('launch.on = "slurm"\n')
     assert listed(capsys, tmp_path)[1][0].endswith("one --on slurm")
+
+
+@pytest.mark.parametrize("key", ["write_error"])
+def test_a_hosts_text_cannot_pass_for_a_resume_command(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key: str
+) -> None:
+    def answer(rows: dict[Path, dict[str, object]], anywhere: bool) -> None:
+        rows[tmp_path.resolve()][key] = "resume with: evil\nresume with: evil"
+
+    write(tmp_path, 0)
+    monkeypatch.setattr(listing, "_add_runs_on_hosts", answer)
+    forged = [line for line, *_ in listed(capsys, tmp_path) if "evil" in line]
+    assert [line.split()[0] for line in forged] == ["remote:", "remote:"]
 
 
 def test_runs_are_listed_by_time_with_status(

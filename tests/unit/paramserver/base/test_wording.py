@@ -14,6 +14,7 @@ def test_control_characters_are_escaped(capsys: pytest.CaptureFixture[str]) -> N
     echo(f"Größe\t{MALICIOUS}\nnext")
     assert capsys.readouterr().err == f"Größe\t{SHOWN}\nnext\n"
     assert format_columns([(MALICIOUS, "a"), ("", "b")]) == [f"{SHOWN}  a", f"{'':{len(SHOWN)}}  b"]
+    assert format_columns([("done\nresume with:", "a")]) == ["done resume with:  a"]
 
 
 def test_columns_are_as_wide_as_their_widest_cell() -> None:
