@@ -268,13 +268,16 @@ class Download:
     async def copy_checkpoint(self, view: RunView) -> None:
         """Copy the run's newest checkpoint, and delete the copies that are no longer needed.
 
-        The checkpoint is linked from `copy`, so a takeover from there never begins at an older one.
+        The checkpoint is linked from `copy`, so that a takeover from there begins at the same one. A
+        copy needs all files of the run, however, and a damaged log must not hold the checkpoints up.
         """
         source = None
         copy = self.copy
         if copy is not None and (state := await self._pull(copy, view)) is not None:
             view = RunView(view.runs, state, await copy.call(copy.stored.read_index, state))
             source = Path(copy.stored.checkpoints.location)
+        elif copy is not None:  # an earlier pull may have been ahead of ``view``
+            view = await view.runs.view(self._run, view, pin="copy")
         parts = view.files.get(MANIFEST_FILE, ())
         if self._copied.get(MANIFEST_FILE) != parts:
             self.check_lock()
@@ -290,7 +293,9 @@ class Download:
         try:
             await copy.pull(view.runs, self.directory)
             return await copy.call(copy.stored.state)
-        except (BlobUnavailable, BadCheckpoint):
+        except BlobUnavailable:
+            pass  # the next state may not need that file, and the final download reports it otherwise
+        except BadCheckpoint:
             if not view.state.ended:  # or else no intact version will come: save what there is
                 raise
         except StorageFailed as error:

@@ -108,6 +108,15 @@ async def test_a_damaged_checkpoint_is_never_committed(world: World) -> None:
     world.spare.on_change.assert_not_called()
 
 
+async def test_a_damaged_output_holds_up_no_checkpoint(world: World) -> None:
+    await world.submit()
+    world.writer.replace_returned({"returned/pack": lambda: b"intact"})
+    (part,) = world.writer.returned["returned/pack"]
+    world.driver.stored.write_part(part, b"broken")
+    await world.download()
+    assert load_latest(world.home).step == 5
+
+
 async def test_a_host_cannot_replace_the_inputs(world: World) -> None:
     await world.submit()
     forged = b'{"recipe": {"script": "planted"}}'
