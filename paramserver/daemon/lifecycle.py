@@ -148,6 +148,10 @@ class Lifecycle:
         """Note that a command or another daemon needs this one."""
         self._needed_at = now
 
+    def stop_waiting(self) -> None:
+        """Note that the user is ending the run, so no command will come to continue it."""
+        self._idle_timeouts = {role: min(one, LINGER) for role, one in self._idle_timeouts.items()}
+
     def should_exit(self, now: float) -> bool:
         """Return True if nobody has needed the daemon for the idle timeout of its role."""
         return now - self._needed_at >= self._idle_timeouts.get(self.role, math.inf)

@@ -174,7 +174,11 @@ class Daemon:
         return self._copy.term == appointment.term or could_not_begin
 
     def request_stop(self) -> None:
-        """Ask the run's current driver, and any later one here, to stop with a checkpoint."""
+        """Ask the run's current driver, and any later one here, to stop with a checkpoint.
+
+        A daemon that has no driver to wait for exits instead, and leaves its copy of the run.
+        """
+        self._lifecycle.stop_waiting()
         with contextlib.suppress(StorageFailed):
             self._replica.stored.request_stop()
 
@@ -354,7 +358,7 @@ class Daemon:
         await self._obey(self.appointment.with_checkpoint(self._term, duties.checkpoint_seconds))
         if duties.stop_requested and not self._stop_requested:
             with contextlib.suppress(StorageFailed):
-                await self._calls.run(self.request_stop)
+                await self._calls.run(self._replica.stored.request_stop)
 
     async def _keep_peers(self) -> None:
         """Run this host's peers, restarting them for each new driver, until the host leaves the run.

@@ -274,7 +274,11 @@ class SshRun:
         if not (info.is_closed or info.is_submitting) and info.appointment is not None:
             state = await self.runs.state(self.name)
             if state is not None and not state.ended:
-                raise UserError(f"run {self.name} has not ended: `paramserver runs stop` ends it")
+                # A host that cannot write cannot record a stop either.
+                raise UserError(
+                    f"run {self.name} has not ended: `paramserver runs stop` ends it, and --force "
+                    "deletes it as it is"
+                )
 
     async def on_downloaded(self) -> None:
         """Free the hosts' disks, now that the results are here."""
