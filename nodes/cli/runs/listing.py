@@ -103,7 +103,7 @@ def list_runs(
     for row, line in zip(local, format_columns([*map(_local_cells, local)]), strict=True):
         lines.append(line)
         if row.get("waits_for"):
-            lines.append(f"    waiting for {row['waits_for']}")
+            lines.append(indent(quote_remote(f"waiting for {row['waits_for']}"), "    "))
         if row["resume"]:
             lines.append(f"    resume with: {row['resume']}")
         if row.get("write_error"):

@@ -47,7 +47,7 @@ def test_resume_command_names_the_manager(
     assert listed(capsys, tmp_path)[1][0].endswith("one --on slurm")
 
 
-@pytest.mark.parametrize("key", ["write_error"])
+@pytest.mark.parametrize("key", ["write_error", "waits_for"])
 def test_a_hosts_text_cannot_pass_for_a_resume_command(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key: str
 ) -> None:
