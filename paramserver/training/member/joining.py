@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from paramserver.base import cancel_and_wait
-from paramserver.errors import ParamserverError, TryAgain, UserError
+from paramserver.errors import ParamserverError, StorageFailed, TryAgain, UserError
 from paramserver.scheduler.messages import Cursor, MemberPlan, Preview, Readiness
 from paramserver.training.member.interface import SavedState, StateKey, StateStore
 from paramserver.training.member.session import SchedulerSession
@@ -131,6 +131,10 @@ class JoinProtocol:
         if not results:
             await cancel_and_wait(task)
             raise TryAgain("the worker from which it was fetching the script's state is gone")
+        if isinstance(results[0], StorageFailed) and key is not None:
+            # Only a checkpoint comes from the driver's storage, so this worker's own disk has failed.
+            # Unlike a restart, a failure is shown and counted, and the run then does without it.
+            session.end(results[0])
         if isinstance(results[0], ParamserverError):
             raise TryAgain(f"could not fetch the script's state: {results[0]}") from results[0]
         return results[0]
