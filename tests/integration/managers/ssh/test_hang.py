@@ -28,8 +28,7 @@ def test_a_hung_worker_is_named_and_restarted() -> None:
         lab.laptop.write({"project/train.py": script + LOOP})
         release(host)
         command = lab.start(*OPTIONS)
-        command.wait_until((host.home / "test/5").exists, START_TIMEOUT)
-        command.wait_until(lambda: "no progress in" in lab.laptop.run("runs"), START_TIMEOUT)
+        command.wait_until(lambda: "which has made no progress in" in command.stderr, START_TIMEOUT)
         logs = [log.read_text() for log in host.home.rglob("*worker*.log")]
         assert any(f'train.py", line {line}' in log for log in logs)
         assert lab.finish(command)["restarts"] == 2
