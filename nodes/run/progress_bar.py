@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextvars import copy_context
@@ -73,13 +74,15 @@ def show_transfer(stage: str, total: int | None = None) -> Iterator[Callable[[in
     The function may be called on other threads. ``total`` is the number of bytes, if it is known.
     """
     context = copy_context()
+    lock = threading.Lock()  # only one thread at a time may enter a context
     done = 0
     progress = ProgressMeter(stage, total and total // 10**6, "MB")
 
     def advance(size: int) -> None:
         nonlocal done
-        done += size
-        context.run(progress.update, done // 10**6)
+        with lock:
+            done += size
+            context.run(progress.update, done // 10**6)
 
     try:
         yield advance
