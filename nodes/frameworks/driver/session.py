@@ -386,7 +386,8 @@ class ScriptSession(Session[ScriptPlan]):
         if checkpoint is not None:
             done = pluralize(checkpoint.run["steps"], "step")
             echo(f"resuming from {checkpoint.directory}, after {done}")
-        echo(f"add a worker {self._invitation(peer)}")
+        if self._daemons is None:  # users are told to paste no command that a host has printed
+            echo(f"add a worker {self._invitation(peer)}")
         return plan
 
     def _resume_options(self) -> tuple[str, ...]:
@@ -398,8 +399,6 @@ class ScriptSession(Session[ScriptPlan]):
 
     def _invitation(self, peer: paramserver.peer.Peer) -> str:
         """Return the text that tells the user where and how to start another worker."""
-        if self._daemons is not None:
-            return f"with: paramserver runs add-host {self.result.run} HOST"
         cluster = self._config.cluster
         options = ["--run", self.result.run]
         shared = self._joined or cluster.secret_file is not None or cluster.insecure

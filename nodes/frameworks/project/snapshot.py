@@ -178,7 +178,7 @@ def take_snapshot(
             directory=os.getcwd(),
             files=files | resumed,
             directories=[] if config.works_in_place else sorted(selection.directories),
-            omitted=sorted(selection.omitted)[:MAX_OMITTED],
+            omitted=sorted(selection.omitted - {_normalize(RUNS)})[:MAX_OMITTED],
             search_path=[path for path in dict.fromkeys(imported) if path in selection.directories],
             arguments=arguments,
             outside=_paths_outside(command, arguments),

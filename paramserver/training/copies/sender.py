@@ -38,6 +38,7 @@ async def send_checkpoint(
     source: Directory,
     files: Mapping[str, FileDigest],
     document: bytes,
+    on_read: Callable[[int], None] = lambda size: None,
 ) -> str:
     """Send the files that a `CopyReceiver` lacks, wait for its commit, and return the copy's directory.
 
@@ -48,6 +49,7 @@ async def send_checkpoint(
         source: Holds the files until this function returns.
         files: The checkpoint's `Manifest.digests`.
         document: The body of `CommitCopy`.
+        on_read: Receives the size of each range that is about to be sent, on another thread.
     """
     request = CommitCopy(copy, secrets.token_hex(8))
 
@@ -55,6 +57,7 @@ async def send_checkpoint(
         content = source.read(key, wanted.length, wanted.offset)
         if content is None or len(content) != wanted.length:
             raise BlobUnavailable(f"{source.location}/{key} is missing or truncated")
+        on_read(wanted.length)
         return content
 
     async def commit(on_progress: OnProgress) -> str | Pending:

@@ -205,11 +205,18 @@ class StoredRuns:
         return await client.find_missing(sizes)
 
     async def send_state(
-        self, state: RunState, source: Directory, files: Mapping[str, FileDigest]
+        self,
+        state: RunState,
+        source: Directory,
+        files: Mapping[str, FileDigest],
+        show: ShowProgress,
     ) -> None:
         """Send the ``files`` of a state's checkpoint to a daemon that has its parts, and commit it."""
         document = state.model_dump_json().encode()
-        await send_checkpoint(self._send, self._transfer(), state.run, source, files, document)
+        size = sum(file.size for file in files.values())
+        transfer = self._transfer()
+        with show(f"copying the checkpoint to {self.place}", size) as on_read:
+            await send_checkpoint(self._send, transfer, state.run, source, files, document, on_read)
 
     async def states(self) -> list[RunState]:
         """Return the states of the open and of the most recent runs, the oldest first."""

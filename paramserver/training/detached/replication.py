@@ -240,7 +240,7 @@ class StoredCopy(CopyReceiver):
         parts, manifest = await self.call(self._contents, state)
         await target.send_parts(stored.name, parts, stored.read_part, show)
         files = manifest.digests if manifest is not None else {}
-        await target.send_state(state, stored.checkpoints.directory, files)
+        await target.send_state(state, stored.checkpoints.directory, files, show)
 
     def _contents(self, state: RunState) -> tuple[list[FilePart], Manifest | None]:
         """Return all parts that a copy of ``state`` needs, and its checkpoint."""

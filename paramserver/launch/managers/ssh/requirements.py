@@ -96,6 +96,8 @@ def _announce(project: ProjectDependencies, config: SshConfig, versions: Mapping
         source = os.path.relpath(project.source)
     pins = os.path.relpath(project.lock.file) if project.lock.file else "this environment"
     line = f"the packages come from {source}, and their versions from {pins}"
+    if config.python is not None:
+        line = f"the packages come from the hosts' own {config.python}"
     if project.libraries:
         line += f"; sent as source: {join_first(sorted(project.libraries), 5)}"
     echo(line)
