@@ -117,7 +117,9 @@ def resume_options(settings: RunSettings, join: str | None = None) -> tuple[str,
     values["--driver"] = launch.pop("launch.ssh.driver", None)
     if settings.launch.on == "local":
         return tuple(to_options(values | launch))
-    counts = count_options(cluster) if cluster.max_workers is not None else []
+    # A checkpoint cannot tell --peers 2 from the default, which over SSH is to use every host.
+    repeats_counts = settings.launch.on == "ssh" or cluster.max_workers is not None
+    counts = count_options(cluster) if repeats_counts else []
     if not cluster.has_counts:  # --peers would turn the default into a minimum
         counts = to_options({"cluster.max_workers": cluster.max_workers})
     return (*to_options(values | {"--cpus": settings.device.cores} | launch), *counts)

@@ -137,6 +137,8 @@ def test_resume_command_names_the_hosts() -> None:
     hosts = "a,me@10.0.0.7,ssh://me@b:2222,fe80::1"
     settings = load_script_config([], {"launch.on": "ssh", "launch.ssh.hosts": hosts})
     assert resume_options(settings) == ("--on", "ssh", "--hosts", hosts)
+    two = load_script_config(["cluster.peers=2"], {"launch.on": "ssh", "launch.ssh.hosts": hosts})
+    assert resume_options(two)[-2:] == ("--peers", "2")
 
 
 @pytest.mark.parametrize(
