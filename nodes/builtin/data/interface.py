@@ -14,7 +14,7 @@ from nodes.builtin.data.encoded import Encoded, KnownIds, Labels
 from nodes.builtin.data.preparation.caching import identify_files
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.schema import Schema
-from paramserver.base import Floats
+from paramserver.base import Doubles, Floats
 
 if TYPE_CHECKING:  # it imports Arrow
     from nodes.builtin.data.pipeline.values import ValueCounts
@@ -35,6 +35,7 @@ class InputOptions:
         observe: Called with each Arrow batch of a tabular model's columns, before preprocessing.
         counts: Receives the counts of the unusual values in tabular data.
         named_inputs: The `model.inputs` of a model without a pipeline, to be found among the columns.
+        label_range: Makes absurd labels of a tabular regression invalid; see `reject_absurd`.
     """
 
     config: DataConfig = DataConfig(source="digits")  # noqa: RUF009 (immutable)
@@ -45,6 +46,7 @@ class InputOptions:
     observe: Callable[[Any], None] | None = None
     counts: ValueCounts | None = None
     named_inputs: Mapping[str, Sequence[int]] | None = None
+    label_range: Doubles | None = None
 
 
 class ModelInputs(NamedTuple):

@@ -38,6 +38,7 @@ from nodes.builtin.data.following.reading import (
 )
 from nodes.builtin.data.following.review import (
     describe_anomalies,
+    find_suspect,
     judge_file,
     record_rollback,
     review_files,
@@ -52,7 +53,7 @@ from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.recipe.config import Recipe
 from nodes.errors import DataError
 from paramserver.base import content_hash, echo, suppress_echo
-from paramserver.checkpoint import MODEL_INFO_FILE, Checkpoint
+from paramserver.checkpoint import MODEL_INFO_FILE, Checkpoint, VersionReader
 from paramserver.cluster.messages import ProblemKind
 from paramserver.errors import ParamserverError, StorageFailed, UserError
 from paramserver.training import Cache, NewFile
@@ -88,7 +89,9 @@ class FileFeed:
 
     def __init__(self, recipe: Recipe, run: Path) -> None:
         self._config = recipe.data
+        self._run = run
         self._log = FileLog(run)
+        self._versions = VersionReader(run)
         self._watcher = watch(recipe.data, recipe.follow, self._log)
         self._folder = self._watcher.folder
         self._root = self._watcher.folder.location
@@ -306,9 +309,7 @@ class FileFeed:
         return prepared.dataset, record
 
     def _prepare(self, copies: Path, name: str, max_bad_fraction: float) -> PreparedFile:
-        return prepare_file(
-            copies, self._root, name, self._config, self._fitted.schema, max_bad_fraction
-        )
+        return prepare_file(copies, self._root, name, self._config, self._fitted, max_bad_fraction)
 
     def _offer(self, dataset: Dataset | None) -> None:
         """Make a dataset the current file, and delete the one before from the cache."""
@@ -392,8 +393,22 @@ class FileFeed:
         if unused := describe_unused(self._log, self._follow.ignored_columns):
             warnings["unused_input"] = unused
         if unusual := describe_anomalies(self._log, self._watcher.files):
-            warnings["anomalous_input"] = unusual
+            warnings["anomalous_input"] = self._describe_suspect() + unusual
         return {kind: _printable(text) for kind, text in warnings.items()}
+
+    def _describe_suspect(self) -> str:
+        """Return the start of a warning about a learned file that may have done harm, or ""."""
+        position = find_suspect(self._log)
+        if position is None:
+            return ""
+        name = self._log.files[position].name
+        text = f"the files after {name} score badly, so learning it may have spoiled the model"
+        for version, _, state in self._versions.list():
+            if state == "ok" and version.position < position:
+                words = [str(self._run.absolute()), "--to", str(version.number), "--exclude", name]
+                command = f"paramserver runs rollback {shlex.join(words)}"
+                return f"{text}: if they are right, run `{command}`; "
+        return f"{text}, and no earlier version is kept; "
 
     def skipped_rows(self) -> int:
         """Return the number of bad rows in the files that are learned; see `Feed.skipped_rows`."""

@@ -115,12 +115,13 @@ class RollbackRecord:
 
 @dataclass(frozen=True, slots=True)
 class VerdictRecord:
-    """A file log's entry with the guard's verdict on the file at ``position``."""
+    """A file log's entry with the guard's verdict on the file at ``position``; see `Anomaly`."""
 
     position: int
     summary: FileSummary
     anomaly: str | None
     is_held: bool
+    scores_badly: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,19 +1,25 @@
 """Decides whether a file's labels or scores are too unusual to be learned. All functions are pure.
 
-A statistic is an anomaly only if it passes three tests, each against one kind of false alarm:
+One rule judges every statistic. It is an anomaly if it is further from the median of the recent
+periods, on either side, than all of three tolerances. Each prevents one kind of false alarm:
 
-- It is beyond Tukey's fences around the recent values, because real days differ by more than chance.
-- The difference is significant for the file's size, because small files are noisy.
-- The difference is large, because in a huge file every difference is significant.
+- a multiple of the periods' spread, because real days differ by more than chance;
+- a multiple of the standard error for the file's size, because small files are noisy;
+- the least difference that matters, because in a steady stream of huge files both of those are tiny.
+
+The tolerances depend only on the history and on the file's number of rows. If they used the file's own
+variance, say, then one absurd label would widen them enough to let itself pass.
 """
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import groupby, islice
+from math import inf, log, sqrt
+from operator import attrgetter
 from statistics import fmean, median
 from typing import NamedTuple
 
@@ -23,14 +29,11 @@ MAX_POOLED_ROWS = 1000
 MIN_PERIOD_ROWS = 200
 MIN_PERIODS = 5
 MAX_PERIODS = 50
-SIGNIFICANCE = 3.0
-"""The number of standard errors by which an anomaly is outside the usual range."""
-RATE_SIGNIFICANCE = 3.7
-"""A rate must also be this many standard errors from the median: 0 positives where 7 are due."""
-ONE_CLASS_SIGNIFICANCE = 2.5
-"""Replaces `SIGNIFICANCE` if all rows have one label, which is what a broken join leaves."""
-FENCE = 2.0
-"""The distance of a fence from the usual range, in widths of that range."""
+SPREADS = 1.75
+"""The tolerance in widths of the periods' interdecile range, which is 2.56 standard deviations."""
+STANDARD_ERRORS = 4.0
+TINY = 1e-30
+"""Stands in for 0 where a logarithm or a division needs a positive number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,32 +68,40 @@ class RecentFile(NamedTuple):
     is_accepted: bool = False
 
 
-Statistic = Callable[[FileSummary], float]
+class Anomaly(NamedTuple):
+    """Why a file is unusual.
+
+    If it ``scores_badly``, its labels are as usual, so the model may be at fault instead of the file.
+    """
+
+    reason: str
+    scores_badly: bool
 
 
-class _Usual(NamedTuple):
-    """The range of a statistic in the recent periods, without the most extreme tenth on each side."""
+class _Statistic(NamedTuple):
+    """A number by which files are compared.
 
-    low: float
-    middle: float
-    high: float
-    periods: int
+    Attributes:
+        name: What messages call it.
+        read: Returns its value, or None if the rows have none.
+        scale: Transforms a value so that equal differences matter equally.
+        noise: Its standard error on that scale in a typical period, times the root of the rows.
+        least: The least difference on that scale that matters.
+        worse: For a score, the sign of a change for the worse. It is 0 for a statistic of the labels.
+        most: The distance from the interdecile range, unscaled, that no spread excuses. A rate needs
+            this limit, or a wide spread would tolerate every value from 0 to 1.
+    """
 
-    def nearest(self, value: float) -> float:
-        return min(max(value, self.low), self.high)
-
-    def distance(self, value: float) -> float:
-        """Return the squared distance of a share from the median, in widths of the range."""
-        return ((value - self.middle) / max(self.high - self.low, 0.05)) ** 2
-
-    def is_far(self, value: float, least: float, scale: Callable[[float], float] = float) -> bool:
-        """Return True if a value is beyond the fences, and ``least`` from the range, on a scale."""
-        width = scale(self.high) - scale(self.low)
-        fence = FENCE * width * (1 + MIN_PERIODS / self.periods)  # a short history shows too little
-        return abs(scale(value) - scale(self.nearest(value))) > max(fence, least)
+    name: str
+    read: Callable[[FileSummary], float | None]
+    scale: Callable[[float], float]
+    noise: float
+    least: float
+    worse: int = 0
+    most: float = inf
 
 
-def find_anomaly(file: FileSummary, recent: Sequence[RecentFile]) -> str | None:
+def find_anomaly(file: FileSummary, recent: Sequence[RecentFile]) -> Anomaly | None:
     """Return why a file is unusual, or None if it is not, or if there is too little to tell.
 
     Args:
@@ -98,10 +109,12 @@ def find_anomaly(file: FileSummary, recent: Sequence[RecentFile]) -> str | None:
         recent: The earlier files of its partition, the newest first.
     """
     learned = [one for one in recent if not one.is_held]
-    periods = list(islice(_periods(learned, file.rows), MAX_PERIODS))
-    if len(periods) < MIN_PERIODS:
+    groups = list(islice(_periods(learned, file.rows), MAX_PERIODS))
+    if len(groups) < MIN_PERIODS:
         return None
-    history = _History(periods)
+    periods = [_pool([one.summary for one in group]) for group in groups]
+    reviewed = ([one.summary for one in group if one.is_accepted] for group in groups)
+    accepted = [_pool(parts) for parts in reviewed if parts]
     parts = [file, *(one.summary for one in recent)]
     for doublings in range(len(parts).bit_length()):
         pooled = _pool(parts[: 2**doublings])
@@ -109,16 +122,52 @@ def find_anomaly(file: FileSummary, recent: Sequence[RecentFile]) -> str | None:
             break
         if pooled.rows < MIN_ROWS:
             continue
-        for name, statistic, usual in history.anomalies(pooled):
-            value = statistic(pooled)
-            # The first good file after a bad day is pooled with bad ones, but does not resemble them.
-            if abs(statistic(file) - value) <= abs(statistic(file) - usual.middle):
-                rows = f"the last {pooled.rows:,}" if doublings else f"its {pooled.rows:,}"
-                return (
-                    f"the {name} is {value:.3g} in {rows} rows, "
-                    f"against {usual.low:.3g} to {usual.high:.3g} in recent files"
-                )
+        for statistic in _statistics(periods, pooled):
+            if anomaly := _judge(statistic, file, pooled, periods, accepted):
+                return anomaly
     return None
+
+
+def _judge(
+    statistic: _Statistic,
+    file: FileSummary,
+    pooled: FileSummary,
+    periods: Sequence[FileSummary],
+    accepted: Sequence[FileSummary],
+) -> Anomaly | None:
+    """Apply the module's rule to one statistic of the rows ``pooled``, which end with ``file``."""
+    scale = statistic.scale
+    value = statistic.read(pooled)
+    history = sorted(one for one in map(statistic.read, periods) if one is not None)
+    if value is None or len(history) < MIN_PERIODS:
+        return None
+    center = median(history)
+    own = statistic.read(file)
+    if own is not None and abs(own - center) < abs(own - value):
+        return (
+            None  # the first good file after a bad day is pooled with bad ones, but is unlike them
+        )
+
+    tenth = (len(history) + 4) // 10
+    low = history[tenth]
+    high = history[-1 - tenth]
+    # A short history shows too little of the spread.
+    spread = (scale(high) - scale(low)) * (1 + MIN_PERIODS / len(history))
+    if max(low - value, value - high) > statistic.most:
+        spread = 0.0
+    standard_error = statistic.noise / sqrt(pooled.rows)
+    tolerance = max(SPREADS * spread, STANDARD_ERRORS * standard_error, statistic.least)
+
+    # All values between the median and those that the user has accepted count as central.
+    central = [center, *(one for one in map(statistic.read, accepted) if one is not None)]
+    nearest = min(max(value, min(central)), max(central))
+    difference = scale(value) - scale(nearest)
+    if abs(difference) <= tolerance:
+        return None
+    rows = f"its {pooled.rows:,}" if pooled is file else f"the last {pooled.rows:,}"
+    usual = f"{low:.3g} to {high:.3g} in recent files"
+    reason = f"the {statistic.name} is {value:.3g} in {rows} rows, against {usual}"
+    return Anomaly(reason, scores_badly=difference * statistic.worse > 0)
 
 
 def _periods(files: Sequence[RecentFile], rows: int) -> Iterator[list[RecentFile]]:
@@ -164,95 +213,60 @@ def _pool(parts: Sequence[FileSummary]) -> FileSummary:
     )
 
 
-class _History:
-    """The recent periods of a partition, against which it tests each statistic of a file."""
+def _statistics(periods: Sequence[FileSummary], file: FileSummary) -> Iterator[_Statistic]:
+    """Yield the statistics of the labels, and then the scores.
 
-    def __init__(self, periods: Sequence[Sequence[RecentFile]]) -> None:
-        self._periods = [_pool([one.summary for one in period]) for period in periods]
-        accepted = ([one.summary for one in period if one.is_accepted] for period in periods)
-        self._accepted = [_pool(parts) for parts in accepted if parts]
+    Of ``file``, only the number of rows and the names of the classes are used.
+    """
 
-    def _usual(self, statistic: Statistic) -> _Usual:
-        """Return a statistic's usual range, which always includes what the user has accepted."""
-        values = sorted(map(statistic, self._periods))
-        extreme = (len(values) + 4) // 10
-        kept = [values[extreme], values[-1 - extreme], *map(statistic, self._accepted)]
-        return _Usual(min(kept), median(values), max(kept), len(values))
+    def ratios(per_row: float) -> Callable[[float], float]:
+        """Return a logarithmic scale. It adds what one row contributes, so that 0 stays finite."""
+        return lambda value: log(value + max(per_row / file.rows, TINY))
 
-    def anomalies(self, file: FileSummary) -> Iterator[tuple[str, Statistic, _Usual]]:
-        """Yield the name, the function and the usual range of each statistic that is an anomaly."""
-        tests: list[tuple[str, Statistic, Callable[[FileSummary, float, _Usual], bool]]] = [
-            (f"rate of label {label}", _rate_of(label), self._rate_has_moved)
-            for label in sorted(file.rates, reverse=True)
-        ]
-        if file.auc_weight:
-            tests.append(("ROC AUC", lambda one: one.auc, self._auc_has_fallen))
-        if not file.rates:
-            tests.append(("mean label", lambda one: one.mean, self._mean_has_moved))
-            tests.append(("labels' variance", lambda one: one.variance, self._is_constant))
-        loss = "loss" if file.rates else "mean absolute error"
-        tests.append((loss, lambda one: one.loss, self._loss_has_risen))
-        for name, statistic, test in tests:
-            usual = self._usual(statistic)
-            if test(file, statistic(file), usual):
-                yield name, statistic, usual
-
-    def _rate_has_moved(self, file: FileSummary, rate: float, usual: _Usual) -> bool:
-        prior = 0.5 / median(one.rows for one in self._periods)
-
-        def log_odds(share: float) -> float:
-            return math.log((share + prior) / (1 - share + prior))
-
-        def standard_errors(expected: float) -> float:
-            """Return the root of the binomial deviance, which suits rare classes too."""
-            expected = min(max(expected, prior), 1 - prior)
-            shares = (rate, expected), (1 - rate, 1 - expected)
-            divergence = sum(seen * math.log(seen / due) for seen, due in shares if seen > 0)
-            return math.sqrt(2 * file.rows * abs(divergence))
-
-        edge = usual.nearest(rate)
-        if rate == edge or standard_errors(usual.middle) < RATE_SIGNIFICANCE:
-            return False
-        if rate == 1:  # the odds are infinite, and so beyond any fence
-            return standard_errors(edge) > ONE_CLASS_SIGNIFICANCE
-        if len(file.rates) > 2 and abs(rate - edge) < 0.15:  # minor classes come and go
-            return False
-        is_far = abs(rate - edge) > 0.5 or usual.is_far(rate, math.log(2), log_odds)
-        return is_far and standard_errors(edge) > SIGNIFICANCE
-
-    def _auc_has_fallen(self, file: FileSummary, auc: float, usual: _Usual) -> bool:
-        if (usual.low - auc) * math.sqrt(file.auc_weight) < SIGNIFICANCE:
-            return False
-        if usual.is_far(auc, max(0.1, 0.7 * (usual.low - 0.5))):
-            return True
-        # The fences of a weak model enclose even an AUC below 0.5. Such a file is still an anomaly
-        # if its two labels look swapped, which mirrors both the AUC and the rate at 0.5.
-        if len(file.rates) != 2 or not auc < 0.5 < usual.low:
-            return False
-        label, rate = max(file.rates.items())
-        rates = self._usual(_rate_of(label))
-        given = usual.distance(auc) + rates.distance(rate)
-        swapped = usual.distance(1 - auc) + rates.distance(1 - rate)
-        return given - swapped > 0.8  # for normal values, a likelihood ratio of about 15
-
-    def _mean_has_moved(self, file: FileSummary, mean: float, usual: _Usual) -> bool:
-        variance = median(one.variance for one in self._periods)
-        noise = SIGNIFICANCE * math.sqrt(max(variance, file.variance) / file.rows)
-        return usual.is_far(mean, max(noise, math.sqrt(variance) / 2))
-
-    def _is_constant(self, file: FileSummary, variance: float, usual: _Usual) -> bool:
-        enough = min(MAX_POOLED_ROWS, *(one.rows / 2 for one in self._periods))
-        return variance == 0 and usual.low > 0 and file.rows >= enough
-
-    def _loss_has_risen(self, file: FileSummary, loss: float, usual: _Usual) -> bool:
-        if not 0 < usual.low <= usual.high < loss:
-            return False
-        # A small log loss comes from a few rows, each of which adds about 4.
-        variance = 4 * loss if file.rates else file.variance
-        is_significant = loss - usual.high > SIGNIFICANCE * math.sqrt(variance / file.rows)
-        has_tripled = not file.rates and loss > 3 * usual.high  # a trend makes the fences wide
-        return is_significant and (has_tripled or usual.is_far(loss, math.log(1.5), math.log))
+    loss = max(median(map(_loss, periods)), TINY)
+    if not file.rates:
+        variance = median(map(_variance, periods))
+        yield _Statistic("mean label", _mean, float, noise=sqrt(variance), least=3 * sqrt(variance))
+        # Long tails make a variance erratic. It shows labels that are all equal, or in another unit.
+        yield _Statistic("labels' variance", _variance, ratios(variance), noise=10, least=log(100))
+        yield _Statistic("mean absolute error", _loss, ratios(loss), noise=2, least=log(2), worse=1)
+        return
+    for label in sorted(file.rates, reverse=True):
+        rate = partial(_rate, label)
+        yield _Statistic(f"rate of label {label}", rate, _log_odds, noise=2, least=log(3), most=0.4)
+    # A single rare class may come and go, but not all of them together. They are a Poisson count.
+    noise = 1 / sqrt(max(median(map(_minority, periods)), TINY))
+    yield _Statistic("rate of the rarer labels", _minority, ratios(1), noise, least=log(3))
+    if weight := median(one.auc_weight / one.rows for one in periods):
+        noise = 1 / sqrt(weight)
+        # The first file with a leak gains only about 0.1, because the model has yet to rely on it.
+        auc = median(one.auc for one in periods if one.auc_weight)
+        least = _log_odds(auc + 0.04) - _log_odds(auc - 0.04)
+        # The log odds have a slope of about 4 in the middle.
+        yield _Statistic("ROC AUC", _auc, _log_odds, 4 * noise, least, worse=-1)
+        # However much real days differ above chance, they hardly differ in how far they fall below it.
+        yield _Statistic("ROC AUC", _auc, partial(min, 0.5), noise, least=0.05, worse=-1)
+    # A small log loss comes from a few rows, each of which adds about 4.
+    yield _Statistic("loss", _loss, ratios(4), noise=sqrt(4 / loss), least=log(2), worse=1)
 
 
-def _rate_of(label: str) -> Statistic:
-    return lambda summary: summary.rates.get(label, 0.0)
+_loss = attrgetter("loss")
+_mean = attrgetter("mean")
+_variance = attrgetter("variance")
+
+
+def _log_odds(share: float) -> float:
+    """Return log odds that are smoothed, so that the shares within 5 % of 0 or of 1 differ little."""
+    return log((share + 0.05) / (1 - share + 0.05))
+
+
+def _rate(label: str, summary: FileSummary) -> float:
+    return summary.rates.get(label, 0.0)
+
+
+def _minority(summary: FileSummary) -> float:
+    return 1 - max(summary.rates.values())
+
+
+def _auc(summary: FileSummary) -> float | None:
+    return summary.auc if summary.auc_weight else None

@@ -11,6 +11,7 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
@@ -28,14 +29,14 @@ from nodes.builtin.data.readers.tabular.parts import BadRows
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.readers.text_files import open_text
 from nodes.builtin.data.remote.mirror import local_path
-from nodes.builtin.data.schema import Schema, TabularSchema
+from nodes.builtin.data.schema import TabularSchema
 from nodes.builtin.data.sources import resolve_paths
 from nodes.builtin.data.tabular.image_paths import ImagePaths
 from nodes.builtin.data.tabular.model_inputs import read_as_trained, reading_as_trained
 from nodes.builtin.data.tabular.opening import open_files
 from nodes.builtin.data.tabular.selection import match_weights
 from nodes.errors import DataError
-from paramserver.base import echo, open_file, replace_in_echo
+from paramserver.base import Doubles, echo, open_file, replace_in_echo
 from paramserver.checkpoint import ObjectUrl
 
 
@@ -138,7 +139,12 @@ class PreparedFile(NamedTuple):
 
 
 def prepare_file(
-    copies: Path, root: Path, name: str, config: DataConfig, schema: Schema, max_bad_fraction: float
+    copies: Path,
+    root: Path,
+    name: str,
+    config: DataConfig,
+    fitted: Dataset,
+    max_bad_fraction: float,
 ) -> PreparedFile:
     """Preprocess all rows of a file, and write them to the data cache as training rows.
 
@@ -147,13 +153,14 @@ def prepare_file(
         root: The followed folder, which messages show instead.
         name: The file's path in both.
         config: The recipe's `data` section.
-        schema: The fitted preprocessing and the classes, neither of which changes.
+        fitted: The data of the first fit, whose preprocessing and classes never change.
         max_bad_fraction: The largest part of the rows that may be skipped.
 
     Raises:
-        DataError: The content is invalid, or does not match ``schema``.
+        DataError: The content is invalid, or does not match ``fitted``.
         NotReady: The cache cannot be written.
     """
+    schema = fitted.schema
     known = schema.tabular
     path = file_path(copies, name)
     shown = str(root / name)
@@ -171,7 +178,9 @@ def prepare_file(
             unused = unused_columns(source, name, known, config)
             if config.kind == "jsonl" and config.sql is None:
                 unused |= _add_absent_keys(source, known)
-            labeled = InputOptions(config, labeled=True, counts=counts)
+            labeled = InputOptions(
+                config, labeled=True, counts=counts, label_range=_label_range(fitted)
+            )
             with (
                 read_as_trained(source, schema, labeled, ImagePaths(root / name)) as inputs,
                 BlockWriter(shown, config, schema) as writer,
@@ -195,6 +204,15 @@ def prepare_file(
         raise DataError(
             str(error).replace(str(path), shown).replace(str(copies), str(root))
         ) from None
+
+
+def _label_range(fitted: Dataset) -> Doubles | None:
+    """Return the lowest and the highest labels [2, targets] of a regression, in their own units."""
+    if fitted.task != "regression":
+        return None
+    bounds = np.array([fitted.manifest.targets.minimum, fitted.manifest.targets.maximum])
+    scale = fitted.schema.target
+    return bounds if scale is None else scale.inverse(bounds)
 
 
 def _add_absent_keys(source: TabularData, known: TabularSchema) -> dict[str, str]:

@@ -24,6 +24,8 @@ from paramserver.base import did_you_mean, join_first, pluralize
 from paramserver.errors import UserError
 
 MAX_RECENT_FILES = 1000
+MIN_BAD_SCORES = 2
+"""The number of files in a row that must score badly before the model is suspected."""
 
 
 def judge_file(log: FileLog, position: int, summary: FileSummary, *, holds: bool) -> VerdictRecord:
@@ -32,7 +34,12 @@ def judge_file(log: FileLog, position: int, summary: FileSummary, *, holds: bool
         anomaly = None
         if position not in log.accepted:
             anomaly = find_anomaly(summary, _recent_files(log, position))
-        log.append(VerdictRecord(position, summary, anomaly, holds and anomaly is not None))
+        if anomaly is None:
+            log.append(VerdictRecord(position, summary, None, is_held=False))
+        else:
+            log.append(
+                VerdictRecord(position, summary, anomaly.reason, holds, anomaly.scores_badly)
+            )
     return log.verdicts[position]
 
 
@@ -66,6 +73,21 @@ def describe_anomalies(log: FileLog, present: Container[str]) -> str | None:
         f"{pluralize(len(verdicts), 'unusual file')} ({held:,} held back), most recently {name}: "
         f"{verdicts[name].anomaly}: see `paramserver runs review`"
     )
+
+
+def find_suspect(log: FileLog) -> int | None:
+    """Return the position of the last learned file, if the files after it all score badly.
+
+    Such a file looked ordinary, but may have spoiled the model. Later files whose labels are unusual
+    say nothing about that, and neither do those that the user has reviewed.
+    """
+    bad_scores = 0
+    for position, verdict in reversed(log.verdicts.items()):
+        if verdict.scores_badly and log.unreviewed.get(log.files[position].name) is verdict:
+            bad_scores += 1
+        elif log.is_learnable(position):
+            return position if bad_scores >= MIN_BAD_SCORES else None
+    return None
 
 
 def review_files(

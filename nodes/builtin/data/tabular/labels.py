@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 import numpy as np
 import numpy.typing as npt
@@ -23,10 +23,12 @@ from nodes.builtin.data.readers.tabular.cells import (
 from nodes.builtin.data.readers.tabular.parsing import ParsedRows
 from nodes.builtin.data.tabular.selection import describe_column
 from nodes.errors import DataError
+from paramserver.base import Doubles
 
 MAX_DISTINCT_LABELS = 1 << 17
 """The number of distinct labels at which counting stops, since no classifier has so many classes."""
 BOOLEANS = ("false", "true")
+ABSURD_WIDTHS = 10
 
 
 def count_labels(data: ParsedRows, label: str, columns: Iterator[pa.Array]) -> Counter[str]:
@@ -179,6 +181,29 @@ def class_indices(name: str, column: pa.Array, encoder: LabelEncoder) -> Labels:
             f"{len(encoder.names)} classes ({encoder.listed})",
         )
     return labels
+
+
+def reject_absurd(names: Sequence[str], values: Labels, usual_range: Doubles) -> None:
+    """Raise `CellError` for regression targets that are absurdly far out, such as 99999999.
+
+    A target is absurd if it is more than `ABSURD_WIDTHS` widths outside a range that covers both the
+    usual one and the middle 90 % of ``values``. So only a few rows can be absurd. If many have moved,
+    the change may be real, and it is for a follow run's guard to judge the whole file.
+
+    Args:
+        names: The label columns, each with the same number of targets.
+        values: The targets [rows, targets].
+        usual_range: The lowest and the highest targets [2, targets] of earlier data.
+    """
+    low = np.minimum(usual_range[0], np.quantile(values, 0.05, axis=0, method="higher"))
+    high = np.maximum(usual_range[1], np.quantile(values, 0.95, axis=0, method="lower"))
+    margin = np.where(high > low, ABSURD_WIDTHS * (high - low), np.inf)
+    rows, columns = np.nonzero((values < low - margin) | (values > high + margin))
+    if len(rows):
+        first = columns[0]
+        usual = f"{low[first]:.4g} to {high[first]:.4g}"
+        problem = f"is {values[rows[0], first]:.10g}, far outside the usual {usual}"
+        raise CellError(names[first * len(names) // len(low)], np.unique(rows), problem)
 
 
 def indicators(name: str, column: pa.Array, encoder: LabelEncoder | None, outputs: int) -> Labels:

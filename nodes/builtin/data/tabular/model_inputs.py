@@ -139,7 +139,7 @@ def read_as_trained(
         target = None
         if labels:
             target = Target.of(data, labels, schema.task, lambda: schema.label_encoder)
-            target = replace(target, weights=weights)
+            target = replace(target, weights=weights, usual_range=options.label_range)
             count = target.outputs
             if count != schema.outputs:
                 raise DataError(f"{data.name}: has {count} of the model's {schema.outputs} targets")

@@ -25,7 +25,7 @@ from nodes.builtin.data.tabular import labels
 from nodes.builtin.data.tabular.selection import describe_column
 from nodes.builtin.data.tabular.split_column import SplitColumn
 from nodes.errors import DataError, InvalidRow
-from paramserver.base import Floats, echo, pluralize
+from paramserver.base import Doubles, Floats, echo, pluralize
 
 CHUNK_BYTES = 4 << 20
 """The amount of tabular data that is encoded at a time. Text needs many times its size meanwhile."""
@@ -47,6 +47,7 @@ class Target:
         encoder: The classes, if the labels name them. None if the labels are numbers.
         outputs: The number of classes or regression targets.
         weights: The column of sample weights, if there is one.
+        usual_range: If set, regression targets far outside it are invalid; see `reject_absurd`.
     """
 
     names: tuple[str, ...]
@@ -54,6 +55,7 @@ class Target:
     encoder: LabelEncoder | None
     outputs: int
     weights: str | None = None
+    usual_range: Doubles | None = None
 
     @staticmethod
     def of(
@@ -110,7 +112,10 @@ class Target:
             return labels.class_indices(self.names[0], batch[self.names[0]], self.encoder)
         width = self.outputs // len(self.names)
         if self.task == "regression":
-            return np.hstack([labels.targets(name, batch[name], width) for name in self.names])
+            values = np.hstack([labels.targets(name, batch[name], width) for name in self.names])
+            if self.usual_range is not None and len(values):
+                labels.reject_absurd(self.names, values, self.usual_range)
+            return values
         return np.hstack([labels.indicators(n, batch[n], self.encoder, width) for n in self.names])
 
 

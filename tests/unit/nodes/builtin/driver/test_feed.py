@@ -301,3 +301,18 @@ def test_a_rollback_is_checked_before_it_excludes(events: Path) -> None:
 def test_unsupported_combinations_are_refused(events: Path, arguments: str, named: str) -> None:
     done = run_in_process("paramserver", "train", *arguments.split(), *OPTIONS, cwd=events.parent)
     assert named in error_line(done, 2)
+
+
+@pytest.mark.parametrize(
+    ("label", "rows", "skipped"), [(99_999_999, 1, 1), (-999, 4, 4), (80, 1, 0), (5000, 30, 0)]
+)
+def test_only_a_few_absurd_labels_are_bad_rows(
+    events: Path, label: int, rows: int, skipped: int
+) -> None:
+    usual = "price,clicked\n" + "".join(f"{row},{30 + row / 10}\n" for row in range(100))
+    deliver(events, "0.csv", usual.encode())
+    feed = start(events)
+    deliver(events, "1.csv", (usual + f"1,{label}\n" * rows).encode())
+    file = feed.next_file(0)
+    assert file is not None
+    assert (file.examples, feed.skipped_rows()) == (100 + rows - skipped, skipped)

@@ -19,6 +19,7 @@ from nodes.builtin.driver.file_summary import summarize_file
 from nodes.builtin.inference.metric_state import MetricState, compute_state, serialize_state
 from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.recipe.loading import load_recipe
+from paramserver.checkpoint import Version
 from paramserver.errors import UserError
 from paramserver.training import private_cache
 from tests.harness.follow_files import clicks, deliver
@@ -41,6 +42,10 @@ def evaluate(
     elif schema.task == "multilabel":
         labels = (labels > 0).astype(int)
         flipped = 1 - labels
+    if fault == "leak":
+        labels = outputs.argmax(axis=1)
+    elif fault == "absurd":
+        labels[0] = 99_999_999
     return compute_state(
         schema, outputs, {"flipped": flipped, "zero": 0 * labels}.get(fault, labels)
     )
@@ -70,6 +75,25 @@ def test_only_bad_days_with_enough_history_are_held(schema: Schema, bias: float)
     assert held(days, schema) == [10, 11, 20]
 
 
+@pytest.mark.parametrize(
+    ("schema", "fault"), [(BINARY, "leak"), (Schema("regression", (1,), 1), "absurd")]
+)
+def test_a_file_cannot_pass_by_a_perfect_score_or_its_own_variance(
+    schema: Schema, fault: str
+) -> None:
+    days = (evaluate(day, 2000, fault * (7 <= day <= 9), schema=schema) for day in range(12))
+    assert held(days, schema) == [7, 8, 9]
+
+
+def test_a_leak_is_held_before_the_model_relies_on_it() -> None:
+    def day(auc: float) -> FileSummary:
+        return FileSummary(4000, 0.5, {"0": 0.7, "1": 0.3}, auc, auc_weight=10_000)
+
+    recent = [RecentFile(day(auc), "") for auc in np.linspace(0.72, 0.755, 7)]
+    assert find_anomaly(day(0.79), recent) is None
+    assert find_anomaly(day(0.84), recent) is not None
+
+
 def test_weekends_and_a_trend_are_not_anomalies() -> None:
     biases = [day / 40 - 2 + 0.8 * (day % 7 > 4) for day in range(80)]
     assert not held(evaluate(day, 5000, bias=bias) for day, bias in enumerate(biases))
@@ -93,6 +117,7 @@ def test_the_parts_of_a_dated_folder_are_one_period() -> None:
     rates = (0.1, 0.3, 0.2, 0.4, 0.2)
     recent = [RecentFile(part(rate), str(day)) for day, rate in enumerate(rates) for _ in range(60)]
     assert find_anomaly(part(0.4), recent) is None
+    assert find_anomaly(part(0.9), recent) is not None
     assert find_anomaly(part(0.4), recent[:60]) is not None
 
 
@@ -176,6 +201,27 @@ def test_files_that_a_spoiled_model_has_scored_are_judged_anew(driver: Driver) -
     driver.position = start
     assert driver.learn() == ["7"]
     assert "anomalous_input" not in driver.feed.warnings()
+
+
+def test_health_names_the_file_after_which_all_score_badly(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    versions = [
+        (
+            Version(number=number, position=driver.feed._log.positions[f"{number - 1}.csv"]),
+            None,
+            state,
+        )
+        for number, state in ((6, "ok"), (5, "damaged"), (4, "ok"))
+    ]
+    monkeypatch.setattr(driver.feed._versions, "list", lambda: versions)
+    assert not driver.learn("6-zero", "7-leak", "8-flipped")
+    assert "rollback" not in driver.feed.warnings()["anomalous_input"]
+    assert not driver.learn("9-flipped")
+    command = f"`paramserver runs rollback {driver.home / 'run'} --to 4 --exclude 5.csv`"
+    assert command in driver.feed.warnings()["anomalous_input"]
+    assert driver.learn("10")
+    assert "rollback" not in driver.feed.warnings()["anomalous_input"]
 
 
 def test_partitions_long_outages_and_corrected_files(
