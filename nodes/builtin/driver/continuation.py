@@ -53,6 +53,9 @@ def continue_state(
     try:
         checkpoint = _checkpoint_of(path, tables)
         obstacles = {name: _rows_obstacle(task, checkpoint, name) for name in tables}
+        classes = read_model(path).schema.labels if tables else ()
+        if task.dataset.schema.labels[: len(classes)] != classes:
+            obstacles = dict.fromkeys(tables, "the classes have other positions")
         dense_obstacle = _dense_obstacle(task, checkpoint, path, weights)
         optimizers = [name for name in tables if obstacles[name] is None]
         state = OptimizerState.copy_from(checkpoint, tables, optimizers, dense=not dense_obstacle)
@@ -89,8 +92,7 @@ def _checkpoint_of(path: Path, tables: dict[str, RowsSpec]) -> Checkpoint:
         )
     spec = checkpoint.spec
     if isinstance(spec, TableRunSpec):
-        dims = {name: table.dim for name, table in spec.table.rows.items()}
-        has_tables = all(dims.get(name) == table.dim for name, table in tables.items())
+        has_tables = all(name in spec.table.rows for name in tables)
         if has_tables and open_model(path).metadata.get(DATA_KEY) == spec.data_fingerprint:
             return checkpoint
     raise BadCheckpoint(f"the checkpoints in {path.parent} are not those of a run of this model")
@@ -100,6 +102,8 @@ def _rows_obstacle(task: RecipeTask, checkpoint: Checkpoint, name: str) -> str |
     """Return why the optimizer state of a sparse table does not fit the new run; None if it does."""
     old = checkpoint.spec_as(TableRunSpec).table.rows[name]
     new = task.model.sparse_tables[name]
+    if old.dim != new.dim:
+        return "the classes have changed"
     if old.optimizer.name != new.optimizer.name:
         return f"that run used {old.optimizer.name}"
     if old.gradient_reduction != new.gradient_reduction:

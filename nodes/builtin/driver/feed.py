@@ -309,7 +309,9 @@ class FileFeed:
         return prepared.dataset, record
 
     def _prepare(self, copies: Path, name: str, max_bad_fraction: float) -> PreparedFile:
-        return prepare_file(copies, self._root, name, self._config, self._fitted, max_bad_fraction)
+        return prepare_file(
+            copies, self._root, name, self._config, self._fitted, max_bad_fraction, self._run
+        )
 
     def _offer(self, dataset: Dataset | None) -> None:
         """Make a dataset the current file, and delete the one before from the cache."""

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import tempfile
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -12,20 +15,23 @@ from nodes.builtin.data import Schema
 from nodes.builtin.models.file import MODEL_FILE, describe_pretrained, open_model
 from nodes.builtin.models.graph import INPUT_VERTEX
 from nodes.builtin.models.layers.dense import Dense
+from nodes.builtin.models.layers.merging import ElementwiseMerge
 from nodes.builtin.models.layers.sequences import DenseEmbedding
-from nodes.builtin.models.layers.sparse import SparseEmbedding
+from nodes.builtin.models.layers.sparse import SparseBag, SparseEmbedding
 from nodes.builtin.models.layers.wrappers import unwrap
 from nodes.builtin.models.model import Model
 from nodes.errors import ModelError
 from paramserver.base import Floats, join_first
-from paramserver.checkpoint import MappedRows, TensorFile
+from paramserver.checkpoint import MappedRows, TensorFile, write_rows
+from paramserver.config import RowBlock
 from paramserver.errors import BadCheckpoint
 
 MAX_LISTED_NAMES = 6
 NEW_CLASS_MARGIN = 10.0
 """How far the logit of a new class starts below the mean logit of the classes that a model has.
 
-The class then has a probability below ``exp(-margin)`` for every input.
+The class then has a probability below ``exp(-margin)`` for every input. A sparse model gets no margin,
+because AdaGrad's steps shrink too fast to make up for it.
 """
 
 
@@ -70,6 +76,9 @@ def warm_start(
         for name, axis in axes.items():
             if needed[name][axis] == model.outputs:  # unless vocab_size reserves more rows
                 needed[name][axis] = len(known)
+        if len(known) == 2:
+            # For two classes, a sparse layer stores only the second logit; see `_both_logits`.
+            needed |= {name: [1] for name in axes if shapes.get(name) == [1]}
         for name, (_, width) in features.items():
             needed[name][0] = width
         matched = [t for t in model.layout if shapes.get(t.name) == needed[t.name]]
@@ -89,18 +98,19 @@ def warm_start(
                 target[...] = values
                 continue
             target = np.moveaxis(target, axis, 0)
-            values = np.moveaxis(values, axis, 0)
+            values = _both_logits(np.moveaxis(values, axis, 0), len(known))
             if reconstructs:
                 target[...] = 0.0
             elif model.positions == 1:  # the logits of a multi-label model are independent
                 mean = values.mean(axis=0) if schema.task == "classification" else 0.0
-                target[...] = mean - (NEW_CLASS_MARGIN if values.ndim == 1 else 0.0)
+                has_margin = values.ndim == 1 and not model.sparse_tables
+                target[...] = mean - (NEW_CLASS_MARGIN if has_margin else 0.0)
             target[shared] = values[[known[classes[index]] for index in shared]]
     except BadCheckpoint as error:
         raise ModelError(f"model.weights: {error}") from None
     except (ValueError, TypeError, IndexError) as error:
         raise ModelError(f"model.weights: {path}: not a valid safetensors file: {error}") from None
-    rows = matching_rows(model, file)
+    rows = matching_rows(model, file, tuple(known), classes)
     if not matched and not rows:
         expected = ", ".join(
             f"{tensor.name} {list(tensor.shape)}" for tensor in model.layout[:MAX_LISTED_NAMES]
@@ -163,8 +173,12 @@ def _open(path: Path) -> TensorFile:
         raise ModelError(f"model.weights: {error}") from None
 
 
-def matching_rows(model: Model, file: TensorFile) -> dict[str, MappedRows]:
+def matching_rows(
+    model: Model, file: TensorFile, old: tuple[str, ...] = (), new: tuple[str, ...] = ()
+) -> dict[str, MappedRows]:
     """Return copies of the sparse tables of a file that match the model's by name and row width.
+
+    A table with weights for each class is first rearranged from the ``old`` classes to the ``new``.
 
     Raises:
         ModelError: The file is unreadable, or its row tensors are corrupt.
@@ -174,8 +188,61 @@ def matching_rows(model: Model, file: TensorFile) -> dict[str, MappedRows]:
         tables = MappedRows.open(file) if model.sparse_tables else {}
     except BadCheckpoint as error:
         raise ModelError(f"model.weights: {error}") from None
+    if old != new and not set(old).isdisjoint(new):
+        for index in _logit_vertices(model) - {INPUT_VERTEX}:
+            layer = model.vertices[index].layer
+            if isinstance(layer, SparseBag) and _has_class_weights(layer) and layer.table in tables:
+                rearranged = _RearrangedRows(tables[layer.table], layer.bag.rank, old, new)
+                tables[layer.table] = rearranged.copy()
     dims = {name: spec.dim for name, spec in model.sparse_tables.items()}
     return {name: rows for name, rows in tables.items() if dims.get(name) == rows.dim}
+
+
+@dataclass(frozen=True)
+class _RearrangedRows:
+    """The `RowBlocks` of a `SparseBag` whose classes have changed from ``old`` to ``new``.
+
+    A new class gets the mean of the old classes' weights, and of their ``rank`` factors.
+    """
+
+    rows: MappedRows
+    rank: int
+    old: Sequence[str]
+    new: Sequence[str]
+
+    @property
+    def dim(self) -> int:
+        return len(self.new) * (1 + self.rank)
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def copy(self) -> MappedRows:
+        """Return the rearranged table, or the original one if it belongs to another kind of layer."""
+        units = self.rows.dim / (1 + self.rank)
+        if units != len(self.old) and (units, len(self.old)) != (1, 2):
+            return self.rows
+        with tempfile.TemporaryDirectory() as directory:
+            path = Path(directory) / MODEL_FILE
+            write_rows(path, {self.rows.name: self})
+            return MappedRows(TensorFile(path), self.rows.name, writable=False)
+
+    def blocks(self) -> Iterator[RowBlock]:
+        units = self.rows.dim // (1 + self.rank)
+        for block in self.rows.blocks():
+            parts = []
+            for part in np.hsplit(block.values, [units]):  # the weights, and then the factors
+                by_class = _both_logits(np.stack(np.hsplit(part, units)), len(self.old))
+                by_name = dict(zip(self.old, by_class, strict=True))
+                mean = by_class.mean(axis=0)
+                parts += [by_name.get(name, mean) for name in self.new]
+            yield RowBlock(block.keys, np.hstack(parts))
+
+
+def _both_logits(values: Floats, classes: int) -> Floats:
+    """Prepend the zeros that a sparse layer implies for the first of two classes, on the first axis."""
+    is_implied = (len(values), classes) == (1, 2)
+    return np.concatenate([np.zeros_like(values), values]) if is_implied else values
 
 
 def _feature_names(schema: Schema) -> tuple[str, ...]:
@@ -263,13 +330,36 @@ def _class_indices(base: Schema | None, schema: Schema) -> dict[str, int]:
     return {name: index for index, name in enumerate(base.labels)}
 
 
+def _logit_vertices(model: Model) -> set[int]:
+    """Return the output vertices, with a sum replaced by its terms if all have weights per class."""
+    terms = set()
+    pending = set(model.output_vertices)
+    while pending:
+        index = pending.pop()
+        layer = None if index == INPUT_VERTEX else unwrap(model.vertices[index].layer)
+        if isinstance(layer, ElementwiseMerge) and layer.kind == "add":
+            pending.update(source.vertex for source in model.vertices[index].sources)
+        elif _has_class_weights(layer):
+            terms.add(index)
+        else:
+            return set(model.output_vertices)
+    return terms
+
+
+def _has_class_weights(layer: object) -> bool:
+    """Return True if a layer has separate weights for each of its outputs."""
+    is_full_bag = isinstance(layer, SparseBag) and layer.bag.units == layer.width
+    return is_full_bag or isinstance(layer, Dense)
+
+
 def _class_axes(model: Model) -> dict[str, int]:
     """Find the tensors that have one entry per class, and return their class axis by tensor name."""
     axes: dict[str, int] = {}
+    logits = _logit_vertices(model)
     for index, vertex in enumerate(model.vertices):
         tensors = model.vertex_tensors[index]
         layer = unwrap(vertex.layer)
-        if isinstance(layer, Dense) and index in model.output_vertices:
+        if _has_class_weights(layer) and index in logits:
             axes |= {tensor.name: len(tensor.shape) - 1 for tensor in tensors}
         elif isinstance(layer, DenseEmbedding) and model.positions > 1:
             axes[tensors[0].name] = 0

@@ -91,7 +91,7 @@ def infer_recipe(
     if config.kind in TABULAR_FORMATS and not (base or {"data.task", "data.classes"} & set(given)):
         _check_inferred_classes(config, dataset)
     if base is not None and inherited is not None and not own_model:
-        _check_inherited_classes(inherited, base.schema, dataset.schema)
+        _add_classes(inherited, base.schema, dataset.schema)
     own_model = own_model or inherited is not None
     if dataset.schema.image_spans and dataset.scale != 1 and not own_model:  # arrays of pixels
         return image_recipe(dataset, given, data)
@@ -218,17 +218,25 @@ def _inherited_model(recipe: Recipe, task: Task) -> dict[str, Any] | None:
     return model
 
 
-def _check_inherited_classes(model: dict[str, Any], base: Schema, schema: Schema) -> None:
-    """Raise ModelError if the data has new classes that a sparse model has no weights for."""
-    per_class = {"sparse_linear", "factorization_machine"}
-    *_, last = types = [layer.get("type", "dense") for layer in model["layers"]]
-    if last == "dense" or not per_class & set(types) or schema.outputs == base.outputs:
+def _add_classes(model: dict[str, Any], base: Schema, schema: Schema) -> None:
+    """Widen the layers whose sum is the output of an inherited ``model`` for the data's new classes.
+
+    Raises:
+        ModelError: One of them divides shared embeddings among the classes, as in DeepFM.
+    """
+    new = [repr(name) for name in schema.labels if name not in base.labels]
+    if not (base.labels and new) or schema.outputs == base.outputs:
         return
-    if base.labels and (new := [repr(n) for n in schema.labels if n not in base.labels]):
-        raise ModelError(
-            f"model.weights: the data has new classes ({join_first(new)}), but the rows of this "
-            "sparse model have weights only for its own: train without model.weights"
-        )
+    *others, last = model["layers"]
+    summands = last.get("inputs", ()) if last.get("type") == "add" else ()
+    for layer in [last, *(one for one in others if one.get("name") in summands)]:
+        if layer.get("type") == "factorization_machine" and "inputs" in layer:
+            raise ModelError(
+                f"model.weights: the data has new classes ({join_first(new)}), but the embeddings of "
+                "this model have factors only for its own: train without model.weights"
+            )
+        if "units" in layer and "outputs" not in model:
+            layer["units"] = schema.outputs
 
 
 @contextlib.contextmanager

@@ -37,7 +37,7 @@ FILE_LOG_DIR = "file-log"
 SAMPLE_FILE = "sample"
 MAX_RECORD_BYTES = 1 << 30
 """The record of a Delta table's snapshot names all its files."""
-MAX_PROBLEM_CHARS = 500
+MAX_PROBLEM_CHARS = 800
 MAX_READS = 16
 _RECORD = re.compile(r"[0-9]{10}\.json")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import glob
 import math
+import shlex
 import time
 from dataclasses import replace
 from itertools import islice
@@ -145,6 +146,7 @@ def prepare_file(
     config: DataConfig,
     fitted: Dataset,
     max_bad_fraction: float,
+    run: Path,
 ) -> PreparedFile:
     """Preprocess all rows of a file, and write them to the data cache as training rows.
 
@@ -155,6 +157,7 @@ def prepare_file(
         config: The recipe's `data` section.
         fitted: The data of the first fit, whose preprocessing and classes never change.
         max_bad_fraction: The largest part of the rows that may be skipped.
+        run: The run's output, for messages.
 
     Raises:
         DataError: The content is invalid, or does not match ``fitted``.
@@ -197,13 +200,23 @@ def prepare_file(
                         f"{shown}: {problem}; follow.max_bad_fraction allows {max_bad_fraction:g}"
                     )
                 if is_frequent(skipped, rows):
-                    unused[""] = problem
+                    unused[""] = problem + _class_advice(bad, run)
                 unused |= unused_values(counts, rows)
                 return PreparedFile(writer.finish(), skipped, unused, counts)
     except DataError as error:
-        raise DataError(
-            str(error).replace(str(path), shown).replace(str(copies), str(root))
-        ) from None
+        message = str(error).replace(str(path), shown).replace(str(copies), str(root))
+        raise DataError(message + _class_advice(bad, run)) from None
+
+
+def _class_advice(bad: BadRows, run: Path) -> str:
+    """Return the end of a message about bad rows: how to learn their class, if it is new."""
+    if not bad.has_unknown_class:
+        return ""
+    weights = shlex.quote(f"model.weights={run}")
+    return (
+        ": to add a class, stop the run, put this file and the later ones into a new FOLDER, and run "
+        f"`paramserver train FOLDER --follow --set {weights}`"
+    )
 
 
 def _label_range(fitted: Dataset) -> Doubles | None:

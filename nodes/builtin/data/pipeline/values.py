@@ -190,6 +190,10 @@ class CellError(DataError):
         self.rows = rows
 
 
+class UnknownClass(CellError):
+    """Labels are not among the classes of a model."""
+
+
 class UnusableImages(CellError):
     """Images of one column cannot be decoded.
 

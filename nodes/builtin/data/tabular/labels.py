@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 from nodes.builtin.data.encoded import Labels, fits_float32
 from nodes.builtin.data.label_encoding import LabelEncoder, fit_label_encoder, label_key
 from nodes.builtin.data.pipeline.inputs import Input
-from nodes.builtin.data.pipeline.values import CellError, ValueCounts
+from nodes.builtin.data.pipeline.values import CellError, UnknownClass, ValueCounts
 from nodes.builtin.data.readers.tabular.cells import (
     is_missing_token,
     missing_tokens,
@@ -165,7 +165,7 @@ def class_indices(name: str, column: pa.Array, encoder: LabelEncoder) -> Labels:
     For a column of lists, the result has an index for each item of each list.
 
     Raises:
-        CellError: Labels are not among the classes.
+        UnknownClass: Labels are not among the classes.
     """
     items = _items(column).fill_null("")
     encoded = pc.dictionary_encode(items)
@@ -174,7 +174,7 @@ def class_indices(name: str, column: pa.Array, encoder: LabelEncoder) -> Labels:
     labels: npt.NDArray[np.int32] = codes[encoded.indices.to_numpy()]
     unknown = np.flatnonzero(labels < 0)
     if len(unknown):
-        raise CellError(
+        raise UnknownClass(
             name,
             np.unique(_item_rows(column)[unknown]),
             f"has the label {items[unknown[0]].as_py()!r:.60}, which is not one of the "

@@ -18,7 +18,13 @@ from nodes.builtin.data.images.unusable import MAX_LISTED_FILES, report_unusable
 from nodes.builtin.data.label_encoding import LabelEncoder
 from nodes.builtin.data.pipeline.hashing import MISSING_ID
 from nodes.builtin.data.pipeline.inputs import Input
-from nodes.builtin.data.pipeline.values import CellError, Ragged, UnusableImages, ValueCounts
+from nodes.builtin.data.pipeline.values import (
+    CellError,
+    Ragged,
+    UnknownClass,
+    UnusableImages,
+    ValueCounts,
+)
 from nodes.builtin.data.readers.tabular.database import width_factor
 from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE, ParsedRows
 from nodes.builtin.data.tabular import labels
@@ -325,6 +331,8 @@ class ChunkReader:
                     self._bad_count += len(error.rows)
                     chunk = chunk.without(mask)
                     continue
+                if isinstance(error, UnknownClass) and self._data.bad_rows is not None:
+                    self._data.bad_rows.has_unknown_class = True
                 if not self._skip:
                     raise self._cell_error(self._locate(chunk, mask), error) from None
                 chunk = self._leave_out(

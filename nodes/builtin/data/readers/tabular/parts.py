@@ -25,11 +25,13 @@ class BadRows:
         malformed: The rows that could not be split into columns.
         invalid: The rows with a value or a label that could not be used.
         example: The location and the problem of one of them.
+        has_unknown_class: True if some label is not among the classes.
     """
 
     malformed: int = 0
     invalid: int = 0
     example: str = ""
+    has_unknown_class: bool = False
 
 
 @dataclass(frozen=True)

@@ -316,3 +316,11 @@ def test_only_a_few_absurd_labels_are_bad_rows(
     file = feed.next_file(0)
     assert file is not None
     assert (file.examples, feed.skipped_rows()) == (100 + rows - skipped, skipped)
+
+
+@pytest.mark.parametrize("known", ["", "1,2,0\n"])
+def test_a_file_with_a_new_class_names_the_warm_start(events: Path, known: str) -> None:
+    feed = start(events)
+    deliver(events, "1.csv", f"user_id,price,clicked\n{known}1,2,2\n1,3,2\n".encode())
+    assert not drain(feed)
+    assert f"--follow --set model.weights={events.parent / 'run'}`" in str(feed.quarantined())

@@ -81,11 +81,33 @@ def test_cells_without_a_known_id_are_counted(
     assert capsys.readouterr().err == line
 
 
-def test_fine_tuning_names_new_classes_that_the_rows_have_no_weights_for(tmp_path: Path) -> None:
+@pytest.mark.parametrize("classes", ["pq", "pqr"])
+@pytest.mark.parametrize("kind", ["sparse_linear", "factorization_machine", "wide and deep"])
+def test_a_new_class_costs_no_weights(tmp_path: Path, classes: str, kind: str) -> None:
+    text = "shop,city,x,y\n" + "".join(f"s{c},c{c},{n}.5,{c}\n" for n, c in enumerate(classes)) * 10
+    layers: list[dict[str, Any]] = [{"type": kind}]
+    if kind == "wide and deep":
+        deep = {"name": "deep", "inputs": ["input"], "units": len(classes)}
+        layers = [*LINEAR, deep, {"type": "add", "inputs": ["linear", "deep"]}]
+    base = save(tmp_path, text, layers)
+    recipe = infer(tmp_path, text + "sa,ca,1,a\n" * 10, model__weights=str(base.path))
+    data = load_dataset(recipe.data, Pretrained(base.schema))
+    model = Model.for_dataset(recipe.model, data)
+    weights = model.initial_weights(1)
+    line, rows = warm_start(model, base.path, weights, data.schema)
+    assert "randomly initialized: none" in line
+    write_model(file := tmp_path / "wider.safetensors", weights, model, data.schema, "")
+    add_rows(file, rows)
+    old = paramserver.load(file).predict(tmp_path / "train.csv")[:, :-1]
+    expected = base.predict(tmp_path / "train.csv")
+    np.testing.assert_allclose(old / old.sum(axis=1, keepdims=True), expected, atol=1e-5)
+
+
+def test_shared_factors_take_no_new_class(tmp_path: Path) -> None:
     text = "shop,y\n" + "a,p\nb,q\n" * 10
-    file = save(tmp_path, text, LINEAR).path
+    file = save(tmp_path, text, deepfm(2)).path
     assert infer(tmp_path, text, model__weights=str(file)).model.reads_ids
-    with pytest.raises(ModelError, match=r"new classes \('r'\), but the rows"):
+    with pytest.raises(ModelError, match=r"new classes \('r'\)"):
         infer(tmp_path, text + "c,r\n" * 10, model__weights=str(file))
 
 
