@@ -19,7 +19,7 @@ from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.unix_times import TIME_NAME, infer_unix_time
 from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.data.readers.tabular import cells
-from paramserver.base import Doubles
+from paramserver.base import Doubles, echo
 
 Steps = list[dict[str, Any]]
 
@@ -84,16 +84,30 @@ def default_steps(
             steps.append(_step("drop", name))
         elif with_ids and (is_category or _holds_ids(inferred, column)):
             ids.append(name)
+            if not (is_category or _holds_ids(infer_column("value", column), column)):
+                _report_name(name, "is read as ids")
         elif with_ids and inferred.unusable == "empty":  # it may turn out to hold numbers or words
             steps += [_step("cast", name, to="category"), _step("ids", name, digits=2)]
         elif with_ids and ID_NAME.search(name) and len(column) <= FEW_VALUES:
             steps.append(_step("drop", name))  # the default steps would take it for a feature
+            _report_name(name, "is left out as an ID")
         elif may_expand and is_constant and (is_category or inferred.input.kind == "category"):
             steps += [_step("cast", name, to="category"), _step("hash", name)]
         elif inferred.input.kind in ("number", "date") and inferred.unusable != "empty":
             lacks_range = is_constant or len(column) <= FEW_VALUES
-            steps += _number_steps(inferred.input, column, bucketize=may_expand and lacks_range)
+            source = inferred.input
+            if source.is_plain_number and TIME_NAME.search(name):
+                source = infer_unix_time(name, column) or source
+            own = _number_steps(source, column, bucketize=may_expand and lacks_range)
+            if own and source.is_unix_time:
+                _report_name(name, "is read as Unix times")
+            steps += own
     return [{"type": "ids", "columns": ids}, *steps] if ids else steps
+
+
+def _report_name(column: str, outcome: str) -> None:
+    """Tell the user that a column's name, and not its values, has decided how it is read."""
+    echo(f"column {column!r} {outcome} because of its name: data.pipeline can change that")
 
 
 def _step(kind: str, column: str, **keys: object) -> dict[str, Any]:
@@ -124,8 +138,6 @@ def _number_steps(source: Input, column: pa.ChunkedArray, *, bucketize: bool) ->
     range in every later row, where the model would extrapolate the first file's trend.
     """
     name = source.name
-    if source.is_plain_number and TIME_NAME.search(name):
-        source = infer_unix_time(name, column) or source
     values: Doubles = np.asarray(source.read(column, ValueCounts(strict=False)), np.float64)
     steps = []
     if source.kind == "number" and bucketize:

@@ -246,10 +246,7 @@ def test_new_factors_start_without_effect_and_are_learned(
 def test_warnings_are_shown_without_progress(
     tmp_path: Path, rng: np.random.Generator, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    day = np.datetime64("2024-01-01") + np.arange(200)
-    table = {"day": day.astype(str), "x": rng.normal(size=200).round(2), "y": np.arange(200) / 7}
-    train(write(tmp_path / "drift.csv", table), epochs=1, batch_size=500)
-    leak, batch = capsys.readouterr().err.splitlines()
-    assert leak.startswith("warning: ")
-    assert "the random split probably leaks" in leak
+    table = {"x": rng.normal(size=200).round(2), "y": np.arange(200) / 7}
+    train(write(tmp_path / "small.csv", table), epochs=1, batch_size=500)
+    (batch,) = capsys.readouterr().err.splitlines()
     assert batch.startswith("warning: train.batch_size")

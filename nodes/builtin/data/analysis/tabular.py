@@ -25,7 +25,6 @@ from nodes.builtin.data.tabular.image_paths import ImagePaths
 from nodes.builtin.data.tabular.labels import count_labels, only_numbers
 from nodes.builtin.data.tabular.opening import open_split
 from nodes.builtin.data.tabular.selection import choose_features, find_labels
-from nodes.builtin.data.tabular.split_leaks import find_split_leak
 from nodes.builtin.data.tabular.training import verbatim_columns
 from nodes.errors import DataError
 from nodes.run import ProgressMeter
@@ -84,8 +83,6 @@ def analyze_tabular(config: DataConfig, *, choose_sparse: bool = False) -> Analy
         analysis.warnings += _column_warnings(column, analysis.rows)
     analysis.leaks = [leak for name in labels for leak in _find_leaks(analysis, values, name)]
     analysis.warnings[:0] = [_describe_leak(leak, source.named) for leak in analysis.leaks]
-    if line := find_split_leak(sample, labels, formats, config):
-        analysis.warnings.insert(0, line)
     return analysis
 
 

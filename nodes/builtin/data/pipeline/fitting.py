@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import get_args
 
@@ -300,8 +301,8 @@ class _Fitter:
                 "number",
             )
             if sparse and not inferred.unusable and inferred.input.kind == "category":
-                self._read(Input(name=name, kind="id"))
-            elif not inferred.unusable or kept:
+                self._unread[name] = replace(inferred, input=Input(name=name, kind="id"))
+            if not inferred.unusable or kept:
                 self._read_inferred(name)
             elif len(identifiers) == 1 or not inferred.is_plain_identifier:
                 self.left_out.append(f"column {name!r} {inferred.remark}")

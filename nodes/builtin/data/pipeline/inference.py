@@ -60,6 +60,7 @@ ID_NAME = re.compile(
     r"|^(account|app|campaign|category|client|device|member|shop|site|store|video)(id|[\W_]?idx)$)"
     r"|[a-z](Id|ID)$|^(Unnamed: \d+|__index_level_\d+__|)$"
 )
+NAMED_LIKE_IDS = "is read as ids, not as numbers, because of its name: a cast step can change that"
 
 Unusable = Literal["empty", "constant", "identifier", "unsupported"]
 
@@ -247,10 +248,12 @@ def _infer_numbers(source: Input, array: pa.Array) -> InferredType:
         counts = np.unique(present, return_counts=True)[1]
         distinct = len(counts)
         is_named = ID_NAME.search(source.name) and distinct > FEW_VALUES
-        if is_named or _are_hashes(present, array.type):  # codes, whose order means nothing
+        are_hashes = _are_hashes(present, array.type)
+        if is_named or are_hashes:  # codes, whose order means nothing
             if _rarely_repeat(counts):
-                return _plain_identifier(source, distinct, len(values))
-            return InferredType(Input(name=source.name, kind="category"))
+                return _plain_identifier(source, distinct, len(values), by_name=not are_hashes)
+            remark = "" if are_hashes else NAMED_LIKE_IDS
+            return InferredType(Input(name=source.name, kind="category"), remark=remark)
         if distinct == len(values) and high - low < 1.5 * distinct and 0 <= low <= FEW_VALUES:
             return InferredType(
                 source, remark="looks like a row number: if it is, add it to data.drop"
@@ -266,10 +269,11 @@ def _are_hashes(integers: Doubles | Floats, stored: pa.DataType) -> bool:
     return bool(high - low > MIN_HASH_SPREAD)
 
 
-def _plain_identifier(source: Input, distinct: int, rows: int) -> InferredType:
-    remark = (
-        f"looks like an ID or a name ({distinct:,} distinct values in {pluralize(rows, 'row')})"
-    )
+def _plain_identifier(
+    source: Input, distinct: int, rows: int, *, by_name: bool = False
+) -> InferredType:
+    sign = "is named like an ID" if by_name else "looks like an ID or a name"
+    remark = f"{sign} ({distinct:,} distinct values in {pluralize(rows, 'row')})"
     return InferredType(source, "identifier", remark, is_plain_identifier=True)
 
 

@@ -11,7 +11,7 @@ import pyarrow as pa
 from nodes.builtin.data.pipeline import inputs
 from nodes.builtin.data.pipeline.config import Step
 from nodes.builtin.data.pipeline.defaults import MAX_CATEGORIES, MAX_TOKENS
-from nodes.builtin.data.pipeline.inference import FEW_VALUES, ID_NAME, InferredType
+from nodes.builtin.data.pipeline.inference import FEW_VALUES, ID_NAME, NAMED_LIKE_IDS, InferredType
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.operations.categories import fit_vocabulary
 from nodes.builtin.data.pipeline.operations.text import Tokenize
@@ -49,14 +49,15 @@ def with_ids(inferred: InferredType, array: pa.Array | pa.ChunkedArray, rows: in
     """
     name = inferred.input.name
     array = inputs.plain_array(array)
+    remark = NAMED_LIKE_IDS if pa.types.is_integer(array.type) and ID_NAME.search(name) else ""
     if inferred.unusable == "identifier" and _repeats(inputs.read_strings(array), rows):
-        return InferredType(Input(name=name, kind="category"))
+        return InferredType(Input(name=name, kind="category"), remark=remark)
     is_code = not inferred.unusable and pa.types.is_integer(array.type) and ID_NAME.search(name)
     if is_code and len(array) > FEW_VALUES:  # with few values, a dense model takes it for a number
-        return InferredType(Input(name=name, kind="category"))
+        return InferredType(Input(name=name, kind="category"), remark=remark)
     is_list = inferred.input.kind == "list" and pa.types.is_integer(array.type.value_type)
     if is_list and _ID_LIST_NAME.search(name):
-        return InferredType(Input(name=name, kind="tokens"))
+        return InferredType(Input(name=name, kind="tokens"), remark=NAMED_LIKE_IDS)
     return inferred
 
 

@@ -67,7 +67,8 @@ def with_unix_times(inferred: InferredType, array: pa.Array) -> InferredType:
     recent = _are_recent(sizes, source)
     meaning = f"Unix times in {source.time_unit}"
     if recent.all() and TIME_NAME.search(name):
-        return InferredType(source, remark=f"is read as {meaning}: a cast step can change that")
+        remark = f"is read as {meaning}, because of its name: a cast step can change that"
+        return InferredType(source, remark=remark)
     if recent.all() or TIME_NAME.search(name):
         step = f'{{ type = "cast", columns = {json.dumps(name)}, to = "date" }}'
         remark = f"may hold {meaning}: to use their hour and weekday, add {step} to data.pipeline"

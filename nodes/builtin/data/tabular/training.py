@@ -56,14 +56,9 @@ from nodes.builtin.data.tabular.selection import (
     find_weights,
 )
 from nodes.builtin.data.tabular.split_column import ColumnSplitter, SplitColumn
-from nodes.builtin.data.tabular.split_leaks import (
-    find_split_leak,
-    has_telling_name,
-    splits_at_random,
-)
 from nodes.errors import DataError
 from nodes.run import FIT_SAMPLE_STREAM, ProgressMeter, random_words
-from paramserver.base import Doubles, Floats, echo, suppress_echo
+from paramserver.base import Doubles, Floats, echo
 from paramserver.training import Cache
 
 SAMPLE_ROWS = 200_000
@@ -107,8 +102,6 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
             rows = _TrainingRows(
                 name, data, features, label_columns, weights, split_by, verbatim, config, base
             )
-            if leak := rows.leak or _find_leak_in_dropped(source, read, label_columns, config):
-                echo(f"warning: {data.name}: {leak}")
             for line in source.unusual:
                 echo(f"{data.name}: {line}")
         paths = ImagePaths(config.path, directories)
@@ -164,28 +157,6 @@ def _refuse_lists(source: TabularData, label: str, config: DataConfig) -> None:
             f'{source.name}: label column {label!r} has lists: set data.task to "multilabel", or to '
             '"regression" for lists of targets'
         )
-
-
-def _find_leak_in_dropped(
-    source: TabularData, parsed: list[str], label_columns: tuple[str, ...], config: DataConfig
-) -> str | None:
-    """Apply `find_split_leak` to the first rows of the unused columns that may hold groups or times.
-
-    Dropping a patient's ID does not end the leak, because other columns identify the patient too.
-    """
-    used = set(parsed)
-    names = [name for name in source.names if name not in used and has_telling_name(name)]
-    if not names or not splits_at_random(config):
-        return None
-    # A column may have been dropped because it is unreadable.
-    with (
-        contextlib.suppress(DataError),
-        suppress_echo(),
-        source.parse([*names, *label_columns], any_type=True, head=True) as head,
-    ):
-        sample = head.sample(SAMPLE_ROWS)
-        return find_split_leak(sample, label_columns, infer_formats(sample), config)
-    return None
 
 
 def _check_held_out_files(config: DataConfig, path: Path) -> None:
@@ -254,7 +225,6 @@ class _TrainingRows:
             inputs = load_pipeline(known).inputs if known else ()
             dates = {one.name: InferredType(one) for one in inputs if one.kind == "date"}
             self._split_column = SplitColumn.infer(split_by, config, sample, self.formats | dates)
-        self.leak = find_split_leak(sample, label_columns, self.formats, config)
         del sample  # the passes below need the memory
         classes = partial(_find_classes, data, label_columns[0], config, base)
         self.target = replace(Target.of(data, label_columns, config.task, classes), weights=weights)

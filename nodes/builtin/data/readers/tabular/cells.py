@@ -72,10 +72,21 @@ _DAYS = (
     *("%m/%d/%y", "%d/%m/%y", "%m/%d/%Y", "%d/%m/%Y", "%m-%d-%Y", "%d-%m-%Y"),
     *("%d.%m.%y", "%d.%m.%Y", "%d-%b-%y", "%d-%b-%Y", "%d %b %Y", "%d %B %Y"),
     *("%b %d, %Y", "%B %d, %Y", "%b %d %Y", "%B %d %Y", "%b %Y", "%B %Y", "%b-%Y"),
-    *("%a, %d %b %Y", "%a %b %d %H:%M:%S %Y", "%a %b %d %H:%M:%S %z %Y", ""),
+    *("%a, %d %b %Y", "%a %b %d %H:%M:%S %Y", "%a %b %d %H:%M:%S %z %Y", "%A, %d-%b-%y"),
+    *("%d/%b/%Y", "%d/%b/%Y:%H:%M:%S", "%d/%b/%Y:%H:%M:%S %z", "[%d/%b/%Y:%H:%M:%S %z]", ""),
 )
 """Date formats without their time of day, preferred ones first; "" is a time of day alone."""
-_TIMES = ("%H:%M", "%H:%M:%S", "%H:%M:%S.%f", "%I:%M %p", "%I:%M:%S %p")
+_TIMES = (
+    "%H:%M",
+    "%H:%M:%S",
+    "%H:%M:%S.%f",
+    "%I:%M %p",
+    "%I:%M:%S %p",
+    "%H:%M:%S GMT",
+    "%H:%M:%S UTC",
+)
+_DURATION = r"^(?P<days>-?\d+) days?,? \+?(?P<h>\d\d?):(?P<m>\d\d):(?P<s>\d\d(?:\.\d+)?)$"
+"""Matches a duration as pandas writes it. Only the days have a sign: "-1 days +23:00:00" is -1 hour."""
 
 
 def parse_number(text: str) -> float | None:
@@ -288,7 +299,7 @@ def parse_numbers(strings: pa.Array, decimal: Decimal | None = None, unit: str =
     """Parse trimmed strings as float64, with NaN for those that are not numbers.
 
     Args:
-        strings: The cells. "true" and "false" are 1 and 0.
+        strings: The cells. "true" and "false" are 1 and 0, and a duration is in seconds.
         decimal: The decimal separator of formatted numbers, which may have currency and percent
             signs, thousands separators, and parentheses if negative. None accepts only plain numbers.
         unit: A suffix to ignore, such as "kg".
@@ -307,7 +318,12 @@ def parse_numbers(strings: pa.Array, decimal: Decimal | None = None, unit: str =
             strings = pc.if_else(matches(strings, r"\."), None, strings)
             strings = pc.replace_substring(strings, ",", ".")
     numbers = pc.if_else(matches(strings, _NUMBER.pattern), strings, None).cast(pa.float64())
-    return to_doubles(pc.coalesce(numbers, parse_booleans(strings).cast(pa.float64())))
+    values = to_doubles(pc.coalesce(numbers, parse_booleans(strings).cast(pa.float64())))
+    if unit or not contains(strings, ":"):
+        return values
+    parts = pc.extract_regex(strings, _DURATION).flatten()
+    days, hours, minutes, seconds = map(to_doubles, parts)
+    return np.fmax(values, ((days * 24 + hours) * 60 + minutes) * 60 + seconds)
 
 
 def to_seconds(moments: pa.Array) -> Doubles:

@@ -10,7 +10,7 @@ import pytest
 
 from nodes.builtin.data import DataConfig, Dataset, load_dataset
 from nodes.errors import DataError
-from tests.harness.tables import feature_names, read_inputs
+from tests.harness.tables import feature_names, load_text, read_inputs
 
 ROWS = 30
 COLOURS = ("red", "green", "blue")
@@ -200,3 +200,9 @@ def test_ambiguous_header_read_as_data_warns(
     assert "(width, 2024, kind) as data; if that is wrong, set data.header = true" in (
         capsys.readouterr().err
     )
+
+
+def test_a_time_of_day_is_no_leak(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    rows = "".join(f"{minute // 60:02}:{minute % 60:02},{minute / 7}\n" for minute in range(1440))
+    load_text(tmp_path / "demand.csv", f"start,demand\n{rows}", task="regression")
+    assert "warning" not in capsys.readouterr().err

@@ -324,3 +324,10 @@ def test_a_file_with_a_new_class_names_the_warm_start(events: Path, known: str) 
     deliver(events, "1.csv", f"user_id,price,clicked\n{known}1,2,2\n1,3,2\n".encode())
     assert not drain(feed)
     assert f"--follow --set model.weights={events.parent / 'run'}`" in str(feed.quarantined())
+
+
+def test_a_name_that_makes_ids_is_reported(
+    events: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    start(events)
+    assert capsys.readouterr().err.count("'user_id' is read as ids because of its name") == 1

@@ -92,7 +92,7 @@ def test_unusable_columns_are_left_out_with_a_line_and_not_needed_later():
     pipeline = fit(columns)
     assert [source.name for source in pipeline.inputs] == ["x"]
     assert pipeline.notes == (
-        "left out: column 'id' looks like an ID or a name (100 distinct values in 100 rows), "
+        "left out: column 'id' is named like an ID (100 distinct values in 100 rows), "
         "column 'fee' is 0 in every row",
     )
     assert "id" in fit(columns, Step("standardize", "id")).feature_names()
@@ -198,3 +198,17 @@ def test_mixed_currencies_are_named():
 )
 def test_text_is_not_read_as_another_number(cells):
     assert fit({"x": cells * 5}).inputs[0].kind == "category"
+
+
+def test_durations_as_pandas_writes_them_are_seconds():
+    text = {"waited": ["2 days 05:03:11", "-1 days +23:00:00", "0 days 00:00:00.250000", None]}
+    pipeline = fit(text, scaling=False)
+    assert features(pipeline, text)["waited"][:3] == [190991, -3600, 0.25]
+
+
+@pytest.mark.parametrize("sparse", [False, True])
+def test_a_name_that_decides_an_encoding_is_reported(sparse):
+    codes = np.arange(600) % 50
+    columns = {"movie": codes, "age": codes, "user": [f"u{code}" for code in codes]}
+    (note,) = fit(columns, sparse=sparse).notes
+    assert "'movie' is read as ids, not as numbers, because of its name" in note
