@@ -11,6 +11,7 @@ import re
 import shlex
 import sys
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -30,6 +31,7 @@ from nodes.builtin import (
     open_device,
     open_forward,
     open_inputs,
+    parse_labels,
     recipe_name,
 )
 from nodes.builtin import generate as generate_text
@@ -119,22 +121,33 @@ def predict(
     sql: Sql = None,
     device: HostOrDevice = "numpy",
     version: ModelVersion = None,
+    keep: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="COLUMN", help="Copy a column, such as a key, to the CSV. Repeatable."
+        ),
+    ] = None,
 ) -> None:
     """Predict classes with their probabilities, or regression targets.
 
     Examples:
         paramserver predict runs/NAME new.csv -o predictions.csv
+        paramserver predict runs/NAME orders/ --keep order_id
     """
     if output is not None and output.suffix.lower() not in (".csv", ".npy"):
         raise UserError(f"--output {output}: must end in .csv or .npy")
     if output is not None and not output.absolute().parent.is_dir():
         raise UserError(f"--output {output}: directory {output.parent} does not exist")
+    if keep and output is not None and output.suffix.lower() == ".npy":
+        raise UserError("--keep needs CSV output, because an .npy file holds only numbers")
     data = parse_path(data)
     if output is not None and output.exists() and os.path.exists(data) and output.samefile(data):
         raise UserError(f"--output {output}: would overwrite the data: choose another name")
     trained = _load("predict", model, data, version)
     trained.require_one_prediction_per_row()
     options = trained.input_options(label, header, sql)
+    if keep:
+        options = replace(options, keep=parse_labels(keep))
     with (
         local_path(data) as local,
         open_inputs(local, trained.schema, options) as inputs,
@@ -143,15 +156,19 @@ def predict(
         echo(f"predicting {pluralize(inputs.rows, 'row')} of {data} with {trained!r}")
         outputs = (trained.postprocess(rows) for rows, _ in trained.run_batches(inputs, forward))
         batches = with_row_progress(outputs, inputs.rows, len)
-        files = [name.replace(str(local), str(data), 1) for name in inputs.files]
+        if inputs.files:
+            files = ([name.replace(str(local), str(data), 1)] for name in inputs.files)
+            lines = _lines(trained, batches, ["file"], files)
+        else:
+            lines = _lines(trained, batches, keep or [], iter(inputs.kept))
         if output is None:
             at_terminal = sys.stdout is not None and sys.stdout.isatty()
-            for text in _lines(trained, batches, files):
+            for text in lines:
                 print(escape_controls(text) if at_terminal else text, end="")
             print(end="", flush=True)
         elif output.suffix.lower() == ".csv":
             with open_atomic(output) as file:
-                file.writelines(text.encode() for text in _lines(trained, batches, files))
+                file.writelines(text.encode() for text in lines)
         else:
             with open_atomic(output) as file:
                 shape = (inputs.rows, trained.schema.outputs)
@@ -200,9 +217,12 @@ def _is_model(path: Path) -> bool:
 
 
 def _lines(
-    trained: TrainedModel, batches: Iterable[npt.NDArray[Any]], files: Sequence[str]
+    trained: TrainedModel,
+    batches: Iterable[npt.NDArray[Any]],
+    columns: Sequence[str],
+    keys: Iterator[Sequence[object]],
 ) -> Iterator[str]:
-    """Yield predictions as chunks of CSV, with a leading ``file`` column if ``files`` is not empty.
+    """Yield predictions as chunks of CSV, after any leading ``columns`` with each row's ``keys``.
 
     The numbers are exact: nine significant digits round-trip any float32. The classes of a multi-label
     prediction are a JSON list.
@@ -219,12 +239,13 @@ def _lines(
         head = ["y"]
     else:
         head = [f"y_{target}" for target in range(trained.schema.outputs)]
-    writer.writerow(["file", *head] if files else head)
-    paths = iter(files)
+    if taken := set(columns).intersection(head):
+        raise UserError(f"--keep {min(taken)}: the output has such a column: rename it with --sql")
+    writer.writerow([*columns, *head])
     digits = ".9g" if trained.dtype == np.float32 else ""
     for batch in batches:
         for row in batch.tolist():
-            cells = [next(paths)] if files else []
+            cells = list(next(keys)) if columns else []
             if names:
                 found = trained.name_classes(row)
                 cells.append(

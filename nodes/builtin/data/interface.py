@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -35,6 +35,7 @@ class InputOptions:
         observe: Called with each Arrow batch of a tabular model's columns, before preprocessing.
         counts: Receives the counts of the unusual values in tabular data.
         named_inputs: The `model.inputs` of a model without a pipeline, to be found among the columns.
+        keep: The columns of unlabeled tabular data to provide as `ModelInputs.kept`.
         label_range: Makes absurd labels of a tabular regression invalid; see `reject_absurd`.
     """
 
@@ -46,6 +47,7 @@ class InputOptions:
     observe: Callable[[Any], None] | None = None
     counts: ValueCounts | None = None
     named_inputs: Mapping[str, Sequence[int]] | None = None
+    keep: LabelColumns = ()
     label_range: Doubles | None = None
 
 
@@ -59,6 +61,7 @@ class ModelInputs(NamedTuple):
         files: The file of each row, if they are images or videos.
         weights: The sample weights of all rows, if they are an array beside the data.
         keeps_rows: False if a query has added, removed or possibly reordered rows.
+        kept: Each row's cells in the columns `InputOptions.keep`.
     """
 
     rows: int
@@ -66,6 +69,7 @@ class ModelInputs(NamedTuple):
     files: Sequence[str] = ()
     weights: Floats | None = None
     keeps_rows: bool = True
+    kept: Iterable[Sequence[object]] = ()
 
 
 @dataclass

@@ -91,6 +91,8 @@ def read_for_model(data: Any, schema: Schema, options: InputOptions) -> Iterator
         kind = _input_format(data, schema, options)
         if options.sql is not None and kind not in TABULAR_FORMATS:
             raise DataError("--sql applies only to tabular data")
+        if options.keep != () and kind not in TABULAR_FORMATS:
+            raise DataError("--keep applies only to tabular data")
         yield stack.enter_context(open_source(data, kind).read(schema, options))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -45,6 +45,7 @@ class InputBatches:
         files: The file of each row, if they are images or videos.
         weights: The sample weights of all rows, if they are an array beside the data.
         keeps_rows: False if a query has added, removed or possibly reordered rows.
+        kept: Each row's cells in the columns `InputOptions.keep`.
     """
 
     rows: int
@@ -52,6 +53,7 @@ class InputBatches:
     files: Sequence[str] = ()
     weights: Floats | None = None
     keeps_rows: bool = True
+    kept: Iterable[Sequence[object]] = ()
 
 
 @contextlib.contextmanager
@@ -59,7 +61,9 @@ def open_inputs(data: Any, schema: Schema, options: InputOptions) -> Iterator[In
     """Open data as a trained model's preprocessed inputs, in batches that each fit one forward pass."""
     with read_for_model(data, schema, options) as inputs:
         batches = (batch for x, y in inputs.chunks for batch in _split(x, y))
-        yield InputBatches(inputs.rows, batches, inputs.files, inputs.weights, inputs.keeps_rows)
+        yield InputBatches(
+            inputs.rows, batches, inputs.files, inputs.weights, inputs.keeps_rows, inputs.kept
+        )
 
 
 def _split(x: Encoded, y: Labels | None) -> Iterator[InputBatch]:

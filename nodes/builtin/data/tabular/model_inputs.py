@@ -24,6 +24,7 @@ from nodes.builtin.data.tabular.image_paths import ImagePaths
 from nodes.builtin.data.tabular.rows import ChunkReader, Encode, Target
 from nodes.builtin.data.tabular.selection import (
     find_inputs,
+    find_labels,
     has_names,
     match_columns,
     match_weights,
@@ -135,7 +136,9 @@ def read_as_trained(
         for line in source.unusual:
             echo(f"{source.name}: {line}")
 
-    with source.parse([*names, *labels, *filter(None, [weights])], text=text, exact=exact) as data:
+    keep = find_labels(source, options.keep, "--keep")
+    columns = list(dict.fromkeys([*names, *labels, *filter(None, [weights]), *keep]))
+    with source.parse(columns, text=text, exact=[*exact, *keep]) as data:
         target = None
         if labels:
             target = Target.of(data, labels, schema.task, lambda: schema.label_encoder)
@@ -144,7 +147,10 @@ def read_as_trained(
             if count != schema.outputs:
                 raise DataError(f"{data.name}: has {count} of the model's {schema.outputs} targets")
         reader = ChunkReader(data, names, inputs, target, options.config, counts=options.counts)
-        yield ModelInputs(data.rows, chunks(reader))
+        kept = (
+            list(row.values()) for batch in data.batches() for row in batch.select(keep).to_pylist()
+        )
+        yield ModelInputs(data.rows, chunks(reader), kept=kept)
 
 
 def _array_columns(source: TabularData, columns: list[str], features: int) -> TabularSchema:

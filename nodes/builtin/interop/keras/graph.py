@@ -46,6 +46,8 @@ def _dispatch(net: ConvertedNetwork, layer: KerasLayer, inputs: Sequence[Tensor]
         return list(inputs)
     if layer.kind in MODELS:
         return _functional(net, layer, inputs)
+    if layer.kind == "Dot":
+        return [layers.dot(net, layer, inputs)]
     if layer.kind in layers.MERGES:
         return [layers.merge(net, layer, inputs)]
     if len(inputs) != 1:

@@ -292,6 +292,22 @@ def merge(net: ConvertedNetwork, layer: KerasLayer, inputs: Sequence[Tensor]) ->
     return replace(y, shape=tuple(shape))
 
 
+def dot(net: ConvertedNetwork, layer: KerasLayer, inputs: Sequence[Tensor]) -> Tensor:
+    """Add a `Dot` layer of two vectors, whose other axes have the size 1, to `net`."""
+    axes = layer.options["axes"]
+    size = math.prod(inputs[0].shape)
+    vectors = []
+    for x, axis in zip(inputs, axes if isinstance(axes, list) else [axes, axes], strict=True):
+        if not x.shape[axis_of(layer, x, axis)] == math.prod(x.shape) == size:
+            raise layer.error("only the dot product of two vectors is supported")
+        vector = net.reshape(x, (1, size))
+        vectors.append(net.add("l2_norm", vector) if layer.options.get("normalize") else vector)
+    products = net.add("multiply", vectors[0], vectors[1].name)
+    mean = net.add("global_avg_pool1d", products).resized((1, 1))
+    rank = max(sum(len(x.shape) - 1 for x in inputs), 1)
+    return net.reshape(net.add("scale", mean, factor=float(size)), (1,) * rank)
+
+
 CONVERTERS: dict[str, Converter] = {
     **dict.fromkeys(("InputLayer", "Identity", *TRAINING_ONLY), lambda net, layer, x: x),
     **dict.fromkeys(("ReLU", "LeakyReLU", "ELU"), _rectifier),

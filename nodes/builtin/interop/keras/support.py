@@ -80,6 +80,7 @@ OPTIONS: dict[str, Options] = {
     "Reshape": _any("target_shape"),
     "Permute": _any("dims"),
     "RepeatVector": _any("n"),
+    "Dot": _any("axes normalize"),
     "Concatenate": _any("axis"),
     "BatchNormalization": _any("axis momentum epsilon center scale synchronized fused")
     | _any("renorm_clipping renorm_momentum")

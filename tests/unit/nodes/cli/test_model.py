@@ -11,6 +11,7 @@ from nodes.cli.model import evaluate, generate, predict
 from nodes.errors import ModelError
 from paramserver.errors import UserError
 from tests.harness.command import error_line, run_in_process
+from tests.harness.tables import build_model
 
 
 def test_swapped_arguments_suggest_the_correct_command(
@@ -59,3 +60,20 @@ def test_predictions_do_not_replace_their_data(tmp_path: Path) -> None:
     (data := tmp_path / "new.csv").write_text("a,b\n1,2\n")
     done = run_in_process("paramserver", "predict", "run", "new.csv", "-o", str(data), cwd=tmp_path)
     assert "would overwrite the data" in error_line(done, 2)
+
+
+def test_kept_columns_keep_their_spelling(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    model = build_model(tmp_path, "x,class\n" + "1.5,a\n2.5,b\n" * 10).path
+    (parts := tmp_path / "parts").mkdir()
+    (parts / "2.csv").write_text("key,x,class\n007,1.50,a\n,2.5,a\n")
+    (parts / "10.csv").write_text("key,x,class\n12345678901234567890,2.0,b\n")
+    predict(model, parts)
+    plain = capsys.readouterr().out.splitlines()
+    predict(model, parts, keep=["key", "x"])
+    keys = ["key,x", "007,1.50", ",2.5", "12345678901234567890,2.0"]
+    assert capsys.readouterr().out.splitlines() == [*map(",".join, zip(keys, plain, strict=True))]
+    for column, output in ("kee", None), ("class", None), ("key", tmp_path / "out.npy"):
+        with pytest.raises(UserError, match="--keep|no column named"):
+            predict(model, parts, output, keep=[column])

@@ -149,6 +149,21 @@ def test_inputs_get_the_columns_that_keras_would_give_them(
         assert trained.predict(path).tolist() == [[5]]
 
 
+@pytest.mark.parametrize("shape", [[2], [1, 2], [2, 2]])
+@pytest.mark.parametrize(("normalize", "expected"), [(False, 63), (True, 63 / 65)])
+def test_dot(shape: list[int], normalize: bool, expected: float) -> None:
+    refs = [[name, 0, 0] for name in "ab"]
+    layers = [layer("InputLayer", name, batch_input_shape=[None, *shape]) for name in "ab"]
+    layers.append(layer("Dot", axes=-1, normalize=normalize) | {"inbound_nodes": [refs]})
+    model = layer("Model", layers=layers, input_layers=refs, output_layers=[["dot", 0, 0]])
+    file = KerasFile("2.2.4", False, False, model, None, [])
+    if shape == [2, 2]:
+        with pytest.raises(ModelError, match="two vectors"):
+            from_keras(file)
+    else:
+        assert corpus.convert(file).predict(np.array([[3, 4, 5, 12]])) == pytest.approx(expected)
+
+
 def test_a_shared_layer_is_refused() -> None:
     file = read(SAVED / "nested.h5")
     dense = file.model["config"]["layers"][-1]
