@@ -117,6 +117,14 @@ class VersionEvent(JournalEntry):
     metrics: Metrics
 
 
+class HeldEvent(JournalEntry):
+    """The guard of a follow run has held back a file."""
+
+    kind: Literal["held"]
+    message: str
+    file: str
+
+
 class BatchSizeEvent(JournalEntry):
     """An operator changed the batch size."""
 
@@ -168,6 +176,7 @@ Notice = (
     | MicrobatchesEvent
     | SparesEvent
     | HintEvent
+    | HeldEvent
 )
 """The events that are not periodic; the status page lists their messages."""
 JournalEvent = EpochEnd | ValidationEnd | CheckpointEvent | VersionEvent | Notice
@@ -311,12 +320,16 @@ class SpeedDocument(TypedDict):
 
 
 class FileScore(TypedDict):
-    """The `metrics` of a file before it was learned, and the `version` that learning it gave."""
+    """The `metrics` of a file before it was learned, and the `version` that learning it gave.
+
+    A file that the guard has `held` back gave none, and has the version that scored it.
+    """
 
     version: int
     file: str
     examples: int
     metrics: Metrics
+    held: bool
 
 
 class FollowDocument(TypedDict):

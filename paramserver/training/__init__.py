@@ -86,7 +86,7 @@ if TYPE_CHECKING:
         Sink,
         with_validation,
     )
-    from paramserver.training.feed import Feed, FollowCompute, NewFile
+    from paramserver.training.feed import Feed, FollowCompute, NewFile, Verdict
     from paramserver.training.files.cache import (
         NESTED_SIZE_FILE,
         TEMPORARY_PREFIX,

@@ -29,6 +29,13 @@ class NewFile(NamedTuple):
     examples: int
 
 
+class Verdict(NamedTuple):
+    """A few ``metrics`` of a file, and the reason why it is held back, if it is."""
+
+    metrics: Mapping[str, float]
+    held_because: str | None = None
+
+
 class Feed(Protocol):
     """The files of a follow run, in the order of a durable file log.
 
@@ -51,12 +58,10 @@ class Feed(Protocol):
         must offer its blobs until the next call. After a restart or a rollback, ``after`` goes back.
         """
 
-    def judge(self, file: NewFile, payloads: Sequence[bytes]) -> Mapping[str, float] | None:
+    def judge(self, file: NewFile, payloads: Sequence[bytes]) -> Verdict:
         """Decide from the workers' statistics whether to learn a file; see `Task.test_report`.
 
-        Returns:
-            A few metrics of the file, or None if it is held back, so that `next_file` skips it. The
-            decision is durable.
+        The decision is durable, and `next_file` skips a file that is held back.
         """
 
     def quarantine(self, file: NewFile, reason: str) -> None:

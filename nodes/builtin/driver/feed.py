@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from posixpath import dirname
@@ -56,7 +56,7 @@ from paramserver.base import content_hash, echo, suppress_echo
 from paramserver.checkpoint import MODEL_INFO_FILE, Checkpoint, VersionReader
 from paramserver.cluster.messages import ProblemKind
 from paramserver.errors import ParamserverError, StorageFailed, UserError
-from paramserver.training import Cache, NewFile
+from paramserver.training import Cache, NewFile, Verdict
 from paramserver.training.blobs.messages import MAX_BLOB_SIZE
 
 SCORES = ("roc_auc", "mse", "mae")
@@ -326,8 +326,8 @@ class FileFeed:
         same_size = stamp is not None and stamp.size == file.stamp.size
         return same_size and self._folder.read(name) == file.hash
 
-    def judge(self, file: NewFile, payloads: Sequence[bytes]) -> Mapping[str, float] | None:
-        """Return the main metrics of a file, or None if it is held back; see `Feed.judge`."""
+    def judge(self, file: NewFile, payloads: Sequence[bytes]) -> Verdict:
+        """Return the main metrics of a file, and whether it is held back; see `Feed.judge`."""
         schema = self._fitted.schema
         path = self._root / file.name
         try:
@@ -336,14 +336,15 @@ class FileFeed:
             summary = summarize_file(schema, state, metrics)
         except (ParamserverError, ArithmeticError) as error:
             echo(f"warning: {path} has no detailed score, so the guard cannot judge it: {error}")
-            return {}
+            return Verdict({})
         verdict = judge_file(self._log, file.position, summary, holds=self._holds)
+        scores = {name: metrics[name] for name in SCORES if metrics.get(name) is not None}
         if verdict.is_held:
             echo(f"warning: held back {path} until `paramserver runs review`: {verdict.anomaly}")
-            return None
+            return Verdict(scores, verdict.anomaly)
         if verdict.anomaly is not None:
             echo(f"warning: learning the unusual file {path}: {verdict.anomaly}")
-        return {name: metrics[name] for name in SCORES if metrics.get(name) is not None}
+        return Verdict(scores)
 
     def review(
         self, accept: Sequence[str], exclude: Sequence[str]

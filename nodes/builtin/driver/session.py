@@ -434,6 +434,10 @@ class TrainingSession(Session[Plan[RecipeTask]]):
 
         task = plan.task
         recipe = plan.task.recipe
+        scale = task.dataset.schema.target
+        is_mse = [(one.loss, one.weight) for one in task.model.heads] == [("mean_squared_error", 1)]
+        if scale is not None and len(scale.std) == 1 and is_mse and not recipe.pretrain.method:
+            page.target_scale = scale.std[0]
         await self._connect_and_drive(plan, stream, page)
         if result.failed_with(Diverged) and stream.run is not None:
             key, rate = suggest_learning_rate(stream.run, task.untrained_loss, recipe.pretrain)

@@ -36,6 +36,7 @@ class RunPage:
     Attributes:
         waits_for: Returns what the driver is waiting for, or None.
         stalls: Describes the workers that the run is waiting for, and that make no progress.
+        target_scale: The factor that turns the root of the loss into an error in the label's unit.
     """
 
     def __init__(self, result: Result) -> None:
@@ -47,6 +48,7 @@ class RunPage:
         self._tokens: StatusTokens | None = None
         self.waits_for: Callable[[], str | None] = lambda: "its peers"
         self.stalls: Callable[[], list[str]] = lambda: self._run["stalls"] if self._run else []
+        self.target_scale: float | None = None
 
     def __call__(self, event: Event) -> None:
         """Store the run's status from a progress event; the status includes the journal."""
@@ -83,6 +85,8 @@ class RunPage:
             **self._outcome,
             "output": self._result.output,
         }
+        if self.target_scale is not None:
+            run["target_scale"] = self.target_scale
         if run.get("phase") != "finished":
             waits_for = self.describe_wait()
             if waits_for is not None:

@@ -267,11 +267,21 @@ class VersionDone(NamedTuple):
     directory: str
 
 
+class HeldFile(NamedTuple):
+    """The driver's report that it has scored a file, and holds it back for a `reason`."""
+
+    name: str
+    examples: Increment
+    score: dict[str, Annotated[float, Field(allow_inf_nan=False)]]
+    reason: str
+
+
 @message(3038)
 class FeedStatus(RequestMessage[Ack]):
     """Tell a follow run's scheduler the newest version and the problems with its files.
 
     The driver sends this, and the scheduler shows it in the run's status; see `FollowDocument`.
+    `held` is set for as long as the last file that was scored is a held one.
     """
 
     run: str
@@ -282,6 +292,7 @@ class FeedStatus(RequestMessage[Ack]):
     error: str | None
     warnings: dict[str, str]
     skipped_rows: Increment
+    held: HeldFile | None = None
 
 
 @message(3039)

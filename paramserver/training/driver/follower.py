@@ -24,7 +24,13 @@ from paramserver.client import SCHEDULER_UNAVAILABLE
 from paramserver.config import Phase, TableRunSpec
 from paramserver.errors import Diverged, Moved, NonFinite, TryAgain, UserError
 from paramserver.scheduler import RunDocument
-from paramserver.scheduler.messages import DataFile, FeedStatus, StartFilePass, VersionDone
+from paramserver.scheduler.messages import (
+    DataFile,
+    FeedStatus,
+    HeldFile,
+    StartFilePass,
+    VersionDone,
+)
 from paramserver.training.context import PeerContext, ask_scheduler
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.rollback import apply_rollback
@@ -90,6 +96,7 @@ class FileFollower:
         self._state: RunDocument | None = None
         self._changes = Notifier()
         self._file: NewFile | None = None
+        self._held: HeldFile | None = None
         self._passes = 0
         self._quarantined: tuple[int, str | None] = 0, None
         self._warnings: dict[str, str] = {}
@@ -134,10 +141,15 @@ class FileFollower:
         """Score a file. Unless the feed then holds it back, train on it and commit a version."""
         score = await self._pass_over(file, trains=False)
         payloads = await self._retry(partial(self._fetch_payloads, file.examples))
-        details = await self._retry(partial(self._blocking, self._feed.judge, file, payloads))
-        if details is None:
-            return
+        details, reason = await self._retry(
+            partial(self._blocking, self._feed.judge, file, payloads)
+        )
         score |= {name: float(value) for name, value in details.items() if math.isfinite(value)}
+        if reason is not None:
+            name = escape_controls(file.name)
+            self._held = HeldFile(name, file.examples, score, escape_controls(reason))
+            return
+        self._held = None
         await self._pass_over(file, trains=True)
         version = Version(
             file=file.name, position=file.position, examples=file.examples, score=score
@@ -270,6 +282,7 @@ class FileFollower:
             error,
             self._warnings,
             self._skipped_rows,
+            self._held,
         )
         if status != self._reported:
             await self._send(status)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
@@ -32,7 +32,7 @@ from paramserver.config.spec.table import TableSpec
 from paramserver.errors import StorageFailed, UserError
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.run_document import FollowDocument, RunDocument
-from paramserver.training import Driver, NewFile, Plan, Result, drive
+from paramserver.training import Driver, NewFile, Plan, Result, Verdict, drive
 from paramserver.training.driver.rollback import read_answer, request_rollback
 from tests.harness.simulation.cluster import RESTART_DELAY, Cluster, Member
 from tests.harness.simulation.faults import Fault, inject
@@ -151,14 +151,14 @@ class MemoryFeed:
                 return file
         return None
 
-    def judge(self, file: NewFile, payloads: Sequence[bytes]) -> Mapping[str, float] | None:
+    def judge(self, file: NewFile, payloads: Sequence[bytes]) -> Verdict:
         """Hold a file back, or return a metric that is not finite, which must be left out."""
         if self.is_down:
             raise StorageFailed("the file log is unreachable")
         if file.examples in UNUSUAL_EXAMPLES:
             self.held.add(file.name)
-            return None
-        return {"auc": np.nan}
+            return Verdict({}, "it is unusual")
+        return Verdict({"auc": np.nan})
 
     def quarantine(self, file: NewFile, reason: str) -> None:
         """See `Feed.quarantine`."""
@@ -348,7 +348,11 @@ def _check_model(
     spec: TableRunSpec, files: Sequence[tuple[int, int]], status: FollowDocument, model: Path
 ) -> None:
     weights, rows, losses = expected_model(spec, files)
-    scores = [(int(one["file"]), one["examples"], one["metrics"]) for one in status["scores"]]
+    held = [(one["file"], one["version"]) for one in status["scores"] if one["held"]]
+    if len(set(held)) < len(held):
+        raise InvariantViolation(f"a held file is listed twice: {held}")
+    learned = [one for one in status["scores"] if not one["held"]]
+    scores = [(int(one["file"]), one["examples"], one["metrics"]) for one in learned]
     expected = [(*file, {"loss": loss}) for file, loss in zip(files, losses, strict=True)]
     if scores != expected:
         raise InvariantViolation(f"the scores are {scores}, not {expected}")

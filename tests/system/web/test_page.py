@@ -133,6 +133,7 @@ async def test_follow_run(tab: Tab) -> None:
         {"version": version, "file": f"day-{version}.csv", "examples": 1000, "metrics": score}
         for version, score in enumerate(metrics, 1201)
     ]
+    scores.insert(2, scores[1] | {"file": "bad.csv", "held": True})
     follow = {"version": 1203, "files": 1202, "file": None, "error": None, "scores": scores}
     follow |= {"quarantined": 1, "last_quarantined": XSS_PAYLOAD}
     tab.document["run"] |= {
@@ -150,7 +151,16 @@ async def test_follow_run(tab: Tab) -> None:
     chart = tab.page.locator("#chart-roc_auc svg")
     await expect(chart).to_have_attribute("aria-label", re.compile("by version.*0.700 to 0.800"))
     await expect(chart).to_contain_text("1,202")
+    await expect(chart.locator("circle.held")).to_have_count(1)
+    assert (await tab.rows("files"))[1][:2] == ["bad.csv", "held back"]
     assert tab.errors == []
+
+
+async def test_a_regression_shows_its_error_in_the_unit_of_the_label(tab: Tab) -> None:
+    tab.document["run"] |= {"target_scale": 5.0, "test_metrics": {"loss": 0.25}}
+    await tab.open()
+    await expect(tab.page.locator("#chart-error svg")).to_be_visible()
+    assert float((await tab.numbers())["Test RMSE"][0]) == 2.5
 
 
 async def test_run_section(tab: Tab) -> None:

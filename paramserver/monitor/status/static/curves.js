@@ -52,9 +52,9 @@ function caption(figure, title, curves, format) {
 }
 
 // Draws curves, each {name, points: [{x, y}], latest, label}; `axis` is the unit of x, and the name
-// selects the color. The y axis extends at least down to `floor` and up to `ceiling`.
+// selects the color. The points of "held" are not joined. The y axis extends at least down to `floor` and up to `ceiling`.
 export function draw(figure, { title, curves, format, tick, axis = "epoch", floor = Infinity, ceiling = -Infinity }) {
-  const lines = curves.map((curve) => ({ ...curve, segments: segments(curve.points) }));
+  const lines = curves.map((curve) => ({ ...curve, segments: curve.name === "held" ? curve.points.flatMap((point) => segments([point])) : segments(curve.points) }));
   const all = lines.flatMap((line) => line.segments.flat());
   caption(figure, title, curves, format);
   if (all.length === 0) {

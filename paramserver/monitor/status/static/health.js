@@ -81,6 +81,8 @@ function renderRuns(status, checkpoints) {
     return spares > 0 ? `${inUse} + ${count(spares)} spare` : inUse;
   };
   const checkpoint = (run) => {
+    const { version } = map(status.run).run === run.name ? map(map(status.run).follow) : {};
+    if (isNumber(version)) return `version ${count(version)}`;
     const { age, saved } = map(checkpoints[run.name]);
     return isNumber(age) ? (saved ? `${duration(age)} ago` : `none for ${duration(age)}`) : DASH;
   };

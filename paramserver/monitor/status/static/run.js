@@ -131,6 +131,7 @@ function epochNumbers(run) {
   ];
   const tested = Object.entries(map(run.test_metrics));
   if (tested.length > 0) {
+    if (isNumber(run.target_scale)) tested.unshift(["rmse", errorOf(run, run.test_metrics.loss)]);
     const [name, value] = tested.find(([key]) => key !== "loss") ?? tested[0];
     const others = tested.filter(([key]) => key !== name).map(([key, mean]) => `${label(key)} ${styleOf(key).format(mean)}`);
     entries.unshift([`Test ${label(name)}`, styleOf(name).format(value), others.join(", ")]);
@@ -162,6 +163,9 @@ function styleOf(name) {
   return { format: loss, tick: short, floor: name === "loss" ? 0 : Infinity };
 }
 
+// Converts a regression's loss on its standardized label to the RMSE in the label's unit.
+const errorOf = (run, value) => (isNumber(value) ? run.target_scale * Math.sqrt(value) : null);
+
 // Returns one chart per metric that has a curve, then the learning rate.
 function epochCharts(run) {
   const epoch = run.examples_per_epoch;
@@ -175,6 +179,11 @@ function epochCharts(run) {
     const title = name === "loss" && run.pretraining ? "reconstruction error" : label(name);
     return { name, title: capitalized(title), curves, ...styleOf(name) };
   });
+  if (isNumber(run.target_scale)) {
+    const error = (value) => errorOf(run, value);
+    const curves = charts[0].curves.map(({ name, points, latest }) => ({ name, points: points.map(({ x, y }) => ({ x, y: error(y) })), latest: error(latest) }));
+    charts.unshift({ ...charts[0], name: "error", title: "RMSE in the label's unit", curves });
+  }
   const rate = [{ name: "rate", label: "now", points: points(training, training.learning_rate), latest: run.learning_rate }];
   charts.push({ name: "learning-rate", title: "Learning rate", curves: rate, format: short, tick: short, floor: 0 });
   return charts;
@@ -196,17 +205,26 @@ function renderUncharted(run) {
   table("metrics", columns, names, "No metrics.");
 }
 
-const scoresOf = (follow) => list(follow.scores).map(map);
+// Returns the scores of the files. A regression's begin with the errors that are in the label's unit.
+function scoresOf(follow) {
+  return list(follow.scores).map(map).map((score) => {
+    const { mae, mse, ...others } = map(score.metrics);
+    return isNumber(mse) ? { ...score, metrics: { mae, rmse: Math.sqrt(mse), ...others } } : score;
+  });
+}
 
 // Returns the names of the metrics in any of the scores. A file with one class has no ROC AUC.
-const metricsOf = (scores) => Object.keys(Object.assign({ loss: null }, ...scores.map((score) => map(score.metrics))));
+const metricsOf = (scores) => Object.keys(Object.assign({}, ...scores.map((score) => map(score.metrics)), { loss: null }));
 
 // Returns one chart per metric, with the score of each file at the version that learning it gave.
+// A held file lies between two versions.
 function scoreCharts(follow) {
   const scores = scoresOf(follow);
   return metricsOf(scores).map((name) => {
-    const points = scores.map((score) => ({ x: score.version, y: map(score.metrics)[name] }));
-    const curves = [{ name: "validation", label: "latest file, before learning", points, latest: points.at(-1).y }];
+    const point = (score) => ({ x: score.version + (score.held ? 0.5 : 0), y: map(score.metrics)[name] });
+    const curve = (name, label, points) => ({ name, label, points, latest: points.at(-1)?.y });
+    const curves = [curve("validation", "latest file, before learning", scores.filter((score) => !score.held).map(point))];
+    if (scores.some((score) => score.held)) curves.push(curve("held", "held back", scores.filter((score) => score.held).map(point)));
     const { format, tick } = styleOf(name); // a fixed range would flatten the changes between files
     return { name, title: capitalized(label(name)), axis: "version", curves, format, tick };
   });
@@ -220,7 +238,7 @@ function renderFiles(follow) {
   show(byId("files-section"), scores.length > 0);
   const columns = [
     ["File", (score) => text(score.file)],
-    ["Version", (score) => count(score.version), true],
+    ["Version", (score) => (score.held ? "held back" : count(score.version)), true],
     ["Examples", (score) => count(score.examples), true],
     ...metricsOf(scores).map((name) => [capitalized(label(name)), (score) => styleOf(name).format(map(score.metrics)[name]), true]),
   ];

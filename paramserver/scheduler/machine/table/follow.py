@@ -11,7 +11,8 @@ from paramserver.base import pluralize
 from paramserver.config import Phase
 from paramserver.errors import NotReady
 from paramserver.scheduler.machine.table.run import TableRun
-from paramserver.scheduler.messages import FeedStatus, StartFilePass, VersionDone
+from paramserver.scheduler.messages import FeedStatus, HeldFile, StartFilePass, VersionDone
+from paramserver.scheduler.run_document import FileScore
 from paramserver.scheduler.state.follow import MAX_SCORES, FollowState
 
 
@@ -29,7 +30,7 @@ def start_file_pass(run: TableRun, request: StartFilePass, now: float) -> None:
 def record_status(run: TableRun, status: FeedStatus, now: float) -> None:
     """Update a follow run's status with its driver's report of versions, quarantines and errors.
 
-    A new version is also added to the run's journal and to its list of scores.
+    A new version or held file is also added to the run's journal and to its list of scores.
     """
     follow = _state(run, status.attempt)
     version = status.version
@@ -39,8 +40,30 @@ def record_status(run: TableRun, status: FeedStatus, now: float) -> None:
     follow.warnings = status.warnings
     follow.skipped_rows = status.skipped_rows
     run.revision += 1
-    if version is None or version.number <= (follow.version or 0):
-        return
+    if version is not None and version.number > (follow.version or 0):
+        _record_version(run, follow, version, now)
+    if status.held is not None:
+        _record_held(run, follow, status.held, now)
+    del follow.scores[:-MAX_SCORES]
+
+
+def _record_held(run: TableRun, follow: FollowState, file: HeldFile, now: float) -> None:
+    score = FileScore(
+        version=follow.version or 0,
+        file=file.name,
+        examples=file.examples,
+        metrics=file.score,
+        held=True,
+    )
+    if score not in follow.scores:
+        follow.scores.append(score)
+        message = f"held back {file.name}: {file.reason}"
+        run.journal.notices.append(
+            {**run.journal.stamp(now), "kind": "held", "message": message, "file": file.name}
+        )
+
+
+def _record_version(run: TableRun, follow: FollowState, version: VersionDone, now: float) -> None:
     follow.version = version.number
     run.checkpoints.record(run.checkpoints.number + 1, version.directory, None)
     if version.file is not None:
@@ -50,9 +73,9 @@ def record_status(run: TableRun, status: FeedStatus, now: float) -> None:
                 "file": version.file,
                 "examples": follow.examples,
                 "metrics": version.score,
+                "held": False,
             }
         )
-        del follow.scores[:-MAX_SCORES]
     run.journal.checkpoints.append(
         {
             **run.journal.stamp(now),

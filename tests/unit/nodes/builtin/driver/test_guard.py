@@ -149,7 +149,7 @@ class Driver:
         while (file := self.feed.next_file(self.position)) is not None:
             name = file.name.removesuffix(".csv")
             state = evaluate(file.position, file.examples, fault or name.rpartition("-")[2])
-            if self.feed.judge(file, [serialize_state(state)]) is not None:
+            if self.feed.judge(file, [serialize_state(state)]).held_because is None:
                 learned.append(name)
                 self.position = file.position
         return learned
