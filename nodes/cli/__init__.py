@@ -5,6 +5,7 @@ These modules parse options and print results. The work is done in `nodes.run`, 
 
 - `main` lists all commands. Start reading there.
 - `train`, `run` and `search` train models, and `options` has the options that they share.
+  `foreground` runs their sessions in the terminal.
 - `worker` starts a worker, and `check` rehearses failures with a script.
 - `runs` lists, controls, copies and deletes runs.
 - `model` evaluates, predicts, generates and serves, and `convert` imports and exports models.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import csv
 import io
 import json
@@ -19,30 +18,27 @@ import numpy as np
 import numpy.typing as npt
 import typer
 
+import nodes.builtin
+import paramserver.training
 from nodes.builtin import (
     MODEL_FILE,
-    SUFFIXES,
     TrainedModel,
-    bundled_recipes,
     evaluate_model,
-    format_report,
     load,
     local_path,
     open_device,
     open_forward,
     open_inputs,
     parse_labels,
-    recipe_name,
 )
 from nodes.builtin import generate as generate_text
 from nodes.run import parse_path
 from paramserver.base import echo, escape_controls, open_atomic, pluralize, run_loop
 from paramserver.checkpoint import ObjectUrl
-from paramserver.cli import Json, Signals
+from paramserver.cli import Json, Signals, importing
 from paramserver.config import is_loopback, split_address
 from paramserver.errors import UserError
 from paramserver.monitor import with_row_progress
-from paramserver.training import RUNS
 
 ModelArgument = Annotated[
     Path,
@@ -103,7 +99,10 @@ def evaluate(
         device=device,
         data_root=data_root,
     )
-    print(json.dumps(metrics, allow_nan=False) if json_ else format_report(metrics), flush=True)
+    print(
+        json.dumps(metrics, allow_nan=False) if json_ else nodes.builtin.format_report(metrics),
+        flush=True,
+    )
 
 
 def predict(
@@ -184,7 +183,8 @@ def _load(command: str, model: Path, data: Path | None, version: int | None) -> 
         raise UserError(
             f"{model} is not a model, but {data} is: the model comes first, as in `{right}`"
         )
-    return load_run(model, version)
+    with importing():  # a model brings in the readers of its data
+        return load_run(model, version)
 
 
 def load_run(model: Path, version: int | None = None) -> TrainedModel:
@@ -194,10 +194,12 @@ def load_run(model: Path, version: int | None = None) -> TrainedModel:
         UserError: ``model`` names a recipe. The message suggests that recipe's latest run.
         ModelError: The model cannot be loaded.
     """
-    if isinstance(parse_path(model), ObjectUrl):
+    if isinstance(parse_path(model), ObjectUrl) or _is_model(model):
         return load(model, version=version)
-    name = recipe_name(model)
-    if (name in bundled_recipes() and not model.exists()) or model.suffix.lower() in SUFFIXES:
+    name = nodes.builtin.recipe_name(model)
+    if (
+        name in nodes.builtin.bundled_recipes() and not model.exists()
+    ) or model.suffix.lower() in nodes.builtin.SUFFIXES:
         run = _latest_run(name)
         hint = f"its latest run is {run}" if run else f"run `paramserver train {model}` first"
         raise UserError(f"{model} is a recipe, not a run directory: {hint}")
@@ -207,7 +209,11 @@ def load_run(model: Path, version: int | None = None) -> TrainedModel:
 def _latest_run(recipe: str) -> Path | None:
     """Return the directory in ./runs with the recipe's newest model, or None."""
     generated = re.compile(rf"{re.escape(recipe)}-\d{{8}}-\d{{6}}-[0-9a-f]+")
-    models = [run / MODEL_FILE for run in RUNS.glob("*/") if generated.fullmatch(run.name)]
+    models = [
+        run / MODEL_FILE
+        for run in paramserver.training.RUNS.glob("*/")
+        if generated.fullmatch(run.name)
+    ]
     newest = max(filter(os.path.exists, models), key=os.path.getmtime, default=None)
     return newest.parent if newest is not None else None
 
@@ -308,6 +314,8 @@ def serve(
         paramserver serve runs/NAME --listen 0.0.0.0:8000
         paramserver serve runs/NAME --follow
     """
+    import asyncio  # slow to import
+
     from nodes.builtin import (
         Follower,
         PredictionService,  # slow to import

@@ -10,7 +10,7 @@ from typing import Annotated, get_args
 import typer
 
 import nodes.builtin
-from nodes.run import PEER_KEYS, RunSettings, expand_ranges, read_variables
+import nodes.run
 from paramserver.cli import Join, Json, Secret, Sets, ZooKeeper, check_single_cluster, panel_option
 from paramserver.config import ManagerName
 from paramserver.errors import UserError
@@ -92,9 +92,11 @@ class LaunchOptions:
         Raises:
             UserError: A count is neither a number nor a range, or a variable is invalid.
         """
-        flags = expand_ranges({key: getattr(self, option) for option, key in PEER_KEYS.items()})
+        flags = nodes.run.expand_ranges(
+            {key: getattr(self, option) for option, key in nodes.run.PEER_KEYS.items()}
+        )
         flags["launch.ssh.gpus"] = self.host_gpus or None
-        return flags | read_variables(self.env or (), self.env_file or ())
+        return flags | nodes.run.read_variables(self.env or (), self.env_file or ())
 
 
 @dataclass(frozen=True)
@@ -136,11 +138,11 @@ class RunOptions(LaunchOptions):
             "cluster.secret_file": None if self.secret_file is None else str(self.secret_file),
         }
 
-    def starts_on_hosts(self, settings: RunSettings) -> bool:
+    def starts_on_hosts(self, settings: nodes.run.RunSettings) -> bool:
         """Return True if the run starts its own cluster over SSH."""
         return settings.launch.on == "ssh" and not (self.join or settings.cluster.zookeeper.address)
 
-    def check_shards(self, settings: RunSettings) -> None:
+    def check_shards(self, settings: nodes.run.RunSettings) -> None:
         """Raise `UserError` if ``--shards`` would be ignored, because the run joins a cluster."""
         if self.shards is not None and (self.join or settings.cluster.zookeeper.address):
             raise UserError("--shards starts a new cluster: omit it, or --join and --zookeeper")

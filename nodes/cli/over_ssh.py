@@ -24,7 +24,7 @@ from paramserver.errors import DirectoryInUse, UserError
 from paramserver.training import RunDirectory
 
 if TYPE_CHECKING:
-    from nodes.cli.train import Foreground
+    from nodes.cli.foreground import Foreground
     from nodes.run import ProjectWriter, RunInputs, RunSettings, Session
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from nodes.cli import options
-from nodes.cli.train import foreground
+from nodes.cli.foreground import foreground
 from nodes.run import AUTO, sanitize_name
 from paramserver.cli import Insecure, listener_flags, name_listen_in_errors
 from paramserver.errors import UserError

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import signal
 import threading
@@ -17,6 +16,8 @@ TERMINATION_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 def run_loop(main: Coroutine[Any, Any, T]) -> T:
     """Run ``main`` on a new event loop, then restore the handlers of `TERMINATION_SIGNALS`."""
+    import asyncio  # slow to import, and every command needs this module's signals
+
     new_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
     with contextlib.suppress(ImportError):
         import uvloop

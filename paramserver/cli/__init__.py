@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
-    from paramserver.cli.commands import Command, CommandGroup, add_version_option
+    from paramserver.cli.commands import Command, CommandGroup, add_version_option, importing
     from paramserver.cli.console import (
         call_at_exit,
         confirm_deletion,

@@ -6,6 +6,7 @@ summaries in the tree. Typer renders all help pages.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import gc
@@ -13,7 +14,7 @@ import importlib
 import inspect
 import re
 import textwrap
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import typer
@@ -44,11 +45,8 @@ class Command(NamedTuple):
     def load(self, name: str) -> Any:
         """Import the command, and return it as a Click command."""
         module, _, attribute = self.target.partition(":")
-        # Imported objects live until exit, so scanning them for garbage would waste time.
-        gc.disable()
-        function = getattr(importlib.import_module(module), attribute)
-        gc.freeze()
-        gc.enable()
+        with importing():
+            function = getattr(importlib.import_module(module), attribute)
         text, heading, examples = inspect.cleandoc(function.__doc__).partition("Examples:\n")
         if name == "node":
             examples = examples.replace("paramserver worker", name)
@@ -194,6 +192,17 @@ def _without_flag_types(params: list[Any]) -> list[Any]:
         if isinstance(param, TyperOption) and param.is_flag:
             param.metavar = ""
     return params
+
+
+@contextlib.contextmanager
+def importing() -> Iterator[None]:
+    """Spare the garbage collector the objects that are created within, because they live until exit."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def add_version_option(command: Any) -> Any:

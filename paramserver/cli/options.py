@@ -11,15 +11,7 @@ from typing import Annotated, Any
 
 import typer
 
-from paramserver.config import (
-    LoadedConfig,
-    PeerConfig,
-    ZooKeeperConfig,
-    check_join,
-    load,
-    read_document,
-    split_address,
-)
+import paramserver.config
 from paramserver.errors import NotReady, UserError
 
 
@@ -88,7 +80,9 @@ class ClusterOptions:
             "cluster.zookeeper.address": self.zookeeper,
         }
 
-    def load(self, more: dict[str, object] | None = None, *, may_start: bool = False) -> PeerConfig:
+    def load(
+        self, more: dict[str, object] | None = None, *, may_start: bool = False
+    ) -> paramserver.config.PeerConfig:
         """Load the peer's configuration.
 
         If the peer listens on an address other than loopback, the secret file defaults to the cluster's
@@ -145,12 +139,12 @@ def load_peer(
     flags: dict[str, object],
     *,
     creates_secret: bool = False,
-) -> LoadedConfig[PeerConfig]:
+) -> paramserver.config.LoadedConfig[paramserver.config.PeerConfig]:
     """Load a peer's configuration: file, environment, ``--set`` and the options in ``flags``."""
-    document = read_document(file) if file is not None else None
+    document = paramserver.config.read_document(file) if file is not None else None
     name = str(file or "configuration")
-    return load(
-        PeerConfig,
+    return paramserver.config.load(
+        paramserver.config.PeerConfig,
         document=document,
         name=name,
         sets=sets or (),
@@ -159,9 +153,9 @@ def load_peer(
     )
 
 
-def without_zookeeper(config: PeerConfig) -> PeerConfig:
+def without_zookeeper(config: paramserver.config.PeerConfig) -> paramserver.config.PeerConfig:
     """Return ``config`` without its ZooKeeper settings, for ``--join`` and ``--embedded``."""
-    cluster = config.cluster.model_copy(update={"zookeeper": ZooKeeperConfig()})
+    cluster = config.cluster.model_copy(update={"zookeeper": paramserver.config.ZooKeeperConfig()})
     return config.model_copy(update={"cluster": cluster})
 
 
@@ -174,7 +168,9 @@ def listener_flags(
         UserError: ``listen`` is not HOST:PORT.
     """
     try:
-        host, port = split_address(listen) if listen is not None else (None, None)
+        host, port = (
+            paramserver.config.split_address(listen) if listen is not None else (None, None)
+        )
     except ValueError as error:
         raise UserError(f"--listen {listen}: {error}") from None
     return {
@@ -204,6 +200,6 @@ def check_single_cluster(join: str | None, zookeeper: str | None) -> None:
     Raises:
         UserError: Both options are set, or ``join`` is not HOST:PORT.
     """
-    check_join(join)
+    paramserver.config.check_join(join)
     if join is not None and zookeeper is not None:
         raise UserError("--join and --zookeeper are mutually exclusive")

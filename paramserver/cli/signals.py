@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import logging
 import os
@@ -107,6 +106,8 @@ class Signals:
 
     def install(self) -> None:
         """Install the signal handlers on the running event loop."""
+        import asyncio  # slow to import
+
         loop = asyncio.get_running_loop()
         # PoCL's LLVM would catch SIGXFSZ (file too large) and then uninstall our handlers too.
         signal.signal(signal.SIGXFSZ, signal.SIG_IGN)

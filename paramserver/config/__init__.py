@@ -68,7 +68,6 @@ if TYPE_CHECKING:
         MIN_PEER_BYTES,
         KubernetesConfig,
         LaunchConfig,
-        ManagerName,
         SparkConfig,
         SshConfig,
         check_host,
@@ -81,6 +80,7 @@ if TYPE_CHECKING:
         without_sets,
     )
     from paramserver.config.loading import LoadedConfig, list_values, load
+    from paramserver.config.manager_names import ManagerName
     from paramserver.config.secrets import (
         StatusTokens,
         create_secret_file,

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Literal
+from typing import Annotated
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
+from paramserver.config.manager_names import ManagerName
 from paramserver.config.sections import FilePath, Seconds, Section, Text, parse_size
-
-ManagerName = Literal["local", "ssh", "ray", "spark", "slurm", "kubernetes"]
 
 MIN_PEER_BYTES = 100 << 20
 """Minimum memory use of one peer."""

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from paramserver.monitor.events.history import History
     from paramserver.monitor.events.mailbox import Mailbox
     from paramserver.monitor.events.peer_log import log_cluster_events
+    from paramserver.monitor.events.plain_progress import ProgressMode, with_row_progress
     from paramserver.monitor.events.progress import (
         ProgressDisplay,
         in_foreground,
@@ -33,9 +34,7 @@ if TYPE_CHECKING:
     )
     from paramserver.monitor.events.progress_lines import (
         ProgressLines,
-        ProgressMode,
         open_progress,
-        with_row_progress,
     )
     from paramserver.monitor.events.run_page import RunPage
     from paramserver.monitor.events.speed import count_contributors, summarize_speed

@@ -15,7 +15,7 @@ checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
 - `detached` keeps a run going after the process that submitted it has exited.
 - `transfer` repeats the requests of a transfer for as long as it makes progress.
 - `context` lists the parts of a peer that a driver or a worker may use.
-- `events` and `result` describe a run's progress and its outcome.
+- `events` and `result` describe a run's progress and its outcome, whose file `result_file` names.
 """
 
 from typing import TYPE_CHECKING
@@ -109,7 +109,8 @@ if TYPE_CHECKING:
     )
     from paramserver.training.member.member import ScriptMember
     from paramserver.training.member.role import ScriptRole
-    from paramserver.training.result import RESULT_FILE, Result
+    from paramserver.training.result import Result
+    from paramserver.training.result_file import RESULT_FILE
     from paramserver.training.task import (
         FULL_BATCH,
         MAX_PROBED_PARAMETERS,

@@ -17,9 +17,8 @@ from paramserver.scheduler import (
     Validations,
     workers_in_use,
 )
+from paramserver.training.result_file import RESULT_FILE
 from paramserver_kernels.errors import KernelError
-
-RESULT_FILE = "result.json"
 
 
 @dataclass(slots=True)

@@ -16,7 +16,7 @@ FIRST_UID = 54321
 # Probe in a child process: setpriv's own exec may succeed where the new user's would not.
 PROBE = """
 import subprocess, sys
-subprocess.run([sys.executable, "-c", "import nodes.cli.train, pyopencl"], check=True)
+subprocess.run([sys.executable, "-c", "import nodes.cli.foreground, pyopencl"], check=True)
 """
 READ_CAPABILITY = "+dac_read_search"
 

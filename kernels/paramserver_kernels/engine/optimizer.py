@@ -3,16 +3,13 @@
 import math
 from contextvars import copy_context
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, get_args
+from typing import NamedTuple
 
 import numpy as np
 
+from paramserver_kernels.engine.optimizer_names import OPTIMIZERS as OPTIMIZERS
+from paramserver_kernels.engine.optimizer_names import OptimizerName as OptimizerName
 from paramserver_kernels.errors import KernelError
-
-OptimizerName = Literal["sgd", "momentum", "nesterov", "adagrad", "rmsprop", "adam", "adamw"]
-
-OPTIMIZERS: tuple[OptimizerName, ...] = get_args(OptimizerName)
-"""All optimizer names. The kernels identify an optimizer by its index in this tuple."""
 
 _STATE_COUNTS: dict[str, int] = dict(zip(OPTIMIZERS, (0, 1, 1, 1, 1, 2, 2), strict=True))
 

@@ -35,7 +35,7 @@ from nodes.builtin.models.file import (
 from nodes.builtin.models.forward import ForwardPass, HostForward, RowTable
 from nodes.builtin.models.model import Model
 from nodes.errors import DataError, ModelError, NoSuchObject
-from paramserver.base import Doubles, Floats, join_first, pluralize
+from paramserver.base import Doubles, Floats, join_first, open_file, pluralize
 from paramserver.checkpoint import (
     MappedRows,
     ObjectUrl,
@@ -44,8 +44,9 @@ from paramserver.checkpoint import (
     parse_location,
     write_rows,
 )
-from paramserver.config import expand_path, format_first_error
+from paramserver.config import MAX_DOCUMENT_BYTES, expand_path, format_first_error
 from paramserver.errors import NotReady, StorageFailed, UserError
+from paramserver.training import RESULT_FILE
 
 if TYPE_CHECKING:  # it imports Arrow
     from nodes.builtin.data.pipeline.values import ValueCounts
@@ -118,8 +119,22 @@ def load(path: str | Path, *, version: int | None = None) -> TrainedModel:
     return _read(file, file)
 
 
+def _is_done(run: Path) -> bool:
+    """Return True if a local run's result says that it is done, which a follow run never is.
+
+    That is much quicker to find out than whether its checkpoints are versions.
+    """
+    if isinstance(run, ObjectUrl):
+        return False
+    try:
+        with open_file(run / RESULT_FILE) as file:
+            return bool(json.loads(file.read(MAX_DOCUMENT_BYTES))["status"] == "done")
+    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+        return False
+
+
 def _has_versions(location: Path) -> bool:
-    if location.suffix == ".safetensors":
+    if location.suffix == ".safetensors" or _is_done(location):
         return False
     from paramserver.checkpoint import VersionReader, has_checkpoints  # slow to import
 

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from nodes.cli import options
+from nodes.cli.foreground import foreground
 from nodes.cli.runs.selection import (
     RUN_HELP,
     Run,
@@ -17,7 +18,6 @@ from nodes.cli.runs.selection import (
     resolve_run,
     stored_row,
 )
-from nodes.cli.train import foreground
 from nodes.run import (
     CheckpointConfig,
     OutputReader,

@@ -41,7 +41,8 @@ from paramserver.training.detached.stored import (
     part_of,
 )
 from paramserver.training.driver.ownership import withdraw
-from paramserver.training.result import RESULT_FILE, Result
+from paramserver.training.result import Result
+from paramserver.training.result_file import RESULT_FILE
 
 log = logging.getLogger(__name__)
 

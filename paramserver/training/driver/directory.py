@@ -11,7 +11,7 @@ from pathlib import Path
 
 from paramserver.checkpoint import MODEL_FILE, has_checkpoints, refuse_remains
 from paramserver.errors import DirectoryInUse, UserError
-from paramserver.training.result import RESULT_FILE
+from paramserver.training.result_file import RESULT_FILE
 
 RUNS = Path("runs")
 LOCK_FILE = ".lock"

@@ -39,7 +39,8 @@ from paramserver.checkpoint import (
 from paramserver.config import MAX_DOCUMENT_BYTES, FrozenModel, TableRunSpec
 from paramserver.errors import DirectoryInUse, TryAgain, UserError
 from paramserver.training.driver.directory import RunDirectory, is_locked
-from paramserver.training.result import RESULT_FILE, Result
+from paramserver.training.result import Result
+from paramserver.training.result_file import RESULT_FILE
 
 FORMAT = StoredFormat("paramserver-rollback", version=1, oldest=1)
 REQUEST_FILE = "rollback-request.json"

@@ -35,7 +35,8 @@ from paramserver.errors import (
 from paramserver.scheduler.messages import CheckpointDone, Directive
 from paramserver.training.context import PeerContext, ask_scheduler, run_router
 from paramserver.training.driver.plan import BasePlan
-from paramserver.training.result import RESULT_FILE, Result
+from paramserver.training.result import Result
+from paramserver.training.result_file import RESULT_FILE
 
 log = logging.getLogger(__name__)
 

@@ -33,7 +33,6 @@ from nodes.builtin.data.tabular.model_inputs import (
     reading_as_trained,
 )
 from nodes.builtin.data.tabular.opening import open_files, open_frame, open_split
-from nodes.builtin.data.tabular.training import prepare_tabular
 from nodes.errors import DataError
 from paramserver.base import suppress_echo
 
@@ -60,6 +59,8 @@ class TabularSource(Source):
 
     def prepare(self, config: DataConfig, preparation: Preparation) -> Dataset:
         """Split the rows for training, fit their preprocessing, and write them to the data cache."""
+        from nodes.builtin.data.tabular.training import prepare_tabular  # slow to import
+
         return prepare_tabular(config, preparation)
 
     @contextlib.contextmanager

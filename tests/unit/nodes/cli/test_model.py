@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -77,3 +79,27 @@ def test_kept_columns_keep_their_spelling(
     for column, output in ("kee", None), ("class", None), ("key", tmp_path / "out.npy"):
         with pytest.raises(UserError, match="--keep|no column named"):
             predict(model, parts, output, keep=[column])
+
+
+LIST_MODULES = """
+import atexit, sys
+atexit.register(lambda: print(*sys.modules))
+from paramserver.__main__ import main
+main()
+"""
+CLUSTER = {
+    f"paramserver.{name}" for name in ("client", "cluster", "peer", "rpc", "scheduler", "shard")
+}
+
+
+@pytest.mark.parametrize(
+    ("command", "unneeded"), [("predict . train.csv", "pandas"), ("train --help", "numpy")]
+)
+def test_commands_import_only_what_they_use(tmp_path: Path, command: str, unneeded: str) -> None:
+    build_model(tmp_path, "x,y\n" + "1.5,a\n2.5,b\n" * 10)
+    (tmp_path / "result.json").write_text('{"status": "done"}')
+    words = [sys.executable, "-c", LIST_MODULES, *command.split()]
+    done = subprocess.run(words, capture_output=True, text=True, check=True, cwd=tmp_path)
+    modules = set(done.stdout.split())
+    assert "nodes.cli" in modules
+    assert not modules & {*CLUSTER, unneeded}

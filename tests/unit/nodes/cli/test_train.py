@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.cli.train import _print_result
+from nodes.cli.foreground import _print_result
 from paramserver.scheduler import TimeDocument
 from paramserver.training.result import Result
 

@@ -16,7 +16,8 @@ from paramserver.checkpoint.runs.saved import MODEL_FILE, open_log
 from paramserver.errors import TryAgain
 from paramserver.monitor import ProgressDisplay
 from paramserver.training.driver.directory import RunDirectory
-from paramserver.training.result import RESULT_FILE, Result
+from paramserver.training.result import Result
+from paramserver.training.result_file import RESULT_FILE
 from tests.harness.checkpoints import (
     act_like_a_fuse_mount,
     contents,

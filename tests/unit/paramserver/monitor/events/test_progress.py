@@ -12,12 +12,11 @@ import pytest
 from rich.console import Console
 
 from paramserver.base.wording import echo, redirect_echo, suppress_echo
+from paramserver.monitor.events.plain_progress import ProgressMode, with_row_progress
 from paramserver.monitor.events.progress_bar import TerminalProgress, _Content
 from paramserver.monitor.events.progress_lines import (
     ProgressLines,
-    ProgressMode,
     open_progress,
-    with_row_progress,
 )
 from paramserver.training.events import EventStream
 from paramserver.training.result import Result
