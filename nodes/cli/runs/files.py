@@ -201,7 +201,7 @@ def delete(
             run_loop(_delete_over_ssh(record, force=force))
     else:
         call(resolve_cluster(cluster, name), request)
-    echo(f"deleted run {name}")
+    echo(f"deleted run {name} from its hosts; any directory of it on this machine is kept")
     print_result({"run": name}, [], json_=json_)
 
 
