@@ -29,7 +29,7 @@ if TYPE_CHECKING:
         inputs_for_hosts,
     )
     from nodes.run.detached.marker import MARKER_FILE, awaits_files, final_state, read_marker
-    from nodes.run.detached.origin import Origin
+    from nodes.run.detached.origin import RunOrigin
     from nodes.run.detached.output import DriverOutput, OutputReader, quote_remote
     from nodes.run.detached.process import drive_on_host, run_driver
     from nodes.run.detached.ssh.connection import SshRun

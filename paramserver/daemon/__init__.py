@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from paramserver.daemon.failover import Failover, Membership
     from paramserver.daemon.job import TUNNEL_TIMEOUT, DaemonSettings, DriverSpec, Relays
     from paramserver.daemon.launcher import DaemonLauncher
-    from paramserver.daemon.lifecycle import Role
+    from paramserver.daemon.lifecycle import DaemonRole
     from paramserver.daemon.local_driver import LocalDriverLauncher
     from paramserver.daemon.login import DaemonLogin, choose_port
 else:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 
 from paramserver.base import POLL_INTERVAL, cancel_and_wait
 from paramserver.config import ClusterConfig
-from paramserver.daemon.lifecycle import Event
+from paramserver.daemon.lifecycle import DaemonEvent
 from paramserver.daemon.messages import Appointment, DriverEndpoint, PollDuties, RegisterDriver
 from paramserver.errors import NotReady, ParamserverError
 from paramserver.launch import MIN_START_TIMEOUT
@@ -98,7 +98,7 @@ class DriverRunner:
         replica: StoredCopy,
         cluster: ClusterConfig,
         run_driver: RunDriver,
-        report: Callable[[Event, str | None], None],
+        report: Callable[[DaemonEvent, str | None], None],
     ) -> None:
         self._now = asyncio.get_running_loop().time
         self.appointment = appointment
@@ -128,7 +128,7 @@ class DriverRunner:
             self._time_left = self._patience
             self.endpoint = heartbeat.endpoint
         self._write_error = heartbeat.write_error
-        event = Event.WRITE_FAILED if self._write_error else Event.WRITE_SUCCEEDED
+        event = DaemonEvent.WRITE_FAILED if self._write_error else DaemonEvent.WRITE_SUCCEEDED
         self._report(event, self._write_error)
         self._was_told_to_stop |= self._now() < self._hand_over_until
         return self._was_told_to_stop
@@ -147,7 +147,7 @@ class DriverRunner:
                 await asyncio.sleep(POLL_INTERVAL)
         except ParamserverError as error:
             self._write_error = str(error)
-        self._report(Event.GAVE_UP, self._write_error)
+        self._report(DaemonEvent.GAVE_UP, self._write_error)
 
     async def _begin_tenure(self) -> RunState | None:
         """Claim the run's next tenure, and return the state with which its driver starts.

@@ -23,7 +23,7 @@ from typing import NamedTuple, TypeVar
 
 from paramserver.base import POLL_INTERVAL, Backoff, cancel_and_wait, gather_or_cancel
 from paramserver.config import ClusterConfig
-from paramserver.daemon.lifecycle import Role
+from paramserver.daemon.lifecycle import DaemonRole
 from paramserver.daemon.messages import (
     Appoint,
     Appointment,
@@ -32,7 +32,7 @@ from paramserver.daemon.messages import (
     ListenForDaemons,
 )
 from paramserver.daemon.service import describe_copy
-from paramserver.daemon.takeover import Poll, State, Takeover
+from paramserver.daemon.takeover import Poll, Takeover, TakeoverState
 from paramserver.errors import BadCheckpoint, BlobUnavailable, LockLost, NotReady, ParamserverError
 from paramserver.launch import LOCALHOST
 from paramserver.rpc import ConnectionPool, RequestMessage
@@ -167,23 +167,23 @@ class Failover:
         sending: list[asyncio.Task[None]] = []
         try:
             while True:
-                poll = await self._poll(copy, reports, takeover.state is State.HANDING_OVER)
+                poll = await self._poll(copy, reports, takeover.state is TakeoverState.HANDING_OVER)
                 reports = poll.reports
                 takeover.step(poll, self._now())
-                if takeover.state is not State.SENDING:
+                if takeover.state is not TakeoverState.SENDING:
                     await cancel_and_wait(*sending)
                     sending.clear()
                 elif not sending or sending[0].done():
                     await asyncio.gather(*sending)  # raises what `_send` did not expect
                     sending = [asyncio.create_task(self._send(poll.local, push))]
-                if takeover.state is State.STOPPED:
+                if takeover.state is TakeoverState.STOPPED:
                     raise NotReady(str(takeover.reason))
-                if takeover.state is State.APPOINTING:
+                if takeover.state is TakeoverState.APPOINTING:
                     if await self._appoint(poll.appointment, takeover):
                         continue
                 elif takeover.reason is not None:
                     self._warn(takeover.reason)
-                elif takeover.state is State.WATCHING:
+                elif takeover.state is TakeoverState.WATCHING:
                     self._warnings.clear()
                 await asyncio.sleep(POLL_INTERVAL)
         finally:
@@ -199,7 +199,7 @@ class Failover:
         logging_in = set(filter(self._is_logging_in, (recorded.host, *recorded.hosts)))
         requests = dict.fromkeys(self._daemons(), Appoint(recorded))
         for host, report in last.items():
-            if report.role is not Role.IDLE and report.version == recorded.version:
+            if report.role is not DaemonRole.IDLE and report.version == recorded.version:
                 requests[host] = Appoint(None, hand_over)
         reports = await self._ask(requests)
         local = await asyncio.to_thread(describe_copy, copy)

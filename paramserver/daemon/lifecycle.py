@@ -1,6 +1,6 @@
 """The state machine of a daemon: its role in the current term, and when it exits. It does no I/O.
 
-`service` reports each `Event`, and `TRANSITIONS` gives the next `Role`. There is one rule for exiting:
+`service` reports each event, and `TRANSITIONS` gives the next role. There is one rule for exiting:
 a daemon exits once nobody has needed it for the idle timeout of its role. A command needs it for as
 long as it is logged in, so a submission or a download may take any time.
 """
@@ -18,7 +18,7 @@ MAX_SILENCE = 24 * 3600.0
 """Seconds for which a daemon waits for a command, when only a command can continue the run."""
 
 
-class Role(StrEnum):
+class DaemonRole(StrEnum):
     """The states of a daemon."""
 
     IDLE = auto()
@@ -47,7 +47,7 @@ class Role(StrEnum):
     """It has left the run, and exits after deleting its files."""
 
 
-class Event(Enum):
+class DaemonEvent(Enum):
     """What can happen to a daemon. The first four begin a term."""
 
     APPOINTED = auto()
@@ -67,33 +67,41 @@ class Event(Enum):
     PEERS_DRAINED = auto()
 
 
-DRIVER_ROLES = (Role.RECEIVING, Role.DRIVING, Role.FAILING, Role.FINISHED)
+DRIVER_ROLES = (DaemonRole.RECEIVING, DaemonRole.DRIVING, DaemonRole.FAILING, DaemonRole.FINISHED)
 """The roles of a host that keeps its term going."""
-_WORKING = (Role.FOLLOWING, Role.CUT_OFF, Role.ORPHANED)
-FOLLOWER_ROLES = (*_WORKING, Role.COPYING_RESULT, Role.RELEASED)
-_ANY = tuple(role for role in Role if role is not Role.REMOVED)
+_WORKING = (DaemonRole.FOLLOWING, DaemonRole.CUT_OFF, DaemonRole.ORPHANED)
+FOLLOWER_ROLES = (*_WORKING, DaemonRole.COPYING_RESULT, DaemonRole.RELEASED)
+_ANY = tuple(role for role in DaemonRole if role is not DaemonRole.REMOVED)
 
-TRANSITIONS: dict[tuple[Role, Event], Role] = {
+TRANSITIONS: dict[tuple[DaemonRole, DaemonEvent], DaemonRole] = {
     (role, event): target
     for roles, event, target in (
-        (_ANY, Event.APPOINTED, Role.DRIVING),
-        (_ANY, Event.APPOINTED_WITHOUT_RUN, Role.RECEIVING),
-        (_ANY, Event.OTHER_HOST_APPOINTED, Role.FOLLOWING),
-        (_ANY, Event.EARLIER_PROCESS_APPOINTED, Role.IDLE),
-        ([Role.RECEIVING], Event.RUN_RECEIVED, Role.DRIVING),
-        ([Role.DRIVING], Event.WRITE_FAILED, Role.FAILING),
-        ([Role.FAILING], Event.WRITE_SUCCEEDED, Role.DRIVING),
-        ([Role.RECEIVING, Role.DRIVING, Role.FAILING], Event.GAVE_UP, Role.RESIGNED),
-        ([Role.DRIVING, Role.FAILING, Role.RESIGNED], Event.RESULT_STORED, Role.FINISHED),
-        (FOLLOWER_ROLES, Event.RESULT_STORED, Role.RELEASED),
-        (FOLLOWER_ROLES, Event.DUTIES_RECEIVED, Role.FOLLOWING),
-        (FOLLOWER_ROLES, Event.RESULT_OFFERED, Role.COPYING_RESULT),
-        (FOLLOWER_ROLES, Event.RUN_ENDED, Role.RELEASED),
-        (_WORKING, Event.POLL_FAILED, Role.CUT_OFF),
-        (_WORKING, Event.POLL_REFUSED, Role.ORPHANED),
-        ([Role.COPYING_RESULT], Event.POLL_FAILED, Role.RELEASED),
-        ([Role.COPYING_RESULT], Event.POLL_REFUSED, Role.RELEASED),
-        (FOLLOWER_ROLES, Event.PEERS_DRAINED, Role.REMOVED),
+        (_ANY, DaemonEvent.APPOINTED, DaemonRole.DRIVING),
+        (_ANY, DaemonEvent.APPOINTED_WITHOUT_RUN, DaemonRole.RECEIVING),
+        (_ANY, DaemonEvent.OTHER_HOST_APPOINTED, DaemonRole.FOLLOWING),
+        (_ANY, DaemonEvent.EARLIER_PROCESS_APPOINTED, DaemonRole.IDLE),
+        ([DaemonRole.RECEIVING], DaemonEvent.RUN_RECEIVED, DaemonRole.DRIVING),
+        ([DaemonRole.DRIVING], DaemonEvent.WRITE_FAILED, DaemonRole.FAILING),
+        ([DaemonRole.FAILING], DaemonEvent.WRITE_SUCCEEDED, DaemonRole.DRIVING),
+        (
+            [DaemonRole.RECEIVING, DaemonRole.DRIVING, DaemonRole.FAILING],
+            DaemonEvent.GAVE_UP,
+            DaemonRole.RESIGNED,
+        ),
+        (
+            [DaemonRole.DRIVING, DaemonRole.FAILING, DaemonRole.RESIGNED],
+            DaemonEvent.RESULT_STORED,
+            DaemonRole.FINISHED,
+        ),
+        (FOLLOWER_ROLES, DaemonEvent.RESULT_STORED, DaemonRole.RELEASED),
+        (FOLLOWER_ROLES, DaemonEvent.DUTIES_RECEIVED, DaemonRole.FOLLOWING),
+        (FOLLOWER_ROLES, DaemonEvent.RESULT_OFFERED, DaemonRole.COPYING_RESULT),
+        (FOLLOWER_ROLES, DaemonEvent.RUN_ENDED, DaemonRole.RELEASED),
+        (_WORKING, DaemonEvent.POLL_FAILED, DaemonRole.CUT_OFF),
+        (_WORKING, DaemonEvent.POLL_REFUSED, DaemonRole.ORPHANED),
+        ([DaemonRole.COPYING_RESULT], DaemonEvent.POLL_FAILED, DaemonRole.RELEASED),
+        ([DaemonRole.COPYING_RESULT], DaemonEvent.POLL_REFUSED, DaemonRole.RELEASED),
+        (FOLLOWER_ROLES, DaemonEvent.PEERS_DRAINED, DaemonRole.REMOVED),
     )
     for role in roles
 }
@@ -109,34 +117,34 @@ class Lifecycle:
 
     Attributes:
         role: Its current role.
-        write_error: Why it is `Role.FAILING` or `Role.RESIGNED`; None in other roles.
+        write_error: Why it is `DaemonRole.FAILING` or `DaemonRole.RESIGNED`; None in other roles.
     """
 
     def __init__(self, patience: float, now: float) -> None:
-        self.role = Role.IDLE
+        self.role = DaemonRole.IDLE
         self.write_error: str | None = None
         self._patience = patience
         self._entered_at = now
         self._needed_at = now
         self._idle_timeouts = {
-            Role.IDLE: LINGER,
-            Role.RECEIVING: SUBMISSION_TIMEOUT,
-            Role.RESIGNED: MAX_SILENCE,  # only its memory holds the reason
-            Role.FINISHED: LINGER,
-            Role.CUT_OFF: MAX_SILENCE,
-            Role.ORPHANED: patience,
-            Role.RELEASED: LINGER,
-            Role.REMOVED: 0.0,
+            DaemonRole.IDLE: LINGER,
+            DaemonRole.RECEIVING: SUBMISSION_TIMEOUT,
+            DaemonRole.RESIGNED: MAX_SILENCE,  # only its memory holds the reason
+            DaemonRole.FINISHED: LINGER,
+            DaemonRole.CUT_OFF: MAX_SILENCE,
+            DaemonRole.ORPHANED: patience,
+            DaemonRole.RELEASED: LINGER,
+            DaemonRole.REMOVED: 0.0,
         }
 
-    def handle(self, event: Event, now: float, error: str | None = None) -> None:
-        """Apply an event. ``error`` explains `Event.WRITE_FAILED` and `Event.GAVE_UP`.
+    def handle(self, event: DaemonEvent, now: float, error: str | None = None) -> None:
+        """Apply an event. ``error`` explains `DaemonEvent.WRITE_FAILED` and `DaemonEvent.GAVE_UP`.
 
         A driver whose writes keep failing is given up after the same time as one that is silent.
         """
-        is_overdue = self.role is Role.FAILING and now - self._entered_at >= self._patience
-        if event is Event.WRITE_FAILED and is_overdue:
-            event = Event.GAVE_UP
+        is_overdue = self.role is DaemonRole.FAILING and now - self._entered_at >= self._patience
+        if event is DaemonEvent.WRITE_FAILED and is_overdue:
+            event = DaemonEvent.GAVE_UP
         role = TRANSITIONS.get((self.role, event), self.role)
         if role is not self.role:
             self.role = role

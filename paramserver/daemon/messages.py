@@ -6,7 +6,7 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Strict
 
-from paramserver.daemon.lifecycle import Role
+from paramserver.daemon.lifecycle import DaemonRole
 from paramserver.rpc import Count, RequestMessage, Seconds, message
 
 
@@ -141,7 +141,7 @@ class DaemonReport:
     """
 
     version: tuple[int, int]
-    role: Annotated[Role, Strict(False)]
+    role: Annotated[DaemonRole, Strict(False)]
     checkpoint_seconds: Seconds
     copy: CopyInfo | None
     silence: Seconds

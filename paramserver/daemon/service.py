@@ -30,7 +30,7 @@ from paramserver.base import (
 from paramserver.checkpoint import Directory, StorageCalls, attempt_and_step
 from paramserver.config import ClusterConfig
 from paramserver.daemon.driving import DriverRunner, RunDriver
-from paramserver.daemon.lifecycle import FOLLOWER_ROLES, LINGER, Event, Lifecycle, Role
+from paramserver.daemon.lifecycle import FOLLOWER_ROLES, LINGER, DaemonEvent, DaemonRole, Lifecycle
 from paramserver.daemon.messages import (
     Appoint,
     Appointment,
@@ -170,7 +170,7 @@ class Daemon:
         if appointment is None or appointment.host != self._host or self._copy is None:
             return False
         # A full disk may not even have had room to begin the term, and must still give up its copy.
-        could_not_begin = self._lifecycle.role is Role.RESIGNED and not appointment.sends_run
+        could_not_begin = self._lifecycle.role is DaemonRole.RESIGNED and not appointment.sends_run
         return self._copy.term == appointment.term or could_not_begin
 
     def request_stop(self) -> None:
@@ -188,7 +188,7 @@ class Daemon:
             while not self._should_exit():
                 await self._run_term(self._term)
             await asyncio.sleep(MIN_RETRY_DELAY)  # for the last reply
-            return self._lifecycle.role is Role.REMOVED
+            return self._lifecycle.role is DaemonRole.REMOVED
         finally:
             self._readers.service.close()
             self._replica.close()
@@ -212,7 +212,7 @@ class Daemon:
     def _should_exit(self) -> bool:
         return self._lifecycle.should_exit(self._now())
 
-    def _handle(self, term: int, event: Event, error: str | None = None) -> None:
+    def _handle(self, term: int, event: DaemonEvent, error: str | None = None) -> None:
         """Pass an event to the state machine, unless it comes from a task of an earlier ``term``."""
         if term != self._term:
             return
@@ -222,7 +222,7 @@ class Daemon:
         if lifecycle.role is not before:
             log.info("term %d: %s %s", term, lifecycle.role, error or "")
         if self._runner is not None:
-            self._has_resigned = lifecycle.role is Role.RESIGNED
+            self._has_resigned = lifecycle.role is DaemonRole.RESIGNED
         self._changes.notify()
 
     async def _obey(self, appointment: Appointment) -> None:
@@ -249,25 +249,31 @@ class Daemon:
         self._begin_term(appointment.term)
         handle = partial(self._handle, appointment.term)
         if appointment.host != self._host:
-            handle(Event.OTHER_HOST_APPOINTED)
+            handle(DaemonEvent.OTHER_HOST_APPOINTED)
         # An appointment is for one process, which the others can reach at its address.
         elif appointment.address != self._address or appointment.term == self._version[0]:
-            handle(Event.EARLIER_PROCESS_APPOINTED)
+            handle(DaemonEvent.EARLIER_PROCESS_APPOINTED)
         else:
             self._runner = DriverRunner(
                 appointment, self._replica, self._cluster, self._run_driver, handle
             )
-            handle(Event.APPOINTED_WITHOUT_RUN if appointment.sends_run else Event.APPOINTED)
+            handle(
+                DaemonEvent.APPOINTED_WITHOUT_RUN
+                if appointment.sends_run
+                else DaemonEvent.APPOINTED
+            )
 
     def _on_change(self) -> None:
-        self._handle(self._term, Event.RUN_RECEIVED)
+        self._handle(self._term, DaemonEvent.RUN_RECEIVED)
 
     async def _drive(self, runner: DriverRunner) -> None:
         """Run drivers from when the run has arrived until this host resigns."""
         lifecycle = self._lifecycle
-        while lifecycle.role is Role.RECEIVING:
-            await self._changes.until(lambda: lifecycle.role is not Role.RECEIVING, POLL_INTERVAL)
-        await self._run_until(runner.run(), lambda: lifecycle.role is Role.RESIGNED)
+        while lifecycle.role is DaemonRole.RECEIVING:
+            await self._changes.until(
+                lambda: lifecycle.role is not DaemonRole.RECEIVING, POLL_INTERVAL
+            )
+        await self._run_until(runner.run(), lambda: lifecycle.role is DaemonRole.RESIGNED)
 
     async def _run_until(
         self, work: Coroutine[None, None, object], is_obsolete: Callable[[], bool]
@@ -290,7 +296,7 @@ class Daemon:
         except StorageFailed:
             self._copy = None
         if self._has_result:
-            self._handle(self._term, Event.RESULT_STORED)
+            self._handle(self._term, DaemonEvent.RESULT_STORED)
         self._changes.notify()
 
     async def _watch_storage(self) -> None:
@@ -331,7 +337,9 @@ class Daemon:
             except ParamserverError as error:
                 await asyncio.sleep(POLL_INTERVAL)
                 is_refused = isinstance(error.__cause__, ConnectionRefusedError)
-                self._handle(term, Event.POLL_REFUSED if is_refused else Event.POLL_FAILED)
+                self._handle(
+                    term, DaemonEvent.POLL_REFUSED if is_refused else DaemonEvent.POLL_FAILED
+                )
                 if self._term == term:
                     # Any longer time was a pause of this machine.
                     self._silence += min(self._now() - started, timeout + POLL_INTERVAL)
@@ -350,11 +358,11 @@ class Daemon:
         if self._host not in self.appointment.hosts:
             self._leaving.set()
         if not duties.ended:
-            self._handle(self._term, Event.DUTIES_RECEIVED)
+            self._handle(self._term, DaemonEvent.DUTIES_RECEIVED)
         elif duties.is_standby and not self._has_result and self._copy_error is None:
-            self._handle(self._term, Event.RESULT_OFFERED)
+            self._handle(self._term, DaemonEvent.RESULT_OFFERED)
         else:
-            self._handle(self._term, Event.RUN_ENDED)
+            self._handle(self._term, DaemonEvent.RUN_ENDED)
         await self._obey(self.appointment.with_checkpoint(self._term, duties.checkpoint_seconds))
         if duties.stop_requested and not self._stop_requested:
             with contextlib.suppress(StorageFailed):
@@ -375,7 +383,7 @@ class Daemon:
                 except ParamserverError as error:
                     log.warning("the peers of %s have ended: %s", self._host, error)
             await self._changes.until(is_replaced, POLL_INTERVAL)
-        self._handle(self._term, Event.PEERS_DRAINED)
+        self._handle(self._term, DaemonEvent.PEERS_DRAINED)
 
     def _is_replaced(self, endpoint: DriverEndpoint | None) -> bool:
         """Return True unless ``endpoint`` is the current driver's, whose status page may come later."""
@@ -422,7 +430,7 @@ class Daemon:
     async def _serve_stored(self, request: Request[Any]) -> Response:
         self._lifecycle.keep_alive(self._now())
         term = self._term
-        is_receiving = self._lifecycle.role is Role.RECEIVING
+        is_receiving = self._lifecycle.role is DaemonRole.RECEIVING
         # Until the run has arrived, the state on this disk is missing or stale.
         is_upload = is_receiving and not isinstance(request.message, ReadStates)
         if not (is_upload or self._has_run):
@@ -433,7 +441,7 @@ class Daemon:
             return await self._readers.serve(request)
         except StorageFailed as error:
             if is_upload and term > 1:  # a submission reports the error itself
-                self._handle(term, Event.GAVE_UP, str(error))
+                self._handle(term, DaemonEvent.GAVE_UP, str(error))
             raise
 
     @handles(Appoint)

@@ -1,6 +1,6 @@
 """The state machine that decides whether and where a run's driver moves. It does no I/O.
 
-`failover` polls the daemons, passes their reports to `Takeover.step`, and does what the new `State`
+`failover` polls the daemons, passes their reports to `Takeover.step`, and does what the new state
 asks for. Three rules decide:
 
 1. **A driver is lost if it cannot make progress**: its host has rebooted, cannot write, or is silent to
@@ -23,7 +23,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
 from paramserver.base import POLL_INTERVAL
-from paramserver.daemon.lifecycle import DRIVER_ROLES, Role
+from paramserver.daemon.lifecycle import DRIVER_ROLES, DaemonRole
 from paramserver.launch import LOCALHOST
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ MAX_LAG = 5
 """The most training time that an automatic takeover discards, in units of ``recovery_timeout``."""
 
 
-class State(Enum):
+class TakeoverState(Enum):
     """The states of a command that supervises a run."""
 
     WATCHING = auto()
@@ -52,7 +52,7 @@ class State(Enum):
     """No host can write, so the command must end with an error."""
 
 
-class Event(Enum):
+class PollEvent(Enum):
     """What a poll shows about the driver's host, and then about its possible successors."""
 
     DRIVER_HEALTHY = auto()
@@ -65,21 +65,27 @@ class Event(Enum):
     NO_HOST_CAN_WRITE = auto()
 
 
-_POLLING = (State.WATCHING, State.SENDING, State.HANDING_OVER, State.WAITING, State.APPOINTING)
+_POLLING = (
+    TakeoverState.WATCHING,
+    TakeoverState.SENDING,
+    TakeoverState.HANDING_OVER,
+    TakeoverState.WAITING,
+    TakeoverState.APPOINTING,
+)
 
-TRANSITIONS: dict[tuple[State, Event], State] = {
+TRANSITIONS: dict[tuple[TakeoverState, PollEvent], TakeoverState] = {
     (state, event): target
     for states, event, target in (
-        (_POLLING, Event.DRIVER_HEALTHY, State.WATCHING),
-        (_POLLING, Event.DRIVER_LACKS_RUN, State.SENDING),
-        (_POLLING, Event.DRIVER_LEAVING, State.HANDING_OVER),
-        (_POLLING, Event.DRIVER_SUSPECTED, State.WAITING),
+        (_POLLING, PollEvent.DRIVER_HEALTHY, TakeoverState.WATCHING),
+        (_POLLING, PollEvent.DRIVER_LACKS_RUN, TakeoverState.SENDING),
+        (_POLLING, PollEvent.DRIVER_LEAVING, TakeoverState.HANDING_OVER),
+        (_POLLING, PollEvent.DRIVER_SUSPECTED, TakeoverState.WAITING),
         # A large copy may delay a report on its link, and must not start over for that.
-        ([State.SENDING], Event.DRIVER_SUSPECTED, State.SENDING),
-        (_POLLING, Event.DRIVER_LOST, State.CHOOSING),
-        ([State.CHOOSING], Event.SUCCESSOR_FOUND, State.APPOINTING),
-        ([State.CHOOSING], Event.COPY_AWAITED, State.WAITING),
-        ([State.CHOOSING], Event.NO_HOST_CAN_WRITE, State.STOPPED),
+        ([TakeoverState.SENDING], PollEvent.DRIVER_SUSPECTED, TakeoverState.SENDING),
+        (_POLLING, PollEvent.DRIVER_LOST, TakeoverState.CHOOSING),
+        ([TakeoverState.CHOOSING], PollEvent.SUCCESSOR_FOUND, TakeoverState.APPOINTING),
+        ([TakeoverState.CHOOSING], PollEvent.COPY_AWAITED, TakeoverState.WAITING),
+        ([TakeoverState.CHOOSING], PollEvent.NO_HOST_CAN_WRITE, TakeoverState.STOPPED),
     )
     for state in states
 }
@@ -104,7 +110,7 @@ class Poll(NamedTuple):
     is_driver_down: bool
 
 
-class Successor(NamedTuple):
+class HostChoice(NamedTuple):
     """A ``host`` that could continue a run from ``copy``, which is this machine's if ``is_sent``."""
 
     host: str
@@ -123,13 +129,13 @@ class Takeover:
     Attributes:
         state: The current state.
         reason: What the user should know about that state, if anything.
-        successor: The host to appoint, in `State.APPOINTING`.
+        successor: The host to appoint, in `TakeoverState.APPOINTING`.
     """
 
-    successor: Successor
+    successor: HostChoice
 
     def __init__(self, patience: float, timeout: float, now: float) -> None:
-        self.state = State.WAITING
+        self.state = TakeoverState.WAITING
         self.reason: str | None = None
         self._patience = patience
         self._timeout = timeout
@@ -161,19 +167,19 @@ class Takeover:
         self._was_online = is_online
         self._polled_at = now
         if is_stale:
-            self._apply(Event.DRIVER_SUSPECTED, None)
+            self._apply(PollEvent.DRIVER_SUSPECTED, None)
         elif poll.appointment.host in poll.reports:
             self._apply(*self._judge_report(poll, now))
         else:
             self._apply(*self._judge_silence(poll, now))
-        if self.state is State.CHOOSING:
+        if self.state is TakeoverState.CHOOSING:
             self._apply(*self._choose_successor(poll))
 
-    def _apply(self, event: Event, reason: str | None) -> None:
+    def _apply(self, event: PollEvent, reason: str | None) -> None:
         self.state = TRANSITIONS[self.state, event]
         self.reason = reason
 
-    def _judge_report(self, poll: Poll, now: float) -> tuple[Event, str | None]:
+    def _judge_report(self, poll: Poll, now: float) -> tuple[PollEvent, str | None]:
         """Judge a driver's host that has answered."""
         appointment = poll.appointment
         host = appointment.host
@@ -181,51 +187,54 @@ class Takeover:
         problem = report.write_error or report.copy_problem
         if report.has_run and report.copy is not None and report.copy.ended:
             self.record_activity(appointment.term, now)
-            return Event.DRIVER_HEALTHY, None
+            return PollEvent.DRIVER_HEALTHY, None
         if report.role not in DRIVER_ROLES:
-            if report.role is Role.RESIGNED and appointment.term == self._active_term:
+            if report.role is DaemonRole.RESIGNED and appointment.term == self._active_term:
                 self._failed_at[host] = appointment.checkpoint_seconds
             # A host that has rebooted with the run on its disk has the newest copy itself.
-            resumes_itself = report.role is Role.IDLE and report.has_run
+            resumes_itself = report.role is DaemonRole.IDLE and report.has_run
             if resumes_itself or self._knows_all_copies(poll, now):
-                return Event.DRIVER_LOST, problem or f"the run's processes on {host} have ended"
-            return Event.DRIVER_SUSPECTED, problem
+                return PollEvent.DRIVER_LOST, problem or f"the run's processes on {host} have ended"
+            return PollEvent.DRIVER_SUSPECTED, problem
         self.record_activity(appointment.term, now)
-        if report.role is Role.RECEIVING:
+        if report.role is DaemonRole.RECEIVING:
             if poll.local is None:
-                return Event.DRIVER_LOST, "this machine's copy of the run is damaged"
-            return Event.DRIVER_LACKS_RUN, None
+                return PollEvent.DRIVER_LOST, "this machine's copy of the run is damaged"
+            return PollEvent.DRIVER_LACKS_RUN, None
         standby = poll.reports.get(report.standby or "")
         if host in appointment.hosts or standby is None or report.safe_step is None or problem:
-            return Event.DRIVER_HEALTHY, problem
+            return PollEvent.DRIVER_HEALTHY, problem
         if report.has_driver or standby.copy != report.copy:
-            return Event.DRIVER_LEAVING, None
-        return Event.DRIVER_LOST, f"{host} has handed the run over"
+            return PollEvent.DRIVER_LEAVING, None
+        return PollEvent.DRIVER_LOST, f"{host} has handed the run over"
 
-    def _judge_silence(self, poll: Poll, now: float) -> tuple[Event, str | None]:
+    def _judge_silence(self, poll: Poll, now: float) -> tuple[PollEvent, str | None]:
         """Judge a driver's host that has not answered, by what the other hosts say."""
         appointment = poll.appointment
         host = appointment.host
         if not self._knows_all_copies(poll, now):
-            return Event.DRIVER_SUSPECTED, None
+            return PollEvent.DRIVER_SUSPECTED, None
         if host not in appointment.hosts:
-            return Event.DRIVER_LOST, f"{host} was removed"
+            return PollEvent.DRIVER_LOST, f"{host} was removed"
         is_heard = now - self._heard_at < self._patience
         is_witnessed = False
         for name, report in poll.reports.items():
             if report.version[0] != appointment.term:
                 continue
             if report.copy and report.copy.ended and report.copy.term == appointment.term:
-                return Event.DRIVER_LOST, f"{host} does not answer"  # and nothing is lost with it
+                return (
+                    PollEvent.DRIVER_LOST,
+                    f"{host} does not answer",
+                )  # and nothing is lost with it
             if report.silence < self._patience:
                 is_heard |= report.has_heard
             elif name != LOCALHOST or poll.is_driver_down:
                 is_witnessed = True
         if is_witnessed and not is_heard:
-            return Event.DRIVER_LOST, f"{host} does not answer"
+            return PollEvent.DRIVER_LOST, f"{host} does not answer"
         if now - self._missed_since <= self._patience + 3 * self._timeout:
-            return Event.DRIVER_SUSPECTED, None  # the other hosts may be about to miss it too
-        return Event.DRIVER_SUSPECTED, (
+            return PollEvent.DRIVER_SUSPECTED, None  # the other hosts may be about to miss it too
+        return PollEvent.DRIVER_SUSPECTED, (
             f"this machine cannot reach {host}, which may still be training: if it is gone, "
             "`paramserver runs remove-host` continues the run without it"
         )
@@ -239,46 +248,49 @@ class Takeover:
         waited = now - self._missed_since
         return waited >= (self._patience if missing - {driver} else self._timeout)
 
-    def _choose_successor(self, poll: Poll) -> tuple[Event, str | None]:
+    def _choose_successor(self, poll: Poll) -> tuple[PollEvent, str | None]:
         """Choose where a run whose driver is lost continues, or say why it cannot."""
         appointment = poll.appointment
         host = appointment.host
-        has_resigned = host in poll.reports and poll.reports[host].role is Role.RESIGNED
+        has_resigned = host in poll.reports and poll.reports[host].role is DaemonRole.RESIGNED
         if has_resigned and _is_being_copied(poll):
-            return Event.COPY_AWAITED, f"{self.reason}; waiting for another host to copy the run"
+            return (
+                PollEvent.COPY_AWAITED,
+                f"{self.reason}; waiting for another host to copy the run",
+            )
         candidates = sorted(self._candidates(poll), key=lambda one: _rank(one, poll), reverse=True)
         is_forced = host not in appointment.hosts
         for candidate in candidates:
             lag = appointment.checkpoint_seconds - candidate.copy.checkpoint_seconds
             if is_forced or lag <= MAX_LAG * self._patience:
                 self.successor = candidate
-                return Event.SUCCESSOR_FOUND, self.reason
+                return PollEvent.SUCCESSOR_FOUND, self.reason
         if has_resigned:
-            return Event.NO_HOST_CAN_WRITE, (
+            return PollEvent.NO_HOST_CAN_WRITE, (
                 f"the run has stopped, and no other host can continue it: {self.reason}; repair "
                 "that, and `paramserver runs attach` continues from the last checkpoint"
             )
         if not candidates:
-            return Event.COPY_AWAITED, f"{self.reason}, and no other host can continue the run"
+            return PollEvent.COPY_AWAITED, f"{self.reason}, and no other host can continue the run"
         copy = candidates[0].copy
         lag = appointment.checkpoint_seconds - copy.checkpoint_seconds
-        return Event.COPY_AWAITED, (
+        return PollEvent.COPY_AWAITED, (
             f"{self.reason}, and the newest copy in reach, of step {copy.step}, is {lag:,.0f} s of "
             f"training behind: the run waits for {host} or a newer copy; to give those steps up, "
             f"remove {host} with `paramserver runs remove-host`"
         )
 
-    def _candidates(self, poll: Poll) -> Iterator[Successor]:
+    def _candidates(self, poll: Poll) -> Iterator[HostChoice]:
         """Yield each way in which a reachable host could continue the run."""
         for host, report in sorted(poll.reports.items()):
             if self._failed_at.get(host, -math.inf) >= poll.appointment.checkpoint_seconds:
                 continue
             if report.copy is not None:
-                yield Successor(host, report.copy, is_sent=False)
+                yield HostChoice(host, report.copy, is_sent=False)
             # Sending replaces the host's own copy, so it must not delete a newer checkpoint.
             own_step = report.copy.step if report.copy is not None else 0
             if poll.local and poll.local.step >= own_step and host in poll.appointment.hosts:
-                yield Successor(host, poll.local, is_sent=True)
+                yield HostChoice(host, poll.local, is_sent=True)
 
 
 def _is_being_copied(poll: Poll) -> bool:
@@ -295,14 +307,14 @@ def _is_being_copied(poll: Poll) -> bool:
     return report.standby in poll.reports and poll.reports[report.standby].copy != report.copy
 
 
-def _rank(candidate: Successor, poll: Poll) -> tuple[int, ...]:
+def _rank(candidate: HostChoice, poll: Poll) -> tuple[int, ...]:
     """Return a key that is larger for a better successor.
 
     A later term takes precedence over a later step. The steps of a deposed driver are therefore used
     only if no later driver has left a copy.
     """
     host, copy, is_sent = candidate
-    can_write = poll.reports[host].role is not Role.RESIGNED
+    can_write = poll.reports[host].role is not DaemonRole.RESIGNED
     is_wanted = host in poll.appointment.hosts
     is_reachable = host not in poll.appointment.outbound
     preferences = (is_wanted, is_reachable, not is_sent, host == poll.appointment.host)

@@ -30,7 +30,7 @@ from nodes.builtin.worker.trial import choose_device
 from nodes.run import (
     RECIPE_FILE,
     RECIPE_HEADER,
-    Origin,
+    RunOrigin,
     Session,
     check_reserved_gpus,
     describe_changes,
@@ -244,7 +244,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         self.result.settings = recipe.dump()
         if self._checkpoint is None:
             self._write_recipe(recipe)
-        self.origin = Origin(
+        self.origin = RunOrigin(
             name=recipe.name,
             settings=recipe.dump(),
             recipe=recipe.dump(),

@@ -38,7 +38,7 @@ from paramserver.cli import (
 from paramserver.client import Operator
 from paramserver.cluster import is_name
 from paramserver.config import RunSpec
-from paramserver.daemon import Role
+from paramserver.daemon import DaemonRole
 from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver.launch import find_local_run
 from paramserver.training import RUNS, ClusterRuns, RunState, connect_stored_runs, read_submitted
@@ -198,8 +198,12 @@ async def read_hosted_row(record: RunRecord) -> dict[str, object]:
                 }
                 if not state.ended:
                     row["write_error"] = report.write_error
-                    if report.role is not Role.DRIVING:  # the host has rebooted, or cannot write
-                        row["status"] = "failing" if report.role is Role.FAILING else "interrupted"
+                    if (
+                        report.role is not DaemonRole.DRIVING
+                    ):  # the host has rebooted, or cannot write
+                        row["status"] = (
+                            "failing" if report.role is DaemonRole.FAILING else "interrupted"
+                        )
                 return row
     return {"status": "unreachable"}
 

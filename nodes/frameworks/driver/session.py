@@ -38,8 +38,8 @@ from nodes.frameworks.settings import (
 from nodes.frameworks.state_files import STATE_STORE
 from nodes.frameworks.task import ScriptTask, script_recipe
 from nodes.run import (
-    Origin,
     Peers,
+    RunOrigin,
     RunSettings,
     Session,
     count_script_workers,
@@ -157,7 +157,7 @@ class ScriptSession(Session[ScriptPlan]):
         }
         files[SCRIPT_INPUT] = json.dumps(document).encode
         code_hash = self._project.snapshot.manifest.code_hash()
-        self.origin = Origin(
+        self.origin = RunOrigin(
             name=result.recipe,
             settings=result.settings or {},
             recipe=script_recipe(config, script, self._hash_seed, code_hash, follows_gpus=False),

@@ -26,7 +26,7 @@ from paramserver.training.files.messages import whole_blobs, write_request
 A = TypeVar("A")
 
 
-class Connection(Protocol):
+class DriverChannel(Protocol):
     """A worker's connection to its driver; see `DriverConnection`."""
 
     async def request(self, message: RequestMessage[A], body: bytes = b"") -> A:
@@ -39,7 +39,7 @@ class Connection(Protocol):
 class ProjectClient:
     """The client of `ProjectService`. Its methods raise the errors of ``driver``."""
 
-    def __init__(self, driver: Connection) -> None:
+    def __init__(self, driver: DriverChannel) -> None:
         self._driver = driver
 
     async def fetch_manifest(self, digest: str) -> ProjectManifest:

@@ -15,7 +15,7 @@ from typing import Self
 
 from nodes.run.detached.checkpoints import copy_checkpoint
 from nodes.run.detached.marker import MARKER_FILE, Marker, read_marker
-from nodes.run.detached.origin import Origin
+from nodes.run.detached.origin import RunOrigin
 from nodes.run.detached.output import quote_remote
 from nodes.run.driver.session import create_writers
 from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER
@@ -87,7 +87,7 @@ class Download:
         run: str,
         directory: Path,
         lock: RunDirectory | None = None,
-        origin: Origin | None = None,
+        origin: RunOrigin | None = None,
     ) -> None:
         self.directory = directory
         self.is_discarded = False

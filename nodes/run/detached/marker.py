@@ -13,7 +13,7 @@ from typing import Any
 
 from pydantic import BaseModel, Field
 
-from nodes.run.detached.origin import Origin
+from nodes.run.detached.origin import RunOrigin
 from nodes.run.settings import CheckpointConfig, TrackingConfig
 from paramserver.base import open_file, write_atomic
 from paramserver.training import RunState
@@ -41,7 +41,7 @@ class Marker(BaseModel):
 
     run: str
     keep: int = CheckpointConfig().keep
-    origin: Origin | None = None
+    origin: RunOrigin | None = None
     tracking: TrackingConfig = TrackingConfig()
     parameters: dict[str, Any] = Field(default_factory=dict)
     tracked_bytes: int = 0

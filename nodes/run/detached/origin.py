@@ -18,7 +18,7 @@ from paramserver.config import RunSpec
 from paramserver.training import Resume
 
 
-class Origin(BaseModel):
+class RunOrigin(BaseModel):
     """The command and the settings with which this machine has submitted a run.
 
     Attributes:

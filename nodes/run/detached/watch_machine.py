@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from paramserver.training import RunState
 
 
-class State(Enum):
+class WatchState(Enum):
     """What the watcher is doing. The last three states are final."""
 
     FOLLOWING = auto()
@@ -30,7 +30,7 @@ class State(Enum):
     """The run has not accepted the request to stop in time."""
 
 
-class Event(Enum):
+class WatchEvent(Enum):
     """The most urgent fact about the run; see `WatchMachine.observe`."""
 
     DOWNLOADED = auto()
@@ -41,20 +41,23 @@ class Event(Enum):
     RUN_ACTIVE = auto()
 
 
-TRANSITIONS: dict[tuple[State, Event], State] = {
-    (State.FOLLOWING, Event.DOWNLOADED): State.SUPERSEDED,
-    (State.FOLLOWING, Event.CAUGHT_UP): State.DONE,
-    (State.FOLLOWING, Event.STOP_WANTED): State.REQUESTING_STOP,
-    (State.FOLLOWING, Event.RUN_ENDED): State.CATCHING_UP,
-    (State.REQUESTING_STOP, Event.DOWNLOADED): State.SUPERSEDED,
-    (State.REQUESTING_STOP, Event.CAUGHT_UP): State.DONE,
-    (State.REQUESTING_STOP, Event.STOP_OVERDUE): State.UNANSWERED,
-    (State.REQUESTING_STOP, Event.RUN_ENDED): State.CATCHING_UP,
-    (State.REQUESTING_STOP, Event.RUN_ACTIVE): State.FOLLOWING,
-    (State.CATCHING_UP, Event.DOWNLOADED): State.SUPERSEDED,
-    (State.CATCHING_UP, Event.CAUGHT_UP): State.DONE,
-    (State.CATCHING_UP, Event.STOP_WANTED): State.REQUESTING_STOP,
-    (State.CATCHING_UP, Event.RUN_ACTIVE): State.FOLLOWING,  # a takeover has replaced the end
+TRANSITIONS: dict[tuple[WatchState, WatchEvent], WatchState] = {
+    (WatchState.FOLLOWING, WatchEvent.DOWNLOADED): WatchState.SUPERSEDED,
+    (WatchState.FOLLOWING, WatchEvent.CAUGHT_UP): WatchState.DONE,
+    (WatchState.FOLLOWING, WatchEvent.STOP_WANTED): WatchState.REQUESTING_STOP,
+    (WatchState.FOLLOWING, WatchEvent.RUN_ENDED): WatchState.CATCHING_UP,
+    (WatchState.REQUESTING_STOP, WatchEvent.DOWNLOADED): WatchState.SUPERSEDED,
+    (WatchState.REQUESTING_STOP, WatchEvent.CAUGHT_UP): WatchState.DONE,
+    (WatchState.REQUESTING_STOP, WatchEvent.STOP_OVERDUE): WatchState.UNANSWERED,
+    (WatchState.REQUESTING_STOP, WatchEvent.RUN_ENDED): WatchState.CATCHING_UP,
+    (WatchState.REQUESTING_STOP, WatchEvent.RUN_ACTIVE): WatchState.FOLLOWING,
+    (WatchState.CATCHING_UP, WatchEvent.DOWNLOADED): WatchState.SUPERSEDED,
+    (WatchState.CATCHING_UP, WatchEvent.CAUGHT_UP): WatchState.DONE,
+    (WatchState.CATCHING_UP, WatchEvent.STOP_WANTED): WatchState.REQUESTING_STOP,
+    (
+        WatchState.CATCHING_UP,
+        WatchEvent.RUN_ACTIVE,
+    ): WatchState.FOLLOWING,  # a takeover has replaced the end
 }
 """The next state. An event that is not listed for a state leaves it unchanged."""
 
@@ -72,20 +75,20 @@ class WatchMachine:
     """
 
     def __init__(self, *, follow: bool) -> None:
-        self.state = State.FOLLOWING
+        self.state = WatchState.FOLLOWING
         self.stop_deadline: float | None = None
         self.stopped_tenure: int | None = None
         self._follow = follow
 
-    def advance(self, event: Event) -> State:
+    def advance(self, event: WatchEvent) -> WatchState:
         """Apply an event, and return the new state."""
         self.state = TRANSITIONS.get((self.state, event), self.state)
         return self.state
 
     def observe(
         self, run: RunState | None, reached: Collection[RunState | None], now: float
-    ) -> Event:
-        """Return the event that the facts amount to, unless the run is `Event.DOWNLOADED`.
+    ) -> WatchEvent:
+        """Return the event that the facts amount to, unless the run is `WatchEvent.DOWNLOADED`.
 
         Args:
             run: The run's latest state; None before its first answer.
@@ -96,10 +99,10 @@ class WatchMachine:
         # The tasks might never agree on one state of a run that goes on, so one pass is enough.
         is_behind = any(one != run for one in reached) if run and run.ended else None in reached
         if has_ended and not is_behind:
-            return Event.CAUGHT_UP
+            return WatchEvent.CAUGHT_UP
         # The request is repeated for a new driver, whose copy of the run may lack it.
         if self.stop_deadline is not None and (run is None or run.tenure != self.stopped_tenure):
-            is_unanswered = self.state is State.REQUESTING_STOP and self.stopped_tenure is None
+            is_unanswered = self.state is WatchState.REQUESTING_STOP and self.stopped_tenure is None
             is_overdue = is_unanswered and now >= self.stop_deadline
-            return Event.STOP_OVERDUE if is_overdue else Event.STOP_WANTED
-        return Event.RUN_ENDED if has_ended else Event.RUN_ACTIVE
+            return WatchEvent.STOP_OVERDUE if is_overdue else WatchEvent.STOP_WANTED
+        return WatchEvent.RUN_ENDED if has_ended else WatchEvent.RUN_ACTIVE

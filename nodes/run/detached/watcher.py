@@ -17,7 +17,7 @@ from nodes.run.detached.downloading import Download, read_result
 from nodes.run.detached.handle import DetachedRun
 from nodes.run.detached.marker import final_state
 from nodes.run.detached.output import OutputReader
-from nodes.run.detached.watch_machine import Event, State, WatchMachine
+from nodes.run.detached.watch_machine import WatchEvent, WatchMachine, WatchState
 from nodes.run.progress_bar import ProgressMeter
 from paramserver.base import cancel_and_wait, echo
 from paramserver.errors import (
@@ -101,7 +101,7 @@ class RunWatcher:
     @property
     def is_stopping(self) -> bool:
         """True once the run has accepted the request of `stop`, or has ended."""
-        return self._machine.stopped_tenure is not None or self._machine.state is State.DONE
+        return self._machine.stopped_tenure is not None or self._machine.state is WatchState.DONE
 
     def stop(self, reason: str, timeout: float = math.inf) -> None:
         """Ask the run to stop gracefully. The watcher goes on until it has.
@@ -176,17 +176,17 @@ class RunWatcher:
             while True:
                 # Before any error, because the other command may have deleted the stored run.
                 final = self._take_turn()
-                event = Event.DOWNLOADED if final is not None else self._observe(now())
+                event = WatchEvent.DOWNLOADED if final is not None else self._observe(now())
                 match self._machine.advance(event):
-                    case State.DONE | State.SUPERSEDED:
+                    case WatchState.DONE | WatchState.SUPERSEDED:
                         last = final or self._view
                         assert last is not None
                         return last
-                    case State.UNANSWERED:
+                    case WatchState.UNANSWERED:
                         raise RunUnreachable("the run has not answered the request to stop")
-                    case State.CATCHING_UP if self._download is not None:
+                    case WatchState.CATCHING_UP if self._download is not None:
                         progress.update((self._run.runs.received - received) // 10**6)
-                    case State.FOLLOWING:
+                    case WatchState.FOLLOWING:
                         received = self._run.runs.received
                 await asyncio.sleep(CHECK_INTERVAL)
 
@@ -206,7 +206,7 @@ class RunWatcher:
     def _start(self, work: Coroutine[None, None, None]) -> None:
         self._tasks.append(asyncio.create_task(work))
 
-    def _observe(self, now: float) -> Event:
+    def _observe(self, now: float) -> WatchEvent:
         """Return the current event, or raise the error of a task or of the lock."""
         if self._lock is not None:
             self._lock.check_lock()
@@ -263,7 +263,7 @@ class RunWatcher:
             try:
                 self._view = await run.runs.view(run.name, self._view)
                 state = self._view.state
-                if self._machine.state is State.REQUESTING_STOP:
+                if self._machine.state is WatchState.REQUESTING_STOP:
                     await run.runs.stop(run.name)
                     self._machine.stopped_tenure = state.tenure
             except UserError:

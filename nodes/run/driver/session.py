@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 from nodes.run.detached.marker import MARKER_FILE, Marker, read_marker
-from nodes.run.detached.origin import Origin
+from nodes.run.detached.origin import RunOrigin
 from nodes.run.driver.peers import (
     Daemons,
     Launch,
@@ -140,7 +140,7 @@ class Session(ABC, Generic[P]):
         self.directory = output or home or RUNS / result.run
         self.location: Path = self._remote.url if self._remote else self.directory
         self.survey: Survey | None = None
-        self.origin: Origin | None = None  # set with the inputs for a driver on another machine
+        self.origin: RunOrigin | None = None  # set with the inputs for a driver on another machine
         self._join = join
         self._checkpoint = checkpoint
         self._resuming = home is not None and home.resolve() == self.directory.resolve()

@@ -2,15 +2,18 @@
 
 import pytest
 
-from paramserver.daemon.lifecycle import LINGER, Event, Lifecycle
+from paramserver.daemon.lifecycle import LINGER, DaemonEvent, Lifecycle
 
 
 @pytest.mark.parametrize(
     ("working", "waiting"),
-    [(Event.APPOINTED, Event.GAVE_UP), (Event.OTHER_HOST_APPOINTED, Event.POLL_FAILED)],
+    [
+        (DaemonEvent.APPOINTED, DaemonEvent.GAVE_UP),
+        (DaemonEvent.OTHER_HOST_APPOINTED, DaemonEvent.POLL_FAILED),
+    ],
 )
 def test_a_stopped_daemon_waits_for_a_driver_but_for_no_command(
-    working: Event, waiting: Event
+    working: DaemonEvent, waiting: DaemonEvent
 ) -> None:
     lifecycle = Lifecycle(patience=60.0, now=0.0)
     lifecycle.handle(working, 0.0)

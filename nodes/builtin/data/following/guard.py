@@ -143,11 +143,9 @@ def _judge(
         return None
     center = median(history)
     own = statistic.read(file)
+    # The first good file after a bad day is pooled with bad ones, but is unlike them.
     if own is not None and abs(own - center) < abs(own - value):
-        return (
-            None  # the first good file after a bad day is pooled with bad ones, but is unlike them
-        )
-
+        return None
     tenth = (len(history) + 4) // 10
     low = history[tenth]
     high = history[-1 - tenth]

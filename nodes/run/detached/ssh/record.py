@@ -17,7 +17,7 @@ from pathlib import Path
 from pydantic import BaseModel, ValidationError
 
 from nodes.run.detached.marker import MARKER_FILE, awaits_files, read_marker
-from nodes.run.detached.origin import Origin
+from nodes.run.detached.origin import RunOrigin
 from paramserver import __version__
 from paramserver.base import StoredFormat, echo, write_atomic
 from paramserver.checkpoint import sync_folder
@@ -63,7 +63,7 @@ class SshRunInfo(BaseModel):
     hosts: dict[str, SurveyedHost]
     removed: dict[str, SurveyedHost] = {}
     caching: set[str] = set()
-    origin: Origin | None = None
+    origin: RunOrigin | None = None
     release: str
     protocol: int | None
     appointment: Appointment | None = None

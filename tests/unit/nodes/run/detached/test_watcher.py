@@ -15,7 +15,7 @@ import pytest
 from nodes.run.detached import downloading, watcher
 from nodes.run.detached.downloading import Download
 from nodes.run.detached.marker import Marker, final_state
-from nodes.run.detached.origin import Origin
+from nodes.run.detached.origin import RunOrigin
 from nodes.run.detached.output import OutputReader
 from nodes.run.detached.watcher import RunWatcher
 from paramserver.checkpoint.runs.saved import (
@@ -241,7 +241,7 @@ async def test_a_host_chooses_neither_the_resume_command_nor_the_settings(
 ) -> None:
     save_checkpoint(hosts.writer, 1)
     theirs = hosts.writer.log.latest().spec.recipe
-    origin = Origin(
+    origin = RunOrigin(
         name="t",
         settings={"launch": {"on": "ssh"}},
         recipe={"own": 1},

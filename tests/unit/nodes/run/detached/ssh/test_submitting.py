@@ -11,7 +11,7 @@ from nodes.cli.runs import listing
 from nodes.cli.runs.selection import find_record
 from nodes.run import RunRecord, RunSettings, choose_driver, find_records
 from nodes.run.detached.marker import Marker
-from nodes.run.detached.origin import Origin
+from nodes.run.detached.origin import RunOrigin
 from nodes.run.detached.ssh.record import FORMAT, RECORD_FILE, SshRunInfo
 from nodes.run.driver.hosts import Survey
 from paramserver.checkpoint.storage.directory import LocalDirectory
@@ -199,7 +199,7 @@ def test_the_listed_command_resumes_a_script_over_ssh(monkeypatch: pytest.Monkey
     monkeypatch.setattr(listing, "read_checkpoint_spec", lambda _: ScriptRunSpec)
     monkeypatch.setattr(listing, "_outcome", lambda *_: listing.Outcome(status="stopped"))
     Path("runs/out/checkpoints").mkdir(parents=True)
-    origin = Origin(name="t", settings={"launch": {"on": "ssh"}}, recipe={})
+    origin = RunOrigin(name="t", settings={"launch": {"on": "ssh"}}, recipe={})
     Marker(run="mine", origin=origin).write(Path("runs/out"))
     listed = run_in_process("paramserver", "runs", "list").stdout
     assert "paramserver run --resume runs/out --on ssh SCRIPT ARGS  # and your options" in listed
