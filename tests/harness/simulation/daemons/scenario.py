@@ -97,6 +97,11 @@ class Story:
     def _has_remote_pair(self) -> bool:
         return "b" in self._world.hosts and self._world.driver_host.name != LOCALHOST
 
+    @property
+    def _is_catching_up(self) -> bool:
+        """True if a host copies nothing, because it keeps a deposed driver's newer checkpoint."""
+        return any(one.copy[1] > self._world.driver_host.copy[1] for one in self._others)
+
     async def _until(self, what: str, holds: Callable[[], object], seconds: float = 60.0) -> None:
         deadline = self._world.loop.time() + seconds
         while not holds():
@@ -275,6 +280,7 @@ class Story:
     async def full_disk(self) -> None:
         """The standby's disk fills up. Another host takes its place, or else the user is told."""
         world = self._world
+        await self._until("the run to catch up", lambda: not self._is_catching_up, 300.0)
         self._standby.room = 0
         before = world.driver_host.copy
         told = len(world.lines)
@@ -388,6 +394,8 @@ class Story:
         """End the run, fetch and check its result, and leave."""
         world = self._world
         hosts = world.hosts.values()
+        if ending == "lost_result":  # no real driver gets further than the run's last step
+            await self._until("the run to catch up", lambda: not self._is_catching_up, 300.0)
         if ending == "lost_stop" and self._others:
             world.driver_host.driver_fault = "hang"
             await asyncio.sleep(1.5)
