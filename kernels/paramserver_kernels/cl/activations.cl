@@ -26,34 +26,61 @@
 DEFINE_GELU(1, float)
 #if LANES == 16
 DEFINE_GELU(16, float16)
+#define EACH_ELEMENT(EXPRESSION)                                                                   \
+  EACH_16(x, end) STORE16(out + x, EXPRESSION(16, LOAD16));                                        \
+  for (; x < end; x++) out[x] = EXPRESSION(1, *);
+#else
+#define EACH_ELEMENT(EXPRESSION)                                                                   \
+  for (; x < end; x++) out[x] = EXPRESSION(1, *);
 #endif
 
-__kernel void activate(
-  const VIEW float *a, VIEW float *out, int activation, ulong items, int per_thread)
+#define UNARY(NAME, ...)                                                                           \
+  __kernel void NAME(const __global float *a, ulong a_off, __global float *out, ulong out_off,     \
+                     __VA_ARGS__ ulong items, int per_thread)
+#define BINARY(NAME, ...)                                                                          \
+  __kernel void NAME(const __global float *a, ulong a_off, const __global float *b, ulong b_off,   \
+                     __global float *out, ulong out_off, __VA_ARGS__ ulong items, int per_thread)
+
+UNARY(activate, int activation, )
 {
-#define ACTIVATED(SUFFIX, LOAD) activate_##SUFFIX(LOAD(a + i), activation)
-  MAP_ELEMENTS(ACTIVATED)
+  ELEMENT_RANGE
+  ulong x = first;
+  a += a_off;
+  out += out_off;
+#define ACTIVATED(SUFFIX, LOAD) activate_##SUFFIX(LOAD(a + x), activation)
+  EACH_ELEMENT(ACTIVATED)
 }
 
 /* a is grad_output, b is the activation's output. */
-__kernel void activate_gradient(
-  const VIEW float *a, const VIEW float *b, VIEW float *out, int activation, ulong items,
-  int per_thread)
+BINARY(activate_gradient, int activation, )
 {
-#define BACKWARD(SUFFIX, LOAD) backward_##SUFFIX(LOAD(a + i), LOAD(b + i), activation)
-  MAP_ELEMENTS(BACKWARD)
+  ELEMENT_RANGE
+  ulong x = first;
+  a += a_off;
+  b += b_off;
+  out += out_off;
+#define BACKWARD(SUFFIX, LOAD) backward_##SUFFIX(LOAD(a + x), LOAD(b + x), activation)
+  EACH_ELEMENT(BACKWARD)
 }
 
-__kernel void gelu(const VIEW float *a, VIEW float *out, ulong items, int per_thread)
+UNARY(gelu, )
 {
-#define GELU(SUFFIX, LOAD) gelu_##SUFFIX(LOAD(a + i))
-  MAP_ELEMENTS(GELU)
+  ELEMENT_RANGE
+  ulong x = first;
+  a += a_off;
+  out += out_off;
+#define GELU(SUFFIX, LOAD) gelu_##SUFFIX(LOAD(a + x))
+  EACH_ELEMENT(GELU)
 }
 
 /* a is grad_output, b is the forward input. */
-__kernel void gelu_gradient(
-  const VIEW float *a, const VIEW float *b, VIEW float *out, ulong items, int per_thread)
+BINARY(gelu_gradient, )
 {
-#define GELU_BACKWARD(SUFFIX, LOAD) gelu_backward_##SUFFIX(LOAD(a + i), LOAD(b + i))
-  MAP_ELEMENTS(GELU_BACKWARD)
+  ELEMENT_RANGE
+  ulong x = first;
+  a += a_off;
+  b += b_off;
+  out += out_off;
+#define GELU_BACKWARD(SUFFIX, LOAD) gelu_backward_##SUFFIX(LOAD(a + x), LOAD(b + x))
+  EACH_ELEMENT(GELU_BACKWARD)
 }

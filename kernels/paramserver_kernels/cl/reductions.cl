@@ -11,8 +11,11 @@
 
 /* Sum the rows of a[rows,items] into out[items]. */
 GROUP_KERNEL void column_sum(
-  const VIEW float *a, VIEW float *out, int rows, ulong items, int per_thread)
+  const __global float *a, ulong a_off, __global float *out, ulong out_off, int rows, ulong items,
+  int per_thread)
 {
+  a += a_off;
+  out += out_off;
 #define COLUMN_SUM(T, LOAD, STORE, ROOT)                                                           \
   T sum = 0;                                                                                       \
   EACH_COLUMN_SHARE(row, rows) sum += LOAD(a + row * items + column);                              \
@@ -26,9 +29,10 @@ GROUP_KERNEL void column_sum(
  * pairwise, so the summation order depends only on the size. On a GPU, the lanes are the 16 members
  * of a team. */
 GROUP_KERNEL void sum_chunks(
-  const VIEW float *a, VIEW float *out, ulong size, float factor, int squares, ulong items,
-  int per_thread)
+  const __global float *a, ulong a_off, __global float *out, ulong out_off, ulong size,
+  float factor, int squares, ulong items, int per_thread)
 {
+  a += a_off;
   EACH_TEAM_ITEM(chunk)
   {
     const ulong stop = min((chunk + 1) * CHUNK, size);
@@ -39,7 +43,7 @@ GROUP_KERNEL void sum_chunks(
       sum += squares ? scaled * scaled : a[x];
     }
     sum = TEAM_SUM(sum);
-    if (MEMBER == 0) out[chunk] = sum;
+    if (MEMBER == 0) out[out_off + chunk] = sum;
 #else
     float16 sum = 0;
     for (ulong x = chunk * CHUNK; x < stop; x += 16) {
@@ -54,7 +58,7 @@ GROUP_KERNEL void sum_chunks(
       }
       sum = sum + value;
     }
-    out[chunk] = sum_16(sum);
+    out[out_off + chunk] = sum_16(sum);
 #endif
   }
 }
