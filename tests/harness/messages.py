@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import importlib
+from enum import EnumType
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
@@ -19,7 +20,15 @@ _SCALARS: dict[Any, list[Any]] = {
     bool: [False],
     int: [0, 1, 1 << 32],
     float: [1.0],
-    str: ["a", "a" * 8, "a" * 16, "a" * 32, "a" * 64, "a" * 16 + "-" + "a" * 16],
+    str: [
+        "a",
+        "a" * 8,
+        "a" * 16,
+        "a" * 32,
+        "a" * 64,
+        "a" * 16 + "-" + "a" * 16,
+        "/.states-" + "a" * 16,
+    ],
     bytes: [bytes(length) for length in (0, 16, 32)],
     dict: [{}],
 }
@@ -57,6 +66,8 @@ def _candidates(annotation: Any) -> list[Any]:
         return _valid(annotation, _candidates(inner[0]))
     if origin is Literal:
         return list(inner)
+    if isinstance(annotation, EnumType):
+        return list(annotation)
     if origin in (Union, UnionType):
         return [None] if NoneType in inner else _candidates(inner[0])
     if origin is list or ... in inner:
