@@ -16,20 +16,8 @@ from paramserver.errors import NotReady
 CLI_MODULE = "nodes.cli.main"
 
 
-class _WithoutPandas:
-    """An import hook that makes pandas look absent. Arrow fails on the usual None in `sys.modules`."""
-
-    def find_spec(self, name: str, path: object, target: object = None) -> None:
-        if name == "pandas":
-            raise ModuleNotFoundError("this command does not use pandas", name=name)
-
-
 def main() -> None:
     """Run ``paramserver``."""
-    if sys.argv[1:2] in (["predict"], ["evaluate"]):
-        # Arrow and DuckDB import pandas if they can, only to recognize its objects. These commands
-        # read files and run no code of the user's, so they meet none, and need not wait for that.
-        sys.meta_path.insert(0, _WithoutPandas())
     _run("paramserver")
 
 

@@ -93,7 +93,7 @@ CLUSTER = {
 
 
 @pytest.mark.parametrize(
-    ("command", "unneeded"), [("predict . train.csv", "pandas"), ("train --help", "numpy")]
+    ("command", "unneeded"), [("predict . train.csv", "aiohttp"), ("train --help", "numpy")]
 )
 def test_commands_import_only_what_they_use(tmp_path: Path, command: str, unneeded: str) -> None:
     build_model(tmp_path, "x,y\n" + "1.5,a\n2.5,b\n" * 10)
