@@ -243,7 +243,10 @@ def _statistics(periods: Sequence[FileSummary], file: FileSummary) -> Iterator[_
         # The log odds have a slope of about 4 in the middle.
         yield _Statistic("ROC AUC", _auc, _log_odds, 4 * noise, least, worse=-1)
         # However much real days differ above chance, they hardly differ in how far they fall below it.
-        yield _Statistic("ROC AUC", _auc, partial(min, 0.5), noise, least=0.05, worse=-1)
+        # Chance reaches as far as its confidence interval. So a model with skill need not fall all
+        # `STANDARD_ERRORS` below 0.5, which flipped labels often fail to do in 1,000 rows.
+        chance = 0.5 + 2 * noise / sqrt(file.rows)
+        yield _Statistic("ROC AUC", _auc, partial(min, chance), noise, least=0.05, worse=-1)
     # A small log loss comes from a few rows, each of which adds about 4.
     yield _Statistic("loss", _loss, ratios(4), noise=sqrt(4 / loss), least=log(2), worse=1)
 

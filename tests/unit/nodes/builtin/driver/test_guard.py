@@ -94,6 +94,15 @@ def test_a_leak_is_held_before_the_model_relies_on_it() -> None:
     assert find_anomaly(day(0.84), recent) is not None
 
 
+def test_flipped_labels_are_held_although_a_weak_model_varies_widely() -> None:
+    def day(auc: float) -> FileSummary:
+        return FileSummary(1000, 0.6, {"0": 0.5, "1": 0.5}, auc, auc_weight=3000)
+
+    recent = [RecentFile(day(auc), "") for auc in np.linspace(0.54, 0.74, 20)]
+    assert find_anomaly(day(0.48), recent) is None
+    assert find_anomaly(day(1 - 0.56), recent) is not None
+
+
 def test_weekends_and_a_trend_are_not_anomalies() -> None:
     biases = [day / 40 - 2 + 0.8 * (day % 7 > 4) for day in range(80)]
     assert not held(evaluate(day, 5000, bias=bias) for day, bias in enumerate(biases))
