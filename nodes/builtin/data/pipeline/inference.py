@@ -337,7 +337,9 @@ def _number_format(name: str, strings: pa.Array, *, unique: bool) -> Input | Non
         return None
     malformed = int(np.isnan(cells.parse_numbers(strings)).sum())
     if not malformed:
-        return Input(name=name, kind="number")
+        # A duration is in seconds, but beside a bare "3", "4 days" is a number with a unit.
+        has_unit = digits.any() and cells.any_match(strings, "days$")
+        return Input(name=name, kind="number", unit="days" if has_unit else "")
     few = len(strings) <= FEW_VALUES
     if few and not cells.matches(strings, r"[\p{Sc}%]").all():  # "1,2" and "3a" may be codes
         return None

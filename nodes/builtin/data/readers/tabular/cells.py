@@ -73,7 +73,8 @@ _DAYS = (
     *("%d.%m.%y", "%d.%m.%Y", "%d-%b-%y", "%d-%b-%Y", "%d %b %Y", "%d %B %Y"),
     *("%b %d, %Y", "%B %d, %Y", "%b %d %Y", "%B %d %Y", "%b %Y", "%B %Y", "%b-%Y"),
     *("%a, %d %b %Y", "%a %b %d %H:%M:%S %Y", "%a %b %d %H:%M:%S %z %Y", "%A, %d-%b-%y"),
-    *("%d/%b/%Y", "%d/%b/%Y:%H:%M:%S", "%d/%b/%Y:%H:%M:%S %z", "[%d/%b/%Y:%H:%M:%S %z]", ""),
+    *("%d/%b/%Y", "%d/%b/%Y:%H:%M:%S", "%d/%b/%Y:%H:%M:%S %z", "[%d/%b/%Y:%H:%M:%S %z]"),
+    *("[%d/%b/%Y:%H:%M:%S", "%d/%b/%Y:%H:%M:%S.%f", "%a %b %d %H:%M:%S.%f %Y", "%a, %d-%b-%Y", ""),
 )
 """Date formats without their time of day, preferred ones first; "" is a time of day alone."""
 _TIMES = (
@@ -319,8 +320,10 @@ def parse_numbers(strings: pa.Array, decimal: Decimal | None = None, unit: str =
             strings = pc.replace_substring(strings, ",", ".")
     numbers = pc.if_else(matches(strings, _NUMBER.pattern), strings, None).cast(pa.float64())
     values = to_doubles(pc.coalesce(numbers, parse_booleans(strings).cast(pa.float64())))
-    if unit or not contains(strings, ":"):
+    if unit or not contains(strings, "d"):
         return values
+    # pandas leaves out the time if all durations that it writes together are whole days.
+    strings = pc.replace_substring_regex(strings, "days?$", "days 00:00:00")
     parts = pc.extract_regex(strings, _DURATION).flatten()
     days, hours, minutes, seconds = map(to_doubles, parts)
     return np.fmax(values, ((days * 24 + hours) * 60 + minutes) * 60 + seconds)

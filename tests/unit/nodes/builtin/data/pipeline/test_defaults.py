@@ -204,6 +204,11 @@ def test_durations_as_pandas_writes_them_are_seconds():
     text = {"waited": ["2 days 05:03:11", "-1 days +23:00:00", "0 days 00:00:00.250000", None]}
     pipeline = fit(text, scaling=False)
     assert features(pipeline, text)["waited"][:3] == [190991, -3600, 0.25]
+    days = {"waited": ["2 days", "0 days", "1 days"]}
+    for fitted in pipeline, fit(days, scaling=False):
+        assert features(fitted, days)["waited"] == [172800, 0, 86400]
+    mixed = {"waited": ["2 days", "3", "4"]}
+    assert features(fit(mixed, scaling=False), mixed)["waited"] == [2, 3, 4]
 
 
 @pytest.mark.parametrize("sparse", [False, True])
