@@ -253,6 +253,7 @@ class DataConfig(Section):
             `"error"` rejects the file, and `"drop"` leaves out the row, also if its label is missing.
         on_error: What to do with malformed rows, invalid values and unreadable files. `"error"`
             rejects the data and lists the bad files; `"skip"` leaves them out and says how many.
+            It also skips absurd regression labels.
         delimiter: The CSV field delimiter. By default it is detected.
         decimal: The CSV decimal separator, `"."` or `","`. By default it is detected.
         encoding: The encoding of a CSV or text file; by default UTF-8. A byte order mark takes

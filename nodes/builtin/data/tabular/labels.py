@@ -10,7 +10,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nodes.builtin.data.encoded import Labels, fits_float32
+from nodes.builtin.data.encoded import Labels, Mask, fits_float32
 from nodes.builtin.data.label_encoding import LabelEncoder, fit_label_encoder, label_key
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.values import CellError, UnknownClass, ValueCounts
@@ -183,27 +183,51 @@ def class_indices(name: str, column: pa.Array, encoder: LabelEncoder) -> Labels:
     return labels
 
 
-def reject_absurd(names: Sequence[str], values: Labels, usual_range: Doubles) -> None:
-    """Raise `CellError` for regression targets that are absurdly far out, such as 99999999.
+def usual_range(values: Labels, earlier: Doubles | None) -> Doubles:
+    """Return the range [2, targets] by which to judge the regression targets [rows, targets] of a file.
 
-    A target is absurd if it is more than `ABSURD_WIDTHS` widths outside a range that covers both the
-    usual one and the middle 90 % of ``values``. So only a few rows can be absurd. If many have moved,
-    the change may be real, and it is for a follow run's guard to judge the whole file.
+    It covers their middle 90 %, so only a few rows can be absurd. If many have moved, the change may be
+    real, and it is for a follow run's guard to judge the whole file.
+
+    It also covers the range of ``earlier`` data. Without that, it grows to cover every value that is
+    not absurd, again and again. A long tail such as 10, 80, 500, 4000 thus stays whole, and only what
+    lies beyond a wide gap is left out.
+    """
+    low = np.quantile(values, 0.05, axis=0, method="higher")
+    high = np.quantile(values, 0.95, axis=0, method="lower")
+    if earlier is not None:
+        return np.array([np.minimum(low, earlier[0]), np.maximum(high, earlier[1])])
+    # Among ten rows or fewer, these are the extremes, so that none is absurd.
+    usual: Doubles = np.quantile(values, [0.05, 0.95], axis=0, method="nearest")
+    while True:
+        plausible = np.where(are_absurd(values, usual), usual[0], values)
+        grown = np.array([plausible.min(axis=0), plausible.max(axis=0)])
+        if np.array_equal(grown, usual):
+            return usual
+        usual = grown
+
+
+def are_absurd(values: Labels, usual: Doubles) -> Mask:
+    """Return a mask of the targets that are more than `ABSURD_WIDTHS` widths outside a range."""
+    low, high = usual
+    margin = np.where(high > low, ABSURD_WIDTHS * (high - low), np.inf)
+    return np.asarray((values < low - margin) | (values > high + margin))
+
+
+def reject_absurd(names: Sequence[str], values: Labels, usual: Doubles) -> None:
+    """Raise `CellError` for regression targets that are absurdly far out, such as 99999999.
 
     Args:
         names: The label columns, each with the same number of targets.
         values: The targets [rows, targets].
-        usual_range: The lowest and the highest targets [2, targets] of earlier data.
+        usual: The result of `usual_range`.
     """
-    low = np.minimum(usual_range[0], np.quantile(values, 0.05, axis=0, method="higher"))
-    high = np.maximum(usual_range[1], np.quantile(values, 0.95, axis=0, method="lower"))
-    margin = np.where(high > low, ABSURD_WIDTHS * (high - low), np.inf)
-    rows, columns = np.nonzero((values < low - margin) | (values > high + margin))
+    rows, columns = np.nonzero(are_absurd(values, usual))
     if len(rows):
         first = columns[0]
-        usual = f"{low[first]:.4g} to {high[first]:.4g}"
-        problem = f"is {values[rows[0], first]:.10g}, far outside the usual {usual}"
-        raise CellError(names[first * len(names) // len(low)], np.unique(rows), problem)
+        low, high = usual[:, first]
+        problem = f"is {values[rows[0], first]:.10g}, far outside the usual {low:g} to {high:g}"
+        raise CellError(names[first * len(names) // values.shape[1]], np.unique(rows), problem)
 
 
 def indicators(name: str, column: pa.Array, encoder: LabelEncoder | None, outputs: int) -> Labels:

@@ -137,20 +137,19 @@ def read_as_trained(
             echo(f"{source.name}: {line}")
 
     keep = find_labels(source, options.keep, "--keep")
-    columns = list(dict.fromkeys([*names, *labels, *filter(None, [weights]), *keep]))
-    with source.parse(columns, text=text, exact=[*exact, *keep]) as data:
+    columns = [*names, *labels, *filter(None, [weights])]
+    with source.parse(columns, text=text, exact=exact, keep=keep) as data:
         target = None
         if labels:
             target = Target.of(data, labels, schema.task, lambda: schema.label_encoder)
-            target = replace(target, weights=weights, usual_range=options.label_range)
+            target = replace(target, weights=weights)
             count = target.outputs
             if count != schema.outputs:
                 raise DataError(f"{data.name}: has {count} of the model's {schema.outputs} targets")
+            if options.label_range is not None:
+                target = target.rejecting_absurd(data, options.config, options.label_range)
         reader = ChunkReader(data, names, inputs, target, options.config, counts=options.counts)
-        kept = (
-            list(row.values()) for batch in data.batches() for row in batch.select(keep).to_pylist()
-        )
-        yield ModelInputs(data.rows, chunks(reader), kept=kept)
+        yield ModelInputs(data.rows, chunks(reader), kept=data.kept())
 
 
 def _array_columns(source: TabularData, columns: list[str], features: int) -> TabularSchema:

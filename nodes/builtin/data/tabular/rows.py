@@ -37,6 +37,8 @@ CHUNK_BYTES = 4 << 20
 """The amount of tabular data that is encoded at a time. Text needs many times its size meanwhile."""
 CHUNK_VALUES = 1 << 22
 """The most dense features that are computed at a time."""
+SAMPLE_LABELS = 1 << 20
+"""About the most regression targets from which their usual range is estimated."""
 
 T = TypeVar("T")
 Encode = Callable[[pa.RecordBatch, ValueCounts], Encoded]
@@ -96,6 +98,20 @@ class Target:
         counts = [labels.count_targets(data, name) for name in names]
         return Target(names, task, None, len(names) if several else counts[0])
 
+    def rejecting_absurd(
+        self, data: ParsedRows, config: DataConfig, earlier: Doubles | None = None
+    ) -> Target:
+        """Return a copy for which the absurd regression targets of ``data`` are invalid.
+
+        The `labels.usual_range` is fixed here, so that no verdict depends on how rows are chunked.
+        """
+        reader = ChunkReader(data, (), (), self, config)
+        step = data.rows * self.outputs // SAMPLE_LABELS + 1
+        sample = [reader.labels(chunk)[1][::step].copy() for chunk in reader.chunks()]
+        if not any(map(len, sample)):
+            return self
+        return replace(self, usual_range=labels.usual_range(np.concatenate(sample), earlier))
+
     def read_weights(self, batch: pa.RecordBatch) -> Floats | None:
         """Return a batch's sample weights, if it has any; raise `CellError` for invalid ones."""
         if self.weights is None:
@@ -119,7 +135,7 @@ class Target:
         width = self.outputs // len(self.names)
         if self.task == "regression":
             values = np.hstack([labels.targets(name, batch[name], width) for name in self.names])
-            if self.usual_range is not None and len(values):
+            if self.usual_range is not None:
                 labels.reject_absurd(self.names, values, self.usual_range)
             return values
         return np.hstack([labels.indicators(n, batch[n], self.encoder, width) for n in self.names])

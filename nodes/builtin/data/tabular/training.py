@@ -228,6 +228,8 @@ class _TrainingRows:
         del sample  # the passes below need the memory
         classes = partial(_find_classes, data, label_columns[0], config, base)
         self.target = replace(Target.of(data, label_columns, config.task, classes), weights=weights)
+        if config.task == "regression" and config.on_error == "skip":
+            self.target = self.target.rejecting_absurd(data, config)
         self.stratified = config.task == "classification"
         self.counts = np.zeros(self.target.outputs if self.stratified else 1, np.int64)
         reader = self._reader()

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from nodes.cli.model import evaluate, generate, predict
@@ -79,6 +81,21 @@ def test_kept_columns_keep_their_spelling(
     for column, output in ("kee", None), ("class", None), ("key", tmp_path / "out.npy"):
         with pytest.raises(UserError, match="--keep|no column named"):
             predict(model, parts, output, keep=[column])
+
+
+def test_kept_columns_are_not_rounded(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    model = build_model(tmp_path, "x,class\n" + "1.5,a\n2.5,b\n" * 10).path
+    cells = ["0.1", "12345678901234567891", "2024-01-02", "2024-01-02 03:04:05.123456789"]
+    types = {
+        "x": pa.float32(),
+        "id": pa.decimal128(38),
+        "day": pa.date32(),
+        "at": pa.timestamp("ns"),
+    }
+    table = pa.table([[cell] for cell in cells], names=list(types)).cast(pa.schema(types))
+    pq.write_table(table, tmp_path / "new.parquet")
+    predict(model, tmp_path / "new.parquet", keep=list(types))
+    assert capsys.readouterr().out.splitlines()[1].split(",")[:4] == cells
 
 
 LIST_MODULES = """

@@ -46,6 +46,14 @@ def normalize(values: pa.Array, *, text: bool, any_type: bool) -> pa.Array:
     return cells.strip(values) if pa.types.is_string(kind) else values
 
 
+def spell(values: pa.Array) -> pa.Array:
+    """Convert values of any type to strings, without rounding them or changing their kind."""
+    kind = values.type
+    if pa.types.is_timestamp(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind):
+        return values.cast(pa.string())  # Python's types have other precisions
+    return pa.array([None if one is None else str(one) for one in values.to_pylist()], pa.string())
+
+
 def common_type(one: pa.DataType, other: pa.DataType) -> pa.DataType:
     """Return the type to which two batches of a column can both be cast.
 

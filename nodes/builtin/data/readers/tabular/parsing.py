@@ -17,6 +17,7 @@ from nodes.builtin.data.readers.tabular.columns import (
     common_type,
     normalize,
     simplify,
+    spell,
 )
 from nodes.builtin.data.readers.tabular.database import FETCH_ROWS
 from nodes.builtin.data.readers.tabular.decimal_commas import DecimalCommas
@@ -37,6 +38,7 @@ class Selection:
     exact: Collection[str]
     any_type: bool
     head: bool
+    keep: Sequence[str]
 
 
 class MixedTypes(Exception):
@@ -92,6 +94,7 @@ class ParsedRows:
         self._skip = options.config.on_error == "skip"
         self.bad_rows = options.bad_rows
         self._spool = Spool(options.scratch)
+        self._kept = Spool(options.scratch)
         self._parts: list[PartReader] = []
         self._starts: list[int] = []
         self._bad_files: list[DataError] = []
@@ -148,6 +151,10 @@ class ParsedRows:
         for batch in filter(len, self._spool):
             yield batch if batch.schema == schema else batch.cast(schema, safe=False)
 
+    def kept(self) -> Iterator[list[str | None]]:
+        """Yield each row's cells in the columns `Selection.keep`, as their reader gave them."""
+        return (list(row.values()) for batch in self._kept for row in batch.to_pylist())
+
     def sample(self, max_rows: int) -> pa.Table:
         """Return a reproducible uniform sample of up to ``max_rows`` rows, or all if they are few."""
         first = next(self.batches())
@@ -170,6 +177,7 @@ class ParsedRows:
     def close(self) -> None:
         """Release the parsed rows, and delete their temporary file if there is one."""
         self._spool.close()
+        self._kept.close()
 
     def _reject(self, message: str) -> None:
         if not self._skip:
@@ -181,8 +189,10 @@ class ParsedRows:
         self._parts.append(part)
         self._starts.append(self.rows)
         present = set(part.names)
-        exact = {*self._selection.text, *self._selection.exact}
-        batches = part.scan([name for name in self._types if name in present], self._reject, exact)
+        keep = self._selection.keep
+        exact = {*self._selection.text, *self._selection.exact, *keep}
+        needed = [name for name in dict.fromkeys([*self._types, *keep]) if name in present]
+        batches = part.scan(needed, self._reject, exact)
         # The reader of a CSV file has converted them already.
         has_commas = self._options.config.decimal == "," and not hasattr(part, "commas")
         commas = DecimalCommas(part.name, self._options) if has_commas else None
@@ -209,6 +219,9 @@ class ParsedRows:
                     f"{drop_columns_option(unsupported)}"
                 )
             self._spool.append(pa.record_batch(columns))
+            if keep:
+                kept = [spell(batch[n]) if n in present else pa.nulls(len(batch)) for n in keep]
+                self._kept.append(pa.record_batch(kept, names=keep))
             self.rows += batch.num_rows
             if self._options.progress is not None:
                 self._options.progress(self.rows)

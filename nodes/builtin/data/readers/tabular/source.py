@@ -142,6 +142,7 @@ class TabularData:
         exact: Collection[str] = (),
         any_type: bool = False,
         head: bool = False,
+        keep: Sequence[str] = (),
     ) -> ParsedRows:
         """Parse some columns in bounded memory. Close the result to delete its temporary file.
 
@@ -152,6 +153,7 @@ class TabularData:
                 other column as float64 if it has only decimal fractions.
             any_type: Keep a column of an unsupported type, instead of rejecting it.
             head: Read only the first batch of each of the first few files.
+            keep: Columns to provide unconverted, through `ParsedRows.kept`.
 
         Raises:
             DataError: The data is malformed, empty, or changed while it was read. The message names
@@ -159,7 +161,7 @@ class TabularData:
             NotReady: The disk is full.
         """
         selection = Selection(
-            self.names if columns is None else columns, set(text), exact, any_type, head
+            self.names if columns is None else columns, set(text), exact, any_type, head, keep
         )
         parts = self._readable[:HEAD_PARTS] if head else self._origin.parts
         while True:  # a late value can show that earlier ones were misread

@@ -316,6 +316,19 @@ def test_only_a_few_absurd_labels_are_bad_rows(
     file = feed.next_file(0)
     assert file is not None
     assert (file.examples, feed.skipped_rows()) == (100 + rows - skipped, skipped)
+    assert ("1.csv: labels such as" in str(feed.warnings())) == (label == 5000)
+
+
+@pytest.mark.parametrize(
+    ("tail", "skipped"), [((99_999_999, -9999), 2), ((100, 600, 5000, 40_000), 0)]
+)
+def test_the_first_file_keeps_a_long_tail_but_no_absurd_label(
+    events: Path, tail: tuple[int, ...], skipped: int
+) -> None:
+    labels = [*(30 + row / 10 for row in range(100)), *tail]
+    text = "price,clicked\n" + "".join(f"{row},{label}\n" for row, label in enumerate(labels))
+    deliver(events, "0.csv", text.encode())
+    assert start(events).skipped_rows() == skipped
 
 
 @pytest.mark.parametrize("known", ["", "1,2,0\n"])
