@@ -42,9 +42,7 @@ def _load(recipe: str | None, config: Path | None, sets: list[str] | None) -> Lo
     """Load the recipe, or the peer configuration if ``recipe`` is None."""
     if recipe is None:
         return load_peer(config, sets, {})
-    if config is not None:
-        raise UserError("pass either a RECIPE or --config with a peer configuration, not both")
-    return load_recipe(recipe, sets=sets or ())
+    return load_recipe(recipe, sets=sets or (), peer_file=config)
 
 
 def recipes(

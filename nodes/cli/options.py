@@ -11,7 +11,16 @@ import typer
 
 import nodes.builtin
 import nodes.run
-from paramserver.cli import Join, Json, Secret, Sets, ZooKeeper, check_single_cluster, panel_option
+from paramserver.cli import (
+    ConfigFile,
+    Join,
+    Json,
+    Secret,
+    Sets,
+    ZooKeeper,
+    check_single_cluster,
+    panel_option,
+)
 from paramserver.config import ManagerName
 from paramserver.errors import UserError
 from paramserver.monitor import ProgressMode
@@ -122,6 +131,7 @@ class RunOptions(LaunchOptions):
     join: Join = None
     zookeeper: ZooKeeper = None
     secret_file: Secret = None
+    config: ConfigFile = None
     progress: ShowProgress = ProgressMode.AUTO
     set_: Sets = None
 

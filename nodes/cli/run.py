@@ -69,7 +69,9 @@ def run(
             return
         target, checkpoint = command.open_run(given.output, given.resume)
         auto = given.resume == AUTO
-        config = load_script_config(given.set_ or (), flags, None if auto else checkpoint)
+        config = load_script_config(
+            given.set_ or (), flags, None if auto else checkpoint, given.config
+        )
         given.check_shards(config)
 
         def show(line: Line) -> None:

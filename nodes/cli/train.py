@@ -52,7 +52,7 @@ def train(
         paramserver train events/ --label clicked --follow --output clicks
         paramserver train --resume runs/NAME
         paramserver train mine.toml --output /shared/runs/first --resume auto
-        paramserver train mine.toml --join HOST:PORT --detach
+        paramserver train mine.toml --config cluster.toml --detach
         paramserver train mine.toml --set mode=diloco --set train.compression=int8
     """
     from nodes.builtin import (
@@ -100,13 +100,15 @@ def train(
             return
         target, checkpoint = command.open_run(output, resume)
         if checkpoint is not None and not auto:
-            config = recipe_of(checkpoint, sets, flags)
+            config = recipe_of(checkpoint, sets, flags, given.config)
             checkpoint = without_operators_rate(checkpoint)
             result.recipe = config.name
         else:
             resumed = stored_recipe(checkpoint) if checkpoint is not None else None
             with interruptible():  # a follow run waits here for its first file
-                config = load_recipe(str(recipe), sets=sets, flags=flags, resumed=resumed).config
+                config = load_recipe(
+                    str(recipe), sets=sets, flags=flags, peer_file=given.config, resumed=resumed
+                ).config
             if checkpoint is not None:
                 checkpoint = match_recipe(checkpoint, config)
         given.check_shards(config)

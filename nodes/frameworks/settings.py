@@ -6,6 +6,7 @@ import contextlib
 import os
 import shlex
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
@@ -127,9 +128,12 @@ class ScriptConfig(RunSettings):
 
 
 def load_script_config(
-    sets: Sequence[str], flags: Mapping[str, object], checkpoint: Checkpoint | None = None
+    sets: Sequence[str],
+    flags: Mapping[str, object],
+    checkpoint: Checkpoint | None = None,
+    peer_file: Path | None = None,
 ) -> ScriptConfig:
-    """Return the settings of a script's run, from the command line and the environment.
+    """Return the settings of a script's run, from the command line, the environment and ``peer_file``.
 
     When a run resumes, these override the settings that are stored in its checkpoint.
 
@@ -139,7 +143,7 @@ def load_script_config(
         BadCheckpoint: The checkpoint is corrupt, or is not that of a script.
     """
     if checkpoint is None:
-        loaded = load(ScriptConfig, name="defaults", sets=sets, flags=flags)
+        loaded = load(ScriptConfig, name="defaults", peer_file=peer_file, sets=sets, flags=flags)
     else:
         stored = stored_script_config(checkpoint).dump()
         for key in LISTENER_KEYS:
@@ -147,7 +151,7 @@ def load_script_config(
         if checkpoint.spec.recipe.get("follows_gpus"):
             stored["cluster"].pop("peers", None)
         del stored["project"]  # a checkpoint must not choose which files are sent
-        loaded = restore_settings(ScriptConfig, checkpoint, stored, sets, flags)
+        loaded = restore_settings(ScriptConfig, checkpoint, stored, sets, flags, peer_file)
     return loaded.config.with_absolute_paths()
 
 

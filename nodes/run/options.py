@@ -64,7 +64,7 @@ def check_no_counts(flags: Mapping[str, object], settings: RunSettings, join: st
     for option in ("peers", "workers", "shards"):
         if flags.get(PEER_KEYS[option]) is not None:
             raise UserError(
-                f"--{option} starts a new cluster: with --join or --zookeeper, choose the number of "
+                f"--{option} starts a new cluster: on a standing cluster, choose the number of "
                 "workers with cluster.min_workers and cluster.max_workers"
             )
 

@@ -37,13 +37,13 @@ def doctor(
 ) -> None:
     """Check this machine's installation, network, devices and kernels, and report any problems.
 
-    With --join or --zookeeper, test the connections to and from each peer of that cluster instead,
-    and compare the secrets that its processes hold.
+    With --join, --zookeeper or --config, test the connections to and from each peer of that cluster
+    instead, and compare the secrets that its processes hold.
     """
-    if options.join is None and options.zookeeper is None:
-        if listen is not None or options.secret_file or options.config or options.set_:
+    if options.join is None and options.zookeeper is None and options.config is None:
+        if listen is not None or options.secret_file or options.set_:
             raise UserError(
-                "--listen, --secret-file, --config and --set need --join or --zookeeper"
+                "--listen, --secret-file and --set need --join, --zookeeper or --config"
             )
         if tune and report:
             raise UserError("--tune and --report cannot be combined: run one after the other")
@@ -58,7 +58,7 @@ def doctor(
         raise SystemExit(run_loop(action(device, partial(print, flush=True))))
     if device is not None or tune or report:
         raise UserError(
-            "--device, --tune and --report check this machine: omit --join and --zookeeper"
+            "--device, --tune and --report check this machine: omit --join, --zookeeper and --config"
         )
     from paramserver.monitor import check_cluster
 

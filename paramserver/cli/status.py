@@ -7,12 +7,14 @@ import json
 from typing import Annotated
 
 import typer
+from pydantic import RootModel
 
 from paramserver.base import encode_json, run_loop
 from paramserver.cli.operate import connect_operator, resolve_cluster
 from paramserver.cli.options import ClusterOptions, Json, LocalRun
-from paramserver.client import Operator, list_members
-from paramserver.config import read_status_tokens
+from paramserver.client import Operator
+from paramserver.cluster import MemberInfo
+from paramserver.config import parse_strict, read_status_tokens
 from paramserver.errors import RequestFailed, UserError
 from paramserver.monitor import ListedRun, Status, describe_cluster, format_status
 
@@ -40,23 +42,24 @@ def status(
         print(json.dumps({"token": found[0]}) if json_ else found[0])
         return
 
-    async def fetch() -> tuple[Status, str | None]:
-        members = await list_members(target.cluster, target.join, target.secret)
-        async with connect_operator(target, members) as client:
-            host = await client.name_at(target.join) if target.join is not None else None
+    async def fetch() -> Status:
+        async with connect_operator(target) as client:
             cluster_map = await client.cluster_map()
             health = await client.health()
+            members = parse_strict(RootModel[list[MemberInfo]], health.members).root
             document = describe_cluster(target.cluster.name, cluster_map, members, health)
+            if health.coordinator is not None:
+                document["coordinator"] = health.coordinator
             runs = document["runs"]
             if target.run is not None and cluster_map.queued(target.run) is None:
                 runs[:] = [run for run in runs if run["name"] == client.run]
             await asyncio.gather(*(_add_state(client, run) for run in runs))
         is_only = len(runs) == 1 and target.run in (None, runs[0]["name"])
         document["run"] = runs[0]["state"] if is_only else None
-        return document, host
+        return document
 
-    document, host = run_loop(fetch())
-    print(encode_json(document).decode() if json_ else "\n".join(format_status(document, host)))
+    document = run_loop(fetch())
+    print(encode_json(document).decode() if json_ else "\n".join(format_status(document)))
 
 
 async def _add_state(client: Operator, run: ListedRun) -> None:

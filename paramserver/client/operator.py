@@ -44,10 +44,6 @@ class Operator(Client):
 
     selected: str | None = None
 
-    async def name_at(self, address: str) -> str:
-        """Return the name of the peer that answers at ``address``, which it need not advertise."""
-        return (await self._pool.connection(address, self._timeout)).remote.name
-
     @property
     def run(self) -> str:
         """The name of the run to control.

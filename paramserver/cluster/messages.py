@@ -99,9 +99,9 @@ ProblemKind = Literal[
     "rewritten_input",
     "unused_input",
     "anomalous_input",
-    "lone_host",
     "slow_link",
     "replay_mismatch",
+    "lone_host",
 ]
 
 PROBLEM_KINDS: tuple[ProblemKind, ...] = get_args(ProblemKind)
@@ -202,20 +202,47 @@ class PeerHealth(NamedTuple):
     link: LinkUsage | None = None
 
 
+class CoordinatorDocument(TypedDict):
+    """A peer's session with the coordinator.
+
+    Attributes:
+        kind: "embedded" or "zookeeper".
+        hosted_by: The peer's own name if it hosts the embedded coordinator, or else None.
+        leader: The leader's name, if there is one.
+        faults: The errors of invalid documents in the coordinator, by path.
+    """
+
+    kind: str
+    host: str
+    hosted_by: str | None
+    state: str
+    session: str
+    lag: float | None
+    leader: str | None
+    term: list[int] | None
+    is_leader: bool
+    faults: dict[str, str]
+
+
 @message(1006)
 class GetHealthReply:
     """Reply to `GetHealth`.
 
     Attributes:
-        problems: The cluster's problems, the most serious first. It is empty if the cluster is healthy.
+        problems: The cluster's problems, the most serious first.
         checkpoints: The checkpoint of each active run whose scheduler has reported one, by name.
         rows: The memory use and row counts of each shard that has sparse tables, by the shard's name.
             They are a few seconds old.
+        coordinator: The answering peer's session, or None while that peer starts.
+        members: The fields of each `MemberInfo` that the peer knows. Unlike the coordinator's own
+            list, they are available during an outage of the coordinator.
     """
 
     problems: list[Problem]
     checkpoints: dict[str, RunCheckpoint]
     rows: dict[str, ShardRows]
+    coordinator: CoordinatorDocument | None = None
+    members: tuple[dict[str, object], ...] = ()
 
 
 @message(1007)

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
 from paramserver.base import to_builtin
-from paramserver.config.documents import Key, dotted, leaves, split_key, toml_value
+from paramserver.config.documents import Key, dotted, leaves, read_document, split_key, toml_value
 from paramserver.config.fields import annotation_at, parse_text, resembles_field
+from paramserver.config.sections import PeerConfig
 from paramserver.errors import ConfigurationError
 
 PREFIX = "PARAMSERVER_"
 NESTING = "__"
 COMMAND_LINE = "command line"
 DEFAULT = "default"
+PORT_KEYS = ("cluster.port", "status.port")
 
 
 class ValueSource(NamedTuple):
@@ -52,6 +54,20 @@ class ConfigLayers:
         self.merged = json.loads(json.dumps(to_builtin(document), default=str))
         for key, _ in leaves(self.merged):
             self._sources[key] = ValueSource(name, f"{name}: {dotted(key)}")
+
+    def add_peer_file(self, path: Path) -> None:
+        """Add the peers' configuration file to the settings of a run.
+
+        The file's ports are left out, because a peer on the same machine may be listening on them.
+        """
+        for key, value in leaves(read_document(path)):
+            if value == {} or dotted(key) in PORT_KEYS:
+                continue
+            source = ValueSource(str(path), f"{path}: {dotted(key)}")
+            if key[0] not in PeerConfig.model_fields:
+                sections = ", ".join(PeerConfig.model_fields)
+                raise ConfigurationError(f"{source.error_prefix}: --config takes only {sections}")
+            self.put(key, value, source)
 
     def add_environment(self, environ: Mapping[str, str], aliases: Mapping[str, str]) -> None:
         """Add the environment variables that set a key; see `paramserver.config.loading.load`."""

@@ -16,6 +16,7 @@ import functools
 import json
 import os
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Generic, NamedTuple, TypeVar
 
 from pydantic import BaseModel, ValidationError
@@ -47,6 +48,7 @@ def load(
     *,
     document: Mapping[str, object] | None = None,
     name: str = "configuration",
+    peer_file: Path | None = None,
     environ: Mapping[str, str] | None = None,
     aliases: Mapping[str, str] | None = None,
     sets: Sequence[str] = (),
@@ -62,6 +64,7 @@ def load(
         model: The configuration's pydantic model; its nested models are the sections.
         document: The contents of the configuration file, as from `read_document`.
         name: The file's name in error messages.
+        peer_file: For a run, the peers' configuration file, which overrides ``document``.
         environ: The environment; defaults to ``os.environ``. ``PARAMSERVER_TRAIN__BATCH_SIZE`` sets
             ``train.batch_size``. A variable whose first part resembles no key is ignored, because it
             may be meant for another command.
@@ -80,6 +83,8 @@ def load(
     layers = ConfigLayers(model)
     if document is not None:
         layers.add_document(document, name)
+    if peer_file is not None:
+        layers.add_peer_file(peer_file)
     layers.add_environment(os.environ if environ is None else environ, aliases or {})
     for text in sets:
         layers.add_text(text)

@@ -285,9 +285,9 @@ class Peer:
             accepts_few_shards=self._hosts_coordinator
             and not (candidate and "replicas" in config.cluster.model_fields_set),
         )
-        self.requests.add(self.health.handlers)
         counters = self._replicator.counters if self._replicator is not None else None
         self._status = StatusBuilder(self, role, self._network.traffic, counters)
+        self.requests.add(self._status.handlers)
         self.address = ""
         self.status_address = ""
         self.status_tokens: StatusTokens | None = None

@@ -71,6 +71,10 @@ class EventStream:
             self._emit(event)
         self._emit({"kind": "progress", "run": run})
 
+    def skip(self, run: RunDocument) -> None:
+        """Move the cursor past the journal events of `run`, without emitting them."""
+        self._cursor = max((event["seq"] for event in run["events"]), default=0)
+
     def end(self, result: Result) -> None:
         """Emit the final event."""
         self._emit({"kind": "end", "result": result})

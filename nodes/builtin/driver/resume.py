@@ -143,7 +143,12 @@ def inherited_schema(checkpoint: Checkpoint) -> Pretrained | None:
     return Pretrained(schema) if schema.inherited else None
 
 
-def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, object]) -> Recipe:
+def recipe_of(
+    checkpoint: Checkpoint,
+    sets: Sequence[str],
+    flags: Mapping[str, object],
+    peer_file: Path | None = None,
+) -> Recipe:
     """Return a checkpoint's recipe with the overrides from the command line and the environment.
 
     Seed, data, model, mode, optimizer and microbatches cannot change. See
@@ -153,6 +158,7 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
         checkpoint: The checkpoint to resume from.
         sets: The ``key=value`` arguments of ``--set``.
         flags: Values of dedicated options, by recipe key.
+        peer_file: The peers' configuration file, from ``--config``.
 
     Raises:
         BadCheckpoint: Its recipe is corrupt.
@@ -163,7 +169,7 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
     if rate is not None:  # from `paramserver runs set`
         stored["train"] |= {"learning_rate": rate, "warmup": 0}
     stored["data"] = _with_moved_data(checkpoint, stored["data"])
-    loaded = restore_settings(Recipe, checkpoint, stored, sets, flags, ENV_ALIASES)
+    loaded = restore_settings(Recipe, checkpoint, stored, sets, flags, peer_file, ENV_ALIASES)
     check_momentum_is_used(loaded, f"checkpoint {checkpoint.directory}")
     _check_batch_size(loaded.config, stored["train"]["batch_size"])
     return with_absolute_paths(loaded.config)

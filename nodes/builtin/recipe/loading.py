@@ -70,6 +70,7 @@ def load_recipe(
     *,
     sets: Sequence[str] = (),
     flags: Mapping[str, object] | None = None,
+    peer_file: Path | None = None,
     environ: Mapping[str, str] | None = None,
     model: ModelConfig | None = None,
     data_only: bool = False,
@@ -87,6 +88,7 @@ def load_recipe(
             or image directory, or a dict with a recipe's structure.
         sets: Overrides of the form `key=value`, as given to `--set`.
         flags: Typed overrides by dotted key. None values are ignored.
+        peer_file: The peers' configuration file, which ranks between the recipe and the environment.
         environ: The environment variables; `os.environ` by default.
         model: A model that replaces the recipe's.
         data_only: Infer only the label and the task, which needs no pass over the data. A missing
@@ -118,7 +120,9 @@ def load_recipe(
     if "model" in document:
         document |= model_override
 
-    layers = partial(load, Recipe, name=name, environ=environ, aliases=ENV_ALIASES)
+    layers = partial(
+        load, Recipe, name=name, peer_file=peer_file, environ=environ, aliases=ENV_ALIASES
+    )
     restarts = resumed is not None and resumed.follow.enabled
     if resumed is not None and restarts:
         document = _with_defaults(document, resumed.model_dump(mode="json", include=INFERRED))

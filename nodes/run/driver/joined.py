@@ -100,7 +100,7 @@ def _missing(
 def _without_cluster(cluster: ClusterConfig, plan: BasePlan[RunSpec]) -> str:
     """Return advice on how to train on this machine instead."""
     if plan.resume is None:
-        return "train on this machine without --join and --zookeeper"
+        return "train on this machine without --join, --zookeeper and --config"
     peers = ("--peers", "2") if cluster.zookeeper.address is not None else ()
     own = plan.resume.checkpoint.home
     command = replace(plan, cluster_options=()).resume_command(own, *peers)

@@ -86,6 +86,7 @@ def restore_settings(
     stored: Mapping[str, Any],
     sets: Sequence[str],
     flags: Mapping[str, object],
+    peer_file: Path | None,
     aliases: Mapping[str, str] | None = None,
 ) -> LoadedConfig[Settings]:
     """Return a checkpoint's settings with the overrides from the command line and the environment.
@@ -96,6 +97,7 @@ def restore_settings(
         stored: The settings that the checkpoint stores, as dumped from `stored_settings`.
         sets: The ``key=value`` arguments of ``--set``.
         flags: The values of dedicated options, by key.
+        peer_file: The peers' configuration file, from ``--config``.
         aliases: Further environment variables, and the keys that they set.
 
     Raises:
@@ -104,7 +106,9 @@ def restore_settings(
     """
     name = f"checkpoint {checkpoint.directory}"
     document = restorable_keys({**stored, "cluster": _without_defaults(stored["cluster"])}, flags)
-    override = partial(load, model, name=name, aliases=aliases, sets=sets, flags=flags)
+    override = partial(
+        load, model, name=name, peer_file=peer_file, aliases=aliases, sets=sets, flags=flags
+    )
     loaded = override(document=document)
     cluster = loaded.config.cluster
     given = [

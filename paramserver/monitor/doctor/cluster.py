@@ -21,6 +21,7 @@ from paramserver.errors import AddressInUse, NotReady, ParamserverError, Unsuppo
 from paramserver.monitor.doctor.findings import Findings
 from paramserver.monitor.doctor.messages import BytesRequest, DialBack, DialBackReply
 from paramserver.monitor.doctor.rotation import check_secrets
+from paramserver.monitor.health.assessment import degrading
 from paramserver.rpc import (
     ConnectionPool,
     Identity,
@@ -231,7 +232,8 @@ async def _report_health(
     except ParamserverError as error:
         findings.problem(f"cannot ask {reachable[0].name} about the cluster's health: {error}")
         return
-    for problem in reply.problems:
+    problems = degrading(reply.problems)
+    for problem in problems:
         findings.problem(problem["message"])
-    if not reply.problems:
+    if not problems:
         findings.ok("the cluster reports no problems")

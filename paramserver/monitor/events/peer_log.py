@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import cast
 
 from paramserver.base import POLL_INTERVAL, REJOIN_GRACE, Clock, pluralize
-from paramserver.cluster import MemberInfo
+from paramserver.cluster import Coordinator, MemberInfo
 from paramserver.monitor.events.progress import EventLines
 from paramserver.scheduler import RunDocument
 from paramserver.training import EventStream, PeerContext
@@ -29,14 +29,26 @@ MAX_LISTED_PEERS = 4
 
 async def log_cluster_events(peer: PeerContext) -> None:
     """Log membership, coordinator and run events as `peer` observes them, until cancelled."""
+    session = peer.coordinator.session
+    outages = OutageLog(peer.coordinator)
+    unsubscribe = session.changes.subscribe(outages.update)  # a poll would miss a quick restart
+    try:
+        await _log_members_and_runs(peer)
+    finally:
+        unsubscribe()
+
+
+async def _log_members_and_runs(peer: PeerContext) -> None:
+    """Poll the cluster's members and runs, and log what has changed, until cancelled."""
     coordinator = peer.coordinator
     runs = peer.runs
     view = peer.view
-    membership = MembershipLog(peer.me.name, coordinator.host, peer.config.cluster.session_timeout)
+    membership = MembershipLog(peer.me.name, peer.config.cluster.session_timeout)
     run_logs: dict[str, AttemptLog] = {}
     loop = asyncio.get_running_loop()
     next_poll = 0.0
     cluster_map = view.map
+    under_way = {(name, run.attempt) for name, run in cluster_map.runs.items()}
 
     def map_changed() -> bool:
         return view.map is not cluster_map
@@ -61,36 +73,52 @@ async def log_cluster_events(peer: PeerContext) -> None:
             del run_logs[name]
         for name, document in documents.items():
             if name not in run_logs:
-                run_logs[name] = AttemptLog(partial(log.info, "%s"), partial(write_event, name))
+                run_logs[name] = AttemptLog(
+                    partial(log.info, "%s"), partial(write_event, name), under_way=under_way
+                )
             run_logs[name].update((name, cluster_map.runs[name].attempt), document)
         await view.changes.until(map_changed, POLL_INTERVAL)  # a run may be shorter than one poll
 
 
+class OutageLog:
+    """Logs each loss of the connection to the ``coordinator``, and whether the session survived it."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+        self._lost_session: int | None = None
+
+    def update(self) -> None:
+        """Log a line if the connection was lost or has returned since the last call."""
+        coordinator = self._coordinator
+        subject = f"the coordinator at {coordinator.host}"
+        if coordinator.state in ("suspended", "expired") and self._lost_session is None:
+            self._lost_session = coordinator.session.id
+            log.info("%s is unreachable: waiting for it", subject)
+        elif coordinator.state == "connected" and self._lost_session is not None:
+            fate = "continues" if coordinator.session.id == self._lost_session else "is new"
+            self._lost_session = None
+            log.info("%s is reachable again: this peer's session %s", subject, fate)
+
+
 class MembershipLog:
-    """Produces log lines about the coordinator's availability and the cluster's members.
+    """Produces log lines about the cluster's members.
 
     Args:
         me: Name of this peer.
-        coordinator: Host of the coordinator.
         session_timeout: Seconds that members have to reconnect after a coordinator outage.
             Membership changes are not logged during that time.
     """
 
-    def __init__(self, me: str, coordinator: str, session_timeout: float) -> None:
+    def __init__(self, me: str, session_timeout: float) -> None:
         self._me = me
-        self._coordinator = f"the coordinator at {coordinator}"
         self._grace = session_timeout + REJOIN_GRACE
         self._muted_until = 0.0
-        self._outage = _Debouncer()
         self._members: Mapping[str, MemberInfo] | None = None
 
     def update(
         self, members: Mapping[str, MemberInfo], connected: bool, now: float
     ) -> Iterator[str]:
         """Yield the lines for the current `members` and coordinator state at time `now` (seconds)."""
-        if self._outage.changed(not connected, now):
-            state = "reachable again" if connected else "unreachable: waiting for it"
-            yield f"{self._coordinator} is {state}"
         current = {name: member for name, member in members.items() if not member.driver}
         if not connected:
             self._muted_until = now + self._grace
@@ -124,6 +152,8 @@ class AttemptLog:
         write: Called with each line that names the run.
         write_event: Called with the line of each event, which does not.
         clock: Returns monotonic seconds.
+        under_way: The attempts that began before this peer did. The events in the first document of
+            such an attempt are history, and are not written.
     """
 
     def __init__(
@@ -131,10 +161,12 @@ class AttemptLog:
         write: Callable[[str], None],
         write_event: Callable[[str], None],
         clock: Clock = time.monotonic,
+        under_way: Collection[tuple[str, int]] = (),
     ) -> None:
         self._write = write
         self._write_event = write_event
         self._clock = clock
+        self._under_way = under_way
         self._select(None)
 
     def _select(self, attempt: tuple[str, int] | None) -> None:
@@ -157,7 +189,9 @@ class AttemptLog:
         if attempt != self._attempt:
             self._follow(document, removed=True)
             self._select(attempt)
-            if attempt is not None:
+            if attempt is not None and attempt in self._under_way:
+                self._write(f"run {attempt[0]} is in progress")
+            elif attempt is not None:
                 self._write(f"run {attempt[0]} {'started' if attempt[1] == 1 else 'resumed'}")
         self._follow(document, removed=False)
 
@@ -172,6 +206,8 @@ class AttemptLog:
         outcome = "ended"
         if document is not None and (document["run"], document.get("attempt")) == self._attempt:
             run = cast(RunDocument, document)
+            if self._stream.run is None and self._attempt in self._under_way:
+                self._stream.skip(run)
             self._stream(run)
             removed = removed or run["phase"] == "finished"
             outcome = _format_outcome(run)

@@ -114,6 +114,11 @@ class HealthTracker:
         return merge_problems(problems, *reported)
 
 
+def degrading(problems: Sequence[Problem]) -> list[Problem]:
+    """Return the problems that make a cluster degraded: all but a run's own choice of one host."""
+    return [problem for problem in problems if problem["kind"] != "lone_host"]
+
+
 def merge_problems(*lists: Sequence[Problem]) -> list[Problem]:
     """Return the distinct problems, the most serious first, in a bounded list of printable lines."""
     merged: list[Problem] = []

@@ -29,7 +29,6 @@ from paramserver.base import (
 from paramserver.cluster import Coordinator, MapView, MemberInfo
 from paramserver.cluster.messages import (
     PROBLEM_KINDS,
-    GetHealth,
     GetHealthReply,
     LinkUsage,
     PeerHealth,
@@ -48,7 +47,6 @@ from paramserver.monitor.health.assessment import (
     merge_problems,
 )
 from paramserver.monitor.health.row_usage import estimate_row_bytes, have_same_slices, limit_reports
-from paramserver.rpc import Request, Response, collect_handlers, handles
 from paramserver.scheduler import FollowDocument, SchedulerHost, checkpoint_age
 from paramserver.shard import SliceStore
 
@@ -72,7 +70,6 @@ class HealthMonitor:
         accepts_few_shards: See `PeerHealth`.
 
     Attributes:
-        handlers: The request handlers by message type.
         sources: Functions that each return the current problems of one component of this peer.
         own: This peer's report to the leader, refreshed every `POLL_INTERVAL` seconds.
     """
@@ -94,11 +91,6 @@ class HealthMonitor:
         self._logged: list[Problem] = []
         self.sources: list[Callable[[], list[Problem]]] = []
         self.own = PeerHealth([], [], {}, self.accepts_few_shards)
-        self.handlers = collect_handlers(self)
-
-    @handles(GetHealth)
-    def _get_health(self, request: Request[GetHealth]) -> Response:
-        return Response(self.report())
 
     def report(self) -> GetHealthReply:
         """Return all that this peer knows about the cluster's health."""
@@ -159,13 +151,17 @@ class HealthMonitor:
     async def run(self, coordinator: Coordinator) -> None:
         """Follow the leader's report, refresh this peer's own, and log changes, until cancelled."""
         self._coordinator = coordinator
+        started = self.clock()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._follow(coordinator))
             while True:
                 await asyncio.sleep(POLL_INTERVAL)
                 self._refresh(coordinator)
                 me = coordinator.members.own_info
-                self._log_changes(driver=me is not None and me.driver)
+                # At first, the leader's report may still be about this peer's previous incarnation.
+                is_named = any(self.me.name in one["peers"] for one in self._published.problems)
+                if not is_named or self.clock() - started >= PROBLEM_GRACE:
+                    self._log_changes(driver=me is not None and me.driver)
 
     async def _follow(self, coordinator: Coordinator) -> None:
         async for document in coordinator.records.watch_health():

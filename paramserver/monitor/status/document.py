@@ -13,7 +13,8 @@ from collections.abc import Collection, Mapping
 from typing import NotRequired, Required, TypedDict
 
 from paramserver.cluster import ClusterMap, Member, MemberInfo
-from paramserver.cluster.messages import GetHealthReply, Problem, ShardRows
+from paramserver.cluster.messages import CoordinatorDocument, GetHealthReply, Problem, ShardRows
+from paramserver.monitor.health.assessment import degrading
 from paramserver.monitor.health.row_usage import SparseTableDocument, describe_rows
 from paramserver.scheduler import RunDocument
 
@@ -156,26 +157,6 @@ class PeerDocument(TypedDict):
     replication: dict[str, int]
 
 
-class CoordinatorDocument(TypedDict):
-    """A peer's session with the coordinator.
-
-    Attributes:
-        kind: "embedded" or "zookeeper".
-        leader: The leader's name, if there is one.
-        faults: The errors of invalid documents in the coordinator, by path.
-    """
-
-    kind: str
-    host: str
-    state: str
-    session: str
-    lag: float | None
-    leader: str | None
-    term: list[int] | None
-    is_leader: bool
-    faults: Mapping[str, str]
-
-
 class Status(TypedDict, total=False):
     """The status document.
 
@@ -229,7 +210,7 @@ def describe_cluster(
         run: CheckpointAge(age=max(now - checkpoint["time"], 0.0), saved=checkpoint["saved"])
         for run, checkpoint in health.checkpoints.items()
     }
-    state = "degraded" if health.problems else "ok"
+    state = "degraded" if degrading(health.problems) else "ok"
     return {
         "version": VERSION,
         "cluster": name,

@@ -127,9 +127,8 @@ class StatusRoutes:
         if details:
             status = self.status()
             if "health" in status:
-                lines += [
-                    f"also: {problem['message']}" for problem in status["health"]["problems"][1:]
-                ]
+                others = status["health"]["problems"][0 if state == "ok" else 1 :]
+                lines += [f"also: {problem['message']}" for problem in others]
                 lines += summarize(status)
         text = "".join(f"{' '.join(line.split())}\n" for line in lines)
         return build_response(

@@ -12,15 +12,12 @@ from typing import Protocol
 
 import paramserver.shard
 from paramserver.cluster import Coordinator
+from paramserver.cluster.messages import CoordinatorDocument, GetHealth
+from paramserver.monitor.health.assessment import degrading
 from paramserver.monitor.health.monitor import HealthMonitor
-from paramserver.monitor.status.document import (
-    CoordinatorDocument,
-    Status,
-    TableDocument,
-    describe_cluster,
-)
+from paramserver.monitor.status.document import Status, TableDocument, describe_cluster
 from paramserver.monitor.status.text import summarize
-from paramserver.rpc import Traffic
+from paramserver.rpc import Request, Response, Traffic, collect_handlers, handles
 from paramserver.shard import SliceStore
 from paramserver.training import PeerContext, Role
 
@@ -50,6 +47,7 @@ class StatusBuilder:
         replication: The peer's replication counters; None if it is not a shard.
 
     Attributes:
+        handlers: The request handlers by message type.
         coordinator: Set once the peer is connected to the coordinator.
         driver_document: In a driver process, returns the run's status as the driver knows it.
     """
@@ -63,12 +61,21 @@ class StatusBuilder:
         self._started = time.monotonic()
         self.coordinator: Coordinator | None = None
         self.driver_document: Callable[[], dict[str, object]] | None = None
+        self.handlers = collect_handlers(self)
+
+    @handles(GetHealth)
+    def _get_health(self, request: Request[GetHealth]) -> Response:
+        reply = self.peer.health.report()
+        if self.coordinator is not None:
+            reply.coordinator = self._describe_session(self.coordinator)
+            reply.members = tuple(map(asdict, self.coordinator.members.current.values()))
+        return Response(reply)
 
     def ready(self) -> tuple[str, str]:
         """Return "ok", "degraded" or "not ready", and the reason."""
         if self.coordinator is None:
             return "not ready", "starting"
-        problems = self.peer.health.problems()
+        problems = degrading(self.peer.health.problems())
         if not problems:
             return "ok", "ok"
         others = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
@@ -122,6 +129,7 @@ class StatusBuilder:
         return {
             "kind": "zookeeper" if uses_zookeeper else "embedded",
             "host": coordinator.host,
+            "hosted_by": None if uses_zookeeper or peer.join else peer.me.name,
             "state": coordinator.state,
             "session": f"{coordinator.session.id:x}",
             "lag": coordinator.session.lag,

@@ -15,6 +15,7 @@ from paramserver.monitor.events.progress import (
     is_training,
 )
 from paramserver.monitor.events.speed import format_spare, format_speed
+from paramserver.monitor.health.assessment import degrading
 from paramserver.monitor.health.row_usage import SparseTableDocument
 from paramserver.monitor.status.document import ListedRun, Status, TableDocument
 from paramserver.rpc import is_local
@@ -24,16 +25,16 @@ MAX_LINES = 16
 """Maximum number of lines about runs in a summary, and about tables."""
 
 
-def format_status(status: Status, coordinator: str | None) -> list[str]:
-    """Return the output of ``paramserver status``; ``coordinator`` names the peer that hosts it."""
+def format_status(status: Status) -> list[str]:
+    """Return the output of ``paramserver status``."""
     members = status["members"].values()
     tables = status["map"]["tables"]
     multi_host = not all(is_local(member.address) for member in members)
     rows = [
-        (f"  {one.name}", one.address, _duties(one, status, coordinator), _page(one, multi_host))
+        (f"  {one.name}", one.address, _duties(one, status), _page(one, multi_host))
         for one in members
     ]
-    problems = [f"  problem: {message}" for message in _problems(status)]
+    problems = [f"  problem: {one['message']}" for one in degrading(status["health"]["problems"])]
     health = "degraded" if problems else "healthy"
     runs = [line for run in status["runs"] for line in _run_lines(run)] + _queue_lines(status)
     waiting = [
@@ -43,6 +44,7 @@ def format_status(status: Status, coordinator: str | None) -> list[str]:
         f"cluster {status['cluster']}: {pluralize(len(members), 'peer')}, {health}",
         *problems,
         *format_columns(rows),
+        *_zookeeper_lines(status),
         *_table_lines(tables),
         *_memory_lines(status),
         *(runs or waiting[:1] or ["no run in progress"]),
@@ -89,7 +91,7 @@ def format_tables(tables: Mapping[str, TableDocument]) -> list[str]:
     return lines
 
 
-def _duties(member: MemberInfo, status: Status, coordinator: str | None) -> str:
+def _duties(member: MemberInfo, status: Status) -> str:
     """Describe a peer's roles, and whether it is giving them up."""
     tables = status["map"]["tables"]
     own = [one for table in tables.values() for one in table["peers"] if one["name"] == member.name]
@@ -100,12 +102,14 @@ def _duties(member: MemberInfo, status: Status, coordinator: str | None) -> str:
     held = ", ".join(pluralize(count, noun) for noun, count in counts.items() if count)
     is_shard = "shard" in member.roles
     worker = f"worker ({member.device})" if member.device else "worker"
+    session = status.get("coordinator")
     duties = {
         f"shard ({held or 'no slices'})": is_shard,
         f"placement group {member.placement_group}": is_shard and member.placement_group,
         worker: "worker" in member.roles,
         "reducer": any(member.name in run["reducers"] for run in status["runs"]),
-        "coordinator": member.name == coordinator,
+        "coordinator": session and member.name == session["hosted_by"],
+        "leader": session and member.name == session["leader"],
         "driver": member.driver,
         "draining": member.leaving,
     }
@@ -158,18 +162,12 @@ def _memory_lines(status: Status) -> list[str]:
     return format_columns(lines, "<>>>")
 
 
-def _problems(status: Status) -> list[str]:
-    """Return the messages of the cluster's problems.
-
-    The health report lacks the problems of a peer that has missed its last probe, as a driver behind
-    a slow link may. So the risk of a lone host is also taken from the run itself.
-    """
-    messages = [problem["message"] for problem in status["health"]["problems"]]
-    for run in status["runs"]:
-        state = run.get("state")
-        if state is not None and state["crash_risk"] is not None:
-            messages.append(f"run {state['run']}: {state['crash_risk']}")
-    return list(dict.fromkeys(messages))
+def _zookeeper_lines(status: Status) -> list[str]:
+    """Describe the reporting peer's session with ZooKeeper; no lines for an embedded coordinator."""
+    session = status.get("coordinator")
+    if session is None or session["kind"] != "zookeeper":
+        return []
+    return [f"{session['host']}: session {session['state']}"]
 
 
 def _queue_lines(status: Status) -> list[str]:
@@ -192,6 +190,7 @@ def _run_lines(run: ListedRun) -> list[str]:
         f"run {state['run']}: {_progress(state)}",
         *format_columns([(f"  {name}", *format_shares(times[name])) for name in active], "<>>>"),
         *(f"  {format_spare(name, spare)}" for name, spare in state["spares"].items()),
+        *([f"  {state['crash_risk']}"] if state["crash_risk"] else []),
         *(f"  {line}" for line in speed),
         *_worker_problems(state),
         *(f"  disabled {name}" for name in state["disabled"]),

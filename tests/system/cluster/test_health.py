@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from nodes.builtin.inference.serving.follower import Follower
 from nodes.builtin.inference.serving.service import PredictionService
-from paramserver.cluster.messages import PROBLEM_KINDS
+from paramserver.cluster.messages import PROBLEM_KINDS, Problem
 from paramserver.monitor.status.metrics import scrape
 from paramserver.peer.peer import Peer
 from tests.harness.cluster import cluster, until
@@ -31,6 +31,18 @@ async def get(peer: Peer, path: str) -> str:
         session.get(f"http://{peer.status_address}{path}") as response,
     ):
         return await response.text()
+
+
+async def test_a_run_on_one_host_leaves_the_probe_ok() -> None:
+    async with cluster(shards=1) as running:
+        (peer,) = running.peers
+        problems = [Problem(kind="lone_host", message="one host", peers=[])]
+        peer.health.sources.append(lambda: problems)
+        await until(lambda: peer.health.problems() == problems)
+        assert await get(peer, "/readyz") == "ok\nalso: one host\n"
+        problems.insert(0, Problem(kind="slow_link", message="slow", peers=[]))
+        await until(lambda: len(peer.health.problems()) == 2)
+        assert await get(peer, "/readyz") == "degraded: slow\nalso: one host\n"
 
 
 @pytest.fixture

@@ -127,7 +127,7 @@ def test_both_programs_print_the_version() -> None:
             "--set epochs: unknown key (did you mean train.epochs?)",
         ),
         ("config check --set cluster.adress=a", "--set cluster.adress: unknown key (did you mean"),
-        ("config check digits --config a", "pass either a RECIPE or --config with a"),
+        ("config check digits --config a", "a: no such file"),
         ("train digits --optimizer adm", "command line: train.optimizer: must be one of sgd, mom"),
         ("train digits --learning-rate -1", "command line: train.learning_rate: must be a finite"),
         (

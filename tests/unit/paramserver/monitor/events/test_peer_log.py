@@ -26,7 +26,7 @@ def members(*names: str, **more: Any) -> dict[str, MemberInfo]:
 
 
 def test_role_is_added_to_names_without_one() -> None:
-    log = MembershipLog("a", "a:1", 4.0)
+    log = MembershipLog("a", 4.0)
     here = {
         name: MemberInfo(name=name, incarnation=1, address="a:1", roles=roles)
         for name, roles in (("a", ()), ("b", ("worker",)), ("c", ("shard", "worker")), ("d", ()))
@@ -40,7 +40,7 @@ class Reader:
     """Polls a `MembershipLog` once per simulated second."""
 
     def __init__(self) -> None:
-        self.log = MembershipLog("shard-0", "10.0.0.5:7000", 4.0)
+        self.log = MembershipLog("shard-0", 4.0)
         self.now = 0.0
         self.members = members("shard-0")
         self.connected = True
@@ -74,19 +74,15 @@ def test_membership_changes_are_logged() -> None:
     ]
 
 
-def test_coordinator_outage_is_logged_once() -> None:
+def test_members_get_time_to_reconnect_after_an_outage() -> None:
     reader = Reader()
     reader.members = members("shard-0", "worker-1", "worker-2")
     reader.read()
     reader.connected = False
-    assert reader.read() == []
-    reader.connected = True
-    assert reader.read(20) == [], "a brief outage is not logged"
-    reader.connected = False
-    assert reader.read(100) == ["the coordinator at 10.0.0.5:7000 is unreachable: waiting for it"]
+    assert reader.read(100) == []
     reader.connected = True
     reader.members = members("shard-0")
-    assert reader.read(3) == ["the coordinator at 10.0.0.5:7000 is reachable again"]
+    assert reader.read(3) == []
     reader.members = members("shard-0", "worker-1")
     assert reader.read(20) == ["worker-2 disconnected (2 peers)"], "worker-1 reconnected in time"
 
@@ -125,6 +121,17 @@ def test_run_is_logged_from_start_to_end() -> None:
         "run digits-1 finished after 6 epochs, loss 0.5000",
     ]
     assert read(None) == []
+
+
+def test_a_restarted_peer_logs_only_new_events() -> None:
+    lines: list[str] = []
+    attempt = ("digits-1", 1)
+    log = AttemptLog(lines.append, lines.append, under_way=[attempt])
+    history = [epoch(1), notice("left", "worker-1 left")]
+    log.update(attempt, {"run": "digits-1", "at": "shard-0"})
+    log.update(attempt, run(*history))
+    log.update(attempt, run(*history, notice("left", "worker-2 left")))
+    assert lines == ["run digits-1 is in progress", "worker-2 left"]
 
 
 def test_run_that_ends_between_polls_logs_its_last_epoch() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_entries import Member
 from paramserver.cluster.member_info import MemberInfo
-from paramserver.cluster.messages import GetHealthReply
+from paramserver.cluster.messages import GetHealthReply, Problem
 from paramserver.config.spec.run import ScriptRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.monitor.status.document import describe_cluster, describe_tables
@@ -31,7 +31,8 @@ def lines_of(*peers: MemberInfo, run: Any = None, tables: Any = None, **changes:
     )
     status["runs"] = [{"state": run, "reducers": []}] if run else []
     status["map"]["tables"] = tables or {}
-    return format_status(status | changes, "launcher")
+    status["coordinator"] = {"kind": "embedded", "hosted_by": "launcher", "leader": "launcher"}
+    return format_status(status | changes)
 
 
 def test_peers_and_progress_are_formatted() -> None:
@@ -52,7 +53,7 @@ def test_peers_and_progress_are_formatted() -> None:
         "cluster lab: 6 peers, healthy",
         "  both      a:1       shard (3 primary slices), worker          http://a:2/",
         "  idle      a:1       no role                                   http://a:2/",
-        "  launcher  c:1       coordinator                               http://a:2/",
+        "  launcher  c:1       coordinator, leader                       http://a:2/",
         "  spare     a:1       shard (2 backup slices)                   http://a:2/",
         "  third     a:1       shard (1 primary slice, 2 backup slices)  http://a:2/",
         "  w         lab:7000  worker (abacus)                           http://a:2/",
@@ -63,11 +64,13 @@ def test_peers_and_progress_are_formatted() -> None:
     ]
 
 
-def test_a_lone_host_is_shown_once_even_if_the_health_report_lacks_it() -> None:
-    run = state(run="r", crash_risk="only w trains")
-    lines = lines_of(run=run)
-    assert lines[:2] == ["cluster lab: 1 peer, degraded", "  problem: run r: only w trains"]
-    assert lines_of(run=run, health={"problems": [{"message": "run r: only w trains"}]}) == lines
+def test_a_lone_host_is_shown_with_its_run_and_degrades_nothing() -> None:
+    problem = Problem(kind="lone_host", message="run r: only w trains", peers=[])
+    health = describe_cluster("lab", ClusterMap(), [], GetHealthReply([problem], {}, {}))["health"]
+    assert (health["state"], health["problems"]) == ("ok", [problem])
+    lines = lines_of(run=state(run="r", crash_risk="only w trains"), health=health)
+    assert lines[0] == "cluster lab: 1 peer, healthy"
+    assert [line for line in lines if "only w" in line] == ["  only w trains"]
 
 
 def test_the_reducers_of_a_script_are_named() -> None:
@@ -79,7 +82,7 @@ def test_the_reducers_of_a_script_are_named() -> None:
         "lab", placed.with_reducers("r", [shard]), members, GetHealthReply([], {}, {})
     )
     status["runs"][0]["state"] = state(run="r")
-    assert format_status(status, None)[1:3] == [
+    assert format_status(status)[1:3] == [
         "  spare  a:1  shard (no slices)           http://a:2/",
         "  used   a:1  shard (no slices), reducer  http://a:2/",
     ]
@@ -122,7 +125,7 @@ def test_problems_come_first_and_a_failed_checkpoint_does_not_count() -> None:
     saved = notice("checkpoint", "saved", error=None, elapsed=100.0)
     failed = notice("checkpoint", "failed", error="the disk is full", elapsed=700.0)
     run = state(saved, failed, run="r", elapsed=760.0, checkpoint={"directory": "d"})
-    lines = lines_of(run=run, health={"problems": [{"message": "m"}]})
+    lines = lines_of(run=run, health={"problems": [{"kind": "no_leader", "message": "m"}]})
     assert lines[:2] == ["cluster lab: 1 peer, degraded", "  problem: m"]
     assert lines[-1] == "  last checkpoint 11 min ago"
 
