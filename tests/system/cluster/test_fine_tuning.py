@@ -15,7 +15,6 @@ import paramserver
 from nodes.builtin.api.in_process import _Runner
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.recipe.loading import load_recipe
-from nodes.errors import ModelError
 from tests.harness.tables import csv_text
 
 Table = dict[str, Any]
@@ -122,10 +121,6 @@ def test_a_learning_rate_of_zero_leaves_the_old_predictions(
             table[name] = np.where(missing, None, np.asarray(table[name], object))
         table = {name: table[name] for name in data.draw(st.permutations(list(table)))}
     new = write(tmp_path_factory.mktemp("new") / f"new{old.suffix}", table)
-    if form == "sparse" and base.class_names and "a" in classes:
-        with pytest.raises(ModelError, match="new classes"):
-            train(new, base, **frozen(base))
-        return
     tuned = train(new, base, **frozen(base))
     assert tuned.class_names[: len(base.class_names)] == base.class_names
     before = base.predict(old)
@@ -248,5 +243,6 @@ def test_warnings_are_shown_without_progress(
 ) -> None:
     table = {"x": rng.normal(size=200).round(2), "y": np.arange(200) / 7}
     train(write(tmp_path / "small.csv", table), epochs=1, batch_size=500)
-    (batch,) = capsys.readouterr().err.splitlines()
+    batch, quality = capsys.readouterr().err.splitlines()
     assert batch.startswith("warning: train.batch_size")
+    assert quality.startswith("warning: the model is no better")

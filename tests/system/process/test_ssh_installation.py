@@ -13,13 +13,14 @@ from paramserver.config import SshConfig
 from paramserver.errors import NotReady
 from paramserver.launch import Packages, find_packages
 from paramserver.launch.managers.ssh.connection import log_in
-from paramserver.launch.managers.ssh.wheel import pack
+from paramserver.launch.managers.ssh.wheel import own_wheel, pack
 
-REPORT = """
-import os
+DAEMON = b"""
+import sys
 from importlib.metadata import version
-os.write(1, " ".join(map(version, ["own", "hashed", "vendored", "locked"])).encode())
+sys.exit(" ".join(map(version, ["own", "hashed", "vendored", "locked"])))
 """
+"""Stands in for the daemon, whose dependencies are not installed, and reports what it can import."""
 
 
 def write_wheel(directory: Path, name: str, version: int) -> str:
@@ -38,13 +39,12 @@ def write_wheel(directory: Path, name: str, version: int) -> str:
 
 
 def install(packages: Packages) -> list[str]:
-    """Prepare a host, check what its peers see, and return the lines of progress."""
+    """Prepare a host, check what its daemon sees, and return the lines of progress."""
     lines: list[str] = []
     with log_in("localhost", SshConfig(), 100, threading.Event()) as agent:
         agent.prepare(packages, SshConfig(), lines.append)
-        arguments = ["-c", REPORT, "--lifeline"]
-        agent.send("start", name="a", arguments=arguments, variables={}, bootstrap="")
-        assert agent.wait_for("output")["text"] == "1 2 3 4"
+        agent.send("daemon", run="run-1", host="localhost", job="", outlives=False)
+        assert agent.wait_for("exited")["output"].splitlines()[-1] == "1 2 3 4"
     return lines
 
 
@@ -55,7 +55,9 @@ def test_declared_project_is_installed_once_and_then_needs_none_of_its_files(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("paramserver.launch.managers.ssh.connection.PIECE_BYTES", 16)
-    for name in ("HOME", "PATH", "XDG_CACHE_HOME"):
+    wheel = replace(own_wheel(), files={**own_wheel().files, "paramserver/__init__.py": DAEMON})
+    monkeypatch.setattr("paramserver.launch.managers.ssh.connection.own_wheel", lambda: wheel)
+    for name in ("HOME", "PATH", "XDG_CACHE_HOME", "XDG_STATE_HOME"):
         monkeypatch.setenv(name, str(tmp_path / "home"))
     Path("home").mkdir()
     Path("home/sh").symlink_to("/bin/sh")
