@@ -1,5 +1,5 @@
 site_name: paramserver
-site_description: A fault-tolerant peer-to-peer parameter server with OpenCL kernels
+site_description: Train PyTorch, JAX or built-in models on a few unequal machines, and keep training when one of them fails
 use_directory_urls: false  # links also work when site/ is opened from disk
 
 theme:
@@ -20,6 +20,7 @@ nav:
       - tutorials/live-model.md
   - Your own script:
       - how-to/pytorch.md
+      - how-to/from-ddp.md
       - how-to/accelerate.md
       - how-to/pytorch-embeddings.md
       - how-to/transformers.md

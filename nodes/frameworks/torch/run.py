@@ -6,6 +6,7 @@ import weakref
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from nodes.frameworks.description import ROW_SLICES
@@ -45,7 +46,8 @@ def prepare(
         The run.
 
     Raises:
-        UserError: An object cannot be trained or saved. The message lists all such problems.
+        UserError: An object cannot be trained or saved; the message lists all such problems. Or the
+            process is one of several ranks, as under ``torchrun``.
 
     Example:
         ```python
@@ -60,6 +62,12 @@ def prepare(
         ```
     """
     check_sizes(microbatches, max_microbatch_size)
+    if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
+        # Each rank would be the main worker of a run of its own.
+        raise UserError(
+            f"prepare() was called in one of {dist.get_world_size()} ranks of torch.distributed: "
+            "start the script with `paramserver run`, or keep its old loop for torchrun"
+        )
     return TorchRun(
         TorchBackend(objects, microbatches, row_slices), AdapterOptions(), max_microbatch_size
     )

@@ -14,9 +14,9 @@ VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADD
 MODULES = ("torch.distributed.distributed_c10d", "torch.nn.parallel.distributed")
 """The modules of PyTorch that create a process group, or need one."""
 ADVICE = (
-    "remove init_process_group, DistributedDataParallel, DistributedSampler and the ranks, add "
-    "`run = paramserver.torch.prepare(model, optimizer)`, loop over `run.steps(loader)`, and use "
-    "`run.is_main`, `run.barrier` and `run.broadcast`"
+    "let it run as one process, without init_process_group, DistributedDataParallel and "
+    "DistributedSampler; there, add `run = paramserver.torch.prepare(model, optimizer)`, loop over "
+    "`run.steps(loader)`, and write `run.is_main` for `rank == 0`"
 )
 
 
