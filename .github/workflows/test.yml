@@ -37,6 +37,26 @@ jobs:
       # Without --strict-skips, because the runner lacks the real datasets.
       - run: scripts/test ${{ matrix.options }}
 
+  pytorch:
+    name: A PyTorch script over SSH
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      # The scripts install Debian's packages, and the test hosts need namespaces and root.
+      image: python:3.11-bookworm
+      options: --privileged --init --shm-size 4g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      # Without these rights, the tests would be skipped, and the job would pass.
+      - run: unshare --net --pid --mount --fork true
+      - run: >-
+          scripts/test --strict-skips
+          tests/integration/managers/ssh
+          tests/integration/frameworks/test_torch_runs.py
+          tests/integration/frameworks/test_torchrun.py
+
   wheel:
     runs-on: ubuntu-24.04
     timeout-minutes: 30

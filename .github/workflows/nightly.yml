@@ -1,0 +1,32 @@
+# All tiers with a random seed, the long tests and the mutation tests. The log begins with the seed.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  all:
+    name: scripts/test --all
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    container:
+      # The scripts install Debian's packages, and the test hosts need namespaces and root.
+      image: python:3.11-bookworm
+      options: --privileged --init --shm-size 4g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      # The checkout belongs to the runner's user, and the tests call git as root.
+      - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      # MinIO, Kubernetes and Helm come from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      # Without --strict-skips, because the runner lacks the real datasets.
+      - run: scripts/test --all
