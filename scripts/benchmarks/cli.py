@@ -20,6 +20,7 @@ from paramserver.errors import NotReady, UserError
 from scripts.benchmarks.harness.machine import MAX_CPU_LOAD, cpu_load, cpu_name
 from scripts.benchmarks.harness.records import (
     MIN_ROUNDS,
+    RECORDED_ROUNDS,
     ROOT,
     Recorder,
     measured_commit,
@@ -85,6 +86,9 @@ def bench(
     record: Annotated[
         bool, typer.Option("--record", help="Record the published rows that this commit lacks.")
     ] = False,
+    repeat: Annotated[
+        bool, typer.Option("--repeat", help="With --record: measure each row a second time.")
+    ] = False,
     update_docs: Annotated[
         bool, typer.Option("--update-docs", help="Generate the published tables and plots.")
     ] = False,
@@ -98,6 +102,10 @@ def bench(
 
         update_documents(ROOT)
         return
+    if repeat and not record:
+        raise UserError("--repeat needs --record")
+    if record and rounds is None:
+        rounds = RECORDED_ROUNDS
     if record and not suites:
         suites = list(published_cases(ROOT))
     if not suites:
@@ -119,7 +127,7 @@ def bench(
         )
     if settings.rounds < MIN_ROUNDS:
         raise UserError(f"--record needs at least {MIN_ROUNDS} rounds")
-    recorder = Recorder(ROOT, cpu_name(), len(cores), measured_commit(ROOT))
+    recorder = Recorder(ROOT, cpu_name(), len(cores), measured_commit(ROOT), repeats=repeat)
     record_suites(selected, settings, recorder, as_json=json)
 
 

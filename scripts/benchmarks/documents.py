@@ -21,6 +21,8 @@ SUMMARY = "summary"
 """The README's table, which has fewer columns."""
 CONDITIONS = "conditions"
 """The block that states the processor, the commit and the rounds instead of a table."""
+MAX_DIFFERENCE = 0.15
+"""If the ratios of two runs differ by more than this fraction, a table shows both."""
 
 
 def update_documents(root: Path) -> None:
@@ -102,8 +104,10 @@ def _format_median(median: float) -> str:
 
 
 def _format_ratio(record: Record) -> str:
-    """Format a result's ratio, followed by its caveats."""
-    text = f"{record.ratio:.0f}" if record.ratio >= 10 else f"{record.ratio:.2f}"
+    """Format a result's ratio, or its range if it did not repeat, followed by its caveats."""
+    low, high = sorted([record.ratio, record.second_ratio or record.ratio])
+    shown = [low, high] if high > low * (1 + MAX_DIFFERENCE) else [record.ratio]
+    text = " to ".join(f"{ratio:.0f}" if ratio >= 10 else f"{ratio:.2f}" for ratio in shown)
     if record.caveats:
         text += f" ({', '.join(record.caveats)})"
     return text

@@ -20,6 +20,7 @@ RESULTS = Path("scripts/benchmarks/results")
 """The directory of the result files, relative to the root of a checkout."""
 PLOTS = Path("docs/assets")
 MIN_ROUNDS = 3
+RECORDED_ROUNDS = 5
 GIT_TIMEOUT = 60.0
 
 Table = dict[str, list[str]]
@@ -36,6 +37,7 @@ class Record(BaseModel):
         commit: The commit that was measured.
         rounds: The number of timed rounds.
         ratio: Our speedup over the baseline; larger is better.
+        second_ratio: The speedup in a separate, later run, if the case has been repeated.
         spread: See `Row.spread`.
         ours: Our median, in ``unit``.
         other: The baseline's median, in ``unit``.
@@ -53,6 +55,7 @@ class Record(BaseModel):
     commit: str = Field(pattern=r"^[0-9a-f]{8,}$")
     rounds: int
     ratio: float
+    second_ratio: float | None = None
     spread: float
     ours: float
     other: float
@@ -116,21 +119,41 @@ def write_record(root: Path, suite: str, record: Record) -> None:
 
 @dataclass(frozen=True)
 class Recorder:
-    """Writes rows to the checkout at ``root``. The other attributes are those of `Record`."""
+    """Writes rows to the checkout at ``root``.
+
+    With ``repeats``, it adds a second ratio to the rows that are recorded already. The other
+    attributes are those of `Record`.
+    """
 
     root: Path
     cpu: str
     cores: int
     commit: str
     caveats: tuple[str, ...] = ()
+    repeats: bool = False
+
+    def _recorded(self, suite: str) -> dict[str, Record]:
+        """Return a suite's results of this commit and machine, by case."""
+        return {
+            record.case: record
+            for record in read_records(self.root, suite)
+            if (record.commit, record.cpu, record.cores) == (self.commit, self.cpu, self.cores)
+        }
 
     def missing_cases(self, suite: str) -> set[str]:
-        """Return a suite's published cases that have no result of this commit and machine yet."""
+        """Return a suite's published cases that are still to be measured.
+
+        Raises:
+            UserError: A case is to be repeated, but has no first result.
+        """
         cases = published_cases(self.root)[suite]
-        for record in read_records(self.root, suite):
-            if (record.commit, record.cpu, record.cores) == (self.commit, self.cpu, self.cores):
-                cases.discard(record.case)
-        return cases
+        recorded = self._recorded(suite)
+        missing = cases - recorded.keys()
+        if not self.repeats:
+            return missing
+        if missing:
+            raise UserError(f"{suite} {min(missing)} has no result to repeat: first omit --repeat")
+        return {case for case in cases if recorded[case].second_ratio is None}
 
     def add(self, row: Row) -> None:
         """Record a row at once, so that an interrupted suite keeps its finished cases."""
@@ -145,6 +168,10 @@ class Recorder:
             other_timelines=row.metadata.get("other_timelines", ()),
             **{key: rounded[key] for key in ("case", "ratio", "spread", "ours", "other", "unit")},
         )
+        if self.repeats:
+            first = self._recorded(row.suite)[record.case]
+            caveats = tuple(sorted({*first.caveats, *record.caveats}))
+            record = first.model_copy(update={"second_ratio": record.ratio, "caveats": caveats})
         write_record(self.root, row.suite, record)
 
 

@@ -118,6 +118,22 @@ def test_recording_continues_with_the_missing_rows(
     assert "| a pull | a socket | 2.00 (busy machine) |" in table(root, "summary")
 
 
+def test_a_ratio_that_does_not_repeat_is_shown_as_a_range(root: Path) -> None:
+    recorder = Recorder(root, "A", 2, "0123abcd", repeats=True)
+    record(root, "pull")
+    with pytest.raises(UserError, match="wire push has no result to repeat"):
+        recorder.missing_cases("wire")
+    record(root, "push")
+    assert recorder.missing_cases("wire") == {"pull", "push"}
+    reporter = Reporter(io.StringIO(), as_json=False)
+    with reporter.open("wire", "", recorder):
+        reporter.add_costs(Case("pull", "s"), [1.0] * 5, [2.2] * 5)
+        reporter.add_costs(Case("push", "s"), [1.0] * 5, [1.7] * 5)
+    assert not recorder.missing_cases("wire")
+    assert "| a pull | a socket | 2.00 |" in table(root, "summary")
+    assert "| a push | a socket | 1.70 to 2.00 |" in table(root, "summary")
+
+
 def test_recorded_timelines_always_give_the_same_plot(root: Path) -> None:
     timelines = (Timeline(kills=[0.0], progress=[(0.0, 0), (1.5, 10)]),)
     record(root, "pull", ours_timelines=timelines, other_timelines=timelines)
