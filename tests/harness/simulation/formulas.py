@@ -1,4 +1,4 @@
-"""The frames and bytes that a run sends; `docs/concepts/scaling.md` derives the formulas."""
+"""The frames and bytes that a run sends; `docs/concepts/scaling.md` has examples."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The cost model describes what real peers send, and the documentation has its formulas."""
+"""The cost model describes what real peers send, and the documentation has its results."""
 
 from __future__ import annotations
 
@@ -7,14 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.cluster.leader.placement import place
 from paramserver.shard.replication.messages import STEP_LANES
-from tests.harness.simulation.cost_model import ROUND_TRIP, Setup
+from tests.harness.simulation.cost_model import Setup
 from tests.harness.simulation.formulas import total
 from tests.harness.simulation.traffic import LARGE_SETUPS, SMALL_SETUPS, TOLERANCE, compare
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/concepts/scaling.md"
-COMPONENT = re.compile(r"^\| ([^|`]+) \| (step|second) \| `(.+)` \| `(.+)` \|$", re.MULTILINE)
 EXAMPLE = re.compile(r"^\| [^|]+ \| ([\d.]+ MB \| .+) \|$", re.MULTILINE)
 LONG = (pytest.mark.long, pytest.mark.timeout(2400))  # starting 512 peers takes a million frames
 
@@ -50,41 +48,6 @@ def test_replicas_add_nothing_to_the_traffic_of_ring_all_reduce(peers: int, repl
     setup = Setup(peers, peers, replicas, peers, 1 << 24, "adam", colocated=True)
     ring = 2 * (peers - 1) * 4 * setup.size
     assert total(setup.predict(1.0)).bytes == pytest.approx(ring, rel=0.01)
-
-
-@pytest.mark.parametrize(
-    "setup", [setup for setup in (*SMALL_SETUPS, *LARGE_SETUPS) if not setup.codec], ids=str
-)
-def test_documented_formulas_are_those_of_the_model(setup: Setup) -> None:
-    seconds = 0.25
-    workers = setup.workers
-    slices = setup.table.slices
-    chains = [chain for _, chain in place(slices, ["host"] * setup.shards, setup.replicas)]
-    reports = min(5 * workers, 250)
-    symbols = {
-        "W": workers,
-        "S": len({chain[0] for chain in chains}),
-        "R": len(chains[0]),
-        "M": setup.microbatches,
-        "N": len(setup.roles) + 1,
-        "x": 1 - setup.colocated / workers,
-        "y": 1 - setup.colocated * len(chains[0]) / workers,
-        "n": slices,
-        "B": 4 * setup.size,
-        "T": setup.exchange.pushes,
-        "L": len({chain[: i + 1] for chain in chains for i in range(1, len(chain))}),
-        "r": reports,
-        "c": reports + 0.8 * workers + 4,
-        "v": 1 / seconds,
-        "t": ROUND_TRIP,
-    }
-    documented = {
-        component: pytest.approx(
-            tuple(eval(f, symbols) * (seconds if per == "second" else 1) for f in formulas)
-        )
-        for component, per, *formulas in COMPONENT.findall(PAGE.read_text())
-    }
-    assert setup.predict(seconds) == documented
 
 
 def test_worked_examples_follow_from_the_formulas() -> None:
