@@ -20,7 +20,7 @@ from safetensors.torch import load_file
 
 import paramserver.torch
 from tests.harness.gate import Gate
-from tests.harness.process import ROOT, WITHOUT_LINUX, Running, children_of, run, uses_memfd
+from tests.harness.process import WITHOUT_LINUX, Running, children_of, run, uses_memfd
 from tests.harness.scripts import PATIENCE, THREADS, new_script, train, train_with_faults
 from tests.integration.frameworks import large_gradients, torch_patterns
 from tests.integration.frameworks.torch_patterns import PATTERNS, SET_UP, execute
@@ -143,21 +143,6 @@ def test_a_faulty_worker_is_quarantined_and_drifting_ones_are_named(tmp_path: Pa
     _faulty, *others = dict.fromkeys((tmp_path / "faulty").read_text().split())
     found = [torch.load(tmp_path / f"faulty_hardware-{pid}.pt") for pid in others[:2]]
     torch.testing.assert_close(found, [alone("faulty_hardware")] * 2, rtol=0, atol=0)
-
-
-def test_the_documented_example(tmp_path: Path) -> None:
-    example = ROOT / "examples/pytorch_digits.py"
-    for document in ("README.md", "docs/how-to/pytorch.md"):
-        diffs = re.findall(r"```diff\n(.*?)```", (ROOT / document).read_text(), re.DOTALL)
-        (diff,) = (one for one in diffs if "paramserver.torch" in one)
-        assert diff.count("\n+") <= 5
-        for part in diff.split(" ...\n"):
-            assert re.sub(r"(?m)^(-.*\n|.)", "", part) in example.read_text()
-    done = run("paramserver", "run", "--peers", "2", str(example), cwd=tmp_path, seconds=PATIENCE)
-    assert done.returncode == 0, done.stderr
-    (accuracy,) = re.findall(r"accuracy ([\d.]+)", done.stdout + done.stderr)
-    assert float(accuracy) > 0.88
-    assert (tmp_path / "digits.pt").exists()
 
 
 def test_a_script_without_prepare_is_stopped_at_its_first_step(tmp_path: Path) -> None:

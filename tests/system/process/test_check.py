@@ -38,6 +38,7 @@ def check(home: Path, *script: str, exit_code: int) -> dict[str, Any]:
     return {scenario["name"]: scenario for scenario in json.loads(done.stdout)["scenarios"]}
 
 
+@pytest.mark.long  # the README's example is checked in integration/managers/ssh/test_readme.py
 def test_a_correct_script_passes(home: Path) -> None:
     results = check(home, "-m", "fit", exit_code=0)
     assert results["alone"]["summary"] == "18 steps in 3 epochs, 3 files written"

@@ -9,6 +9,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import textwrap
 import urllib.error
 import urllib.request
 from functools import partial
@@ -17,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from tests.harness.documents import code_blocks, readme_commands, readme_sections
 from tests.harness.process import ROOT, Running, environment, run
 from tests.harness.wheels import PACKAGES, Environment, build
 from tests.harness.zookeeper.server import LocalEnsemble
@@ -53,11 +55,6 @@ def python(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 def activated(python: str) -> dict[str, str]:
     """Return the variables of a shell that sees only the packages of an interpreter's environment."""
     return {"PATH": f"{Path(python).parent}:{os.environ['PATH']}", "PYTHONPATH": ""}
-
-
-def code_blocks(document: str, language: str) -> list[str]:
-    """Return a document's fenced code blocks in ``language``."""
-    return re.findall(rf"```{language}\n(.*?)```", (ROOT / document).read_text(), re.DOTALL)
 
 
 def start_python(python: str, code: str, cwd: Path) -> subprocess.Popen[str]:
@@ -102,12 +99,37 @@ def test_shell_examples(tmp_path: Path, python: str, document: str) -> None:
     assert len(set(sums)) == len(sums) / 2, "models must be bit-identical on any cluster"
     if document == "README.md":
         accuracies = re.findall(r"^test accuracy ([\d.]+)", done.stdout, re.MULTILINE)
-        assert [float(value) > 0.8 for value in accuracies] == [True] * 4
+        assert [float(value) > 0.8 for value in accuracies] == [True]
+
+
+def test_each_section_of_the_readme_with_commands_has_a_test() -> None:
+    assert [heading for heading in readme_sections() if readme_commands(heading)] == [
+        "paramserver",  # integration/managers/ssh/test_readme.py
+        "Set up",  # which CI itself follows
+        "A script on several machines",  # test_readme.py too
+        "A built-in model",  # this file
+        "A cluster",  # test_cluster_guides.py
+        "Test your GPU",  # integration/frameworks/test_report.py
+    ]
+    assert code_blocks("docs/index.md", "bash")[0].splitlines() == readme_commands("paramserver")
+
+
+@pytest.mark.parametrize(
+    ("document", "example", "added"),
+    [("README.md", "finetune_gpt2.py", 2), ("docs/how-to/pytorch.md", "pytorch_digits.py", 6)],
+)
+def test_a_documented_change_is_that_of_an_example(document: str, example: str, added: int) -> None:
+    (diff,) = code_blocks(document, "diff")
+    assert len(re.findall(r"(?m)^\+", diff)) == added
+    script = (ROOT / "examples" / example).read_text()
+    for part in diff.split(" ...\n"):
+        lines = re.sub(r"(?m)^(-.*\n|.)", "", part)
+        assert lines in script or textwrap.indent(lines, "    ") in script
 
 
 @also_with_the_wheel
 def test_readme_training_example(tmp_path: Path, python: str) -> None:
-    code, _ = code_blocks("README.md", "python")
+    (code,) = code_blocks("README.md", "python")
     with start_python(python, code, tmp_path) as script:
         out, _ = script.communicate(timeout=100)
     assert script.returncode == 0
@@ -115,15 +137,15 @@ def test_readme_training_example(tmp_path: Path, python: str) -> None:
 
 
 LINE = re.escape("weights [3.0, -2.0, 1.0]")
+ROW = re.escape("[7] [[0.5, 1.0]]")
 
 
 @pytest.mark.parametrize(
     ("python", "document", "instances", "result"),
     [
-        ("checkout", "README.md", 2, LINE),
-        pytest.param("wheel", "README.md", 2, LINE, marks=WHEEL),
         pytest.param("checkout", "docs/how-to/custom-task.md", 1, LINE, marks=pytest.mark.long),
-        ("checkout", "docs/how-to/rows.md", 1, re.escape("[7] [[0.5, 1.0]]")),
+        ("checkout", "docs/how-to/rows.md", 1, ROW),
+        pytest.param("wheel", "docs/how-to/rows.md", 1, ROW, marks=WHEEL),
         pytest.param(
             "checkout",
             "docs/how-to/sparse-tables.md",

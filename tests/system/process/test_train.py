@@ -32,7 +32,7 @@ def test_dedicated_shards_and_workers(tmp_path: Path, consistency: str, peers: s
     assert result["accuracy"] >= 0.8
 
 
-@pytest.mark.long  # the README's commands do the same with two topologies
+@pytest.mark.long  # test_cluster_guides.py compares the bits of two clusters
 def test_bsp_model_file_is_identical_on_any_topology(tmp_path: Path) -> None:
     seen = set()
     for number, topology in enumerate(
@@ -159,7 +159,7 @@ def test_losing_the_last_replica_names_the_peer(tmp_path: Path) -> None:
     assert "of 5 slices" in result["error"]
 
 
-@pytest.mark.long  # test_documents.py trains it with the README's commands
+@pytest.mark.long  # test_cluster_guides.py trains it with the README's commands
 def test_digits_reaches_its_accuracy_with_the_defaults(tmp_path: Path) -> None:
     done = run("paramserver", "train", "digits", "--json", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
