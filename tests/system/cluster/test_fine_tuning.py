@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 import paramserver
@@ -102,7 +102,7 @@ def letters(alphabet: str) -> st.SearchStrategy[str]:
 changes = st.tuples(st.sampled_from([1, 0, -1, 1e-3, 1e3]), st.sampled_from([0, 3, -1e4]))
 
 
-@settings(max_examples=16)
+@settings(max_examples=16, phases=[Phase.generate])  # shrinking would outlast the timeout
 @given(data=st.data())
 def test_a_learning_rate_of_zero_leaves_the_old_predictions(
     trained: Any, tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
@@ -126,8 +126,11 @@ def test_a_learning_rate_of_zero_leaves_the_old_predictions(
     before = base.predict(old)
     after = tuned.predict(old)
     if base.class_names:
-        assert (after[:, 3:] < 1e-4).all()
+        # Only in a dense model does a new class start as improbable; see `NEW_CLASS_MARGIN`.
+        assert form == "sparse" or (after[:, 3:] < 1e-4).all()
         after = after[:, :3]
+        if task == "classification":
+            after = after / after.sum(axis=1, keepdims=True)
     np.testing.assert_allclose(after, before, rtol=1e-5, atol=1e-4)
 
 
