@@ -179,7 +179,7 @@ class Result:
         self.checkpoint = str(checkpoint.directory)
         self.steps = saved.progress.steps
         self.examples = saved.progress.examples
-        self.loss = saved.progress.last_epoch.restore().mean_loss
+        self.loss = saved.progress.loss
         self.metrics = dict(version.score)
         self.test_loss = self.metrics.get("loss")
         self.accuracy = self.metrics.get("accuracy")

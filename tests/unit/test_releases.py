@@ -109,11 +109,11 @@ def test_a_default_record_may_not_change_its_values() -> None:
     ],
 )
 def test_a_checkpoint_has_a_key_for_each_field_of_the_state(working: type, stored: type) -> None:
-    """A field without a key would go back to its default at each resume. Their names may differ."""
+    """A field without a key of its name would go back to its default at each resume."""
     fields = list_fields("state", working)
     if working is FollowState:
         del fields["state.passes"]  # each attempt counts its passes from zero
-    assert len(fields) == len(list_fields("state", stored))
+    assert fields.keys() == list_fields("state", stored).keys()
 
 
 @every_release

@@ -14,7 +14,8 @@ from pydantic import ConfigDict, Field, with_config
 
 from paramserver.config import MAX_EXAMPLES, RunSpec
 from paramserver.errors import BadCheckpoint, InvalidDocument
-from paramserver.scheduler.machine.saved import SavedTotals
+from paramserver.scheduler.machine.saved import SavedTotals, convert
+from paramserver.scheduler.state.records import MetricSums
 from paramserver.scheduler.state.serialization import dumps, loads
 
 Examples = Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
@@ -41,6 +42,11 @@ class SavedProgress(SavedTotals):
     def updates(self) -> int:
         """Number of weight updates so far."""
         return self.steps
+
+    @property
+    def loss(self) -> float | None:
+        """The mean training loss of the last finished epoch, if there is one."""
+        return convert(self.last_epoch, MetricSums).mean_loss
 
     def to_dict(self) -> dict[str, Any]:
         """Return a deep copy as JSON-compatible values."""

@@ -18,7 +18,7 @@ from paramserver.errors import ParamserverError
 from paramserver.scheduler.gaps import Gap
 from paramserver.scheduler.machine.instructions import EvictWorker, Instruction
 from paramserver.scheduler.machine.progress import SavedProgress
-from paramserver.scheduler.machine.saved import SavedTotals
+from paramserver.scheduler.machine.saved import SavedTotals, convert
 from paramserver.scheduler.messages import BestWeights
 from paramserver.scheduler.run_document import (
     EvictionCause,
@@ -31,7 +31,7 @@ from paramserver.scheduler.state.journal import Journal
 from paramserver.scheduler.state.records import Checkpoints, Safeguard, Worker
 from paramserver.scheduler.state.serialization import Spec
 from paramserver.scheduler.state.spares import SpareReview
-from paramserver.scheduler.state.statistics import PushTotals, Statistics
+from paramserver.scheduler.state.statistics import PushTotals, Statistics, Totals
 from paramserver.scheduler.state.workers import Eviction, Workers
 
 _CONFIG = ConfigDict(
@@ -288,7 +288,7 @@ class BaseRun(ABC):
     def _save_shared(self, now: float) -> SavedProgress:
         """Return the part of `progress` that every kind of run saves."""
         return SavedProgress(
-            **vars(SavedTotals.of(self.statistics)),
+            **vars(convert(self.statistics, SavedTotals)),
             disabled=sorted(self.workers.disabled),
             microbatches=self.microbatches,
             seconds=self.seconds(now),
@@ -297,7 +297,7 @@ class BaseRun(ABC):
 
     def _restore_shared(self, saved: SavedProgress, now: float) -> None:
         """Restore what every kind of run saves: its statistics, training time and disabled workers."""
-        vars(self.statistics).update(vars(saved.restore_totals()))
+        vars(self.statistics).update(vars(convert(saved, Totals)))
         self.kinds.update(saved.kinds)
         self.statistics.start(now, elapsed=saved.seconds)
         for worker in self.workers.active.values():

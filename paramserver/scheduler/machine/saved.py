@@ -1,26 +1,52 @@
-"""The parts of a run's progress as checkpoints store them, and their conversions.
+"""The parts of a run's progress as checkpoints store them, and their conversion.
 
 The fields of these classes are the keys of a stored format, so they never change. The scheduler works
-on other classes, which are free to change: only `of` and `restore` have to follow them.
+on other classes, and `convert` copies between the two by the names of their fields. A working class
+that renames a field needs a conversion of its own; ``tests/unit/test_releases.py`` notices that.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Annotated, Self
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field, is_dataclass
+from functools import cache
+from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
 
 from pydantic import Field
 
 from paramserver.base import Count
 from paramserver.scheduler.state.records import (
     MAX_POINTS,
-    Curve,
-    CurvePoint,
-    MetricSums,
     MetricWeights,
     NamedMetrics,
 )
-from paramserver.scheduler.state.statistics import Totals
+
+T = TypeVar("T")
+
+_field_types: Callable[[type], dict[str, Any]] = cache(get_type_hints)
+
+
+def convert(source: object, kind: type[T]) -> T:
+    """Copy working state to its stored form, or back, as an instance of the dataclass ``kind``.
+
+    A field that ``source`` lacks keeps its default. Nothing is validated.
+    """
+    shared = [(name, hint) for name, hint in _field_types(kind).items() if hasattr(source, name)]
+    return kind(**{name: _convert_field(getattr(source, name), hint) for name, hint in shared})
+
+
+def _convert_field(value: Any, hint: Any) -> object:
+    """Copy a field's value to the type ``hint``, with the dataclasses in its containers."""
+    container = get_origin(hint)
+    items = get_args(hint)
+    if container is dict:
+        return {key: _convert_field(item, items[1]) for key, item in value.items()}
+    if container is tuple:
+        return tuple(map(_convert_field, value, items))
+    if container in (list, deque):
+        return container(_convert_field(item, items[0]) for item in value)
+    return convert(value, hint) if is_dataclass(value) else value
 
 
 @dataclass(frozen=True)
@@ -32,17 +58,6 @@ class SavedSums:
     weight: Annotated[float, Field(ge=0)] | None = None
     weights: MetricWeights = field(default_factory=dict)
     omitted: str | None = None
-
-    @classmethod
-    def of(cls, sums: MetricSums) -> Self:
-        """Return the stored form of ``sums``."""
-        return cls(sums.examples, sums.by_name, sums.weight, sums.weights, sums.omitted)
-
-    def restore(self) -> MetricSums:
-        """Return sums that the scheduler can add to."""
-        return MetricSums(
-            self.examples, dict(self.by_name), self.weight, dict(self.weights), self.omitted
-        )
 
 
 @dataclass(frozen=True)
@@ -60,22 +75,6 @@ class SavedCurve:
     every: Annotated[Count, Field(gt=0)]
     in_last: Count
 
-    @classmethod
-    def of(cls, curve: Curve) -> Self:
-        """Return the stored form of ``curve``."""
-        points = [
-            _SavedPoint(one.examples, one.learning_rate, SavedSums.of(one.sums))
-            for one in curve.points
-        ]
-        return cls(points, curve.every, curve.in_last)
-
-    def restore(self) -> Curve:
-        """Return a curve that the scheduler can extend."""
-        points = [
-            CurvePoint(one.examples, one.learning_rate, one.sums.restore()) for one in self.points
-        ]
-        return Curve(points=points, every=self.every, in_last=self.in_last)
-
 
 @dataclass(kw_only=True)
 class SavedTotals:
@@ -88,28 +87,3 @@ class SavedTotals:
     training: SavedCurve
     validation: SavedCurve
     longest_pause: Annotated[float, Field(ge=0)]
-
-    @staticmethod
-    def of(totals: Totals) -> SavedTotals:
-        """Return the stored form of ``totals``."""
-        return SavedTotals(
-            steps=totals.steps,
-            examples=totals.examples,
-            epochs_done=totals.epochs_done,
-            last_epoch=SavedSums.of(totals.last_epoch),
-            training=SavedCurve.of(totals.training),
-            validation=SavedCurve.of(totals.validation),
-            longest_pause=totals.longest_pause,
-        )
-
-    def restore_totals(self) -> Totals:
-        """Return the statistics from which a resumed run counts on."""
-        return Totals(
-            steps=self.steps,
-            examples=self.examples,
-            epochs_done=self.epochs_done,
-            last_epoch=self.last_epoch.restore(),
-            training=self.training.restore(),
-            validation=self.validation.restore(),
-            longest_pause=self.longest_pause,
-        )

@@ -10,9 +10,10 @@ from paramserver.config import MAX_TABLE_MICROBATCHES, ScriptRunSpec
 from paramserver.scheduler.dispatch.worker_group import WorkerGroup
 from paramserver.scheduler.gaps import Gap
 from paramserver.scheduler.machine.run import BaseRun, Details
+from paramserver.scheduler.machine.saved import convert
 from paramserver.scheduler.machine.script.saved import SavedScriptProgress, SavedScriptTotals
 from paramserver.scheduler.state.serialization import Spec
-from paramserver.scheduler.state.statistics import ScriptStatistics
+from paramserver.scheduler.state.statistics import ScriptStatistics, ScriptTotals
 
 
 @dataclass(init=False, repr=False, kw_only=True)
@@ -115,7 +116,7 @@ class ScriptRun(BaseRun):
         """Return the run's `SavedScriptProgress` as JSON-compatible values."""
         return SavedScriptProgress(
             **vars(self._save_shared(now)),
-            **vars(SavedScriptTotals.of_reports(self.statistics)),
+            **vars(convert(self.statistics, SavedScriptTotals)),
             batch_size=self.batch_size,
             main_gaps=self.main_gaps,
             not_bit_identical=self.not_bit_identical,
@@ -130,7 +131,7 @@ class ScriptRun(BaseRun):
         """
         saved = SavedScriptProgress.parse(state, self.spec)
         self._restore_shared(saved, now)
-        vars(self.statistics).update(vars(saved.restore_reports()))
+        vars(self.statistics).update(vars(convert(saved, ScriptTotals)))
         self.first_step = saved.steps
         self.main_gaps = saved.main_gaps
         self.not_bit_identical = saved.not_bit_identical

@@ -16,7 +16,6 @@ from paramserver.scheduler.gaps import MAX_GAPS
 from paramserver.scheduler.machine.progress import SavedProgress
 from paramserver.scheduler.messages import Reasons, ReasonsByWorker
 from paramserver.scheduler.state.records import BoundedValidation
-from paramserver.scheduler.state.statistics import ScriptTotals
 
 
 @dataclass(kw_only=True)
@@ -28,27 +27,6 @@ class SavedScriptTotals:
     planned_steps: Count | None
     planned_epochs: Count | None
     last_validation: BoundedValidation | None
-
-    @staticmethod
-    def of_reports(totals: ScriptTotals) -> SavedScriptTotals:
-        """Return the stored form of ``totals``."""
-        return SavedScriptTotals(
-            reported_rate=totals.reported_rate,
-            epoch_examples=totals.epoch_examples,
-            planned_steps=totals.planned_steps,
-            planned_epochs=totals.planned_epochs,
-            last_validation=totals.last_validation,
-        )
-
-    def restore_reports(self) -> ScriptTotals:
-        """Return the statistics from which a resumed run counts on."""
-        return ScriptTotals(
-            reported_rate=self.reported_rate,
-            epoch_examples=self.epoch_examples,
-            planned_steps=self.planned_steps,
-            planned_epochs=self.planned_epochs,
-            last_validation=self.last_validation,
-        )
 
 
 @dataclass(kw_only=True)

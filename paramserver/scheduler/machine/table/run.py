@@ -17,12 +17,12 @@ from paramserver.config import MAX_TABLE_MICROBATCHES, Phase, TableRunSpec
 from paramserver.errors import Diverged, UserError
 from paramserver.scheduler.advice import learning_rate_key
 from paramserver.scheduler.dispatch.evaluation import Evaluations, Split
-from paramserver.scheduler.dispatch.ranges import RangeAssigner
+from paramserver.scheduler.dispatch.ranges import EpochQueue, RangeAssigner
 from paramserver.scheduler.dispatch.staleness import StalenessBound
 from paramserver.scheduler.dispatch.step import BspSteps
 from paramserver.scheduler.machine.instructions import SnapshotDue
 from paramserver.scheduler.machine.run import BaseRun, Details
-from paramserver.scheduler.machine.saved import SavedSums
+from paramserver.scheduler.machine.saved import SavedSums, convert
 from paramserver.scheduler.machine.table.saved import (
     SavedFollow,
     SavedPushTotals,
@@ -32,11 +32,11 @@ from paramserver.scheduler.machine.table.saved import (
 )
 from paramserver.scheduler.messages import BestWeights, DataFile, SnapshotAt
 from paramserver.scheduler.run_document import EvictionCause
-from paramserver.scheduler.state.early_stopping import EarlyStopping, divergence
+from paramserver.scheduler.state.early_stopping import EarlyStopping, ValidationHistory, divergence
 from paramserver.scheduler.state.follow import FollowState
 from paramserver.scheduler.state.records import MetricSums, Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
-from paramserver.scheduler.state.statistics import TableStatistics
+from paramserver.scheduler.state.statistics import PushTotals, TableStatistics
 
 
 @dataclass(init=False, repr=False, kw_only=True)
@@ -539,7 +539,7 @@ class TableRun(BaseRun):
         stopping = self.early_stopping
         # Until the best model is saved, a resumed run must repeat the validation that found it.
         history = stopping.history if self.evaluations.pending_best is None else stopping.previous
-        totals = SavedPushTotals.of_pushes(self.statistics)
+        totals = convert(self.statistics, SavedPushTotals)
         if self.spec.diloco is not None:  # as if all workers were lost now
             held = [one for worker in self.workers.active.values() for one in worker.training]
             totals.repeated_examples += sum(len(one.remaining) for one in held)
@@ -554,11 +554,11 @@ class TableRun(BaseRun):
             step=self.step.number,
             epoch=self.step.epoch,
             position=self.step.position,
-            epoch_sums=SavedSums.of(self.step.epoch_sums),
-            queue=SavedQueue.of(self.ranges.checkpoint_queue(self.workers.active.values())),
-            early_stopping=SavedValidations.of(history),
+            epoch_sums=convert(self.step.epoch_sums, SavedSums),
+            queue=convert(self.ranges.checkpoint_queue(self.workers.active.values()), SavedQueue),
+            early_stopping=convert(history, SavedValidations),
             solver_ended=self.solver_ended,
-            follow=SavedFollow.of(self.follow) if self.follow is not None else None,
+            follow=convert(self.follow, SavedFollow) if self.follow is not None else None,
         ).to_dict()
 
     def restore(self, state: Mapping[str, object], updates: int, now: float) -> None:
@@ -579,16 +579,16 @@ class TableRun(BaseRun):
         step = self.step
         stopping = self.early_stopping
         self._restore_shared(saved, now)
-        vars(statistics).update(vars(saved.restore_pushes()))
+        vars(statistics).update(vars(convert(saved, PushTotals)))
         step.number = saved.step
         step.committed = saved.step
         step.first = saved.step
         step.epoch = saved.epoch
         step.position = saved.position
-        step.epoch_sums = saved.epoch_sums.restore()
-        self.ranges.queue = saved.queue.restore()
+        step.epoch_sums = convert(saved.epoch_sums, MetricSums)
+        self.ranges.queue = convert(saved.queue, EpochQueue)
         self.batch_size = saved.batch_size
-        stopping.history = saved.early_stopping.restore()
+        stopping.history = convert(saved.early_stopping, ValidationHistory)
         stopping.previous = stopping.history
         if self.spec.epochs <= saved.total_epochs:  # raising the epochs restarts a stopped run
             stopping.reason = stopping.check_patience()
@@ -605,7 +605,7 @@ class TableRun(BaseRun):
         stopping.check_time_limit(statistics.seconds(now))
         unvalidated = saved.epochs_done > stopping.validated_epochs
         is_due = (unvalidated and self._should_validate) or self._should_validate_start
-        self.follow = saved.follow.restore() if saved.follow is not None else None
+        self.follow = convert(saved.follow, FollowState) if saved.follow is not None else None
         if self.follow is not None:
             self._wait_for_file(now)
         elif is_due and not self.spec.uses_solver:

@@ -6,24 +6,21 @@ assigned but not yet reported count as unfinished and are assigned again after t
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from paramserver.base import Consistency, Count, Histogram, Span
+from paramserver.base import Consistency, Count
 from paramserver.config import RateValue, TableRunSpec
 from paramserver.errors import BadCheckpoint
-from paramserver.scheduler.dispatch.ranges import Epoch, EpochQueue
+from paramserver.scheduler.dispatch.ranges import EpochQueue
 from paramserver.scheduler.machine.progress import Examples, SavedProgress
-from paramserver.scheduler.machine.saved import SavedSums
+from paramserver.scheduler.machine.saved import SavedSums, convert
 from paramserver.scheduler.run_document import FileScore
-from paramserver.scheduler.state.early_stopping import ValidationHistory
-from paramserver.scheduler.state.follow import MAX_SCORES, FollowState
+from paramserver.scheduler.state.follow import MAX_SCORES
 from paramserver.scheduler.state.records import BoundedValidation
-from paramserver.scheduler.state.statistics import PushTotals
 
 
 @dataclass(frozen=True)
@@ -34,15 +31,6 @@ class SavedHistogram:
     sum: Count
     total: Count
     max: Count
-
-    @classmethod
-    def of(cls, histogram: Histogram) -> Self:
-        """Return the stored form of ``histogram``."""
-        return cls(histogram.counts, histogram.sum, histogram.total, histogram.max)
-
-    def restore(self) -> Histogram:
-        """Return a histogram that the scheduler can add to."""
-        return Histogram(counts=dict(self.counts), sum=self.sum, total=self.total, max=self.max)
 
 
 @dataclass(frozen=True)
@@ -65,25 +53,6 @@ class SavedQueue:
     epochs: dict[Count, _SavedEpoch]
     requeued: list[tuple[Count, _SavedSpan]]
 
-    @classmethod
-    def of(cls, queue: EpochQueue) -> Self:
-        """Return the stored form of ``queue``."""
-        epochs = {
-            number: _SavedEpoch(epoch.assigned, SavedSums.of(epoch.sums))
-            for number, epoch in queue.epochs.items()
-        }
-        requeued = [(number, _SavedSpan(span.start, span.stop)) for number, span in queue.requeued]
-        return cls(queue.next_epoch, epochs, requeued)
-
-    def restore(self) -> EpochQueue:
-        """Return a queue from which the scheduler can assign examples."""
-        epochs = {
-            number: Epoch(epoch.assigned, epoch.sums.restore())
-            for number, epoch in self.epochs.items()
-        }
-        requeued = deque((number, Span(span.start, span.stop)) for number, span in self.requeued)
-        return EpochQueue(self.next_epoch, epochs, requeued)
-
 
 @dataclass(frozen=True)
 class SavedValidations:
@@ -92,15 +61,6 @@ class SavedValidations:
     best: BoundedValidation | None
     last: BoundedValidation | None
     since_best: Count
-
-    @classmethod
-    def of(cls, history: ValidationHistory) -> Self:
-        """Return the stored form of ``history``."""
-        return cls(history.best, history.last, history.since_best)
-
-    def restore(self) -> ValidationHistory:
-        """Return the history on which early stopping continues."""
-        return ValidationHistory(best=self.best, last=self.last, since_best=self.since_best)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,35 +77,6 @@ class SavedFollow:
     warnings: dict[str, str]
     skipped_rows: Count
 
-    @classmethod
-    def of(cls, state: FollowState) -> Self:
-        """Return the stored form of ``state``."""
-        return cls(
-            files=state.files,
-            examples=state.examples,
-            version=state.version,
-            scores=state.scores,
-            quarantined=state.quarantined,
-            last_quarantined=state.last_quarantined,
-            error=state.error,
-            warnings=state.warnings,
-            skipped_rows=state.skipped_rows,
-        )
-
-    def restore(self) -> FollowState:
-        """Return the state in which a follow run waits for its next file."""
-        return FollowState(
-            files=self.files,
-            examples=self.examples,
-            version=self.version,
-            scores=list(self.scores),
-            quarantined=self.quarantined,
-            last_quarantined=self.last_quarantined,
-            error=self.error,
-            warnings=dict(self.warnings),
-            skipped_rows=self.skipped_rows,
-        )
-
 
 @dataclass(kw_only=True)
 class SavedPushTotals:
@@ -155,25 +86,6 @@ class SavedPushTotals:
     staleness: SavedHistogram
     versions: tuple[Count, Count]
     pushes: Annotated[list[Count], Field(min_length=3, max_length=3)]
-
-    @staticmethod
-    def of_pushes(totals: PushTotals) -> SavedPushTotals:
-        """Return the stored form of ``totals``."""
-        return SavedPushTotals(
-            repeated_examples=totals.repeated_examples,
-            staleness=SavedHistogram.of(totals.staleness),
-            versions=totals.versions,
-            pushes=totals.pushes,
-        )
-
-    def restore_pushes(self) -> PushTotals:
-        """Return the statistics from which a resumed run counts on."""
-        return PushTotals(
-            repeated_examples=self.repeated_examples,
-            staleness=self.staleness.restore(),
-            versions=self.versions,
-            pushes=self.pushes,
-        )
 
 
 @dataclass(kw_only=True)
@@ -218,7 +130,7 @@ class SavedTableProgress(SavedProgress, SavedPushTotals):
         if self.position >= self.examples_per_epoch:
             raise ValueError(f"position {self.position} is past the end of the epoch")
         if self.consistency != "bsp":
-            self.queue.restore().check(self.examples_per_epoch, self.epochs_done)
+            convert(self.queue, EpochQueue).check(self.examples_per_epoch, self.epochs_done)
         return self
 
     @property

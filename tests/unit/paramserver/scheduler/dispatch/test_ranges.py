@@ -7,7 +7,9 @@ from typing import Any
 import pytest
 
 from paramserver.base.identity import PeerId
+from paramserver.scheduler.dispatch.ranges import EpochQueue
 from paramserver.scheduler.machine.instructions import Respond
+from paramserver.scheduler.machine.saved import convert
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.machine.table.saved import SavedTableProgress
 from paramserver.scheduler.messages import Ack, Leave, StopRun, TrainRange
@@ -51,7 +53,7 @@ def test_reservation_of_a_worker_that_leaves_goes_to_another() -> None:
 
 def test_checkpoint_counts_a_reservation_as_unfinished() -> None:
     run, _, second = started()
-    queue = SavedTableProgress.from_dict(run.progress(0.0), run.spec).queue.restore()
+    queue = convert(SavedTableProgress.from_dict(run.progress(0.0), run.spec).queue, EpochQueue)
     assert sum(len(span) for _, span in queue.requeued) == second.stop
 
 
