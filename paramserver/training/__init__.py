@@ -96,7 +96,7 @@ if TYPE_CHECKING:
         private_cache,
         run_variables,
     )
-    from paramserver.training.files.client import FileClient
+    from paramserver.training.files.client import FileClient, RoutedRequest
     from paramserver.training.files.directory import PARTIAL_PREFIX, BlobDirectory, replacing
     from paramserver.training.files.server import FileServer, FileStore
     from paramserver.training.member.collective import MemberCollective

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import TypeVar
 
 from nodes.frameworks.messages import FindScriptRun, ScriptSetup
@@ -21,7 +19,7 @@ from paramserver.errors import (
 )
 from paramserver.peer import Peer
 from paramserver.rpc import ConnectionPool, RequestMessage
-from paramserver.training import FileClient, OnProgress, RangedTransfer
+from paramserver.training import FileClient, RangedTransfer, RoutedRequest
 
 A = TypeVar("A")
 
@@ -41,8 +39,9 @@ class DriverConnection:
         Raises:
             TryAgain: The driver has exited, or was unreachable for ``cluster.recovery_timeout``.
         """
-        send = partial(self._send, message, [body] if body else (), None)
-        return await self._transfer().request(send)
+        return await self._transfer().request(
+            lambda on_progress: self._send(RoutedRequest(message, on_progress, body))
+        )
 
     def files(self, scope: str) -> FileClient:
         """Return a client of the driver's file service, which raises like `request`."""
@@ -60,18 +59,9 @@ class DriverConnection:
             stalled=lambda reason: TryAgain(f"{self} was unreachable for {patience:g} s: {reason}"),
         )
 
-    async def _send(
-        self,
-        message: RequestMessage[A],
-        body: Sequence[bytes],
-        into: Sequence[memoryview] | None,
-        on_progress: OnProgress,
-    ) -> A:
-        timeout = self.cluster.timeout
+    async def _send(self, request: RoutedRequest[A]) -> A:
         try:
-            return await self.pool.request(
-                self.address, message, body, timeout=timeout, into=into, on_progress=on_progress
-            )
+            return await request.send(self.pool, self.address, self.cluster.timeout)
         except (RequestFailed, NotReady, Unsupported) as error:
             is_refused = isinstance(error.__cause__, ConnectionRefusedError)
             if is_refused or isinstance(error, Unsupported):

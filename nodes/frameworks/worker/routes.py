@@ -6,14 +6,13 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Sequence
-from functools import partial
 
 from nodes.frameworks.messages import StateHolder
 from nodes.frameworks.worker.link import DriverLink
 from paramserver.base import MAX_FAILED_TRANSFERS, cancel_and_wait
 from paramserver.errors import ParamserverError, Rejected, RequestFailed
-from paramserver.training import OnProgress
-from paramserver.training.files.messages import BlobReply, FileRequest
+from paramserver.training import RoutedRequest
+from paramserver.training.files.messages import BlobReply
 
 log = logging.getLogger(__name__)
 
@@ -38,22 +37,15 @@ class StateRoute:
         self._failures = Counter[StateHolder]()  # since the holder's last range
         self._choosing = asyncio.Lock()
 
-    async def send(
-        self,
-        message: FileRequest,
-        body: Sequence[bytes],
-        into: Sequence[memoryview] | None,
-        on_progress: OnProgress,
-    ) -> BlobReply:
+    async def send(self, request: RoutedRequest[BlobReply]) -> BlobReply:
         """Send a request once; this is the route of a `FileClient`."""
         timeout = self._cluster.timeout
-        request = partial(self._pool.request, timeout=timeout, into=into, on_progress=on_progress)
         holder = await self._choose()
         if holder is None:
-            return await request(self._driver.address, message, body)
+            return await request.send(self._pool, self._driver.address, timeout)
         dial = self._dials[holder]
         try:
-            reply: BlobReply = await request(holder.address, message, body)
+            reply = await request.send(self._pool, holder.address, timeout)
         except ParamserverError as error:
             # The requests in flight fail together, which counts as one failure.
             if self._dials.get(holder) is dial:

@@ -46,6 +46,7 @@ from paramserver.training import (
     OnProgress,
     Pending,
     RangedTransfer,
+    RoutedRequest,
     SavedState,
     StateKey,
     link,
@@ -296,10 +297,10 @@ class WorkerStore(FileStore):
         transfer = self._transfer("the upload to the driver", file.record_progress)
         route = StateRoute(self._driver, holders=())
 
-        async def send(*request: Any) -> BlobReply:
+        async def send(request: RoutedRequest[BlobReply]) -> BlobReply:
             while not await self._changes.until(may_send, POLL_INTERVAL):
                 transfer.record_progress(1)
-            return await route.send(*request)
+            return await route.send(request)
 
         await FileClient(send, f"{STATE_STORE}/{name}", transfer).upload(file.ranges, file.read)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -19,7 +19,7 @@ from paramserver.training.blobs.messages import (
     RELAY_STORE,
     SIZE_PREFIX,
 )
-from paramserver.training.files.client import FileClient
+from paramserver.training.files.client import FileClient, RoutedRequest
 from paramserver.training.files.messages import (
     BlobRange,
     BlobReply,
@@ -28,7 +28,7 @@ from paramserver.training.files.messages import (
     split_blob,
     verify_blob,
 )
-from paramserver.training.transfer import OnProgress, RangedTransfer
+from paramserver.training.transfer import RangedTransfer
 
 log = logging.getLogger(__name__)
 
@@ -135,13 +135,7 @@ class BlobClient:
         log.debug("fetched blob %.12s (%d bytes) from the driver", digest, len(blob))
         return blob
 
-    async def _send(
-        self,
-        message: FileRequest,
-        body: Sequence[bytes],
-        into: Sequence[memoryview] | None,
-        on_progress: OnProgress,
-    ) -> BlobReply:
+    async def _send(self, request: RoutedRequest[BlobReply]) -> BlobReply:
         """Send a request to the driver once.
 
         If the driver has proved unreachable, the request goes to the scheduler's peer, which relays it.
@@ -160,11 +154,11 @@ class BlobClient:
                 address = None
         if address is None:
             address = self.relay()
-            message = replace(message, scope=f"{RELAY_STORE}/{spec.name}/{spec.attempt}")
+            assert isinstance(request.message, FileRequest)
+            message = replace(request.message, scope=f"{RELAY_STORE}/{spec.name}/{spec.attempt}")
+            request = replace(request, message=message)
         try:
-            return await self.pool.request(
-                address, message, body, timeout=spec.timeout, into=into, on_progress=on_progress
-            )
+            return await request.send(self.pool, address, spec.timeout)
         except Unsupported:  # a loopback address may belong to another peer on this machine
             self._direct = False
             raise

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import secrets
 import tempfile
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,16 +23,15 @@ from paramserver.checkpoint import (
 from paramserver.cluster import MemberInfo
 from paramserver.config import RunSpec, is_tunneled
 from paramserver.errors import BlobUnavailable, NotReady, ParamserverError, RequestFailed, TryAgain
-from paramserver.rpc import RequestMessage
 from paramserver.training.context import PeerContext
 from paramserver.training.copies.messages import COPIES_STORE, CommitCopy, DeleteCopy
-from paramserver.training.files.client import FileClient
+from paramserver.training.files.client import FileClient, Route, RoutedRequest
 from paramserver.training.files.messages import BlobRange, split_blob
 from paramserver.training.transfer import OnProgress, Pending, RangedTransfer
 
 
 async def send_checkpoint(
-    route: Callable[..., Awaitable[Any]],
+    route: Route[Any],
     transfer: RangedTransfer,
     copy: str,
     source: Directory,
@@ -43,7 +42,7 @@ async def send_checkpoint(
     """Send the files that a `CopyReceiver` lacks, wait for its commit, and return the copy's directory.
 
     Args:
-        route: Sends a request to the receiver, like a `Route` of the file service.
+        route: Sends a request to the receiver.
         transfer: Repeats the requests that fail.
         copy: The name of the copy.
         source: Holds the files until this function returns.
@@ -61,7 +60,7 @@ async def send_checkpoint(
         return content
 
     async def commit(on_progress: OnProgress) -> str | Pending:
-        reply = await route(request, [document], None, on_progress)
+        reply = await route(RoutedRequest(request, on_progress, document))
         return reply.directory or Pending(reply.progress)
 
     for key, file in files.items():
@@ -127,7 +126,6 @@ class CopySender:
 
     async def _send(self, manifest: Manifest, holder: MemberInfo) -> str:
         self._holders.add(holder.name)
-        pool = self._peer.blob_pool
         timeout = self._spec.timeout
         source = Path(self._log.checkpoints.location)
 
@@ -135,12 +133,8 @@ class CopySender:
             is_member = holder.name in self._peer.coordinator.members.current
             return is_member and isinstance(error, RequestFailed)
 
-        async def route(
-            request: RequestMessage[Any], body: Sequence[bytes], _: None, on_progress: OnProgress
-        ) -> Any:
-            return await pool.request(
-                holder.address, request, body, timeout=timeout, on_progress=on_progress
-            )
+        async def route(request: RoutedRequest[Any]) -> Any:
+            return await request.send(self._peer.blob_pool, holder.address, timeout)
 
         transfer = RangedTransfer(
             timeout=timeout,

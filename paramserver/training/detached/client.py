@@ -60,7 +60,7 @@ from paramserver.training.detached.stored import (
     verify,
 )
 from paramserver.training.detached.submission import InputFile, InputParts, KeepPart
-from paramserver.training.files.client import FileClient
+from paramserver.training.files.client import FileClient, RoutedRequest
 from paramserver.training.files.messages import BlobRange, Chunks, split_blob, whole_blobs
 from paramserver.training.transfer import OnProgress, RangedTransfer
 
@@ -317,17 +317,12 @@ class StoredRuns:
 
     async def _request(self, message: RequestMessage[StoredStates]) -> list[RunState]:
         """Send a request until a shard replies, and return the states in its reply."""
-        send = partial(self._send, message, (), None)
-        reply: StoredStates = await self._transfer().request(send)
+        reply: StoredStates = await self._transfer().request(
+            lambda on_progress: self._send(RoutedRequest(message, on_progress))
+        )
         return [parse(RunState, text, "a run's state") for text in reply.states]
 
-    async def _send(
-        self,
-        message: RequestMessage[A],
-        body: Sequence[bytes],
-        into: Sequence[memoryview] | None,
-        on_progress: OnProgress,
-    ) -> A:
+    async def _send(self, request: RoutedRequest[A]) -> A:
         """Send a request once: to the shard that replied last or, after a failure, to the next one."""
         started = asyncio.get_running_loop().time()
         address = self._address
@@ -335,14 +330,7 @@ class StoredRuns:
             if address is None:
                 address = await self._next_host()
                 self._address = address
-            reply = await self._pool.request(
-                address,
-                message,
-                body,
-                timeout=self._cluster.timeout,
-                into=into,
-                on_progress=on_progress,
-            )
+            reply = await request.send(self._pool, address, self._cluster.timeout)
             await self._confirm(address)
         except ParamserverError as error:
             if _is_transient(error):

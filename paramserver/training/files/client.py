@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from typing import Generic, TypeVar
 
+from paramserver.rpc import ConnectionPool, RequestMessage
 from paramserver.training.files.messages import (
     MAX_BODY_SIZE,
     BlobRange,
     BlobReply,
     Chunks,
-    FileRequest,
     FindMissingBlobs,
     ReadBlobs,
     batches,
@@ -24,13 +25,36 @@ from paramserver.training.files.messages import (
 )
 from paramserver.training.transfer import OnProgress, Pending, RangedTransfer
 
-Route = Callable[
-    [FileRequest, Sequence[bytes], Sequence[memoryview] | None, OnProgress], Awaitable[BlobReply]
-]
-"""Chooses a server, and sends it a request once.
+A = TypeVar("A")
 
-It takes the ``message``, ``body``, ``into`` and ``on_progress`` of `ConnectionPool.request`.
-"""
+
+@dataclass(frozen=True)
+class RoutedRequest(Generic[A]):
+    """One try of a request, whose server a `Route` has yet to choose.
+
+    Attributes:
+        message: The request's message.
+        on_progress: Receives the number of bytes that have moved.
+        body: The request's body, if it has one.
+        into: Receives the reply's body, if it has one.
+    """
+
+    message: RequestMessage[A]
+    on_progress: OnProgress
+    body: bytes = b""
+    into: memoryview | None = None
+
+    async def send(self, pool: ConnectionPool, address: str, timeout: float) -> A:
+        """Send the request to ``address``, and return or raise like `ConnectionPool.request`."""
+        body = [self.body] if self.body else ()
+        into = [self.into] if self.into else None
+        return await pool.request(
+            address, self.message, body, timeout=timeout, into=into, on_progress=self.on_progress
+        )
+
+
+Route = Callable[[RoutedRequest[A]], Awaitable[A]]
+"""Chooses a server, and sends it a request once."""
 
 
 @dataclass(frozen=True)
@@ -46,7 +70,7 @@ class FileClient:
         transfer: Repeats the requests that fail, and counts their progress.
     """
 
-    route: Route
+    route: Route[BlobReply]
     scope: str
     transfer: RangedTransfer
 
@@ -58,7 +82,7 @@ class FileClient:
 
     async def _read_once(self, request: ReadBlobs, on_progress: OnProgress) -> Chunks | Pending:
         body = memoryview(bytearray(body_size(request.ranges)))
-        reply = await self.route(request, (), [body] if body else None, on_progress)
+        reply = await self.route(RoutedRequest(request, on_progress, into=body))
         if reply.pending is not None:
             return Pending(reply.pending)
         return split_body(request.ranges, body, reply.checksum)
@@ -95,7 +119,7 @@ class FileClient:
         async def move(batch: list[BlobRange], on_progress: OnProgress) -> None:
             body = await asyncio.to_thread(lambda: b"".join(map(read, batch)))
             request = write_request(self.scope, batch, body)
-            await self.route(request, [body] if body else (), None, on_progress)
+            await self.route(RoutedRequest(request, on_progress, body))
 
         await self.transfer.move(batches(ranges), move)
 
@@ -104,7 +128,8 @@ class FileClient:
         missing: set[str] = set()
 
         async def ask(batch: list[BlobRange], on_progress: OnProgress) -> None:
-            reply = await self.route(FindMissingBlobs(self.scope, batch), (), None, on_progress)
+            request = FindMissingBlobs(self.scope, batch)
+            reply = await self.route(RoutedRequest(request, on_progress))
             missing.update(reply.missing)
 
         # The bytes are limited too, because a store may verify the blobs that it has.

@@ -13,7 +13,7 @@ from paramserver.rpc.inprocess import LoopbackChannel
 from paramserver.rpc.receive_budget import ReceiveBudget
 from paramserver.rpc.wire.handshake import Identity
 from paramserver.rpc.wire.registry import RequestMessage, decode, encode
-from paramserver.training.files.client import FileClient
+from paramserver.training.files.client import FileClient, RoutedRequest
 from paramserver.training.files.messages import (
     CHUNK_SIZE,
     BlobRange,
@@ -23,7 +23,7 @@ from paramserver.training.files.messages import (
     whole_blobs,
 )
 from paramserver.training.files.server import FileServer, FileStore
-from paramserver.training.transfer import OnProgress, RangedTransfer
+from paramserver.training.transfer import RangedTransfer
 
 
 class Remote(FileStore):
@@ -59,13 +59,10 @@ class Remote(FileStore):
         )
         return FileClient(self._route, scope, transfer)
 
-    async def _route(
-        self,
-        message: RequestMessage[BlobReply],
-        body: Sequence[bytes],
-        into: Sequence[memoryview] | None,
-        on_progress: OnProgress,
-    ) -> BlobReply:
+    async def _route(self, request: RoutedRequest[BlobReply]) -> BlobReply:
+        message = request.message
+        body = [request.body] if request.body else ()
+        into = [request.into] if request.into else None
         assert decode(*encode(message)) == message
         self.requests.append(message)
         reply = await self._channel.request(message, body, timeout=30, into=into)
