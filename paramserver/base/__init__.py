@@ -156,6 +156,7 @@ if TYPE_CHECKING:
         cancel_and_wait,
         gather_or_cancel,
         hedged_request,
+        in_background,
         precise_clock,
         root_cause,
     )

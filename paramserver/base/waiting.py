@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from typing import Any, TypeVar
 
 from paramserver.base.clock import Clock
@@ -250,6 +251,19 @@ async def cancel_and_wait(*tasks: asyncio.Task[object]) -> None:
                 cancelled = error
     if cancelled is not None:
         raise cancelled
+
+
+@contextlib.asynccontextmanager
+async def in_background(work: Coroutine[Any, Any, T]) -> AsyncIterator[asyncio.Task[T]]:
+    """Run ``work`` in a task during a block, and then end that task with `cancel_and_wait`.
+
+    Unlike in an `asyncio.TaskGroup`, a failure of the task does not interrupt the block.
+    """
+    task = asyncio.create_task(work)
+    try:
+        yield task
+    finally:
+        await cancel_and_wait(task)
 
 
 class RootCauseTaskGroup(asyncio.TaskGroup):

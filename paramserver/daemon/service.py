@@ -23,9 +23,9 @@ from paramserver.base import (
     MIN_RETRY_DELAY,
     POLL_INTERVAL,
     Notifier,
-    cancel_and_wait,
     content_hash,
     gather_or_cancel,
+    in_background,
 )
 from paramserver.checkpoint import Directory, StorageCalls, attempt_and_step
 from paramserver.config import ClusterConfig
@@ -279,14 +279,11 @@ class Daemon:
         self, work: Coroutine[None, None, object], is_obsolete: Callable[[], bool]
     ) -> None:
         """Await ``work``, but cancel it as soon as it is obsolete."""
-        task = asyncio.create_task(work)
-        try:
+        async with in_background(work) as task:
             while not (task.done() or is_obsolete()):
                 await self._changes.until(is_obsolete, POLL_INTERVAL)
             if task.done():
                 task.result()
-        finally:
-            await cancel_and_wait(task)
 
     async def _read_storage(self) -> None:
         stored = self._replica.stored

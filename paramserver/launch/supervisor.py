@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from typing import Literal
 
-from paramserver.base import TERMINATION_SIGNALS, cancel_and_wait, echo, pluralize
+from paramserver.base import TERMINATION_SIGNALS, echo, in_background, pluralize
 from paramserver.errors import NotReady, ParamserverError, TryAgain
 from paramserver.launch.bootstrap import BootstrapInfo
 from paramserver.launch.launcher import Launcher, LaunchJob, PeerStatus
@@ -137,11 +137,8 @@ class Supervisor:
         try:
             names = list(self._job.commands)
             await call(lambda: self._launcher.start(names, self._bootstrap))
-            task = asyncio.create_task(watch())
-            try:
+            async with in_background(watch()):
                 yield self
-            finally:
-                await cancel_and_wait(task)
         finally:
             stopped = call(self._stop)
             thread.shutdown(wait=False)

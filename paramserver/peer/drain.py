@@ -37,7 +37,7 @@ from paramserver.base import (
     MIN_RETRY_DELAY,
     POLL_INTERVAL,
     PeerId,
-    cancel_and_wait,
+    in_background,
     pluralize,
 )
 from paramserver.cluster import Chain, Coordinator, MapView, MemberInfo, RunEntry
@@ -159,11 +159,8 @@ class Drain:
             if not tables:
                 return
             tried |= tables
-            exchanging = asyncio.create_task(self.maps.repeat())
-            try:
+            async with in_background(self.maps.repeat()):
                 await self.durable.save(sorted(tables))
-            finally:
-                await cancel_and_wait(exchanging)
 
     async def _hand_off_slices(self) -> None:
         """Mark this peer as leaving, and wait until other shards have taken over its replicas.

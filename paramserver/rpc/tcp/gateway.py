@@ -23,7 +23,7 @@ import logging
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from paramserver.base import cancel_and_wait, connect_to
+from paramserver.base import connect_to, in_background
 from paramserver.config import ClusterSecret, accepted_secrets, is_tunneled, split_address
 from paramserver.rpc.tcp.sockets import tune
 from paramserver.rpc.wire.frames import compute_checksum, serialize
@@ -126,11 +126,8 @@ async def relay_connections(
                     await slots.acquire()
                     group.create_task(relay(client))
 
-    accepting = asyncio.create_task(accept())
-    try:
+    async with in_background(accept()):
         yield
-    finally:
-        await cancel_and_wait(accepting)
 
 
 async def _splice(client: socket.socket, peer: socket.socket, greeting: bytes) -> None:

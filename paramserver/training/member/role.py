@@ -8,7 +8,13 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from paramserver.base import POLL_INTERVAL, Backoff, Notifier, cancel_and_wait, new_identity
+from paramserver.base import (
+    POLL_INTERVAL,
+    Backoff,
+    Notifier,
+    in_background,
+    new_identity,
+)
 from paramserver.cluster import RunEntry
 from paramserver.config import SCRIPT_TASK, ScriptRunSpec, WorkerScope
 from paramserver.errors import RunEnded, TryAgain
@@ -77,12 +83,9 @@ class ScriptRole:
         address = partial(peer.runs.address, spec.name)
         reporter = Reporter(spec, peer.me, self.device, "", "", peer.pool, address)
         reporter.activity = "starting its script"
-        heartbeats = asyncio.create_task(reporter.send_heartbeats())
-        try:
+        async with in_background(reporter.send_heartbeats()):
             while not self._joining and peer.view.map.has_run(spec.name, spec.attempt):
                 await self._changes.until(lambda: self._joining, POLL_INTERVAL)
-        finally:
-            await cancel_and_wait(heartbeats)
 
     async def join(self, store: Callable[[ScriptRunSpec], StateStore]) -> ScriptMember:
         """Wait for the run, join it, and fetch the state or the preview to start from. Call this once.

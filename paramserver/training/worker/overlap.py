@@ -26,7 +26,7 @@ from concurrent.futures import Future
 
 import numpy as np
 
-from paramserver.base import Floats, cancel_and_wait, precise_clock
+from paramserver.base import Floats, in_background, precise_clock
 from paramserver.training.worker.table import WorkerTable
 
 STAGING_WINDOW = 3
@@ -143,11 +143,8 @@ class Overlap:
 
         stageable = self._table.stageable((rank + 1) * len(summands))
         window = asyncio.Semaphore(STAGING_WINDOW)
-        task = asyncio.create_task(stage_finished())
-        try:
+        async with in_background(stage_finished()):
             yield
-        finally:
-            await cancel_and_wait(task)
 
 
 def _add_up(arrays: Sequence[Floats], part: slice) -> Floats:

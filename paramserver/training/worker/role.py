@@ -18,6 +18,7 @@ from paramserver.base import (
     SerialExecutor,
     cancel_and_wait,
     echo,
+    in_background,
     new_identity,
 )
 from paramserver.cluster import RunEntry
@@ -257,11 +258,8 @@ class WorkerRole:
         def has_ended() -> bool:
             return not peer.view.map.has_run(spec.name, spec.attempt)
 
-        announcing = asyncio.create_task(announce())
-        try:
+        async with in_background(announce()):
             await self._finish_step(spec.recovery_timeout, has_ended)
-        finally:
-            await cancel_and_wait(announcing)
 
     async def _work(
         self,
