@@ -9,7 +9,14 @@ from typing import Any, Generic, Protocol, TypeVar
 import numpy as np
 
 from paramserver.base import Floats
-from paramserver.errors import NotReady, ParamserverError, ProtocolError, Unreachable, from_wire
+from paramserver.errors import (
+    NotReady,
+    ParamserverError,
+    ProtocolError,
+    Unreachable,
+    WrongAttempt,
+    from_wire,
+)
 from paramserver.rpc.receive_budget import RequestBody
 from paramserver.rpc.send_budget import SendQuota
 from paramserver.rpc.wire.handshake import Identity
@@ -113,6 +120,12 @@ class Request(Generic[M_co]):
     def __repr__(self) -> str:
         name = type(self.message).__name__
         return f"<Request {name} + {len(self.body)} bytes from {self.connection.remote.name}>"
+
+    def require_attempt(self, attempt: int, owner: str) -> None:
+        """Raise `WrongAttempt` unless the request is for ``attempt`` of ``owner``, a table or a run."""
+        if self.attempt != attempt:
+            text = f"{owner} is at attempt {attempt}, not {self.attempt}"
+            raise WrongAttempt(text, attempt=attempt)
 
     def require_room(self, size: int = 0, body: Sequence[Buffer] = ()) -> None:
         """Check that the reply to a read fits in the send budget. Call it just before replying.

@@ -49,6 +49,7 @@ if TYPE_CHECKING:
         epoch_ends,
         workers_in_use,
     )
+    from paramserver.scheduler.serving.probes import responds
     from paramserver.scheduler.state.early_stopping import exploded, exploded_since_pretraining
 else:
     __getattr__ = lazy_exports(__name__)

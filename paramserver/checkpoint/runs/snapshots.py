@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from paramserver.base import gather_or_cancel
+from paramserver.checkpoint.messages import PinSlices
 from paramserver.checkpoint.slices.primaries import Primaries
 from paramserver.client import Router
 from paramserver.config import RunSpec
@@ -109,9 +110,10 @@ class RunSnapshots:
             # each BSP step is one update
             pinned[:] = [(primaries, name)]
             target = step or 0
+            message = PinSlices(primaries.table, name, [], target=target, export=export)
             while True:
                 last_round = overdue()
-                versions = await primaries.pin(name, target=target, export=export)
+                versions = await primaries.pin(message)
                 if step is not None:
                     highest = max(versions)[0]
                     if highest > step:

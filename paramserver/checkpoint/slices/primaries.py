@@ -90,27 +90,15 @@ class Primaries:
         if self.entry.spec.size >= MIN_RESERVED_SIZE:
             await gather_or_cancel(map(reserve, self._slices))
 
-    async def pin(
-        self,
-        checkpoint: str,
-        *,
-        leaving: PeerId | None = None,
-        catch_up: int = 0,
-        target: int | None = None,
-        export: bool = False,
-        open_step: int | None = None,
-    ) -> list[tuple[int, int]]:
+    async def pin(self, message: PinSlices) -> list[tuple[int, int]]:
         """Pin all slices, and return the update count and the step of each.
 
-        `PinSlices` describes the arguments.
+        Each primary gets ``message`` with its own slices filled in.
         """
 
         async def pin(primary: Member, refs: list[SliceRef]) -> dict[int, tuple[int, int]]:
-            message = PinSlices(
-                self.table, checkpoint, refs, leaving, catch_up, target, export, open_step
-            )
             try:
-                reply = await self._request(primary, message)
+                reply = await self._request(primary, replace(message, slices=refs))
             except UnknownTable as error:  # its last slice has left, or its first is yet to come
                 raise Moved(f"{primary.name}: {error}") from None
             return dict(zip((ref.slice for ref in refs), reply.versions, strict=True))

@@ -13,8 +13,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from functools import partial
+from dataclasses import dataclass, field, replace
 
 import xxhash
 
@@ -22,7 +21,7 @@ from paramserver.base import LONG_POLL_FRACTION, POLL_INTERVAL, Notifier, PeerId
 from paramserver.checkpoint.calls import StorageCalls
 from paramserver.checkpoint.log import MIN_KEPT, CheckpointLog
 from paramserver.checkpoint.manifest import Manifest
-from paramserver.checkpoint.messages import ReportCheckpoints, StoredSlice, WriteSlices
+from paramserver.checkpoint.messages import PinSlices, ReportCheckpoints, StoredSlice, WriteSlices
 from paramserver.checkpoint.slices.primaries import Primaries
 from paramserver.cluster import MapView
 from paramserver.cluster.messages import CleanShutdown, Problem
@@ -329,20 +328,20 @@ class _Checkpoint:
         of time. That step was not acknowledged, so the checkpoint is taken at its start if possible.
         """
         spec = self._entry.spec
-        pin = partial(self._primaries.pin, self._id, leaving=self._leaving)
-        versions = await pin()
+        message = PinSlices(self._name, self._id, [], self._leaving)
+        versions = await self._primaries.pin(message)
         lowest = min(updates for updates, _ in versions)
         highest = max(updates for updates, _ in versions)
         if spec.is_versioned:  # that version is published, so every slice has received it
             return [highest] * len(versions)
         may_catch_up = highest > lowest if spec.consistency == "bsp" else highest == lowest + 1
         if self._leaving is not None and may_catch_up:
-            versions = await pin(catch_up=highest)
+            versions = await self._primaries.pin(replace(message, catch_up=highest))
         if can_pin_previous(spec):
             _, oldest_step = min(versions)
             _, newest_step = max(versions)
             if newest_step == oldest_step + 1:
-                versions = await pin(open_step=oldest_step)
+                versions = await self._primaries.pin(replace(message, open_step=oldest_step))
         return [updates for updates, _ in versions]
 
     async def _write(

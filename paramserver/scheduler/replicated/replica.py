@@ -13,7 +13,7 @@ from paramserver.cluster import (
     ReplicationSender,
 )
 from paramserver.config import RunSpec
-from paramserver.errors import Moved, NotReady, WrongAttempt
+from paramserver.errors import Moved, NotReady
 from paramserver.rpc import (
     ConnectionPool,
     Done,
@@ -116,11 +116,7 @@ class RunReplica:
         message = request.message
         spec = self.replicated.spec
         replica = self.replicated.replica
-        if request.attempt != spec.attempt:
-            raise WrongAttempt(
-                f"run {message.run} is at attempt {spec.attempt}, not {request.attempt}",
-                attempt=spec.attempt,
-            )
+        request.require_attempt(spec.attempt, f"run {message.run}")
         wait = LONG_POLL_FRACTION * spec.timeout
         await self.changes.until(
             lambda: replica.position.chain_version >= message.chain_version, wait

@@ -22,7 +22,7 @@ from paramserver.base import (
     PeerId,
 )
 from paramserver.cluster import MapView, Member, has_exited
-from paramserver.errors import Evicted, NotReady, ParamserverError, WrongAttempt
+from paramserver.errors import Evicted, NotReady, ParamserverError
 from paramserver.rpc import (
     ConnectionPool,
     Handler,
@@ -451,11 +451,7 @@ class SchedulerService:
 
     def _check_worker(self, request: Request[WorkerRequest | AwaitPlan]) -> None:
         """Reject a request from a worker that is on another attempt of the run."""
-        if request.attempt != self.spec.attempt:
-            raise WrongAttempt(
-                f"run {self.spec.name} is at attempt {self.spec.attempt}, not {request.attempt}",
-                attempt=self.spec.attempt,
-            )
+        request.require_attempt(self.spec.attempt, f"run {self.spec.name}")
 
     def _watch_connection(self, connection: Requester, peer: PeerId) -> None:
         """Emit `Disconnected` when a worker's connection closes, a hint that the worker died."""

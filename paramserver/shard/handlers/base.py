@@ -13,7 +13,6 @@ from paramserver.errors import (
     BadMessage,
     NonFinite,
     NotReady,
-    WrongAttempt,
 )
 from paramserver.rpc import (
     DeferredResponse,
@@ -60,11 +59,7 @@ class ShardHandlers:
         name.
         """
         table = self._store.table(name)
-        if request.attempt != table.attempt:
-            raise WrongAttempt(
-                f"table {name!r} is at attempt {table.attempt}, not {request.attempt}",
-                attempt=table.attempt,
-            )
+        request.require_attempt(table.attempt, f"table {name!r}")
         return table
 
     def _find(
@@ -174,9 +169,11 @@ class ShardHandlers:
         self,
         request: Request[Push | JoinRound | PushSums],
         count: int,
-        then: Callable[[Floats], HandlerResult],
+        then: Callable[[Floats | None], HandlerResult],
     ) -> HandlerResult:
-        """Decode the ``count`` compressed gradients of a request, and pass them to ``then``."""
+        """Call ``then`` with the ``count`` decoded gradients, or None if they are not compressed."""
+        if not request.message.encoded:
+            return then(None)
         table, slices = self._find(request, request.message.table, request.message.slices)
         return compressed.after_decoding(self._applier, table, slices, count, request.body, then)
 

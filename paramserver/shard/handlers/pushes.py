@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from paramserver.base import Floats
@@ -34,9 +34,7 @@ class PushHandlers(ShardHandlers):
 
     @handles(Push)
     def _push(self, request: Request[Push]) -> HandlerResult:
-        if request.message.encoded:
-            return self._after_decoding(request, 1, partial(self._decoded_push, request))
-        return self._decoded_push(request, None)
+        return self._after_decoding(request, 1, partial(self._decoded_push, request))
 
     def _decoded_push(self, request: Request[Push], decoded: Floats | None) -> HandlerResult:
         message = request.message
@@ -59,9 +57,8 @@ class PushHandlers(ShardHandlers):
         push = SequencedPush(table, message, slices, gradient, *rows)
         if push.has_job:
             done = self._applier.submit(push, request.keep().release)
-            if done.done():
-                return self._applied(request, push, slices, done)
-            return self._applied_later(request, push, slices, done)
+            reply = partial(self._applied, request, push, slices, done)
+            return reply() if done.done() else _reply_after(done, reply)
         if not push.in_flight_mask:
             return self._after_commit(
                 request, table, slices, lambda: replies.push_reply(push, committed=True)
@@ -77,16 +74,6 @@ class PushHandlers(ShardHandlers):
                 else replies.push_reply(push, committed=False)
             ),
         )
-
-    async def _applied_later(
-        self,
-        request: AnyRequest,
-        push: SequencedPush,
-        slices: Sequence[Slice],
-        done: asyncio.Future[None],
-    ) -> Response:
-        await asyncio.wait((done,))
-        return await await_response(self._applied(request, push, slices, done))
 
     def _applied(
         self,
@@ -107,3 +94,9 @@ class PushHandlers(ShardHandlers):
             slices,
             lambda: replies.push_reply(push, committed=not push.in_flight_mask),
         )
+
+
+async def _reply_after(done: asyncio.Future[None], reply: Callable[[], HandlerResult]) -> Response:
+    """Wait until ``done`` has a result or an error, and then return the response of ``reply``."""
+    await asyncio.wait((done,))
+    return await await_response(reply())

@@ -41,9 +41,7 @@ class RoundHandlers(ShardHandlers):
 
     @handles(JoinRound)
     def _join_round(self, request: Request[JoinRound]) -> HandlerResult:
-        if request.message.encoded:
-            return self._after_decoding(request, 1, partial(self._decoded_join, request))
-        return self._decoded_join(request, None)
+        return self._after_decoding(request, 1, partial(self._decoded_join, request))
 
     def _decoded_join(self, request: Request[JoinRound], decoded: Floats | None) -> Response:
         message = request.message

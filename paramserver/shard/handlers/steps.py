@@ -84,8 +84,6 @@ class StepHandlers(ShardHandlers):
         message = request.message
         if message.staged:
             request.body = self._staged_body(request)
-        if not message.encoded:
-            return self._decoded_sums(request, None)
         return self._after_decoding(
             request, len(message.subtrees), partial(self._decoded_sums, request)
         )

@@ -37,7 +37,6 @@ from paramserver.errors import (
     ParamserverError,
     Rejected,
     UnknownTable,
-    WrongAttempt,
 )
 from paramserver.rpc import (
     ConnectionPool,
@@ -584,11 +583,7 @@ class Replicator:
         replicated = self._tables.get(message.table)
         if replicated is None:
             raise UnknownTable(f"this peer is not a replica of table {message.table!r}")
-        if replicated.attempt != request.attempt:
-            raise WrongAttempt(
-                f"table {message.table!r} is at attempt {replicated.attempt}, not {request.attempt}",
-                attempt=replicated.attempt,
-            )
+        request.require_attempt(replicated.attempt, f"table {message.table!r}")
         return replicated
 
     def _store_batches(

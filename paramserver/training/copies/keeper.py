@@ -25,7 +25,7 @@ from paramserver.scheduler.messages import (
     RequestCheckpoint,
     SetSafeguard,
 )
-from paramserver.training.context import PeerContext
+from paramserver.training.context import PeerContext, ask_scheduler
 from paramserver.training.copies.sender import CopySender
 
 if TYPE_CHECKING:
@@ -156,6 +156,5 @@ class CopyKeeper:
     async def _request(self, request: RequestMessage[A]) -> A:
         while True:
             with contextlib.suppress(ParamserverError):
-                address = self._peer.runs.address(self._spec.name)
-                return await self._peer.pool.request(address, request, timeout=self._spec.timeout)
+                return await ask_scheduler(self._peer, self._spec, request)
             await asyncio.sleep(POLL_INTERVAL)

@@ -10,7 +10,6 @@ from paramserver.base import (
     describe_shortfall,
 )
 from paramserver.cluster import MemberInfo
-from paramserver.cluster.messages import Probe
 from paramserver.config import RunSpec
 from paramserver.errors import (
     ParamserverError,
@@ -18,6 +17,7 @@ from paramserver.errors import (
     StoreError,
     error_class,
 )
+from paramserver.scheduler import responds
 from paramserver.training.context import PeerContext
 
 log = logging.getLogger(__name__)
@@ -65,11 +65,7 @@ async def probe_shards(peer: PeerContext, spec: RunSpec) -> None:
     chains = peer.view.map.chains_of_run(spec.name)
     replicas = [member for chain in chains for member in chain.members]
     for member in dict.fromkeys([*replicas, *peer.view.map.reducers(spec.name)]):
-        try:
-            reply = await peer.pool.request(member.address, Probe(), timeout=PROBE_TIMEOUT)
-        except ParamserverError:
-            reply = None
-        if reply is None or (reply.name, reply.incarnation) != member.id:
+        if not await responds(peer.pool, member, PROBE_TIMEOUT):
             raise RequestFailed(
                 f"{member.name} at {member.address} does not respond, and failover is impossible "
                 "while the coordinator is down"
