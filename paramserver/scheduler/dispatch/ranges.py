@@ -268,14 +268,11 @@ class RangeAssigner:
         if number >= self.spec.epochs or blocked:
             return None
         epoch = queue.epochs.get(number) or queue.epochs.setdefault(number, Epoch())
-        limit = self.spec.examples
-        if epoch.assigned >= limit:
-            return None
         by_share = examples // (8 * workers * stride)
         by_time = int(TARGET_ASSIGNMENT_SECONDS / worker.push_seconds) if worker.push_seconds else 1
         pushes = pushes or max(min(by_share, by_time, MAX_ASSIGNMENT_PUSHES), 1)
         start = epoch.assigned
-        epoch.assigned = min(start + pushes * stride, limit)
+        epoch.assigned = min(start + pushes * stride, examples)
         if epoch.assigned == examples:
             queue.next_epoch += 1  # before the epoch can finish and be deleted, so it runs once
         return number, Span(start, epoch.assigned)
@@ -321,7 +318,6 @@ class RangeAssigner:
         epochs = self.queue.epochs
         finished = []
         while epochs and epochs[min(epochs)].sums.examples >= self.spec.examples:
-            self.queue.next_epoch = max(self.queue.next_epoch, min(epochs) + 1)  # if cut short
             finished.append(epochs.pop(min(epochs)).sums)
         return finished
 

@@ -184,7 +184,7 @@ class BaseRun(ABC):
     @property
     @abstractmethod
     def max_microbatches(self) -> int:
-        """The most microbatches that a step can have, and so the most workers that can get examples."""
+        """The most microbatches that a step can have, if their number is elastic."""
 
     @abstractmethod
     def details(self) -> Details:

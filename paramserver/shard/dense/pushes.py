@@ -217,16 +217,8 @@ class SequencedPush(Work):
         return kind(f"push from {self.worker} to table {self.table.name!r} failed: {error}")
 
     def _end(self, applied: Iterable[Slice]) -> None:
-        sequence = self._message.sequence
-        self.table.dedup.end(self.worker, sequence, self._new_mask, _bitmask(applied))
+        mask = sum(1 << slice_.index for slice_ in applied)
+        self.table.dedup.end(self.worker, self._message.sequence, self._new_mask, mask)
         # the reply may wait long for the commit
         self._gradients = []
         self._changes = []
-
-
-def _bitmask(slices: Iterable[Slice]) -> int:
-    """Return a bitmask in which the bit of each slice's index is set."""
-    bits = 0
-    for slice_ in slices:
-        bits |= 1 << slice_.index
-    return bits

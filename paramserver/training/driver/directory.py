@@ -165,8 +165,6 @@ class RunDirectory:
     def _create_one(self, level: Path) -> None:
         try:
             level.mkdir()
-        except FileNotFoundError:
-            raise
         except OSError:
             if not level.is_dir():
                 raise

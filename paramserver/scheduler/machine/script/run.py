@@ -62,8 +62,6 @@ class ScriptRun(BaseRun):
     @property
     def max_microbatches(self) -> int:
         """The most microbatches into which a step may be divided."""
-        if not self.spec.elastic_microbatches:
-            return self.microbatches
         return self.group.max_microbatches
 
     @property

@@ -91,8 +91,6 @@ class TableRun(BaseRun):
     @property
     def max_microbatches(self) -> int:
         """See `BaseRun.max_microbatches`."""
-        if not self.spec.elastic_microbatches:
-            return self.microbatches
         return self.step.max_microbatches(self.stride)
 
     @property
