@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import Any, TypeVar
 
 from paramserver.base import Floats, gather_or_cancel, join_first
@@ -154,6 +154,7 @@ class GroupCall:
             raise Moved(f"the chains of table {self.router.table!r} have changed")
 
 
+@dataclass(eq=False, repr=False)
 class Router:
     """Sends requests to the primaries of one table.
 
@@ -168,18 +169,20 @@ class Router:
         transferred: A byte count that grows while a slow request makes progress.
     """
 
-    def __init__(
-        self, pool: ConnectionPool, source: MapSource, table: str, attempt: int, *, timeout: float
-    ) -> None:
-        self.pool = pool
-        self.source = source
-        self.timeout = timeout
-        self.table = table
-        self.attempt = attempt
-        self.poller = MapPoller(source)
+    pool: ConnectionPool
+    source: MapSource
+    table: str
+    attempt: int
+    _: KW_ONLY
+    timeout: float
+
+    def __post_init__(self) -> None:
+        self.poller = MapPoller(self.source)
         self.transferred = 0
-        entry = source.view.map.tables.get(table)
-        self._stored = entry.storage if entry is not None and entry.attempt == attempt else None
+        entry = self.source.view.map.tables.get(self.table)
+        self._stored = (
+            entry.storage if entry is not None and entry.attempt == self.attempt else None
+        )
         self._known: tuple[ClusterMap, TableEntry] | None = None
         self._groups: dict[tuple[int, ...], list[SliceGroup]] = {}  # in that map; see `groups`
 

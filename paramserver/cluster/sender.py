@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from typing import Generic, NamedTuple, TypeVar
 
 from paramserver.base import FAILURE_TIMEOUT, MIN_RETRY_DELAY, ChainOwner, Clock, PeerId
@@ -75,6 +76,7 @@ class LinkMonitor:
         return tuple(self._unreachable)
 
 
+@dataclass(eq=False, repr=False)
 class ReplicationSender(Generic[S]):
     """Sends batches to successors, with at most one message in flight per stream.
 
@@ -88,17 +90,12 @@ class ReplicationSender(Generic[S]):
             acknowledged, False if it must be retried, and None if there is nothing to send.
     """
 
-    def __init__(
-        self,
-        pool: ConnectionPool,
-        view: MapView,
-        monitor: LinkMonitor,
-        send_next: Callable[[S], Awaitable[bool | None]],
-    ) -> None:
-        self._pool = pool
-        self._view = view
-        self._monitor = monitor
-        self._send_next = send_next
+    pool: ConnectionPool
+    view: MapView
+    monitor: LinkMonitor
+    send_next: Callable[[S], Awaitable[bool | None]]
+
+    def __post_init__(self) -> None:
         self._pending: dict[S, None] = {}
         self._active: set[S] = set()
         self._in_flight: dict[asyncio.Task[object], None] = {}
@@ -134,7 +131,7 @@ class ReplicationSender(Generic[S]):
         After a failure, the method waits briefly and queues the stream for another attempt.
         """
         try:
-            while acked := await self._send_next(stream):
+            while acked := await self.send_next(stream):
                 pass
             if acked is not None:
                 self._pending[stream] = None
@@ -170,8 +167,8 @@ class ReplicationSender(Generic[S]):
         assert task is not None
         self._in_flight[task] = None
         try:
-            address = self._view.address(link.successor)
-            reply = await self._pool.request(
+            address = self.view.address(link.successor)
+            reply = await self.pool.request(
                 address,
                 message,
                 body,
@@ -182,9 +179,9 @@ class ReplicationSender(Generic[S]):
             )
         except ParamserverError as error:
             log.debug("replication failed on %s: %s", link, error)
-            self._monitor.record_failure(link, error)
+            self.monitor.record_failure(link, error)
             return None
         finally:
             del self._in_flight[task]
-        self._monitor.reset(link)
+        self.monitor.reset(link)
         return reply

@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
 from paramserver.base import POLL_INTERVAL, Backoff, cancel_and_wait, gather_or_cancel
@@ -54,6 +55,7 @@ class Membership(NamedTuple):
     job: str = ""
 
 
+@dataclass(eq=False, repr=False)
 class Failover:
     """Finds the driver's host, and replaces it if it is lost. Create it on the event loop.
 
@@ -71,35 +73,26 @@ class Failover:
         is_down: Returns True if there is evidence that a host is down, and this machine is not offline.
     """
 
-    def __init__(
-        self,
-        daemons: Callable[[], Mapping[str, str]],
-        load: Callable[[], Appointment | None],
-        save: Callable[[Appointment], None],
-        desired: Callable[[], Membership],
-        pool: ConnectionPool,
-        cluster: ClusterConfig,
-        echo: Callable[[str], None],
-        is_logging_in: Callable[[str], bool],
-        is_down: Callable[[str], bool],
-    ) -> None:
-        self._daemons = daemons
-        self._load = load
-        self._save = save
-        self._desired = desired
-        self._pool = pool
-        self._echo = echo
-        self._is_logging_in = is_logging_in
-        self._is_down = is_down
-        self._patience = cluster.recovery_timeout
-        self._timeout = min(cluster.timeout, MAX_REPORT_TIMEOUT)
+    daemons: Callable[[], Mapping[str, str]]
+    load: Callable[[], Appointment | None]
+    save: Callable[[Appointment], None]
+    desired: Callable[[], Membership]
+    pool: ConnectionPool
+    cluster: ClusterConfig
+    echo: Callable[[str], None]
+    is_logging_in: Callable[[str], bool]
+    is_down: Callable[[str], bool]
+
+    def __post_init__(self) -> None:
+        self._patience = self.cluster.recovery_timeout
+        self._timeout = min(self.cluster.timeout, MAX_REPORT_TIMEOUT)
         self._now = asyncio.get_running_loop().time
         self._damaged: CopyInfo | None = None  # this machine's copy, if it could not be sent
         self._warnings: set[str] = set()  # since the run was last healthy
 
     async def locate(self) -> list[str]:
         """Return a list with the address of the driver's host, or raise `NotReady` if there is none."""
-        appointment = self._load()
+        appointment = self.load()
         if appointment is None:
             raise NotReady("the run has not been started")
         return [self._address(appointment.host)]
@@ -109,7 +102,7 @@ class Failover:
 
         The result is None if the daemon does not answer, or is in another term.
         """
-        appointment = self._load()
+        appointment = self.load()
         if appointment is not None:
             host = host or appointment.host
             report = (await self._ask({host: Appoint()})).get(host)
@@ -120,11 +113,11 @@ class Failover:
     async def start(self, host: str) -> None:
         """Make ``host`` the driver's host of a new run, which the caller then submits."""
         timeout = self._patience
-        reply = await self._pool.request(self._address(host), ListenForDaemons(), timeout=timeout)
-        appointment = Appointment(1, 0, host, reply.address, *self._desired(), sends_run=True)
-        self._save(appointment)
-        await self._pool.request(self._address(host), Appoint(appointment), timeout=timeout)
-        await self._ask(dict.fromkeys(self._daemons(), Appoint(appointment)))
+        reply = await self.pool.request(self._address(host), ListenForDaemons(), timeout=timeout)
+        appointment = Appointment(1, 0, host, reply.address, *self.desired(), sends_run=True)
+        self.save(appointment)
+        await self.pool.request(self._address(host), Appoint(appointment), timeout=timeout)
+        await self._ask(dict.fromkeys(self.daemons(), Appoint(appointment)))
 
     async def wait_for_copy(self) -> str | None:
         """Wait until a second remote host could continue the run, and return it; None if none can.
@@ -134,7 +127,7 @@ class Failover:
         backoff = Backoff()
         copying_at = self._now()
         while self._now() - copying_at < self._patience:
-            appointment = self._load()
+            appointment = self.load()
             if appointment is None or not set(appointment.hosts) - {appointment.host, LOCALHOST}:
                 return None
             report = await self.report()
@@ -196,8 +189,8 @@ class Failover:
         """
         recorded = self._revise()
         # This comes first, because a host whose login ends during the round was not asked.
-        logging_in = set(filter(self._is_logging_in, (recorded.host, *recorded.hosts)))
-        requests = dict.fromkeys(self._daemons(), Appoint(recorded))
+        logging_in = set(filter(self.is_logging_in, (recorded.host, *recorded.hosts)))
+        requests = dict.fromkeys(self.daemons(), Appoint(recorded))
         for host, report in last.items():
             if report.role is not DaemonRole.IDLE and report.version == recorded.version:
                 requests[host] = Appoint(None, hand_over)
@@ -211,20 +204,20 @@ class Failover:
         for one in filter(None, [local, *(report.copy for report in reports.values())]):
             appointment = appointment.with_checkpoint(one.term, one.checkpoint_seconds)
         if appointment != recorded:
-            self._save(appointment)
+            self.save(appointment)
         if local == self._damaged:
             local = None
-        return Poll(appointment, reports, local, logging_in, self._is_down(appointment.host))
+        return Poll(appointment, reports, local, logging_in, self.is_down(appointment.host))
 
     def _revise(self) -> Appointment:
         """Update the saved `Appointment` to the hosts that the user wants, and return it."""
-        appointment = self._load()
+        appointment = self.load()
         if appointment is None:
             raise NotReady("the run has not been started")
-        revised = appointment._replace(**self._desired()._asdict())
+        revised = appointment._replace(**self.desired()._asdict())
         if revised != appointment:
             revised = revised._replace(revision=appointment.revision + 1)
-            self._save(revised)
+            self.save(revised)
         return revised
 
     async def _appoint(self, old: Appointment, takeover: Takeover) -> bool:
@@ -245,17 +238,17 @@ class Failover:
             sends_run=is_sent,
             checkpoint_seconds=copy.checkpoint_seconds,
         )
-        self._save(new)
+        self.save(new)
         takeover.record_activity(new.term, self._now())
         if copy.ended:
-            self._echo(f"{reason}: the run has ended, and {host} has its result")
+            self.echo(f"{reason}: the run has ended, and {host} has its result")
             return True
         # A resumed run has its first checkpoint among its inputs.
         origin = f"step {copy.step}" if copy.step else "the step at which it was submitted"
         source = ", which this machine is sending there" if is_sent else ""
-        self._echo(f"{reason}: the run continues on {host} from {origin}{source}")
+        self.echo(f"{reason}: the run continues on {host} from {origin}{source}")
         if host == LOCALHOST:
-            self._echo("the run now trains only while this command is attached")
+            self.echo("the run now trains only while this command is attached")
         return True
 
     async def _send(self, copy: CopyInfo | None, push: Callable[[], Awaitable[None]]) -> None:
@@ -269,11 +262,11 @@ class Failover:
 
     def _warn(self, text: str) -> None:
         if text not in self._warnings:
-            self._echo(f"warning: {text}")
+            self.echo(f"warning: {text}")
         self._warnings.add(text)
 
     def _address(self, host: str) -> str:
-        address = self._daemons().get(host)
+        address = self.daemons().get(host)
         if address is None:
             raise NotReady(f"there is no connection to {host}")
         return address
@@ -284,7 +277,7 @@ class Failover:
 
         async def ask(host: str) -> None:
             with contextlib.suppress(ParamserverError):
-                replies[host] = await self._pool.request(
+                replies[host] = await self.pool.request(
                     self._address(host), requests[host], timeout=self._timeout
                 )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 
 from paramserver.errors import OutOfMemory, ParamserverError
@@ -16,6 +17,7 @@ from paramserver.rpc.wire.registry import decode
 log = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class IncomingRequests:
     """The requests that one connection is serving.
 
@@ -28,17 +30,12 @@ class IncomingRequests:
         on_done: Called whenever a handler's task or long poll has finished.
     """
 
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        handler: Handler,
-        respond: Callable[[int, Response], None],
-        on_done: Callable[[], None],
-    ) -> None:
-        self._loop = loop
-        self._handler = handler
-        self._respond = respond
-        self._on_done = on_done
+    loop: asyncio.AbstractEventLoop
+    handler: Handler
+    respond: Callable[[int, Response], None]
+    on_done: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()
         self._polls: dict[LongPoll, None] = {}
         self._closed = False
@@ -60,11 +57,11 @@ class IncomingRequests:
         """Call the connection's handler or ``handler``, and send the response when it is ready."""
         later = False
         try:
-            response = (handler or self._handler)(request)
+            response = (handler or self.handler)(request)
             if isinstance(response, Response):
-                self._respond(request.number, response)
+                self.respond(request.number, response)
             elif isinstance(response, DeferredResponse):
-                response.poll.start(self._loop, partial(self._on_poll_end, response))
+                response.poll.start(self.loop, partial(self._on_poll_end, response))
                 self._polls[response.poll] = None
                 later = True
             else:
@@ -80,11 +77,11 @@ class IncomingRequests:
         poll = deferred.poll
         del self._polls[poll]
         self.dispatch(poll.request, lambda _: deferred.respond(is_ready or poll.is_ready()))
-        self._on_done()
+        self.on_done()
 
     def _spawn(self, request: Request[object], response: Awaitable[Response]) -> None:
         """Await an asynchronous response in a task; `_on_task_done` cleans up."""
-        task = self._loop.create_task(self._await_response(request, response))
+        task = self.loop.create_task(self._await_response(request, response))
         try:
             task.add_done_callback(lambda task: self._on_task_done(task, request, response))
             self._tasks.add(task)
@@ -96,7 +93,7 @@ class IncomingRequests:
         self, request: Request[object], response: Awaitable[Response]
     ) -> None:
         """Await a handler's response and send it."""
-        self._respond(request.number, await response)
+        self.respond(request.number, await response)
 
     def _on_task_done(
         self, task: asyncio.Task[None], request: Request[object], response: Awaitable[Response]
@@ -115,7 +112,7 @@ class IncomingRequests:
                 self._respond_error(request, asyncio.CancelledError())
         finally:
             request.finish()
-            self._on_done()
+            self.on_done()
 
     def _respond_error(self, request: Request[object], error: BaseException) -> None:
         """Send an error reply; log exceptions that are not a `ParamserverError`."""
@@ -126,7 +123,7 @@ class IncomingRequests:
         elif not isinstance(error, ParamserverError):
             log.error("error while serving %s", request, exc_info=error)
             error = ParamserverError(f"internal error while serving {name}: see that peer's log")
-        self._respond(request.number, Response(to_failure(error)))
+        self.respond(request.number, Response(to_failure(error)))
 
     def cancel(self) -> None:
         """Cancel all running handlers because the connection has closed."""

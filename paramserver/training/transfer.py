@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -33,6 +34,7 @@ class Pending(NamedTuple):
     progress: int
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class RangedTransfer:
     """Sends the requests for the ranges of one or more files. Create it on the event loop.
 
@@ -49,21 +51,15 @@ class RangedTransfer:
         progress: A count that grows while the transfer makes progress.
     """
 
-    def __init__(
-        self,
-        *,
-        timeout: float,
-        patience: float,
-        is_transient: Callable[[ParamserverError], bool],
-        stalled: Callable[[str], ParamserverError],
-        on_progress: OnProgress = lambda _: None,
-    ) -> None:
-        self._patience = patience
-        self._is_transient = is_transient
-        self._stalled = stalled
-        self._on_progress = on_progress
+    timeout: float
+    patience: float
+    is_transient: Callable[[ParamserverError], bool]
+    stalled: Callable[[str], ParamserverError]
+    on_progress: OnProgress = lambda _: None
+
+    def __post_init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._clock = PauseAwareClock(self._loop.time(), 2 * timeout)
+        self._clock = PauseAwareClock(self._loop.time(), 2 * self.timeout)
         self._requests = asyncio.Semaphore(MAX_REQUESTS)
         self._remote_progress = 0
         self.progress = 0
@@ -72,7 +68,7 @@ class RangedTransfer:
         """Count ``amount`` as progress, which postpones the failure of the transfer."""
         if amount:
             self.progress += amount
-            self._on_progress(amount)
+            self.on_progress(amount)
 
     async def move(
         self, ranges: Iterable[R], send: Callable[[R, OnProgress], Awaitable[object]]
@@ -111,7 +107,7 @@ class RangedTransfer:
                 try:
                     result = await send(on_progress)
                 except ParamserverError as error:
-                    if not self._is_transient(error):
+                    if not self.is_transient(error):
                         raise
                     reason = str(error)
                     failures += 1
@@ -127,8 +123,8 @@ class RangedTransfer:
                 if self.progress != seen:
                     seen = self.progress
                     since = now
-                if now - since > self._patience:
-                    raise self._stalled(reason)
+                if now - since > self.patience:
+                    raise self.stalled(reason)
 
     def _now(self) -> float:
         return self._clock.read(self._loop.time())

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 
 from paramserver.base import Clock, Notifier, PeerId, gather_or_cancel
 from paramserver.cluster import READ_LEASE_DURATION, LinkMonitor, MapView, ReplicationSender
@@ -21,6 +22,7 @@ from paramserver.shard.replication.replicated_table import ReplicatedTable
 log = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class LeaseRenewer:
     """Renews primaries' read leases by asking their backups to confirm the chain versions.
 
@@ -28,27 +30,23 @@ class LeaseRenewer:
         sender: Renews the leases of each (table, successor) that is passed to its ``wake``.
     """
 
-    def __init__(
-        self,
-        tables: Mapping[str, ReplicatedTable],
-        pool: ConnectionPool,
-        view: MapView,
-        monitor: LinkMonitor,
-        published: Notifier,
-        clock: Clock,
-    ) -> None:
-        self._tables = tables
-        self._pool = pool
-        self._view = view
-        self._published = published
-        self._clock = clock
-        self.sender = ReplicationSender[tuple[str, PeerId]](pool, view, monitor, self._renew)
+    tables: Mapping[str, ReplicatedTable]
+    pool: ConnectionPool
+    view: MapView
+    monitor: LinkMonitor
+    published: Notifier
+    clock: Clock
+
+    def __post_init__(self) -> None:
+        self.sender = ReplicationSender[tuple[str, PeerId]](
+            self.pool, self.view, self.monitor, self._renew
+        )
 
     async def _renew(self, stream: tuple[str, PeerId]) -> None:
         name, successor = stream
-        if (table := self._tables.get(name)) is None:
+        if (table := self.tables.get(name)) is None:
             return
-        asked = self._clock()
+        asked = self.clock()
         replicas = {
             SliceRef(index, local.replica.position.chain_version): local.replica
             for index, local in table.slices.items()
@@ -59,7 +57,7 @@ class LeaseRenewer:
         if confirmed := await self.confirm(table, replicas):
             for ref in confirmed:
                 replicas[ref].renew_lease(ref.chain_version, asked)
-            self._published.notify(name)
+            self.published.notify(name)
 
     async def confirm(self, table: ReplicatedTable, refs: Iterable[SliceRef]) -> list[SliceRef]:
         """Check with the rest of each slice's chain that no failover has happened.
@@ -84,8 +82,8 @@ class LeaseRenewer:
         if successor is None:
             return refs
         try:
-            reply = await self._pool.request(
-                self._view.address(successor),
+            reply = await self.pool.request(
+                self.view.address(successor),
                 ConfirmChains(table.name, refs),
                 timeout=READ_LEASE_DURATION,  # a later reply would grant an expired lease
                 attempt=table.attempt,

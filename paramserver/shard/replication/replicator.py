@@ -7,7 +7,7 @@ import logging
 import time
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -133,6 +133,7 @@ class ReplicationCounters:
     mismatched_updates: int = 0
 
 
+@dataclass(eq=False, repr=False)
 class Replicator:
     """Replicates all tables that this peer holds. Nothing is sent unless a task is executing `run`.
 
@@ -149,37 +150,28 @@ class Replicator:
         clock: Returns monotonic seconds.
     """
 
-    def __init__(
-        self,
-        me: PeerId,
-        store: SliceStore,
-        applier: Applier,
-        pool: ConnectionPool,
-        view: MapView,
-        leader: Callable[[], str | None],
-        *,
-        timeout: float,
-        run_catch_up: Callable[[], list[CatchUpStatus]],
-        monitor: LinkMonitor,
-        clock: Clock = time.monotonic,
-    ) -> None:
-        self._me = me
-        self._store = store
-        self._applier = applier
-        self._pool = pool
-        self._view = view
-        self._leader = leader
-        self._timeout = timeout
-        self._run_catch_up = run_catch_up
-        self._monitor = monitor
-        self._clock = clock
+    me: PeerId
+    store: SliceStore
+    applier: Applier
+    pool: ConnectionPool
+    view: MapView
+    leader: Callable[[], str | None]
+    _: KW_ONLY
+    timeout: float
+    run_catch_up: Callable[[], list[CatchUpStatus]]
+    monitor: LinkMonitor
+    clock: Clock = time.monotonic
+
+    def __post_init__(self) -> None:
         self._tables: dict[str, ReplicatedTable] = {}
         self.counters = ReplicationCounters()
-        self._sender = ReplicationSender(pool, view, monitor, self._send_next)
-        self._leases = LeaseRenewer(self._tables, pool, view, monitor, applier.published, clock)
+        self._sender = ReplicationSender(self.pool, self.view, self.monitor, self._send_next)
+        self._leases = LeaseRenewer(
+            self._tables, self.pool, self.view, self.monitor, self.applier.published, self.clock
+        )
 
     def __repr__(self) -> str:
-        return f"<Replicator of {self._me}: {list(self._tables.values())}>"
+        return f"<Replicator of {self.me}: {list(self._tables.values())}>"
 
     @property
     def handlers(self) -> dict[type, Handler]:
@@ -188,7 +180,7 @@ class Replicator:
 
     def apply_map(self, cluster_map: ClusterMap) -> None:
         """Adopt this peer's chain positions from a new map. Call `Shard.apply_map` first."""
-        own = {member.host for member in cluster_map.members if member.id == self._me}
+        own = {member.host for member in cluster_map.members if member.id == self.me}
         remote = {member.id for member in cluster_map.members if member.host not in own}
         for name, entry in cluster_map.tables.items():
             replicated = self._tables.get(name)
@@ -197,21 +189,21 @@ class Replicator:
                     name,
                     entry,
                     self._on_change,
-                    self._clock,
-                    self._store.memory,
+                    self.clock,
+                    self.store.memory,
                     self._leases.sender.wake,
                 )
                 self._tables[name] = replicated
             replicated.remote = remote if entry.spec.has_dense_steps else set()
             replicated.mismatched &= {member.id for member in cluster_map.members}
-            table = self._store.tables.get(name)
+            table = self.store.tables.get(name)
             if table is not None:
                 table.replication = replicated
-            replicated.reconfigure(positions_of(cluster_map, name, self._me), table)
+            replicated.reconfigure(positions_of(cluster_map, name, self.me), table)
         for name in set(self._tables) - set(cluster_map.tables):
             del self._tables[name]
-            self._monitor.forget(ChainOwner("table", name))
-        self._applier.published.notify()
+            self.monitor.forget(ChainOwner("table", name))
+        self.applier.published.notify()
 
     def problems(self) -> list[Problem]:
         """Return a problem for each successor that has failed to reproduce an update of a table."""
@@ -293,17 +285,17 @@ class Replicator:
         if not due:
             return []
         due.sort(key=attrgetter("index"))  # the order in which a forward pass needs them
-        table = self._store.tables.get(replicated.name)
+        table = self.store.tables.get(replicated.name)
         # Only an export of rows can fail, in which case the applier decides the table's fate.
-        if table and table.stopped is None and not table.spec.rows and self._applier.is_idle:
-            return build_batches(due, self._clock(), table.dedup)
-        batches = build_batches([r for r in due if r.primary is None], self._clock())
+        if table and table.stopped is None and not table.spec.rows and self.applier.is_idle:
+            return build_batches(due, self.clock(), table.dedup)
+        batches = build_batches([r for r in due if r.primary is None], self.clock())
         primaries = [local for local in due if local.primary is not None]
         if table is not None and table.stopped is not None:
-            return batches + build_heartbeats(primaries, self._clock())
+            return batches + build_heartbeats(primaries, self.clock())
         if primaries and table is not None:
-            work = BuildBatchesWork(table, primaries, self._clock)
-            await self._applier.submit(work)
+            work = BuildBatchesWork(table, primaries, self.clock)
+            await self.applier.submit(work)
             batches += work.batches
         return batches
 
@@ -325,7 +317,7 @@ class Replicator:
             if commits_wait and failures[stream.successor] < MAX_FAILED_TRANSFERS:
                 progressed = True
                 replicated.transferred += size
-                self._applier.published.notify(stream.table)
+                self.applier.published.notify(stream.table)
 
         message = ReplicateSlices(replicated.name, [])
         body = []
@@ -344,7 +336,7 @@ class Replicator:
             reply = None
             if message.batches:
                 reply = await self._sender.request(
-                    link, message, body, self._timeout, replicated.attempt, on_progress
+                    link, message, body, self.timeout, replicated.attempt, on_progress
                 )
             if reply is not None:
                 acked.update(reply.slices)
@@ -355,7 +347,7 @@ class Replicator:
             body.clear()  # or a step that the commit unblocks would have to copy the optimizer state
             for outgoing in batches:
                 outgoing.complete(acked=outgoing.message.slice in acked)
-            self._applier.published.notify(stream.table)
+            self.applier.published.notify(stream.table)
         if len(acked) < len(batches):
             if progressed:
                 failures[stream.successor] += 1
@@ -382,7 +374,7 @@ class Replicator:
             async for piece, block in pieces:
                 message = StageRows(*header, position, piece)
                 reply = await self._sender.request(
-                    link, message, block.buffers(), self._timeout, replicated.attempt, on_progress
+                    link, message, block.buffers(), self.timeout, replicated.attempt, on_progress
                 )
                 if reply is None:
                     return None
@@ -398,9 +390,7 @@ class Replicator:
         the chain would stall forever.
         """
         while True:
-            if await self._view.changes.until(
-                lambda: any(self._catch_up_statuses()), POLL_INTERVAL
-            ):
+            if await self.view.changes.until(lambda: any(self._catch_up_statuses()), POLL_INTERVAL):
                 await asyncio.sleep(CATCH_UP_POLL_INTERVAL)
             await self._report_caught_up()
             await self._report_unreachable()
@@ -411,28 +401,28 @@ class Replicator:
             if status.caught_up:
                 groups.setdefault((status.successor, status.chain_version), []).append(status.owner)
         for (successor, version), owners in groups.items():
-            await self._notify_leader(ReportCaughtUp(*self._me, *successor, version, owners))
+            await self._notify_leader(ReportCaughtUp(*self.me, *successor, version, owners))
 
     async def _report_unreachable(self) -> None:
         groups: dict[tuple[PeerId, bool], list[ReplicationLink]] = {}
-        for link in self._monitor.unreachable:
+        for link in self.monitor.unreachable:
             groups.setdefault((link.successor, link.snapshots), []).append(link)
         for (successor, snapshots), links in groups.items():
             owners = [link.owner for link in links]
             log.debug("cannot replicate to %s: %s", successor, owners)
-            revision = self._view.map.revision
-            report = ReportUnreachable(*self._me, *successor, revision, owners, snapshots)
+            revision = self.view.map.revision
+            report = ReportUnreachable(*self.me, *successor, revision, owners, snapshots)
             if await self._notify_leader(report):
                 for link in links:
-                    self._monitor.reset(link)
+                    self.monitor.reset(link)
 
     async def _notify_leader(self, message: ReportCaughtUp | ReportUnreachable) -> bool:
         """Send a report to the leader; return False if it must be retried."""
-        leader = self._leader()
+        leader = self.leader()
         if leader is None:
             return False
         try:
-            await self._pool.request(leader, message, timeout=self._timeout)
+            await self.pool.request(leader, message, timeout=self.timeout)
         except ParamserverError as error:
             log.debug("failed to send %s to the leader, will retry: %s", message, error)
             return False
@@ -440,7 +430,7 @@ class Replicator:
 
     def _catch_up_statuses(self) -> list[CatchUpStatus]:
         """Return the status of each successor that is catching up, aggregated by table."""
-        statuses = self._run_catch_up()
+        statuses = self.run_catch_up()
         for name, replicated in self._tables.items():
             groups: dict[tuple[PeerId, int], list[Replica[Change]]] = {}
             for replica in (local.replica for local in replicated.slices.values()):
@@ -461,10 +451,10 @@ class Replicator:
 
         If the peer later becomes a primary, its first update then does not wait for the compiler.
         """
-        cluster_map = self._view.map
+        cluster_map = self.view.map
         chains = cluster_map.chains_of(table) if table in cluster_map.tables else []
-        if any(chain.joining is not None and chain.joining.id == self._me for chain in chains):
-            await self._applier.warm_up(table, cluster_map.tables[table].spec, timeout)
+        if any(chain.joining is not None and chain.joining.id == self.me for chain in chains):
+            await self.applier.warm_up(table, cluster_map.tables[table].spec, timeout)
 
     @handles(CountSlices)
     def _count_slices(self, request: Request[CountSlices]) -> Response:
@@ -489,7 +479,7 @@ class Replicator:
         update, or for large updates of rows.
         """
         return (
-            batch.chain_version > self._view.map.revision
+            batch.chain_version > self.view.map.revision
             or batch.prev_index is None
             or batch.update is not None
             or self._has_many_rows(batch)
@@ -497,13 +487,13 @@ class Replicator:
 
     def _has_many_rows(self, batch: SliceBatch) -> bool:
         """Return True if a batch's rows were sent ahead, or have to wait for earlier rows."""
-        return batch.rows is not None and (batch.rows.staged > 0 or self._applier.writes_rows)
+        return batch.rows is not None and (batch.rows.staged > 0 or self.applier.writes_rows)
 
     async def _receive_when_ready(self, request: Request[ReplicateSlices]) -> Response:
         batches = request.message.batches
-        wait = LONG_POLL_FRACTION * self._timeout
+        wait = LONG_POLL_FRACTION * self.timeout
         revision = max([batch.chain_version for batch in batches])
-        await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
+        await self.view.changes.until(lambda: self.view.map.revision >= revision, wait)
         if any(batch.prev_index is None for batch in batches):
             await self._warm_up(request.message.table, wait)
         if any(map(self._has_many_rows, batches)):
@@ -511,7 +501,7 @@ class Replicator:
                 rows = self._replicated(request).staged_for(batch)
                 if rows is not None:
                     await asyncio.get_running_loop().run_in_executor(None, rows.merge)
-            await self._applier.published.until(lambda: not self._applier.writes_rows, wait)
+            await self.applier.published.until(lambda: not self.applier.writes_rows, wait)
         replays = []
         if any(batch.update for batch in batches):
             replays = await self._replay(request)
@@ -528,9 +518,9 @@ class Replicator:
         message = request.message
         body = request.floats()
         replicated = self._replicated(request)
-        staging = self._store.staging.get(message.table)
+        staging = self.store.staging.get(message.table)
         replays = replicated.plan_replays(message.batches, body, staging)
-        matches = await self._applier.run_replay(
+        matches = await self.applier.run_replay(
             replicated.layout, lambda *runners: [replay.run(*runners) for replay in replays]
         )
         results = [*zip(replays, matches, strict=True)]
@@ -554,9 +544,9 @@ class Replicator:
         """
         message = request.message
         replicated = self._replicated(request)
-        await self._applier.published.until(
+        await self.applier.published.until(
             lambda: all(replicated.backup_at(ref).step >= message.step for ref in message.slices),
-            min(message.wait, LONG_POLL_FRACTION * self._timeout),
+            min(message.wait, LONG_POLL_FRACTION * self.timeout),
         )
         versions = []
         body = []
@@ -571,8 +561,8 @@ class Replicator:
     @handles(StageRows)
     async def _receive_ahead(self, request: Request[StageRows]) -> Response:
         revision = request.message.chain_version
-        wait = LONG_POLL_FRACTION * self._timeout
-        await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
+        wait = LONG_POLL_FRACTION * self.timeout
+        await self.view.changes.until(lambda: self.view.map.revision >= revision, wait)
         self._replicated(request).stage(request.message, request.body)
         return Response(Done())
 
@@ -612,9 +602,9 @@ class Replicator:
                 log.debug("rejected a batch: %s", error)
             else:
                 if batch.rows is not None:
-                    self._applier.write_rows([replicated.slices[batch.slice].backup.rows])
+                    self.applier.write_rows([replicated.slices[batch.slice].backup.rows])
         if replicated.remote:
-            self._applier.published.notify(message.table)  # for `PullBackup`
+            self.applier.published.notify(message.table)  # for `PullBackup`
         acked: list[int] = []
 
         def collect_acks() -> bool:
@@ -631,8 +621,8 @@ class Replicator:
         response = Response(ReplicateSlicesReply(acked, mismatched))  # `collect_acks` fills it
         if collect_acks():
             return response
-        published = self._applier.published
-        wait = LONG_POLL_FRACTION * self._timeout
+        published = self.applier.published
+        wait = LONG_POLL_FRACTION * self.timeout
         poll = LongPoll(request, collect_acks, published, wait, lambda: replicated.transferred)
         return DeferredResponse(poll, lambda _: response)
 

@@ -7,6 +7,7 @@ import contextlib
 import secrets
 import tempfile
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -70,6 +71,7 @@ async def send_checkpoint(
     return await transfer.request(commit)
 
 
+@dataclass(eq=False, repr=False)
 class CopySender:
     """Keeps one copy of a log that is on the driver's disk, and moves it if its peer is lost.
 
@@ -80,18 +82,13 @@ class CopySender:
         is_own_host: Returns True if an address may be that of the driver's machine.
     """
 
-    def __init__(
-        self,
-        spec: RunSpec,
-        peer: PeerContext,
-        log: RunLog,
-        is_own_host: Callable[[str], Awaitable[bool]],
-    ) -> None:
-        self._spec = spec
-        self._peer = peer
-        self._log = log
-        self._is_own_host = is_own_host
-        self._name = f"{spec.name}-{log.owner[:8]}"
+    spec: RunSpec
+    peer: PeerContext
+    log: RunLog
+    is_own_host: Callable[[str], Awaitable[bool]]
+
+    def __post_init__(self) -> None:
+        self._name = f"{self.spec.name}-{self.log.owner[:8]}"
         self._holders: set[str] = set()  # the names of the peers that may have files
         self._sent: tuple[PeerId, str] | None = None  # the last holder, and the checkpoint's folder
         self._place = ""
@@ -103,7 +100,7 @@ class CopySender:
             NotReady: No peer on another machine can store it.
         """
         members = sorted(
-            self._peer.coordinator.members.current.values(),
+            self.peer.coordinator.members.current.values(),
             # A shard outlives a script's workers, so it is still there to delete the copy.
             key=lambda one: (one.name not in self._holders, "shard" not in one.roles, one.name),
         )
@@ -112,7 +109,7 @@ class CopySender:
             return self._place
         reason = "no peer on another machine accepts connections"
         for member in members:
-            if is_tunneled(member.host) or await self._is_own_host(member.host):
+            if is_tunneled(member.host) or await self.is_own_host(member.host):
                 continue
             try:
                 directory = await self._send(manifest, member)
@@ -126,19 +123,19 @@ class CopySender:
 
     async def _send(self, manifest: Manifest, holder: MemberInfo) -> str:
         self._holders.add(holder.name)
-        timeout = self._spec.timeout
-        source = Path(self._log.checkpoints.location)
+        timeout = self.spec.timeout
+        source = Path(self.log.checkpoints.location)
 
         def is_transient(error: ParamserverError) -> bool:
-            is_member = holder.name in self._peer.coordinator.members.current
+            is_member = holder.name in self.peer.coordinator.members.current
             return is_member and isinstance(error, RequestFailed)
 
         async def route(request: RoutedRequest[Any]) -> Any:
-            return await request.send(self._peer.blob_pool, holder.address, timeout)
+            return await request.send(self.peer.blob_pool, holder.address, timeout)
 
         transfer = RangedTransfer(
             timeout=timeout,
-            patience=self._spec.recovery_timeout,
+            patience=self.spec.recovery_timeout,
             is_transient=is_transient,
             stalled=TryAgain,
         )
@@ -154,9 +151,9 @@ class CopySender:
 
     async def delete(self) -> None:
         """Delete the copy from the peers that can still be reached."""
-        members = self._peer.coordinator.members.current
+        members = self.peer.coordinator.members.current
         addresses = [members[name].address for name in sorted(self._holders) if name in members]
         for address in addresses:
             with contextlib.suppress(ParamserverError):
                 request = DeleteCopy(self._name)
-                await self._peer.blob_pool.request(address, request, timeout=self._spec.timeout)
+                await self.peer.blob_pool.request(address, request, timeout=self.spec.timeout)

@@ -6,6 +6,7 @@ import contextlib
 import re
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from paramserver.checkpoint import Directory, StorageCalls
@@ -38,6 +39,7 @@ from paramserver.training.files.messages import BlobRange, Chunks
 from paramserver.training.files.server import FileServer, FileStore
 
 
+@dataclass(eq=False, repr=False)
 class StoredRunService(FileStore):
     """Serves the requests in `paramserver.training.detached.messages`. It starts no driver.
 
@@ -49,19 +51,14 @@ class StoredRunService(FileStore):
         cache: The inputs of earlier runs, if this machine keeps them.
     """
 
-    def __init__(
-        self,
-        storage: Directory,
-        patience: float,
-        on_change: Callable[[], None],
-        is_live: Callable[[str], bool] = lambda _: False,
-        cache: CachedBlobs | None = None,
-    ) -> None:
-        self._storage = storage
-        self._calls = StorageCalls(storage, patience)
-        self._on_change = on_change
-        self._cache = cache
-        self._is_live = is_live
+    storage: Directory
+    patience: float
+    on_change: Callable[[], None]
+    is_live: Callable[[str], bool] = lambda _: False
+    cache: CachedBlobs | None = None
+
+    def __post_init__(self) -> None:
+        self._calls = StorageCalls(self.storage, self.patience)
 
     def serve(self, files: FileServer) -> dict[type, Handler]:
         """Add the `RUNS_STORE` to a file service, and return the handlers of the other requests."""
@@ -73,7 +70,7 @@ class StoredRunService(FileStore):
         self._calls.close()
 
     def _stored(self, run: str) -> StoredRun:
-        return StoredRun(self._storage, run)
+        return StoredRun(self.storage, run)
 
     def _part(self, path: str, blob: BlobRange) -> tuple[StoredRun, FilePart]:
         """Return the run and the part that a blob at the path ``RUN/TENURE`` is."""
@@ -92,9 +89,9 @@ class StoredRunService(FileStore):
             else:
                 run, part = self._part(path, wanted)
                 key = run.part_key(part)
-            content = self._storage.read(key, wanted.length, wanted.offset)
+            content = self.storage.read(key, wanted.length, wanted.offset)
             if content is None or len(content) != wanted.length:
-                raise BlobUnavailable(f"{self._storage.location}/{key} is missing or damaged")
+                raise BlobUnavailable(f"{self.storage.location}/{key} is missing or damaged")
             return content
 
         return await self._calls.run(b"".join, map(read, ranges))
@@ -104,14 +101,14 @@ class StoredRunService(FileStore):
         for blob, content in chunks:
             run, part = self._part(path, blob)
             await self._calls.run(verify, part, content, run.name)
-            await self._calls.run(store_part, run, part, bytes(content), self._cache)
+            await self._calls.run(store_part, run, part, bytes(content), self.cache)
 
     async def find_missing(self, path: str, blobs: Sequence[BlobRange]) -> list[str]:
         """Return the parts of which neither the storage nor the cache has an intact copy."""
         return [
             blob.digest
             for blob in blobs
-            if await self._calls.run(find_part, *self._part(path, blob), self._cache) is None
+            if await self._calls.run(find_part, *self._part(path, blob), self.cache) is None
         ]
 
     @handles(SubmitRun)
@@ -124,22 +121,22 @@ class StoredRunService(FileStore):
             if state is not None and state.submission == message.submission:
                 return _states(state)  # a repeated request, for a run that has ended meanwhile
             raise TryAgain(
-                f"the data of run {run.name} is missing from {self._storage.location}: check that "
+                f"the data of run {run.name} is missing from {self.storage.location}: check that "
                 "all shards share that storage, and submit the run again"
             )
         try:
             state = await call(run.submit, message.submission, time.time())
         except LockLost as error:  # probably to an earlier copy of this request
             raise NotReady(str(error)) from None
-        self._on_change()
-        if self._cache is not None:
-            await call(self._cache.trim)
+        self.on_change()
+        if self.cache is not None:
+            await call(self.cache.trim)
         return _states(state)
 
     @handles(ReadStates)
     async def _read_states(self, request: Request[ReadStates]) -> Response:
         if request.message.run is None:
-            return _states(*await self._calls.run(recent_states, self._storage))
+            return _states(*await self._calls.run(recent_states, self.storage))
         return _states(await self._calls.run(self._stored(request.message.run).state))
 
     @handles(StopStoredRun)
@@ -148,20 +145,20 @@ class StoredRunService(FileStore):
         state = await self._calls.run(run.state)
         if state is not None and not state.ended:
             await self._calls.run(run.request_stop)
-            self._on_change()
+            self.on_change()
         return _states(state)
 
     @handles(DeleteStoredRun)
     async def _delete(self, request: Request[DeleteStoredRun]) -> Response:
         name = request.message.run
-        is_live = self._is_live(name)
+        is_live = self.is_live(name)
         if is_live and await self._calls.run(self._stored(name).state) is None:  # a script's run
             raise UserError(f"run {name} has not ended: `paramserver runs stop` ends it")
         try:
             await self._calls.run(self._stored(request.message.run).delete)
         except LockLost as error:
             raise NotReady(str(error)) from None
-        self._on_change()
+        self.on_change()
         return _states()
 
 

@@ -140,7 +140,7 @@ async def test_worker_stages_nothing_before_its_host_has_replicated_the_previous
     async def delivering(replicator: Replicator, table: Any, stream: Any, batches: Any) -> bool:
         if is_acknowledged := await deliver(replicator, table, stream, batches):
             for batch in batches:
-                acknowledged[replicator._me.name, batch.message.slice] = batch.message.step
+                acknowledged[replicator.me.name, batch.message.slice] = batch.message.step
         return is_acknowledged
 
     def staging(table: WorkerTable, index: int, step: int, *rest: Any) -> Any:
