@@ -1,5 +1,5 @@
 name: Device report
-description: Tell us whether the kernels work on your GPU or CPU. A report without failures helps too.
+description: Tell us whether PyTorch training and the kernels work on your GPU or CPU. A report without failures helps too.
 body:
   - type: input
     id: device
@@ -12,7 +12,8 @@ body:
     attributes:
       label: Report
       description: >-
-        Run `paramserver doctor --report`, which takes a few minutes, and attach the file `paramserver-report.json`.
-        If the command does not find your device, paste its output, and say which OpenCL driver you have installed.
+        With PyTorch installed, run `paramserver doctor --report`, which takes a few minutes, and attach the file `paramserver-report.json`.
+        For several machines, add `--hosts localhost,gpu-box`. The file has no secrets, paths or names of hosts and users.
+        If the command does not find your device, paste its output, and say which driver and build of PyTorch you have installed.
     validations:
       required: true

@@ -9,5 +9,5 @@ These modules parse options and print results. The work is done in `nodes.run`, 
 - `worker` starts a worker, and `check` rehearses failures with a script.
 - `runs` lists, controls, copies and deletes runs.
 - `model` evaluates, predicts, generates and serves, and `convert` imports and exports models.
-- `describe` and `config` inspect data, models and settings before a run.
+- `describe` and `config` inspect data, models and settings before a run, and `doctor` checks machines.
 """

@@ -79,7 +79,7 @@ COMMANDS: dict[str, dict[str, Command | CommandGroup]] = {
     "Diagnose": {
         "config": CommandGroup("Validate or print a configuration.", {"Commands": CONFIG}),
         "doctor": Command(
-            "paramserver.cli.doctor:doctor", "Check this machine, or its links to a cluster."
+            "nodes.cli.doctor:doctor", "Check this machine, or its links to a cluster."
         ),
     },
 }

@@ -28,6 +28,7 @@ from paramserver.base.exports import lazy_exports
 if TYPE_CHECKING:
     from nodes.frameworks.check.group import create_group
     from nodes.frameworks.check.journal import Instructions
+    from nodes.frameworks.check.report import check_training
     from nodes.frameworks.check.scenarios import ScenarioResult
     from nodes.frameworks.check.session import CheckSession
     from nodes.frameworks.command import ScriptCommand

@@ -61,6 +61,7 @@ if TYPE_CHECKING:
         ChainOwner,
         Consistency,
         PeerId,
+        name_on_destination,
         name_on_host,
         new_identity,
         secret_file_name,

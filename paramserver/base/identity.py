@@ -47,6 +47,11 @@ def name_on_host(role: str, host: str | None = None) -> str:
     return f"{_sanitize_host(host or socket.gethostname())}-{role}"
 
 
+def name_on_destination(role: str, destination: str) -> str:
+    """Return `name_on_host` for a destination of ``ssh``, such as ``ssh://me@gpubox``."""
+    return name_on_host(role, destination.removeprefix("ssh://").rpartition("@")[2].lstrip("_"))
+
+
 def stable_name(name: str) -> str:
     """Return a peer name without its random suffix: the part that survives a restart."""
     return re.sub(r"-[0-9a-f]{6}$", "", name)

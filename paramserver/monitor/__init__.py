@@ -19,8 +19,9 @@ if TYPE_CHECKING:
     from paramserver.monitor.doctor.checks.tune import tune_devices
     from paramserver.monitor.doctor.cluster import check_cluster
     from paramserver.monitor.doctor.dial_back import DialBackService
+    from paramserver.monitor.doctor.findings import Findings
     from paramserver.monitor.doctor.machine import run_checks
-    from paramserver.monitor.doctor.report import report_devices
+    from paramserver.monitor.doctor.report import write_report
     from paramserver.monitor.doctor.rotation import send_fingerprints
     from paramserver.monitor.events.event_log import EventLog
     from paramserver.monitor.events.history import History

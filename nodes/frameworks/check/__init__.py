@@ -7,4 +7,5 @@
 - `group` runs in the workers. It cuts their loops short, injects the fault, and records what happens.
 - `journal` holds those records, through which the workers also wait for each other.
 - `workspace` is the copy of the user's directory.
+- `child` executes ``paramserver run``, also for `report`, the test of PyTorch in ``doctor --report``.
 """

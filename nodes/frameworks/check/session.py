@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
-import json
 import os
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
-from nodes.frameworks.check import determinism, scenarios
+from nodes.frameworks.check import child, determinism, scenarios
 from nodes.frameworks.check.comparison import Comparison, Observation
 from nodes.frameworks.check.journal import VARIABLE, CheckEvent, Instructions, RehearsalJournal
 from nodes.frameworks.check.scenarios import SCENARIOS, Scenario, ScenarioResult
@@ -23,14 +21,12 @@ from nodes.frameworks.check.workspace import Workspace, absolute
 from nodes.frameworks.command import ScriptCommand
 from paramserver.base import draw_status, echo
 from paramserver.checkpoint import MODEL_FILE
-from paramserver.errors import ParamserverError, UserError, error_class
+from paramserver.errors import UserError, error_class
 from paramserver.operating_system import allowed_cores, find_gpus
 from paramserver.training import Result
 
-POLL_INTERVAL = 0.2
 NOTICE_INTERVAL = 30.0
 """The seconds between two lines of progress, if stderr is not a terminal."""
-EXIT_TIMEOUT = 3.0
 MAX_LOG_LINES = 30
 """The lines of output that are shown if the script fails without any fault."""
 
@@ -76,7 +72,7 @@ class CheckSession:
         self._workspace = Workspace(directory / "files", outside, linked, excluded)
         # The number of threads changes the rounding, so one worker gets no more than each of two.
         threads = max(len(allowed_cores()) // 2, 1)
-        self._options = ["--json", "--cpus", str(threads)]
+        self._options = ["--cpus", str(threads)]
         self._options += ["--set", "device.select=numpy", "--set", "status.linger=0"]
         if microbatches is not None:
             self._options += ["--microbatches", str(microbatches)]
@@ -140,7 +136,7 @@ class CheckSession:
         return self._folder(scenario) / "run" / MODEL_FILE
 
     def _log(self, scenario: Scenario) -> list[str]:
-        return (self._folder(scenario) / "driver.log").read_text(errors="replace").splitlines()
+        return (self._folder(scenario) / child.LOG_FILE).read_text(errors="replace").splitlines()
 
     def _has_finished(self, scenario: Scenario, run: Observation) -> bool:
         """Return True if an undisturbed run has finished, or False if it has run out of memory.
@@ -191,48 +187,19 @@ class CheckSession:
     def _train(self, scenario: Scenario, journal: RehearsalJournal, *, resumes: bool) -> Result:
         """Execute ``paramserver run`` once, and return its result."""
         folder = journal.directory
-        command = [sys.executable, "-P", "-m", "paramserver", "run", *self._options]
-        command += ["--resume" if resumes else "--output", str(folder / "run")]
-        command += ["--set", "cluster.min_in_use=2"]  # a worker that joins must compute too
-        command += ["--workers", scenario.workers, "--", *self._script]
-        with (
-            (folder / "result.json").open("wb") as output,
-            (folder / "driver.log").open("ab") as log,
-        ):
-            driver = subprocess.Popen(
-                command,
-                cwd=self._workspace.directory,
-                env=self._environment(journal),
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=log,
-                start_new_session=True,  # on Ctrl-C, only this process decides how it ends
-            )
-        try:
-            self._watch(driver, scenario, journal, stops=scenario.fault == "stop" and not resumes)
-        except TimeoutError as error:
-            return Result("", "", error=str(error))
-        finally:
-            _stop(driver)
-        try:
-            result = Result(**json.loads((folder / "result.json").read_bytes()))
-        except ValueError:
-            last_line = "".join(self._log(scenario)[-1:])
-            result = Result("", "", error=f"the driver exited without a result: {last_line}")
-        result.exit_code = max(driver.returncode, ParamserverError.exit_code)
-        return result
+        arguments = [*self._options, "--resume" if resumes else "--output", str(folder / "run")]
+        arguments += ["--set", "cluster.min_in_use=2"]  # a worker that joins must compute too
+        arguments += ["--workers", scenario.workers, "--", *self._script]
+        stops = scenario.fault == "stop" and not resumes
+        watch = partial(self._watch, scenario=scenario, journal=journal, stops=stops)
+        variables = self._environment(journal)
+        return child.execute(arguments, folder, self._workspace.directory, variables, watch)
 
     def _environment(self, journal: RehearsalJournal) -> dict[str, str]:
-        """Return a run's environment, without settings that would reach a real cluster or tracker."""
-        variables = {
-            name: value
-            for name, value in os.environ.items()
-            if name not in ("PARAMSERVER_MODE", "PARAMSERVER_WARN_ONLY")
-            and not (name.startswith("PARAMSERVER_") and "__" in name)
-        }
-        variables = determinism.environment(variables, is_strict=self._instructions.is_strict)
-        variables |= self._chosen_gpu
-        return variables | {VARIABLE: str(journal.directory), "PWD": str(self._workspace.directory)}
+        """Return the environment of a scenario's run."""
+        is_strict = self._instructions.is_strict
+        variables = determinism.environment(child.environment(), is_strict=is_strict)
+        return variables | self._chosen_gpu | {VARIABLE: str(journal.directory)}
 
     def _watch(
         self,
@@ -252,7 +219,7 @@ class CheckSession:
         title = f"[{SCENARIOS.index(scenario) + 1}/{len(SCENARIOS)}] {scenario.name}"
         timeout = self._instructions.timeout
         while driver.poll() is None and not journal.read("out_of_memory"):
-            time.sleep(POLL_INTERVAL)
+            time.sleep(child.POLL_INTERVAL)
             now = time.monotonic()
             if stops and journal.read("fault"):
                 driver.send_signal(signal.SIGTERM)
@@ -281,11 +248,3 @@ def _awaited(scenario: Scenario, journal: RehearsalJournal) -> str:
     if records and records[-1].kind == "step":
         return f"the code after step {records[-1].step}"
     return "a new worker" if journal.read("fault") else "the script's first step"
-
-
-def _stop(driver: subprocess.Popen[bytes]) -> None:
-    """End a driver that still runs. A second signal makes it abort, and its peers die with it."""
-    for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGKILL):
-        driver.send_signal(number)
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            driver.wait(EXIT_TIMEOUT)

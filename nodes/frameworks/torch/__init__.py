@@ -13,6 +13,7 @@ The part that does not depend on the framework is in `nodes.frameworks.loop`.
 - `noise` and `precision` control the random numbers and the rounding in the probes of a check.
 - `sparse/` has the embedding modules, whose rows are on the shards.
 - `model_file` loads a trained model from its file.
+- `self_test` is the script with which ``paramserver doctor --report`` tests a device.
 - `internals` has every use of PyTorch's private names.
 """
 

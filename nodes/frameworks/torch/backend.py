@@ -74,8 +74,8 @@ class TorchBackend(FrameworkBackend):
             scaler.scale(torch.zeros((), device=device))
         description = Description(
             framework="torch",
-            device=_device_name(device),
-            kind=_device_name(device) + (" with loss scaling" if self._scalers.enabled else ""),
+            device=device_name(device),
+            kind=device_name(device) + (" with loss scaling" if self._scalers.enabled else ""),
             parameters=sum(parameter.numel() for parameter in trainable),
             microbatches=microbatches,
             uses_batch_statistics=any(
@@ -427,7 +427,8 @@ def _sample(tensor: Any) -> Any:
     return tensor.detach().to_dense().reshape(-1)[:256].nan_to_num()
 
 
-def _device_name(device: Any) -> str:
+def device_name(device: Any) -> str:
+    """Name a device together with all else that decides how it rounds."""
     name = f"{torch.backends.cpu.get_cpu_capability()} CPU, {torch.get_num_threads()} threads"
     if chip := apple_chip():  # whose generations round differently, but look alike to PyTorch
         name = f"{chip} {name if device.type == 'cpu' else 'GPU'}"

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from nodes.run.driver.peers import Daemons, Peers, daemon_cluster, workers_per_gpu
 from nodes.run.settings import RunSettings
 from nodes.run.variables import announce_variables, check_variables, sent_variables
-from paramserver.base import echo, join_first, name_on_host, reachable_address
+from paramserver.base import echo, join_first, name_on_destination, reachable_address
 from paramserver.daemon import DaemonLauncher, LocalDriverLauncher
 from paramserver.errors import UserError
 from paramserver.launch import (
@@ -201,8 +201,7 @@ class HostPlanner:
         commands = {}
 
         def add(role: str, spec: PeerSpec, host: SurveyedHost) -> str:
-            machine = host.name.removeprefix("ssh://").rpartition("@")[2].lstrip("_")
-            name = name_on_host(f"{role}-{self._next_index[role]}", machine)
+            name = name_on_destination(f"{role}-{self._next_index[role]}", host.name)
             self._next_index[role] += 1
             plan.placement[name] = host
             plan.specs[name] = spec

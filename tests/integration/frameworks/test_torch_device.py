@@ -103,4 +103,4 @@ def test_a_weight_on_the_device_is_read_only_after_the_backward_pass(
 @pytest.mark.parametrize("device", ["cpu", "mps"])
 def test_apple_chips_are_different_kinds(device: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backend, "apple_chip", iter(["Apple M1", "Apple M3"]).__next__)
-    assert len({backend._device_name(torch.device(device)) for _ in range(2)}) == 2
+    assert len({backend.device_name(torch.device(device)) for _ in range(2)}) == 2

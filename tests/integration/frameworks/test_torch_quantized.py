@@ -166,7 +166,7 @@ def test_only_an_unlike_device_may_quantize_with_other_rounding(
 
         return train(base)
 
-    with mock.patch("nodes.frameworks.torch.backend._device_name") as device_name:
+    with mock.patch("nodes.frameworks.torch.backend.device_name") as device_name:
         workers = Threads(tmp_path, b=("step", 3)).run(script)
     if is_same:
         assert workers["b"].result() == workers["a"].result()

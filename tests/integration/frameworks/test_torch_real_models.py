@@ -129,7 +129,7 @@ def test_two_unlike_workers_train_and_may_shrink_their_microbatches(
 
     original = comparison.measure
     with (
-        mock.patch("nodes.frameworks.torch.backend._device_name") as device_name,
+        mock.patch("nodes.frameworks.torch.backend.device_name") as device_name,
         mock.patch.object(comparison, "measure", measure),
     ):
         workers = threads.run(script)

@@ -63,7 +63,7 @@ def admit(
                 for x, y in batch:
                     run.backward(losses[index](model, x, y))
 
-    with mock.patch("nodes.frameworks.torch.backend._device_name") as kind:
+    with mock.patch("nodes.frameworks.torch.backend.device_name") as kind:
         for worker in Threads(directory, b=("prepare", 1)).run(script).values():
             worker.result()
 

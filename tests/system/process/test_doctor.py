@@ -17,7 +17,7 @@ from paramserver.monitor.doctor.checks import devices as device_checks
 from paramserver.monitor.doctor.checks import network
 from paramserver.monitor.doctor.findings import Findings
 from paramserver.monitor.doctor.probe_process import start_probe
-from paramserver.monitor.doctor.report import REPORT_FILE, report_devices
+from paramserver.monitor.doctor.report import REPORT_FILE, write_report
 from paramserver_kernels.device.discovery import devices, pocl_wheel_unavailable
 from paramserver_kernels.verify import CHECKS
 from tests.harness import faulty_gpu
@@ -84,7 +84,7 @@ async def test_report_quotes_a_compiler_without_its_paths(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", faulty_gpu.python_path(tmp_path))
     monkeypatch.setenv(faulty_gpu.FAULT, "build")
-    assert await report_devices(faulty_gpu.NAME, lambda _: None) == 3
+    assert await write_report(Findings(print), faulty_gpu.NAME) == 3
     text = (tmp_path / REPORT_FILE).read_text()
     assert "not supported" in json.loads(text)["devices"][0]["failure"]
     assert "/" not in text
@@ -95,7 +95,7 @@ async def test_a_mistyped_device_keeps_an_earlier_report(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / REPORT_FILE).write_text("earlier")
-    assert await report_devices("abacus", lambda _: None) == 3
+    assert await write_report(Findings(print), "abacus") == 3
     assert (tmp_path / REPORT_FILE).read_text() == "earlier"
 
 
@@ -213,7 +213,7 @@ async def test_a_report_with_a_crashed_gpu_has_a_problem_although_the_cpu_works(
     monkeypatch.setenv("PYTHONPATH", module(tmp_path, "crash", text))
     monkeypatch.setattr(device_checks, "PROBE_MODULE", "crash")
     monkeypatch.setattr(device_checks, "find_devices", AsyncMock(return_value=[CPU, GPU]))
-    assert await report_devices(None, lambda _: None) == 3
+    assert await write_report(Findings(print), None) == 3
     (problem,) = json.loads((tmp_path / REPORT_FILE).read_text())["problems"]
     assert problem.startswith(f"device {GPU} failed in attention")
 

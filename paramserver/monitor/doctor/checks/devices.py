@@ -104,7 +104,7 @@ async def check_devices(
             await _report_default_device(findings)
         if all(info.type != "gpu" for info in devices):
             findings.note(f"no GPU found; {NO_GPU_HINT}")
-    elif pocl_wheel_unavailable():
+    elif pocl_wheel_unavailable() or records is not None:  # a report may be about PyTorch alone
         findings.note(f"no OpenCL device: {no_device_hint()}; falling back to numpy")
         for reason in await _check_device(findings, "numpy", "numpy", records):
             findings.problem(reason)

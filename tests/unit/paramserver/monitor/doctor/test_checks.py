@@ -292,12 +292,20 @@ def test_incorrect_device_results_are_detected() -> None:
         *("/home/ada/.cache/k.cl", "'/Users/Ada Lovelace/k.cl'", r"C:\Users\ada", "Ada"),
         *("engine.example.org", "engine", "ada@example.org", "10.1.2.3", "fe80::1", "::1"),
         *("2001:db8:0:1:2:3:4:5", "00:1a:2b:3c:4d:5e"),
+        *("token=hf_0123456789", "https://bob:password@example.org/simple", "bob", "box.lab.org"),
     ],
 )
 def test_a_report_has_no_personal_data(monkeypatch: pytest.MonkeyPatch, private: str) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: "engine.example.org")
     monkeypatch.setattr("getpass.getuser", lambda: "ada")
-    assert redact(f"llvm::Error: {private} in adam") == "llvm::Error: … in adam"
+    monkeypatch.setenv("ANY_NAME", "hf_0123456789")
+    assert redact(f"llvm::Error: {private} in adam", ["bob@box"]) == "llvm::Error: … in adam"
+
+
+def test_a_report_numbers_its_hosts() -> None:
+    hosts = ["box", "box-2.lab.org", "ssh://bob@10.0.0.7:22"]
+    text = f"box-worker-0, box-2-worker-1, 10.0.0.7-22-worker-2 and {hosts[2]}"
+    assert redact(text, hosts) == "#1-worker-0, #2-worker-1, #3-worker-2 and #3"
 
 
 def test_a_report_keeps_the_position_of_a_compiler_error() -> None:
