@@ -169,7 +169,10 @@ def test_ids_get_rows_that_the_learning_rate_does_not_reach(rng: np.random.Gener
     x = pd.DataFrame(
         {"visitorid": np.arange(12_000) % 1500, "ad_idx": rng.integers(50, size=12_000)}
     )
-    with pytest.warns(UserWarning, match="model.layers.0.optimizer.learning_rate"):
+    with (
+        pytest.warns(UserWarning, match="model.layers.0.optimizer.learning_rate"),
+        pytest.warns(UserWarning, match="is read as ids, not as numbers, because of its name"),
+    ):
         fitted = Classifier(epochs=1, learning_rate=1e-9).fit(x, rng.integers(2, size=12_000))
     assert len(fitted.model_.rows["linear"]) == 1550
 
