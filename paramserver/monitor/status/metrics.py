@@ -18,12 +18,11 @@ from prometheus_client.core import (
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from paramserver.cluster.messages import PROBLEM_KINDS
+from paramserver.cluster.messages import PROBLEM_KINDS, CoordinatorDocument
 from paramserver.config import Phase
 from paramserver.monitor.health.row_usage import RowCount, SparseTableDocument
 from paramserver.monitor.status.document import (
     CheckpointAge,
-    CoordinatorDocument,
     PeerDocument,
     Status,
     TableDocument,

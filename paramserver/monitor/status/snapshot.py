@@ -7,7 +7,7 @@ import logging
 import os
 import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Protocol
 
 import paramserver.shard
@@ -67,8 +67,9 @@ class StatusBuilder:
     def _get_health(self, request: Request[GetHealth]) -> Response:
         reply = self.peer.health.report()
         if self.coordinator is not None:
-            reply.coordinator = self._describe_session(self.coordinator)
-            reply.members = tuple(map(asdict, self.coordinator.members.current.values()))
+            session = self._describe_session(self.coordinator)
+            members = tuple(map(asdict, self.coordinator.members.current.values()))
+            reply = replace(reply, coordinator=session, members=members)
         return Response(reply)
 
     def ready(self) -> tuple[str, str]:
