@@ -26,61 +26,34 @@
 DEFINE_GELU(1, float)
 #if LANES == 16
 DEFINE_GELU(16, float16)
-#define EACH_ELEMENT(EXPRESSION)                                                                   \
-  EACH_16(x, end) STORE16(out + x, EXPRESSION(16, LOAD16));                                        \
-  for (; x < end; x++) out[x] = EXPRESSION(1, *);
-#else
-#define EACH_ELEMENT(EXPRESSION)                                                                   \
-  for (; x < end; x++) out[x] = EXPRESSION(1, *);
 #endif
 
-#define UNARY(NAME, ...)                                                                           \
-  __kernel void NAME(const __global float *a, ulong a_off, __global float *out, ulong out_off,     \
-                     __VA_ARGS__ ulong items, int per_thread)
-#define BINARY(NAME, ...)                                                                          \
-  __kernel void NAME(const __global float *a, ulong a_off, const __global float *b, ulong b_off,   \
-                     __global float *out, ulong out_off, __VA_ARGS__ ulong items, int per_thread)
-
-UNARY(activate, int activation, )
+__kernel void activate(
+  const VIEW float *a, VIEW float *out, int activation, ulong items, int per_thread)
 {
-  ELEMENT_RANGE
-  ulong x = first;
-  a += a_off;
-  out += out_off;
-#define ACTIVATED(SUFFIX, LOAD) activate_##SUFFIX(LOAD(a + x), activation)
-  EACH_ELEMENT(ACTIVATED)
+#define ACTIVATED(SUFFIX, LOAD) activate_##SUFFIX(LOAD(a + i), activation)
+  MAP_ELEMENTS(ACTIVATED)
 }
 
 /* a is grad_output, b is the activation's output. */
-BINARY(activate_gradient, int activation, )
+__kernel void activate_gradient(
+  const VIEW float *a, const VIEW float *b, VIEW float *out, int activation, ulong items,
+  int per_thread)
 {
-  ELEMENT_RANGE
-  ulong x = first;
-  a += a_off;
-  b += b_off;
-  out += out_off;
-#define BACKWARD(SUFFIX, LOAD) backward_##SUFFIX(LOAD(a + x), LOAD(b + x), activation)
-  EACH_ELEMENT(BACKWARD)
+#define BACKWARD(SUFFIX, LOAD) backward_##SUFFIX(LOAD(a + i), LOAD(b + i), activation)
+  MAP_ELEMENTS(BACKWARD)
 }
 
-UNARY(gelu, )
+__kernel void gelu(const VIEW float *a, VIEW float *out, ulong items, int per_thread)
 {
-  ELEMENT_RANGE
-  ulong x = first;
-  a += a_off;
-  out += out_off;
-#define GELU(SUFFIX, LOAD) gelu_##SUFFIX(LOAD(a + x))
-  EACH_ELEMENT(GELU)
+#define GELU(SUFFIX, LOAD) gelu_##SUFFIX(LOAD(a + i))
+  MAP_ELEMENTS(GELU)
 }
 
 /* a is grad_output, b is the forward input. */
-BINARY(gelu_gradient, )
+__kernel void gelu_gradient(
+  const VIEW float *a, const VIEW float *b, VIEW float *out, ulong items, int per_thread)
 {
-  ELEMENT_RANGE
-  ulong x = first;
-  a += a_off;
-  b += b_off;
-  out += out_off;
-#define GELU_BACKWARD(SUFFIX, LOAD) gelu_backward_##SUFFIX(LOAD(a + x), LOAD(b + x))
-  EACH_ELEMENT(GELU_BACKWARD)
+#define GELU_BACKWARD(SUFFIX, LOAD) gelu_backward_##SUFFIX(LOAD(a + i), LOAD(b + i))
+  MAP_ELEMENTS(GELU_BACKWARD)
 }

@@ -15,10 +15,10 @@
   const int head = item / positions % heads, batch = item / positions / heads;                     \
   const int stride = 3 * heads * width, outer = heads * width;                                     \
   const size_t head_start = (size_t)batch * steps * outer + head * width;                          \
-  const __global float *q = qkv + qkv_off + (size_t)batch * steps * stride + head * width;         \
+  const __global float *q = qkv + (size_t)batch * steps * stride + head * width;                   \
   const __global float *k = q + outer, *v = k + outer;                                             \
-  const __global float *key_mask = masked ? mask + mask_off + (size_t)batch * steps : 0;           \
-  const size_t sums_row = sums_off + ((size_t)batch * heads + head) * steps;
+  const __global float *key_mask = masked ? mask + (size_t)batch * steps : 0;                      \
+  const size_t sums_row = ((size_t)batch * heads + head) * steps;
 
 #if !GPU
 
@@ -146,9 +146,8 @@ static inline void scale_rows(
 }
 
 __kernel void attention(
-  const __global float *qkv, ulong qkv_off, const __global float *mask, ulong mask_off,
-  __global float *out, ulong out_off, __global float *sums, ulong sums_off, int steps, int heads,
-  int width, int causal, int masked, float scale, ulong items, int per_thread)
+  const VIEW float *qkv, const VIEW float *mask, VIEW float *out, VIEW float *sums, int steps,
+  int heads, int width, int causal, int masked, float scale, ulong items, int per_thread)
 {
   NEW_TILE(queries);
   NEW_TILE(keys);
@@ -159,7 +158,7 @@ __kernel void attention(
   for (ulong item = start; item < min(start + span, items); item += TILE) {
     HEAD
     const int r = item % positions, rows = min(TILE, steps - r);
-    __global float *to = out + out_off + head_start + (size_t)r * outer;
+    __global float *to = out + head_start + (size_t)r * outer;
     float row_max[TILE] __attribute__((aligned(64))), totals[TILE] __attribute__((aligned(64)));
     float factors[TILE] __attribute__((aligned(64)));
     for (int x = 0; x < TILE; x++) {
@@ -200,11 +199,9 @@ __kernel void attention(
 }
 
 __kernel void attention_gradient(
-  const __global float *grad_output, ulong grad_output_off, const __global float *qkv,
-  ulong qkv_off, const __global float *mask, ulong mask_off, const __global float *out,
-  ulong out_off, const __global float *sums, ulong sums_off, __global float *grad_qkv,
-  ulong grad_qkv_off, int steps, int heads, int width, int causal, int masked, float scale,
-  ulong items, int per_thread)
+  const VIEW float *grad_output, const VIEW float *qkv, const VIEW float *mask,
+  const VIEW float *out, const VIEW float *sums, VIEW float *grad_qkv, int steps, int heads,
+  int width, int causal, int masked, float scale, ulong items, int per_thread)
 {
   NEW_TILE(queries);
   NEW_TILE(queries_t);
@@ -220,12 +217,12 @@ __kernel void attention_gradient(
               start = get_global_id(0) * span;
   for (ulong item = start; item < min(start + span, items); item += positions) {
     HEAD
-    __global float *grad_q = grad_qkv + grad_qkv_off + (q - qkv - qkv_off),
+    __global float *grad_q = grad_qkv + (q - qkv),
       *grad_k = grad_q + outer, *grad_v = grad_k + outer;
     for (int r = 0; r < steps; r += TILE) {
       const int rows = min(TILE, steps - r);
-      const __global float *grad = grad_output + grad_output_off + head_start + (size_t)r * outer;
-      const __global float *output = out + out_off + head_start + (size_t)r * outer;
+      const __global float *grad = grad_output + head_start + (size_t)r * outer;
+      const __global float *output = out + head_start + (size_t)r * outer;
       const __global float *query = q + (size_t)r * stride;
       float row_dots[TILE] __attribute__((aligned(64)));
       for (int i = 0; i < rows; i++) {
@@ -391,9 +388,8 @@ INLINE void reduce_rows(float values[ROWS], bool maximum, __local float *tile)
 }
 
 GROUP_KERNEL void attention(
-  const __global float *qkv, ulong qkv_off, const __global float *mask, ulong mask_off,
-  __global float *out, ulong out_off, __global float *sums, ulong sums_off, int steps, int heads,
-  int width, int causal, int masked, float scale, ulong items, int per_thread)
+  const VIEW float *qkv, const VIEW float *mask, VIEW float *out, VIEW float *sums, int steps,
+  int heads, int width, int causal, int masked, float scale, ulong items, int per_thread)
 {
   NEW_TILE(left);
   NEW_TILE(right);
@@ -401,7 +397,7 @@ GROUP_KERNEL void attention(
   const int r = item % positions;
   if (item >= items || r >= steps) return;
   HEAD
-  __global float *to = out + out_off + head_start + (size_t)r * outer;
+  __global float *to = out + head_start + (size_t)r * outer;
   float row_max[ROWS], totals[ROWS] = {0};
   EACH_ROW(i) row_max[i] = -FLT_MAX;
   int c = 0;
@@ -441,11 +437,9 @@ GROUP_KERNEL void attention(
  * its keys and values from all blocks of queries. Each tile of probabilities is thus computed twice,
  * but no two groups add to the same element, which would make the order of the sums vary. */
 GROUP_KERNEL void attention_gradient(
-  const __global float *grad_output, ulong grad_output_off, const __global float *qkv,
-  ulong qkv_off, const __global float *mask, ulong mask_off, const __global float *out,
-  ulong out_off, const __global float *sums, ulong sums_off, __global float *grad_qkv,
-  ulong grad_qkv_off, int steps, int heads, int width, int causal, int masked, float scale,
-  ulong items, int per_thread)
+  const VIEW float *grad_output, const VIEW float *qkv, const VIEW float *mask,
+  const VIEW float *out, const VIEW float *sums, VIEW float *grad_qkv, int steps, int heads,
+  int width, int causal, int masked, float scale, ulong items, int per_thread)
 {
   NEW_TILE(left);
   NEW_TILE(right);
@@ -454,9 +448,8 @@ GROUP_KERNEL void attention_gradient(
   const int own = item % positions;
   if (item >= items || own >= steps) return;
   HEAD
-  const __global float *grad = grad_output + grad_output_off + head_start,
-                       *output = out + out_off + head_start;
-  __global float *grad_q = grad_qkv + grad_qkv_off + (q - qkv - qkv_off) + (size_t)own * stride;
+  const __global float *grad = grad_output + head_start, *output = out + head_start;
+  __global float *grad_q = grad_qkv + (q - qkv) + (size_t)own * stride;
   float ones[ROWS];
   EACH_ROW(i) ones[i] = 1;
 

@@ -2,32 +2,27 @@
 
 /* Threshold at 0.5. Adding x - x (normally 0) turns NaN and infinity into NaN, so they stay
  * detectable. An item is one element. */
-__kernel void binarize(
-  const __global float *x, ulong x_off, __global float *out, ulong out_off, ulong items,
-  int per_thread)
+__kernel void binarize(const VIEW float *x, VIEW float *out, ulong items, int per_thread)
 {
   ELEMENT_RANGE
-  x += x_off;
-  out += out_off;
   for (ulong i = first; i < end; i++) out[i] = (x[i] > 0.5f ? 1.0f : 0.0f) + (x[i] - x[i]);
 }
 
 /* Estimate the negative log-pseudo-likelihood from the change in free energy when one bit is
  * flipped. The bit rotates with the epoch and the row's position in it. An item is one row. */
 GROUP_KERNEL void pseudo_likelihood(
-  const __global float *x, ulong x_off, const __global float *preactivation,
-  ulong preactivation_off, const __global float *weights, ulong weights_off,
-  const __global float *bias, ulong bias_off, const __global int *rng_state, ulong rng_state_off,
-  __global float *out, ulong out_off, uint inputs, uint units, ulong items, int per_thread)
+  const VIEW float *x, const VIEW float *preactivation, const VIEW float *weights,
+  const VIEW float *bias, const VIEW int *rng_state, VIEW float *out, uint inputs, uint units,
+  ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
-    const uint epoch = rng_state[rng_state_off + 2], position = rng_state[rng_state_off + 3];
+    const uint epoch = rng_state[2], position = rng_state[3];
     const uint bit = (position + (uint)row + epoch) % inputs;
-    const float flip = 1 - 2 * x[x_off + row * inputs + bit];
-    const __global float *weight_row = weights + weights_off + (ulong)bit * units;
-    const __global float *from = preactivation + preactivation_off + row * units;
-    float change = MEMBER == 0 ? flip * bias[bias_off + bit] : 0;
+    const float flip = 1 - 2 * x[row * inputs + bit];
+    const __global float *weight_row = weights + (ulong)bit * units;
+    const __global float *from = preactivation + row * units;
+    float change = MEMBER == 0 ? flip * bias[bit] : 0;
     uint unit = MEMBER;
 #if LANES == 16
     float16 changes = 0;
@@ -44,6 +39,6 @@ GROUP_KERNEL void pseudo_likelihood(
               - activate_1(old, ACTIVATION_SOFTPLUS);
     }
     change = TEAM_SUM(change);
-    if (MEMBER == 0) out[out_off + row] = inputs * activate_1(change, ACTIVATION_SOFTPLUS);
+    if (MEMBER == 0) out[row] = inputs * activate_1(change, ACTIVATION_SOFTPLUS);
   }
 }

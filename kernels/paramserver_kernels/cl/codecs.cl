@@ -27,18 +27,6 @@ typedef short16 unaligned_short16 __attribute__((aligned(4)));
 #define COUNT(x, end) ((x) + 16 <= (end) ? 16 : (x) < (end) ? (int)((end) - (x)) : 0)
 
 #define LAYOUT ulong length, int block, int kept, ulong items, int per_thread
-#define ENCODER(name)                                                                              \
-  __kernel void name(                                                                              \
-    const __global float *values, ulong values_at, const __global float *base, ulong base_at,      \
-    __global float *residual, ulong residual_at, __global uint *payload, ulong payload_at,         \
-    __global uint *workspace, ulong workspace_at, LAYOUT)
-#define DECODER(name)                                                                              \
-  __kernel void name(                                                                              \
-    const __global uint *payload, ulong payload_at, const __global float *base, ulong base_at,     \
-    __global float *out, ulong out_at, LAYOUT)
-#define ADD_ENCODER_OFFSETS                                                                        \
-  values += values_at, base += base_at, residual += residual_at, payload += payload_at
-#define ADD_DECODER_OFFSETS payload += payload_at, base += base_at, out += out_at
 
 static inline float16 flush_tiny(float16 x)
 {
@@ -74,9 +62,10 @@ static inline uint16 to_bfloat16(float16 x)
   return (size >= NOT_FINITE << 16 ? (uint16)NOT_FINITE : finite) | (as_uint16(x) >> 16 & 0x8000u);
 }
 
-ENCODER(encode_bf16)
+__kernel void encode_bf16(
+  const VIEW float *values, const VIEW float *base, VIEW float *residual, VIEW uint *payload,
+  VIEW uint *workspace, LAYOUT)
 {
-  ADD_ENCODER_OFFSETS;
   EACH_ITEM(item) {
     const ulong x = 16 * item;
     const int count = COUNT(x, length);
@@ -87,9 +76,8 @@ ENCODER(encode_bf16)
   }
 }
 
-DECODER(decode_bf16)
+__kernel void decode_bf16(const VIEW uint *payload, const VIEW float *base, VIEW float *out, LAYOUT)
 {
-  ADD_DECODER_OFFSETS;
   const uint16 shifts = (uint16)(16, 0, 16, 0, 16, 0, 16, 0, 16, 0, 16, 0, 16, 0, 16, 0);
   EACH_ITEM(item) {
     const uint8 words = *(const __global unaligned_uint8 *)(payload + 8 * item);
@@ -180,14 +168,15 @@ static inline void dequantize(
 }
 
 #define DEFINE_QUANTIZER(BITS, BLOCK)                                                              \
-  ENCODER(encode_int##BITS)                                                                        \
+  __kernel void encode_int##BITS(                                                                  \
+    const VIEW float *values, const VIEW float *base, VIEW float *residual, VIEW uint *payload,    \
+    VIEW uint *workspace, LAYOUT)                                                                  \
   {                                                                                                \
-    ADD_ENCODER_OFFSETS;                                                                           \
     EACH_ITEM(item) quantize(values, base, residual, payload, length, item, items, BLOCK, BITS);   \
   }                                                                                                \
-  DECODER(decode_int##BITS)                                                                        \
+  __kernel void decode_int##BITS(                                                                  \
+    const VIEW uint *payload, const VIEW float *base, VIEW float *out, LAYOUT)                     \
   {                                                                                                \
-    ADD_DECODER_OFFSETS;                                                                           \
     EACH_ITEM(item) dequantize(payload, base, out, length, item, items, BLOCK, BITS);              \
   }
 
@@ -206,12 +195,13 @@ static inline int count_at_least(const __global unaligned_short16 *halves, int v
 
 /* A work-item rounds its block into its own part of `workspace`, which would take too much private
  * memory on a GPU. It finds the magnitude of the last value to keep by bisection. */
-ENCODER(encode_top_k)
+__kernel void encode_top_k(
+  const VIEW float *values, const VIEW float *base, VIEW float *residual, VIEW uint *payload,
+  VIEW uint *workspace, LAYOUT)
 {
-  ADD_ENCODER_OFFSETS;
   const int vectors = (block + 15) / 16;
   EACH_ITEM(item) {
-    __global uint *own = workspace + workspace_at + get_global_id(0) * (TOP_K_BLOCK / 2);
+    __global uint *own = workspace + get_global_id(0) * (TOP_K_BLOCK / 2);
     __global unaligned_short16 *halves = (__global unaligned_short16 *)own;
     const ulong start = item * block, end = min(start + block, length);
     for (int at = 0; at < vectors; at++) {
@@ -254,9 +244,9 @@ ENCODER(encode_top_k)
   }
 }
 
-DECODER(decode_top_k)
+__kernel void decode_top_k(
+  const VIEW uint *payload, const VIEW float *base, VIEW float *out, LAYOUT)
 {
-  ADD_DECODER_OFFSETS;
   EACH_ITEM(item) {
     const ulong start = item * block, end = min(start + block, length);
     for (ulong x = start; x < end; x += 16) {

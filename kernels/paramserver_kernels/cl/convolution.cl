@@ -26,14 +26,12 @@ static inline void apply_derivative(
 
 /* The inverse of `pad`, fused with the derivative of the activation whose output is y. */
 __kernel void unpad(
-  const __global float *x, __global float *out, ulong out_off, const __global float *y_data,
-  ulong y_off, int h, int w, int padded_h, int row, int run, int phases, int pad_y, int pad_x,
-  int derivative, ulong items, int per_thread)
+  const __global float *x, VIEW float *out, const VIEW float *y_data, int h, int w, int padded_h,
+  int row, int run, int phases, int pad_y, int pad_x, int derivative, ulong items, int per_thread)
 {
-  const ulong first = get_global_id(0) * (ulong)per_thread;
-  for (ulong item = first; item < min(first + per_thread, items); item++) {
+  EACH_ITEM(item) {
     const __global float *from = x + item * padded_h * row;
-    __global float *to = out + out_off + item * h * w;
+    __global float *to = out + item * h * w;
     for (int y = 0; y < h; y++) {
       const __global float *line = from + (y + pad_y) * row;
       int column = 0;
@@ -42,18 +40,16 @@ __kernel void unpad(
       for (; column < w; column++)
         to[y * w + column] = line[(column + pad_x) % phases * run + (column + pad_x) / phases];
     }
-    if (derivative) apply_derivative(to, y_data + y_off + item * h * w, h * w, derivative);
+    if (derivative) apply_derivative(to, y_data + item * h * w, h * w, derivative);
   }
 }
 
 /* Transpose w[filters,k] into out[k,filters]. An item is one row of out. */
 __kernel void transpose_weights(
-  const __global float *w, ulong w_off, __global float *out, int filters, int k, ulong items,
-  int per_thread)
+  const VIEW float *w, __global float *out, int filters, int k, ulong items, int per_thread)
 {
-  const ulong first = get_global_id(0) * (ulong)per_thread;
-  for (ulong item = first; item < min(first + per_thread, items); item++)
-    for (int f = 0; f < filters; f++) out[item * filters + f] = w[w_off + (ulong)f * k + item];
+  EACH_ITEM(item)
+    for (int f = 0; f < filters; f++) out[item * filters + f] = w[(ulong)f * k + item];
 }
 
 #define START(i) float8 sum##i##_0 = 0, sum##i##_1 = 0;
@@ -115,17 +111,15 @@ static inline __attribute__((always_inline)) void sum_tile(
  */
 __kernel __attribute__((reqd_work_group_size(1, 1, 1)))
 void convolve(
-  const __global float *x, ulong x_off, const __global float *w, ulong w_off, __global float *out,
-  ulong out_off, const __global float *bias, ulong bias_off, const __global int *taps,
-  const __global int *bases, int has_bias, int activation, int image, int filters, int k, int oh,
-  int ow, int per_thread)
+  const VIEW float *x, const VIEW float *w, VIEW float *out, const VIEW float *bias,
+  const __global int *taps, const __global int *bases, int has_bias, int activation, int image,
+  int filters, int k, int oh, int ow, int per_thread)
 {
   const int row_groups = (ow + 7) / 8, groups = oh * row_groups;
   const int first = get_global_id(0) * per_thread, end = min(first + per_thread, (groups + 1) / 2);
   const size_t plane = (size_t)oh * ow;
-  x += x_off + (ulong)get_global_id(1) * image;
-  w += w_off;
-  out += out_off + get_global_id(1) * filters * plane;
+  x += (ulong)get_global_id(1) * image;
+  out += get_global_id(1) * filters * plane;
   float8 packed[2 * BLOCK_K];
   int positions[2 * BLOCK_PAIRS], counts[2 * BLOCK_PAIRS];
   const int block = min(BLOCK_PAIRS, BLOCK_K / min(k, BLOCK_K));
@@ -162,7 +156,7 @@ void convolve(
           if (rows > 4) sum_tile(packed + one * depth, weights, left, k, depth, ROWS, resume, sums);
           else sum_tile(packed + one * depth, weights, left, k, depth, 4, resume, sums);
           for (int i = 0; i < rows; i++) {
-            const float shift = has_bias ? bias[bias_off + f + i] : 0;
+            const float shift = has_bias ? bias[f + i] : 0;
             const float16 value = last ? activate_16(sums[i] + shift, activation) : sums[i];
             store8(to_one + i * plane, value.lo, counts[one]);
             store8(to_two + i * plane, value.hi, counts[two]);
@@ -194,17 +188,16 @@ static inline void add8(__global float *to, float8 value, int count)
  */
 __kernel __attribute__((reqd_work_group_size(1, 1, 1)))
 void convolve_backward_data(
-  const __global float *grad_output, ulong grad_output_off, const __global float *transposed,
-  __global float *out, ulong out_off, const __global float *y, ulong y_off,
-  const __global int *taps, const __global int *bases, int derivative, int channels, int plane,
-  int filters, int window, int oh, int ow, int block)
+  const VIEW float *grad_output, const __global float *transposed, VIEW float *out,
+  const VIEW float *y, const __global int *taps, const __global int *bases, int derivative,
+  int channels, int plane, int filters, int window, int oh, int ow, int block)
 {
   const int row_groups = (ow + 7) / 8, groups = oh * row_groups, pairs = (groups + 1) / 2;
   const int c = get_global_id(0) * ROWS, tile_rows = min(ROWS, channels - c);
   const ulong begin = ((ulong)get_global_id(1) * channels + c) * plane;
   const int stride = groups * 8;
-  grad_output += grad_output_off + (ulong)get_global_id(1) * filters * stride;
-  out += out_off + begin;
+  grad_output += (ulong)get_global_id(1) * filters * stride;
+  out += begin;
   for (int position = 0; position < tile_rows * plane; position++) out[position] = 0;
   for (int first = 0; first < pairs; first += block) {
     const int end = min(first + block, pairs);
@@ -233,7 +226,7 @@ void convolve_backward_data(
       }
     }
   }
-  if (derivative) apply_derivative(out, y + y_off + begin, tile_rows * plane, derivative);
+  if (derivative) apply_derivative(out, y + begin, tile_rows * plane, derivative);
 }
 
 static inline float sum8(float8 value)
@@ -252,17 +245,13 @@ static inline float sum8(float8 value)
  */
 __kernel __attribute__((reqd_work_group_size(1, 1, 1)))
 void convolve_backward_filter(
-  const __global float *x, ulong x_off, const __global float *grad_output, ulong grad_output_off,
-  __global float *out, ulong out_off, __global float *sums, ulong sums_off,
+  const VIEW float *x, const VIEW float *grad_output, VIEW float *out, VIEW float *sums,
   const __global int *taps, const __global int *bases, int has_grad_bias, int image, int filters,
   int k, int groups, int batch, int block, int per_thread)
 {
   const int f = get_global_id(0) * 3, quads = (k + 3) / 4, stride = groups * 8;
   const int quad_first = get_global_id(1) * per_thread, quad_end = min(quad_first + per_thread, quads);
   const int f1 = min(f + 1, filters - 1), f2 = min(f + 2, filters - 1);
-  x += x_off;
-  grad_output += grad_output_off;
-  out += out_off;
   for (int b_first = 0; b_first < batch; b_first += block) {
     const int b_end = min(b_first + block, batch);
     if (has_grad_bias && quad_first == 0)
@@ -272,7 +261,7 @@ void convolve_backward_filter(
           const __global float *grad = grad_output + ((ulong)b * filters + i) * stride;
           for (int position = 0; position < stride; position += 8) sum += LOAD8(grad + position);
         }
-        sums[sums_off + i] = (b_first ? sums[sums_off + i] : 0) + sum8(sum);
+        sums[i] = (b_first ? sums[i] : 0) + sum8(sum);
       }
     for (int quad = quad_first; quad < quad_end; quad++) {
       const int step = quad * 4, last = k - 1;

@@ -19,16 +19,14 @@
  */
 __kernel __attribute__((reqd_work_group_size(1, 1, 1)))
 void convolve_few_channels(
-  const __global float *x, ulong x_off, const __global float *w, ulong w_off, __global float *out,
-  ulong out_off, const __global float *bias, ulong bias_off, const __global int *taps,
-  const __global int *bases, int has_bias, int activation, int image, int filters, int k, int oh,
-  int ow, int per_thread)
+  const VIEW float *x, const VIEW float *w, VIEW float *out, const VIEW float *bias,
+  const __global int *taps, const __global int *bases, int has_bias, int activation, int image,
+  int filters, int k, int oh, int ow, int per_thread)
 {
   const int row_groups = (ow + 7) / 8, groups = oh * row_groups;
   const int first = get_global_id(0) * per_thread, end = min(first + per_thread, (groups + 7) / 8);
-  x += x_off + (ulong)get_global_id(1) * image;
-  w += w_off;
-  out += out_off + (ulong)get_global_id(1) * filters * oh * ow;
+  x += (ulong)get_global_id(1) * image;
+  out += (ulong)get_global_id(1) * filters * oh * ow;
   const bool flat = ow % 8 == 0;
   float sums[TILE_ROWS * 64] __attribute__((aligned(64)));
   for (int block = first; block < end; block++) {
@@ -55,7 +53,7 @@ void convolve_few_channels(
 #define SAVE_ROW(i) FOUR(SAVE_PAIR, i)
       EACH_ROW(SAVE_ROW)
       for (int i = f; i < min(f + TILE_ROWS, filters); i++) {
-        const float grad = has_bias ? bias[bias_off + i] : 0;
+        const float grad = has_bias ? bias[i] : 0;
         __global float *plane = out + (size_t)i * oh * ow;
         if (flat) {
           for (int group = from; group < last; group += 2) {
@@ -87,15 +85,13 @@ void convolve_few_channels(
  */
 __kernel __attribute__((reqd_work_group_size(1, 1, 1)))
 void backward_filter_few_channels(
-  const __global float *x, ulong x_off, const __global float *grad_output, ulong grad_output_off,
-  __global float *sums, const __global int *taps, const __global int *bases, int has_grad_bias,
-  int image, int filters, int k, int groups, int batch, int images, int block, int per_thread)
+  const VIEW float *x, const VIEW float *grad_output, __global float *sums,
+  const __global int *taps, const __global int *bases, int has_grad_bias, int image, int filters,
+  int k, int groups, int batch, int images, int block, int per_thread)
 {
   const int fives = (k + 4) / 5, tiles = (filters + 3) / 4 * fives, stride = groups * 8;
   const int tile_first = get_global_id(0) * per_thread, tile_end = min(tile_first + per_thread, tiles);
   const int split_first = get_global_id(1) * images, split_end = min(split_first + images, batch);
-  x += x_off;
-  grad_output += grad_output_off;
   sums += get_global_id(1) * (size_t)filters * (k + 1);
   for (int b_first = split_first; b_first < split_end; b_first += block) {
     const int b_end = min(b_first + block, split_end);
@@ -152,8 +148,8 @@ void backward_filter_few_channels(
 /* Reduce the splits' partial sums into out[f,k] and the bias gradient. An item is one element; the
  * last `filters` items are the bias gradient. */
 __kernel void reduce_splits(
-  const __global float *sums, __global float *out, ulong out_off, __global float *grad_bias,
-  ulong grad_bias_off, int splits, int filters, int k, ulong items, int per_thread)
+  const __global float *sums, VIEW float *out, VIEW float *grad_bias, int splits, int filters,
+  int k, ulong items, int per_thread)
 {
   const size_t size = (size_t)filters * k, split_size = size + filters;
   EACH_ITEM(item)
@@ -161,8 +157,8 @@ __kernel void reduce_splits(
     float sum = sums[item];
     for (int i = 1; i < splits; i++) sum += sums[item + i * split_size];
     if (item < size)
-      out[out_off + item] = sum;
+      out[item] = sum;
     else
-      grad_bias[grad_bias_off + item - size] = sum;
+      grad_bias[item - size] = sum;
   }
 }

@@ -56,14 +56,9 @@ static inline float load_b(
 
 __kernel __attribute__((reqd_work_group_size(GROUP_SIDE, GROUP_SIDE, 1)))
 void implicit_gemm(
-  const __global float *a, ulong a_off, const __global float *b, ulong b_off, __global float *out,
-  ulong out_off, const __global float *other, ulong other_off, const __global int *taps,
-  const __global int *bases, int has_bias, int function, int split, SHAPE)
+  const VIEW float *a, const VIEW float *b, VIEW float *out, const VIEW float *other,
+  const __global int *taps, const __global int *bases, int has_bias, int function, int split, SHAPE)
 {
-  a += a_off;
-  b += b_off;
-  out += out_off;
-  other += other_off;
   /* One column of padding avoids bank conflicts. */
   __local float tile_a[GROUP_SIDE][GROUP_TILE + 1], tile_b[GROUP_SIDE][GROUP_TILE + 1];
   const int x = get_local_id(0), y = get_local_id(1), item = y * GROUP_SIDE + x;
@@ -129,15 +124,14 @@ void implicit_gemm(
 #if PASS == 0
 /* Copy planes [h,w] of x to `out`, with a border of zeros. An item is one element of `out`. */
 __kernel void pad(
-  const __global float *x, ulong x_off, __global float *out, int h, int w, int pad_y, int pad_x,
-  ulong items)
+  const VIEW float *x, __global float *out, int h, int w, int pad_y, int pad_x, ulong items)
 {
   const ulong item = get_global_id(0);
   if (item >= items) return;
   const int width = w + 2 * pad_x, size = (h + 2 * pad_y) * width, at = item % size;
   const int row = at / width - pad_y, column = at % width - pad_x;
   const bool inside = row >= 0 && row < h && column >= 0 && column < w;
-  out[item] = inside ? x[x_off + (item / size * h + row) * w + column] : 0;
+  out[item] = inside ? x[(item / size * h + row) * w + column] : 0;
 }
 #endif
 
@@ -145,8 +139,8 @@ __kernel void pad(
 /* Sum the splits of out[size] in order, and those of the bias gradient sums[filters] if there are
  * more than `size` items. An item is one element. */
 __kernel void reduce_splits(
-  const __global float *partials, __global float *out, ulong out_off, __global float *sums,
-  ulong sums_off, int count, int filters, ulong size, ulong items)
+  const __global float *partials, VIEW float *out, VIEW float *sums, int count, int filters,
+  ulong size, ulong items)
 {
   const ulong item = get_global_id(0);
   if (item >= items) return;
@@ -155,7 +149,7 @@ __kernel void reduce_splits(
   const __global float *from = is_bias ? partials + count * size + (item - size) : partials + item;
   float sum = 0;
   for (int split = 0; split < count; split++) sum += from[split * stride];
-  if (is_bias) sums[sums_off + item - size] = sum;
-  else out[out_off + item] = sum;
+  if (is_bias) sums[item - size] = sum;
+  else out[item] = sum;
 }
 #endif

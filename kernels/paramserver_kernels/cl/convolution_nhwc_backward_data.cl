@@ -14,12 +14,11 @@
 /* Pack the weights as [channel panel][run][lane panel][filter][lane], zeroing unused lanes. A lane
  * panel has `lanes` lanes. An item is one (channel panel, run, filter). */
 __kernel void pack_runs(
-  const __global float *weights, ulong weights_off, __global float *out, int16 shape, int lanes,
-  ulong items, int per_thread)
+  const VIEW float *weights, __global float *out, int16 shape, int lanes, ulong items,
+  int per_thread)
 {
   UNPACK_SHAPE
   const int taps = window_y * window_x, padded_run = ROUND_UP_16(RUN_LENGTH(panel));
-  weights += weights_off;
   EACH_ITEM(item)
   {
     const int f = item % filters, r = item / filters % runs, column = item / filters / runs * panel;

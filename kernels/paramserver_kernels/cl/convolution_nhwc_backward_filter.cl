@@ -86,13 +86,11 @@ void backward_filter_nhwc(
 /* Reduce the splits' partial sums into out[f,c,tap] and the bias gradient. An item is one index of
  * k; the last item is the bias gradient. */
 __kernel void reduce_splits(
-  const __global float *sums, __global float *out, ulong out_off, __global float *grad_bias,
-  ulong grad_bias_off, int splits, int filters, int channels, int taps, int panel, ulong items,
-  int per_thread)
+  const __global float *sums, VIEW float *out, VIEW float *grad_bias, int splits, int filters,
+  int channels, int taps, int panel, ulong items, int per_thread)
 {
   const int k = channels * taps, pitch = ROUND_UP_16(filters);
   const size_t split_size = (size_t)(k + 1) * pitch;
-  out += out_off;
   EACH_ITEM(step)
   for (int f = 0; f < filters; f += 16) {
     const int column = f / panel * panel, panel_pitch = ROUND_UP_16(min(panel, filters - column));
@@ -101,7 +99,7 @@ __kernel void reduce_splits(
     float16 sum = LOAD16(from);
     for (int i = 1; i < splits; i++) sum += LOAD16(from + i * split_size);
     if (step == k) {
-      store_partial(grad_bias + grad_bias_off + f, sum, filters - f);
+      store_partial(grad_bias + f, sum, filters - f);
       continue;
     }
     float lanes[16] __attribute__((aligned(64)));

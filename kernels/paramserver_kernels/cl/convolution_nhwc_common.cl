@@ -84,10 +84,9 @@ static inline void to_nhwc(
  * lanes. The source is w[lane * lane_stride + (step % inner) * inner_stride + tap], where tap is
  * step / inner, counted backward if `reversed`. An item is one step. */
 __kernel void pack_weights(
-  const __global float *w, ulong w_off, __global float *out, int columns, int panel, int inner,
-  int taps, int lane_stride, int inner_stride, int reversed, ulong items, int per_thread)
+  const VIEW float *w, __global float *out, int columns, int panel, int inner, int taps,
+  int lane_stride, int inner_stride, int reversed, ulong items, int per_thread)
 {
-  w += w_off;
   EACH_ITEM(step)
   {
     const int tap = step / inner;

@@ -7,15 +7,15 @@ static inline bool is_row(float id, int rows)
 
 /* An item is one row [n] of out. An invalid ID gives NaN. */
 __kernel void embedding(
-  const __global float *table, ulong table_off, const __global float *ids, ulong ids_off,
-  __global float *out, ulong out_off, int rows, int n, ulong items, int per_thread)
+  const VIEW float *table, const VIEW float *ids, VIEW float *out, int rows, int n, ulong items,
+  int per_thread)
 {
   EACH_ITEM(item)
   {
-    const float id = ids[ids_off + item];
+    const float id = ids[item];
     const bool valid = is_row(id, rows);
-    const __global float *from = table + table_off + (ulong)(valid ? id : 0) * n;
-    __global float *to = out + out_off + item * n;
+    const __global float *from = table + (ulong)(valid ? id : 0) * n;
+    __global float *to = out + item * n;
     int x = 0;
     EACH_16(x, n) STORE16(to + x, valid ? LOAD16(from + x) : (float16)NAN);
     for (; x < n; x++) to[x] = valid ? from[x] : NAN;
@@ -26,13 +26,9 @@ __kernel void embedding(
  * Every element has one owner, which clears it and then adds to it, so no float atomics are needed.
  * ops/embedding.py describes the items. */
 GROUP_KERNEL void embedding_gradient(
-  const __global float *grad_output, ulong grad_output_off, const __global float *ids,
-  ulong ids_off, __global float *out, ulong out_off, int count, int rows, int n, ulong items,
-  int per_thread)
+  const VIEW float *grad_output, const VIEW float *ids, VIEW float *out, int count, int rows, int n,
+  ulong items, int per_thread)
 {
-  grad_output += grad_output_off;
-  ids += ids_off;
-  out += out_off;
 #if GPU
   /* A work-group owns GROUP_SIZE columns of every GROUP_SIZE-th row. Interleaving the rows spreads
    * the frequent IDs, which tend to be neighbors. Each work-item tests one ID at a time, and sets its

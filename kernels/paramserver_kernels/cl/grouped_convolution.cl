@@ -18,36 +18,35 @@
 
 /* An item is one output element, so that adjacent work-items access adjacent columns. */
 __kernel void grouped_convolve(
-  const __global float *x, ulong x_off, const __global float *weights, ulong weights_off,
-  const __global float *bias, ulong bias_off, __global float *out, ulong out_off, GEOMETRY,
+  const VIEW float *x, const VIEW float *weights, const VIEW float *bias, VIEW float *out, GEOMETRY,
   ulong items, int per_thread)
 {
   const ulong item = get_global_id(0), plane = item / (oh * ow);
   if (item >= items) return;
   const int at = item - plane * (oh * ow), filter = plane % (groups * f);
   const int top = at / ow * stride_y - pad_y, left = at % ow * stride_x - pad_x;
-  const __global float *from = x + x_off + plane / f * c * h * w;
-  const __global float *weight = weights + weights_off + (ulong)filter * c * kh * kw;
-  float sum = bias[bias_off + filter];
+  const __global float *from = x + plane / f * c * h * w;
+  const __global float *weight = weights + (ulong)filter * c * kh * kw;
+  float sum = bias[filter];
   for (int channel = 0; channel < c; channel++, from += h * w)
     for (int ky = 0; ky < kh; ky++)
       for (int kx = 0; kx < kw; kx++, weight++) {
         const int y = top + ky * dilation_y, column = left + kx * dilation_x;
         if (y >= 0 && y < h && column >= 0 && column < w) sum += *weight * from[y * w + column];
       }
-  out[out_off + item] = sum;
+  out[item] = sum;
 }
 
 /* An item is one input element. */
 __kernel void grouped_convolve_backward_data(
-  const __global float *grad_output, ulong grad_output_off, const __global float *weights,
-  ulong weights_off, __global float *out, ulong out_off, GEOMETRY, ulong items, int per_thread)
+  const VIEW float *grad_output, const VIEW float *weights, VIEW float *out, GEOMETRY, ulong items,
+  int per_thread)
 {
   const ulong item = get_global_id(0), plane = item / (h * w);
   if (item >= items) return;
   const int at = item - plane * (h * w), channel = plane % c, group = plane / c % groups;
-  const __global float *from = grad_output + grad_output_off + plane / c * f * oh * ow;
-  const __global float *weight = weights + weights_off + ((ulong)group * f * c + channel) * kh * kw;
+  const __global float *from = grad_output + plane / c * f * oh * ow;
+  const __global float *weight = weights + ((ulong)group * f * c + channel) * kh * kw;
   float sum = 0;
   for (int ky = 0; ky < kh; ky++)
     for (int kx = 0; kx < kw; kx++, weight++) {
@@ -57,31 +56,30 @@ __kernel void grouped_convolve_backward_data(
       for (ulong filter = 0; filter < f; filter++)
         sum += weight[filter * c * kh * kw] * from[(filter * oh + oy) * ow + ox];
     }
-  out[out_off + item] = sum;
+  out[item] = sum;
 }
 
 #else
 
 /* An item is one output row. */
 __kernel void grouped_convolve(
-  const __global float *x, ulong x_off, const __global float *weights, ulong weights_off,
-  const __global float *bias, ulong bias_off, __global float *out, ulong out_off, GEOMETRY,
+  const VIEW float *x, const VIEW float *weights, const VIEW float *bias, VIEW float *out, GEOMETRY,
   ulong items, int per_thread)
 {
   EACH_ITEM(item)
   {
     const int oy = item % oh, filter = item / oh % (groups * f);
     const ulong first_plane = (item / oh / (groups * f) * groups + filter / f) * c;
-    __global float *to = out + out_off + item * ow;
-    for (int ox = 0; ox < ow; ox++) to[ox] = bias[bias_off + filter];
+    __global float *to = out + item * ow;
+    for (int ox = 0; ox < ow; ox++) to[ox] = bias[filter];
     for (int channel = 0; channel < c; channel++)
       for (int ky = 0; ky < kh; ky++) {
         const int y = oy * stride_y - pad_y + ky * dilation_y;
         if (y < 0 || y >= h) continue;
-        const __global float *from = x + x_off + ((first_plane + channel) * h + y) * w;
+        const __global float *from = x + ((first_plane + channel) * h + y) * w;
         for (int kx = 0; kx < kw; kx++) {
           COLUMNS(kx)
-          const float weight = weights[weights_off + (((ulong)filter * c + channel) * kh + ky) * kw + kx];
+          const float weight = weights[(((ulong)filter * c + channel) * kh + ky) * kw + kx];
           int ox = low;
           if (stride_x == 1)
             EACH_16(ox, high) STORE16(to + ox, LOAD16(to + ox) + weight * LOAD16(from + (ox + shift)));
@@ -93,24 +91,24 @@ __kernel void grouped_convolve(
 
 /* An item is one input row. */
 __kernel void grouped_convolve_backward_data(
-  const __global float *grad_output, ulong grad_output_off, const __global float *weights,
-  ulong weights_off, __global float *out, ulong out_off, GEOMETRY, ulong items, int per_thread)
+  const VIEW float *grad_output, const VIEW float *weights, VIEW float *out, GEOMETRY, ulong items,
+  int per_thread)
 {
   EACH_ITEM(item)
   {
     const int y = item % h, channel = item / h % c, group = item / h / c % groups;
     const ulong first_plane = item / h / c * f;
-    __global float *to = out + out_off + item * w;
+    __global float *to = out + item * w;
     for (int column = 0; column < w; column++) to[column] = 0;
     for (int filter = 0; filter < f; filter++)
       for (int ky = 0; ky < kh; ky++) {
         const int top = y + pad_y - ky * dilation_y, oy = top / stride_y;
         if (top < 0 || top % stride_y || oy >= oh) continue;
-        const __global float *from = grad_output + grad_output_off + ((first_plane + filter) * oh + oy) * ow;
+        const __global float *from = grad_output + ((first_plane + filter) * oh + oy) * ow;
         const ulong taps = ((((ulong)group * f + filter) * c + channel) * kh + ky) * kw;
         for (int kx = 0; kx < kw; kx++) {
           COLUMNS(kx)
-          const float weight = weights[weights_off + taps + kx];
+          const float weight = weights[taps + kx];
           int ox = low;
           if (stride_x == 1)
             EACH_16(ox, high)
@@ -125,8 +123,8 @@ __kernel void grouped_convolve_backward_data(
 
 /* An item is one weight. Each example is summed separately, which limits the rounding error. */
 GROUP_KERNEL void grouped_convolve_backward_filter(
-  const __global float *x, ulong x_off, const __global float *grad_output, ulong grad_output_off,
-  __global float *out, ulong out_off, GEOMETRY, ulong items, int per_thread)
+  const VIEW float *x, const VIEW float *grad_output, VIEW float *out, GEOMETRY, ulong items,
+  int per_thread)
 {
   EACH_TEAM_ITEM(item)
   {
@@ -135,20 +133,20 @@ GROUP_KERNEL void grouped_convolve_backward_filter(
     float total = 0;
     for (ulong example = 0; example < batch; example++) {
       const ulong plane = (example * groups + filter / f) * c + channel;
-      const __global float *grads = grad_output + grad_output_off + (example * groups * f + filter) * oh * ow;
+      const __global float *grads = grad_output + (example * groups * f + filter) * oh * ow;
       float16 sums = 0;
       float sum = 0;
 #if GPU
       EACH_SHARE(at, oh * ow) {
         const int y = at / ow * stride_y - pad_y + ky * dilation_y, ox = at % ow;
         if (y >= 0 && y < h && ox >= low && ox < high)
-          sum += grads[at] * x[x_off + (plane * h + y) * w + (ox * stride_x + shift)];
+          sum += grads[at] * x[(plane * h + y) * w + (ox * stride_x + shift)];
       }
 #else
       for (int oy = 0; oy < oh; oy++) {
         const int y = oy * stride_y - pad_y + ky * dilation_y;
         if (y < 0 || y >= h) continue;
-        const __global float *from = x + x_off + (plane * h + y) * w, *grad = grads + oy * ow;
+        const __global float *from = x + (plane * h + y) * w, *grad = grads + oy * ow;
         int ox = low;
         if (stride_x == 1) EACH_16(ox, high) sums += LOAD16(grad + ox) * LOAD16(from + (ox + shift));
         for (; ox < high; ox++) sum += grad[ox] * from[ox * stride_x + shift];
@@ -157,6 +155,6 @@ GROUP_KERNEL void grouped_convolve_backward_filter(
       total += sum + sum_16(sums);
     }
     total = TEAM_SUM(total);
-    if (MEMBER == 0) out[out_off + item] = total;
+    if (MEMBER == 0) out[item] = total;
   }
 }

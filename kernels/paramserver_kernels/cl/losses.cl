@@ -4,19 +4,14 @@
  * order that depends only on the row count. Losses and gradients are multiplied by `weight`.
  */
 
-#define LOSS(NAME, TARGET)                                                                         \
-  GROUP_KERNEL void NAME(                                                                          \
-    const __global float *output, ulong output_off, const __global TARGET *target,                 \
-    ulong target_off, __global float *grad, ulong grad_off, __global float *rows, ulong rows_off,  \
-    int n, float weight, int float_labels, ulong items, int per_thread)
 #define ROW                                                                                        \
-  const __global float *x = output + output_off + row * n;                                         \
-  __global float *d = grad + grad_off + row * n;
+  const __global float *x = output + row * n;                                                      \
+  __global float *d = grad + row * n;
 #define RESULT(loss, hit)                                                                          \
   const bool is_hit = hit;                                                                         \
   if (MEMBER == 0) {                                                                               \
-    rows[rows_off + row] = (loss)*weight;                                                          \
-    rows[rows_off + items + row] = is_hit ? 1.0f : 0.0f;                                           \
+    rows[row] = (loss)*weight;                                                                     \
+    rows[items + row] = is_hit ? 1.0f : 0.0f;                                                      \
   }                                                                                                \
   if (weight != 1)                                                                                 \
     EACH_SHARE(c, n) d[c] *= weight;
@@ -34,7 +29,7 @@ static inline int decode_label(int bits, int float_labels)
  * any other, and then clears it. */
 #define CLEAR_ROW                                                                                  \
   EACH_SHARE(c, n) d[c] = 0;                                                                       \
-  if (MEMBER == 0) rows[rows_off + row] = rows[rows_off + items + row] = 0;
+  if (MEMBER == 0) rows[row] = rows[items + row] = 0;
 #if TEAM == 1
 #define SKIP_IGNORED                                                                               \
   if (label == -1) {                                                                               \
@@ -45,7 +40,7 @@ static inline int decode_label(int bits, int float_labels)
 #define SKIP_IGNORED
 #endif
 #define LABEL                                                                                      \
-  const int label = decode_label(target[target_off + row], float_labels);                          \
+  const int label = decode_label(target[row], float_labels);                                       \
   SKIP_IGNORED
 #define LABELED_RESULT(loss, hit)                                                                  \
   RESULT(loss, hit)                                                                                \
@@ -129,7 +124,9 @@ static inline bool has_nan(const __global float *x, int n)
 }
 
 /* Softmax shifted by the row's maximum; a label outside 0..n-1 gives NaN. */
-LOSS(softmax_cross_entropy, int)
+GROUP_KERNEL void softmax_cross_entropy(
+  const VIEW float *output, const VIEW int *target, VIEW float *grad, VIEW float *rows, int n,
+  float weight, int float_labels, ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
@@ -146,13 +143,15 @@ LOSS(softmax_cross_entropy, int)
   }
 }
 
-LOSS(mean_squared_error, float)
+GROUP_KERNEL void mean_squared_error(
+  const VIEW float *output, const VIEW float *target, VIEW float *grad, VIEW float *rows, int n,
+  float weight, int float_labels, ulong items, int per_thread)
 {
   const float slope = 2.0f / n;
   EACH_TEAM_ITEM(row)
   {
     ROW
-    const __global float *t = target + target_off + row * n;
+    const __global float *t = target + row * n;
     int top = MEMBER, top_target = MEMBER;
     float total = 0;
     EACH_SHARE(c, n) {
@@ -168,12 +167,14 @@ LOSS(mean_squared_error, float)
 }
 
 /* Computed from logits; using e = exp(-|x|) avoids overflow. */
-LOSS(binary_cross_entropy, float)
+GROUP_KERNEL void binary_cross_entropy(
+  const VIEW float *output, const VIEW float *target, VIEW float *grad, VIEW float *rows, int n,
+  float weight, int float_labels, ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
     ROW
-    const __global float *t = target + target_off + row * n;
+    const __global float *t = target + row * n;
     const float slope = 1.0f / n;
     float total = 0;
     bool hit = true;
@@ -202,12 +203,14 @@ LOSS(binary_cross_entropy, float)
   }
 }
 
-LOSS(mean_absolute_error, float)
+GROUP_KERNEL void mean_absolute_error(
+  const VIEW float *output, const VIEW float *target, VIEW float *grad, VIEW float *rows, int n,
+  float weight, int float_labels, ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
     ROW
-    const __global float *t = target + target_off + row * n;
+    const __global float *t = target + row * n;
     const float slope = 1.0f / n;
     float total = 0;
     EACH_SHARE(c, n) {
@@ -222,7 +225,9 @@ LOSS(mean_absolute_error, float)
 
 /* Multiclass hinge loss against the first highest-scoring other class; 0 if there is only one
  * class. */
-LOSS(hinge, int)
+GROUP_KERNEL void hinge(
+  const VIEW float *output, const VIEW int *target, VIEW float *grad, VIEW float *rows, int n,
+  float weight, int float_labels, ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
@@ -242,57 +247,54 @@ LOSS(hinge, int)
 
 /* Multiply each row's loss and gradient by the weight of its class. */
 GROUP_KERNEL void weight_classes(
-  const __global int *target, ulong target_off, const __global float *weights, ulong weights_off,
-  __global float *grad, ulong grad_off, __global float *rows, ulong rows_off, int n,
+  const VIEW int *target, const VIEW float *weights, VIEW float *grad, VIEW float *rows, int n,
   int float_labels, ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
-    const int label = decode_label(target[target_off + row], float_labels);
+    const int label = decode_label(target[row], float_labels);
     if (label >= 0 && label < n) {
-      const float weight = weights[weights_off + label];
-      if (MEMBER == 0) rows[rows_off + row] *= weight;
-      EACH_SHARE(c, n) grad[grad_off + row * n + c] *= weight;
+      const float weight = weights[label];
+      if (MEMBER == 0) rows[row] *= weight;
+      EACH_SHARE(c, n) grad[row * n + c] *= weight;
     }
   }
 }
 
 /* Multiply each row's loss, correctness flag and gradient by the row's weight. */
 GROUP_KERNEL void weight_samples(
-  const __global float *weights, ulong weights_off, __global float *grad, ulong grad_off,
-  __global float *rows, ulong rows_off, int n, ulong items, int per_thread)
+  const VIEW float *weights, VIEW float *grad, VIEW float *rows, int n, ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
-    const float weight = weights[weights_off + row];
+    const float weight = weights[row];
     if (MEMBER == 0) {
-      rows[rows_off + row] *= weight;
-      rows[rows_off + items + row] *= weight;
+      rows[row] *= weight;
+      rows[items + row] *= weight;
     }
-    EACH_SHARE(c, n) grad[grad_off + row * n + c] *= weight;
+    EACH_SHARE(c, n) grad[row * n + c] *= weight;
   }
 }
 
 /* Sum the losses and correctness flags of rows[2,count], as a single item. Each member sums its
  * losses with compensation (Kahan 1965), so that solvers can compare sums over many rows. */
 GROUP_KERNEL void sum_rows(
-  const __global float *rows, ulong rows_off, __global float *stats, ulong stats_off, int count,
-  ulong items, int per_thread)
+  const VIEW float *rows, VIEW float *stats, int count, ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(item)
   {
     float loss = 0, compensation = 0, hit = 0;
     EACH_SHARE(row, count) {
-      const float next = rows[rows_off + row] - compensation, sum = loss + next;
+      const float next = rows[row] - compensation, sum = loss + next;
       compensation = isfinite(sum) ? (sum - loss) - next : 0;
       loss = sum;
-      hit += rows[rows_off + count + row];
+      hit += rows[count + row];
     }
     loss = TEAM_SUM(loss);
     hit = TEAM_SUM(hit);
     if (MEMBER == 0) {
-      stats[stats_off] = loss;
-      stats[stats_off + 1] = hit;
+      stats[0] = loss;
+      stats[1] = hit;
     }
   }
 }

@@ -53,20 +53,11 @@
 /* Replace `gates` with the activations of gates + recurrent[batch,4n], and advance hidden[batch,n]
  * by one step. The initial state is zero. */
 __kernel void lstm_step(
-  __global float *gates, ulong gates_off, const __global float *recurrent, ulong recurrent_off,
-  const __global float *mask, ulong mask_off, __global float *cells, ulong cells_off,
-  __global float *previous, ulong previous_off, __global float *hidden, ulong hidden_off,
-  __global float *out, ulong out_off, ulong n, int steps, int step, int masked,
-  int activation, float slope, ulong items, int per_thread)
+  VIEW float *gates, const VIEW float *recurrent, const VIEW float *mask, VIEW float *cells,
+  VIEW float *previous, VIEW float *hidden, VIEW float *out, ulong n, int steps, int step,
+  int masked, int activation, float slope, ulong items, int per_thread)
 {
   ELEMENT_RANGE
-  gates += gates_off;
-  recurrent += recurrent_off;
-  mask += mask_off;
-  cells += cells_off;
-  previous += previous_off;
-  hidden += hidden_off;
-  out += out_off;
   EACH_ELEMENT(FORWARD)
 }
 
@@ -98,23 +89,13 @@ __kernel void lstm_step(
  * grad_hidden + grad_skip: through its gates, and around them where it is masked. grad_skip and
  * grad_cell are then updated for the preceding step. */
 __kernel void lstm_step_gradient(
-  const __global float *grad_output, ulong grad_output_off, __global float *gates, ulong gates_off,
-  const __global float *mask, ulong mask_off, const __global float *cells, ulong cells_off,
-  const __global float *grad_hidden, ulong grad_hidden_off, __global float *grad_skip,
-  ulong grad_skip_off, __global float *grad_cell, ulong grad_cell_off, __global float *grad_gates,
-  ulong grad_gates_off, ulong n, int steps, int step, int masked,
-  int activation, float slope, ulong items, int per_thread)
+  const VIEW float *grad_output, VIEW float *gates, const VIEW float *mask, const VIEW float *cells,
+  const VIEW float *grad_hidden, VIEW float *grad_skip, VIEW float *grad_cell,
+  VIEW float *grad_gates, ulong n, int steps, int step, int masked, int activation, float slope,
+  ulong items, int per_thread)
 {
   ELEMENT_RANGE
   const bool last = step == steps - 1;
-  grad_output += grad_output_off;
-  gates += gates_off;
-  mask += mask_off;
-  cells += cells_off;
-  grad_hidden += grad_hidden_off;
-  grad_skip += grad_skip_off;
-  grad_cell += grad_cell_off;
-  grad_gates += grad_gates_off;
   EACH_ELEMENT(BACKWARD)
 }
 
@@ -165,22 +146,11 @@ static inline void multiply_rows(
 
 /* All steps of lstm_step, each after recurrent = hidden @ weights[n,4n]. */
 __kernel void lstm_sequence(
-  const __global float *weights, ulong weights_off, __global float *gates, ulong gates_off,
-  __global float *recurrent, ulong recurrent_off, const __global float *mask, ulong mask_off,
-  __global float *cells, ulong cells_off, __global float *previous, ulong previous_off,
-  __global float *hidden, ulong hidden_off, __global float *out, ulong out_off, ulong n, int batch,
-  int steps, int masked,
-  int activation, float slope, ulong items, int per_thread)
+  const VIEW float *weights, VIEW float *gates, VIEW float *recurrent, const VIEW float *mask,
+  VIEW float *cells, VIEW float *previous, VIEW float *hidden, VIEW float *out, ulong n, int batch,
+  int steps, int masked, int activation, float slope, ulong items, int per_thread)
 {
   ROW_RANGE
-  weights += weights_off;
-  gates += gates_off;
-  recurrent += recurrent_off;
-  mask += mask_off;
-  cells += cells_off;
-  previous += previous_off;
-  hidden += hidden_off;
-  out += out_off;
   for (int step = 0; step < steps; step++) {
     if (step) multiply_rows(hidden + first, weights, recurrent + 4 * first, rows, 4 * n, n);
     EACH_ELEMENT(FORWARD)
@@ -189,24 +159,12 @@ __kernel void lstm_sequence(
 
 /* All steps of lstm_step_gradient, each followed by grad_hidden = grad_gates @ transposed[4n,n]. */
 __kernel void lstm_sequence_gradient(
-  const __global float *transposed, ulong transposed_off, const __global float *grad_output,
-  ulong grad_output_off, __global float *gates, ulong gates_off, const __global float *mask,
-  ulong mask_off, const __global float *cells, ulong cells_off, __global float *grad_hidden,
-  ulong grad_hidden_off, __global float *grad_skip, ulong grad_skip_off, __global float *grad_cell,
-  ulong grad_cell_off, __global float *grad_gates, ulong grad_gates_off, ulong n, int batch,
-  int steps, int masked,
+  const VIEW float *transposed, const VIEW float *grad_output, VIEW float *gates,
+  const VIEW float *mask, const VIEW float *cells, VIEW float *grad_hidden, VIEW float *grad_skip,
+  VIEW float *grad_cell, VIEW float *grad_gates, ulong n, int batch, int steps, int masked,
   int activation, float slope, ulong items, int per_thread)
 {
   ROW_RANGE
-  transposed += transposed_off;
-  grad_output += grad_output_off;
-  gates += gates_off;
-  mask += mask_off;
-  cells += cells_off;
-  grad_hidden += grad_hidden_off;
-  grad_skip += grad_skip_off;
-  grad_cell += grad_cell_off;
-  grad_gates += grad_gates_off;
   for (int step = steps - 1; step >= 0; step--) {
     const bool last = step == steps - 1;
     EACH_ELEMENT(BACKWARD)

@@ -2,11 +2,8 @@
 
 /* Copy w[rows,items], rescaling the columns whose L2 norm exceeds `limit`. */
 GROUP_KERNEL void max_norm(
-  const __global float *w, ulong w_off, __global float *out, ulong out_off, int rows, float limit,
-  ulong items, int per_thread)
+  const VIEW float *w, VIEW float *out, int rows, float limit, ulong items, int per_thread)
 {
-  w += w_off;
-  out += out_off;
 #define RESCALE(T, LOAD, STORE, ROOT)                                                              \
   T square = 0;                                                                                    \
   EACH_COLUMN_SHARE(row, rows) {                                                                   \
@@ -21,12 +18,9 @@ GROUP_KERNEL void max_norm(
 
 /* The gradient with respect to w. For a rescaled column, the radial component is removed. */
 GROUP_KERNEL void max_norm_gradient(
-  const __global float *grad_output, ulong grad_output_off, const __global float *w, ulong w_off,
-  __global float *out, ulong out_off, int rows, float limit, ulong items, int per_thread)
+  const VIEW float *grad_output, const VIEW float *w, VIEW float *out, int rows, float limit,
+  ulong items, int per_thread)
 {
-  grad_output += grad_output_off;
-  w += w_off;
-  out += out_off;
 #define RESCALE_GRADIENT(T, LOAD, STORE, ROOT)                                                     \
   T square = 0, inner = 0;                                                                         \
   EACH_COLUMN_SHARE(row, rows) {                                                                   \

@@ -7,25 +7,19 @@
 
 #define PLAIN(p) *(p)
 
-#define ARRAY(i) const __global float *a##i, ulong a##i##_off
-#define EIGHT ARRAY(0), ARRAY(1), ARRAY(2), ARRAY(3), ARRAY(4), ARRAY(5), ARRAY(6), ARRAY(7)
-#define EACH_OF_EIGHT                                                                              \
-  const __global float *const a[8] = {a0 + a0_off, a1 + a1_off, a2 + a2_off, a3 + a3_off,          \
-                                      a4 + a4_off, a5 + a5_off, a6 + a6_off, a7 + a7_off};
-
 #define MULTIPLY 1
 #define MAX 2
 
 /* The elementwise sum, product or maximum of the first `count` of eight arrays, times `scale`.
  * `out` may alias one of them. */
 __kernel void combine(
-  EIGHT, __global float *out, ulong out_off, int kind, int count, float scale, ulong items,
-  int per_thread)
+  const VIEW float *a0, const VIEW float *a1, const VIEW float *a2, const VIEW float *a3,
+  const VIEW float *a4, const VIEW float *a5, const VIEW float *a6, const VIEW float *a7,
+  VIEW float *out, int kind, int count, float scale, ulong items, int per_thread)
 {
   ELEMENT_RANGE
-  EACH_OF_EIGHT
+  const __global float *const a[8] = {a0, a1, a2, a3, a4, a5, a6, a7};
   ulong x = first;
-  out += out_off;
 #define COMBINE(T, LOAD, STORE)                                                                    \
   T result = LOAD(a[0] + x);                                                                       \
   for (int i = 1; i < count; i++) {                                                                \
@@ -45,14 +39,14 @@ __kernel void combine(
 /* The gradient with respect to array `index`: grad_output times `scale` for a sum, times the other
  * arrays for a product, and for a maximum only where this array is the first maximum. */
 __kernel void combine_gradient(
-  EIGHT, const __global float *grad_output, ulong grad_output_off, __global float *out,
-  ulong out_off, int kind, int count, float scale, int index, ulong items, int per_thread)
+  const VIEW float *a0, const VIEW float *a1, const VIEW float *a2, const VIEW float *a3,
+  const VIEW float *a4, const VIEW float *a5, const VIEW float *a6, const VIEW float *a7,
+  const VIEW float *grad_output, VIEW float *out, int kind, int count, float scale, int index,
+  ulong items, int per_thread)
 {
   ELEMENT_RANGE
-  EACH_OF_EIGHT
+  const __global float *const a[8] = {a0, a1, a2, a3, a4, a5, a6, a7};
   ulong x = first;
-  grad_output += grad_output_off;
-  out += out_off;
 #define COMBINE_GRADIENT(T, LOAD, STORE)                                                           \
   T factor = scale;                                                                                \
   if (kind == MULTIPLY)                                                                            \
@@ -78,14 +72,13 @@ __kernel void combine_gradient(
 /* Copy `columns` columns, starting at column `from_first` of a matrix of width `from_width`, into
  * another matrix. An item is one element. */
 __kernel void copy_columns(
-  const __global float *from, ulong from_off, __global float *to, ulong to_off, ulong columns,
-  ulong from_width, ulong from_first, ulong to_width, ulong to_first, ulong items,
-  int per_thread)
+  const VIEW float *from, VIEW float *to, ulong columns, ulong from_width, ulong from_first,
+  ulong to_width, ulong to_first, ulong items, int per_thread)
 {
   EACH_RUN(row, column, run, columns)
   {
-    const __global float *f = from + from_off + row * from_width + from_first + column;
-    __global float *t = to + to_off + row * to_width + to_first + column;
+    const __global float *f = from + row * from_width + from_first + column;
+    __global float *t = to + row * to_width + to_first + column;
     ulong x = 0;
     EACH_16(x, run) STORE16(t + x, LOAD16(f + x));
     for (; x < run; x++) t[x] = f[x];
@@ -95,8 +88,7 @@ __kernel void copy_columns(
 /* Transpose a batch of matrices [rows, columns]. An item is one element of `to`, or on a GPU one
  * tile of 16 x 16. */
 GROUP_KERNEL void transpose(
-  const __global float *from, ulong from_off, __global float *to, ulong to_off, ulong rows,
-  ulong columns, ulong items, int per_thread)
+  const VIEW float *from, VIEW float *to, ulong rows, ulong columns, ulong items, int per_thread)
 {
 #if GPU
   /* A tile passes through local memory, so that both reads and writes coalesce. One column of padding
@@ -108,16 +100,16 @@ GROUP_KERNEL void transpose(
   const ulong start = at / (down * across) * rows * columns;
   const ulong row = at / across % down * 16, column = at % across * 16;
   if (row + y < rows && column + x < columns)
-    tile[y][x] = from[from_off + start + (row + y) * columns + column + x];
+    tile[y][x] = from[start + (row + y) * columns + column + x];
   barrier(CLK_LOCAL_MEM_FENCE);
   if (row + x < rows && column + y < columns)
-    to[to_off + start + (column + y) * rows + row + x] = tile[x][y];
+    to[start + (column + y) * rows + row + x] = tile[x][y];
 #else
   EACH_RUN(line, row, run, rows)
   {
-    const __global float *f = from + from_off + line / columns * (rows * columns) +
+    const __global float *f = from + line / columns * (rows * columns) +
                               row * columns + line % columns;
-    for (ulong x = 0; x < run; x++) to[to_off + item + x] = f[x * columns];
+    for (ulong x = 0; x < run; x++) to[item + x] = f[x * columns];
   }
 #endif
 }
@@ -149,13 +141,12 @@ static inline float inverse_norm(float square) { return square == 0 ? 0 : 1 / sq
 
 /* Divide a row [n] by its L2 norm. An item is one row. */
 GROUP_KERNEL void l2_normalize(
-  const __global float *x, ulong x_off, __global float *out, ulong out_off, int n, ulong items,
-  int per_thread)
+  const VIEW float *x, VIEW float *out, int n, ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
-    const __global float *from = x + x_off + row * n;
-    __global float *to = out + out_off + row * n;
+    const __global float *from = x + row * n;
+    __global float *to = out + row * n;
     const float inverse = inverse_norm(TEAM_SUM(dot_product(from, from, n)));
 #define UNIT(LOAD) LOAD(from + c) * inverse
     EACH_OF_ROW(UNIT)
@@ -164,14 +155,14 @@ GROUP_KERNEL void l2_normalize(
 
 /* The gradient of l2_normalize: the component of grad_output orthogonal to x, divided by the norm. */
 GROUP_KERNEL void l2_normalize_gradient(
-  const __global float *grad_output, ulong grad_output_off, const __global float *x, ulong x_off,
-  __global float *out, ulong out_off, int n, ulong items, int per_thread)
+  const VIEW float *grad_output, const VIEW float *x, VIEW float *out, int n, ulong items,
+  int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
-    const __global float *d = grad_output + grad_output_off + row * n;
-    const __global float *from = x + x_off + row * n;
-    __global float *to = out + out_off + row * n;
+    const __global float *d = grad_output + row * n;
+    const __global float *from = x + row * n;
+    __global float *to = out + row * n;
     const float inverse = inverse_norm(TEAM_SUM(dot_product(from, from, n)));
     const float projection = TEAM_SUM(dot_product(d, from, n)) * inverse;
 #define ORTHOGONAL(LOAD) (LOAD(d + c) - LOAD(from + c) * inverse * projection) * inverse
@@ -181,28 +172,26 @@ GROUP_KERNEL void l2_normalize_gradient(
 
 /* The L2 distance between two rows [n]. An item is one pair of rows. */
 GROUP_KERNEL void row_distances(
-  const __global float *a, ulong a_off, const __global float *b, ulong b_off, __global float *out,
-  ulong out_off, int n, ulong items, int per_thread)
+  const VIEW float *a, const VIEW float *b, VIEW float *out, int n, ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
-    const float square = TEAM_SUM(squared_distance(a + a_off + row * n, b + b_off + row * n, n));
-    if (MEMBER == 0) out[out_off + row] = sqrt(square);
+    const float square = TEAM_SUM(squared_distance(a + row * n, b + row * n, n));
+    if (MEMBER == 0) out[row] = sqrt(square);
   }
 }
 
 /* The gradient of row_distances with respect to a; 0 where the rows are equal. */
 GROUP_KERNEL void row_distances_gradient(
-  const __global float *grad_output, ulong grad_output_off, const __global float *a, ulong a_off,
-  const __global float *b, ulong b_off, __global float *out, ulong out_off, int n,
+  const VIEW float *grad_output, const VIEW float *a, const VIEW float *b, VIEW float *out, int n,
   ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
-    const __global float *row_a = a + a_off + row * n, *from = b + b_off + row * n;
-    __global float *to = out + out_off + row * n;
+    const __global float *row_a = a + row * n, *from = b + row * n;
+    __global float *to = out + row * n;
     const float factor =
-      grad_output[grad_output_off + row] * inverse_norm(TEAM_SUM(squared_distance(row_a, from, n)));
+      grad_output[row] * inverse_norm(TEAM_SUM(squared_distance(row_a, from, n)));
 #define SCALED_DIFFERENCE(LOAD) (LOAD(row_a + c) - LOAD(from + c)) * factor
     EACH_OF_ROW(SCALED_DIFFERENCE)
   }

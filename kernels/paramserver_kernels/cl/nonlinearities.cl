@@ -58,65 +58,49 @@
 DEFINE_NONLINEARITIES(1, float)
 #if LANES == 16
 DEFINE_NONLINEARITIES(16, float16)
-#define EACH_ELEMENT(EXPRESSION)                                                                   \
-  EACH_16(i, end) STORE16(out + i, EXPRESSION(16, LOAD16));                                        \
-  for (; i < end; i++) out[i] = EXPRESSION(1, *);
-#else
-#define EACH_ELEMENT(EXPRESSION)                                                                   \
-  for (; i < end; i++) out[i] = EXPRESSION(1, *);
 #endif
 
 /* An item is one element. */
 __kernel void nonlinearity(
-  const __global float *x, ulong x_off, __global float *out, ulong out_off, int code, float alpha,
-  float limit, ulong items, int per_thread)
+  const VIEW float *x, VIEW float *out, int code, float alpha, float limit, ulong items,
+  int per_thread)
 {
-  ELEMENT_RANGE
-  ulong i = first;
-  x += x_off;
-  out += out_off;
 #define VALUE(SUFFIX, LOAD) value_##SUFFIX(LOAD(x + i), code, alpha, limit)
-  EACH_ELEMENT(VALUE)
+  MAP_ELEMENTS(VALUE)
 }
 
 __kernel void nonlinearity_gradient(
-  const __global float *grad_output, ulong grad_output_off, const __global float *x, ulong x_off,
-  __global float *out, ulong out_off, int code, float alpha, float limit, ulong items, int per_thread)
+  const VIEW float *grad_output, const VIEW float *x, VIEW float *out, int code, float alpha,
+  float limit, ulong items, int per_thread)
 {
-  ELEMENT_RANGE
-  ulong i = first;
-  grad_output += grad_output_off;
-  x += x_off;
-  out += out_off;
 #define GRADIENT(SUFFIX, LOAD) LOAD(grad_output + i) * slope_##SUFFIX(LOAD(x + i), code, alpha, limit)
-  EACH_ELEMENT(GRADIENT)
+  MAP_ELEMENTS(GRADIENT)
 }
 
 /* An item is one row of n elements; y is the softmax's output. */
 GROUP_KERNEL void softmax_gradient(
-  const __global float *grad_output, ulong grad_output_off, const __global float *y, ulong y_off,
-  __global float *out, ulong out_off, int n, ulong items, int per_thread)
+  const VIEW float *grad_output, const VIEW float *y, VIEW float *out, int n, ulong items,
+  int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
-    const __global float *grad = grad_output + grad_output_off + row * n, *p = y + y_off + row * n;
+    const __global float *grad = grad_output + row * n, *p = y + row * n;
     float mean = 0;
     EACH_SHARE(i, n) mean += grad[i] * p[i];
     mean = TEAM_SUM(mean);
-    EACH_SHARE(i, n) out[out_off + row * n + i] = p[i] * (grad[i] - mean);
+    EACH_SHARE(i, n) out[row * n + i] = p[i] * (grad[i] - mean);
   }
 }
 
 /* An item is one row of n elements. */
 GROUP_KERNEL void any_differs(
-  const __global float *x, ulong x_off, __global float *out, ulong out_off, int n, float value,
-  ulong items, int per_thread)
+  const VIEW float *x, VIEW float *out, int n, float value, ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
     bool differs = false;
-    EACH_SHARE(i, n) differs |= x[x_off + row * n + i] != value;
+    EACH_SHARE(i, n) differs |= x[row * n + i] != value;
     differs = TEAM_ANY(differs);
-    if (MEMBER == 0) out[out_off + row] = differs;
+    if (MEMBER == 0) out[row] = differs;
   }
 }

@@ -40,16 +40,13 @@ static inline float products_of(
 
 /* An item is one row [n]. Its mean and inverse standard deviation are saved in moments[2,items]. */
 GROUP_KERNEL void layer_norm(
-  const __global float *x, ulong x_off, const __global float *gain, ulong gain_off,
-  const __global float *bias, ulong bias_off, __global float *out, ulong out_off,
-  __global float *moments, ulong moments_off, int n, float epsilon, ulong items, int per_thread)
+  const VIEW float *x, const VIEW float *gain, const VIEW float *bias, VIEW float *out,
+  VIEW float *moments, int n, float epsilon, ulong items, int per_thread)
 {
-  gain += gain_off;
-  bias += bias_off;
   EACH_TEAM_ITEM(row)
   {
-    const __global float *from = x + x_off + row * n;
-    __global float *to = out + out_off + row * n;
+    const __global float *from = x + row * n;
+    __global float *to = out + row * n;
     const float mean = TEAM_SUM(sum_of(from, n)) / n;
     const float inv_std = 1 / sqrt(TEAM_SUM(squares_of(from, mean, n)) / n + epsilon);
     int c = MEMBER;
@@ -57,47 +54,45 @@ GROUP_KERNEL void layer_norm(
     STORE16(to + c, (LOAD16(from + c) - mean) * inv_std * LOAD16(gain + c) + LOAD16(bias + c));
     for (; c < n; c += TEAM) to[c] = (from[c] - mean) * inv_std * gain[c] + bias[c];
     if (MEMBER == 0) {
-      moments[moments_off + row] = mean;
-      moments[moments_off + items + row] = inv_std;
+      moments[row] = mean;
+      moments[items + row] = inv_std;
     }
   }
 }
 
 /* The input gradient. An item is one row; `out` may alias grad_output. */
 GROUP_KERNEL void layer_norm_gradient(
-  const __global float *grad_output, ulong grad_output_off, const __global float *x, ulong x_off,
-  const __global float *gain, ulong gain_off, const __global float *moments, ulong moments_off,
-  __global float *out, ulong out_off, int n, ulong items, int per_thread)
+  const VIEW float *grad_output, const VIEW float *x, const VIEW float *gain,
+  const VIEW float *moments, VIEW float *out, int n, ulong items, int per_thread)
 {
-  const __global float *g = gain + gain_off;
   EACH_TEAM_ITEM(row)
   {
-    const __global float *d = grad_output + grad_output_off + row * n;
-    const __global float *from = x + x_off + row * n;
-    __global float *to = out + out_off + row * n;
-    const float mean = moments[moments_off + row], inv_std = moments[moments_off + items + row];
+    const __global float *d = grad_output + row * n;
+    const __global float *from = x + row * n;
+    __global float *to = out + row * n;
+    const float mean = moments[row], inv_std = moments[items + row];
     float16 first_16 = 0, second_16 = 0;
     float first = 0, second = 0;
     int c = MEMBER;
     EACH_16(c, n)
     {
-      const float16 grad = LOAD16(d + c) * LOAD16(g + c);
+      const float16 grad = LOAD16(d + c) * LOAD16(gain + c);
       first_16 += grad;
       second_16 += grad * (LOAD16(from + c) - mean);
     }
     for (; c < n; c += TEAM) {
-      first += d[c] * g[c];
-      second += d[c] * g[c] * (from[c] - mean);
+      first += d[c] * gain[c];
+      second += d[c] * gain[c] * (from[c] - mean);
     }
     first = TEAM_SUM(first + sum_16(first_16)) / n;
     second = TEAM_SUM(second + sum_16(second_16)) / n * inv_std * inv_std;
     c = MEMBER;
     EACH_16(c, n)
     {
-      const float16 grad = LOAD16(d + c) * LOAD16(g + c);
+      const float16 grad = LOAD16(d + c) * LOAD16(gain + c);
       STORE16(to + c, inv_std * (grad - first - (LOAD16(from + c) - mean) * second));
     }
-    for (; c < n; c += TEAM) to[c] = inv_std * (d[c] * g[c] - first - (from[c] - mean) * second);
+    for (; c < n; c += TEAM) to[c] = inv_std * (d[c] * gain[c] - first - (from[c] - mean) * second);
   }
 }
 
@@ -113,19 +108,15 @@ GROUP_KERNEL void layer_norm_gradient(
   products = TEAM_SUM(products);                                                                   \
   sums = TEAM_SUM(sums);                                                                           \
   if (OWNS_COLUMN) {                                                                               \
-    STORE(grad_gain + gain_off + column, products);                                                \
-    STORE(grad_bias + bias_off + column, sums);                                                    \
+    STORE(grad_gain + column, products);                                                           \
+    STORE(grad_bias + column, sums);                                                               \
   }
 
 #define PRODUCTS_KERNEL(NAME, STATEMENT)                                                           \
   GROUP_KERNEL void NAME(                                                                          \
-    const __global float *grad_output, ulong grad_output_off, const __global float *x, ulong x_off,\
-    const __global float *moments, ulong moments_off, __global float *grad_gain, ulong gain_off,   \
-    __global float *grad_bias, ulong bias_off, int rows, ulong items, int per_thread)              \
+    const VIEW float *grad_output, const VIEW float *x, const VIEW float *moments,                 \
+    VIEW float *grad_gain, VIEW float *grad_bias, int rows, ulong items, int per_thread)           \
   {                                                                                                \
-    grad_output += grad_output_off;                                                                \
-    x += x_off;                                                                                    \
-    moments += moments_off;                                                                        \
     EACH_TEAM_COLUMN(STATEMENT)                                                                    \
   }
 
@@ -139,12 +130,9 @@ PRODUCTS_KERNEL(column_products, WITH_COLUMN_MOMENTS)
 
 /* The mean and inverse standard deviation of each column of x[rows,items]. An item is one column. */
 GROUP_KERNEL void column_moments(
-  const __global float *x, ulong x_off, __global float *moments, ulong moments_off, int rows,
-  float epsilon, ulong items, int per_thread)
+  const VIEW float *x, VIEW float *moments, int rows, float epsilon, ulong items, int per_thread)
 {
   const float count = rows;
-  x += x_off;
-  moments += moments_off;
 #define COLUMN_MOMENTS(T, LOAD, STORE, ROOT)                                                       \
   T sum = 0, squares = 0;                                                                          \
   EACH_COLUMN_SHARE(row, rows) sum += LOAD(x + row * items + column);                              \
@@ -161,13 +149,12 @@ GROUP_KERNEL void column_moments(
 
 /* Sum each plane. An item is one plane. */
 GROUP_KERNEL void plane_sums(
-  const __global float *x, ulong x_off, __global float *sums, ulong sums_off, int size, ulong items,
-  int per_thread)
+  const VIEW float *x, VIEW float *sums, int size, ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(plane)
   {
-    const float sum = TEAM_SUM(sum_of(x + x_off + plane * size, size));
-    if (MEMBER == 0) sums[sums_off + plane] = sum;
+    const float sum = TEAM_SUM(sum_of(x + plane * size, size));
+    if (MEMBER == 0) sums[plane] = sum;
   }
 }
 
@@ -179,11 +166,8 @@ GROUP_KERNEL void plane_sums(
 
 /* The mean of each channel's `count` elements. An item is one channel. */
 GROUP_KERNEL void channel_means(
-  const __global float *sums, ulong sums_off, __global float *moments, ulong moments_off, int rows,
-  float count, ulong items, int per_thread)
+  const VIEW float *sums, VIEW float *moments, int rows, float count, ulong items, int per_thread)
 {
-  sums += sums_off;
-  moments += moments_off;
 #define MEAN(T, LOAD, STORE, ROOT)                                                                 \
   COLUMN_SUM(T, LOAD)                                                                              \
   if (OWNS_COLUMN) STORE(moments + column, sum / count);
@@ -210,12 +194,9 @@ GROUP_KERNEL void channel_means(
 
 /* The sum of squared deviations from the channel's mean. An item is one plane. */
 GROUP_KERNEL void plane_squares(
-  const __global float *a, ulong a_off, const __global float *moments, ulong moments_off,
-  __global float *sums, ulong sums_off, ulong channels, ulong size, ulong items, int per_thread)
+  const VIEW float *a, const VIEW float *moments, VIEW float *sums, ulong channels, ulong size,
+  ulong items, int per_thread)
 {
-  a += a_off;
-  moments += moments_off;
-  sums += sums_off;
   EACH_TEAM_ITEM(plane)
   {
     const float sum = TEAM_SUM(squares_of(a + plane * size, moments[plane % channels], size));
@@ -225,11 +206,9 @@ GROUP_KERNEL void plane_squares(
 
 /* The inverse standard deviation of each channel. An item is one channel. */
 GROUP_KERNEL void channel_deviations(
-  const __global float *sums, ulong sums_off, __global float *moments, ulong moments_off, int rows,
-  float count, float epsilon, ulong items, int per_thread)
+  const VIEW float *sums, VIEW float *moments, int rows, float count, float epsilon, ulong items,
+  int per_thread)
 {
-  sums += sums_off;
-  moments += moments_off;
 #define DEVIATION(T, LOAD, STORE, ROOT)                                                            \
   COLUMN_SUM(T, LOAD)                                                                              \
   if (OWNS_COLUMN) STORE(moments + items + column, 1 / ROOT(sum / count + epsilon));
@@ -239,13 +218,9 @@ GROUP_KERNEL void channel_deviations(
 /* The amount to subtract from the running statistics to move them toward the minibatch's mean and
  * unbiased variance. An item is one channel. */
 __kernel void running_stats_update(
-  const __global float *running, ulong running_off, const __global float *moments,
-  ulong moments_off, __global float *out, ulong out_off, float scale, float unbiased, float epsilon,
-  ulong items, int per_thread)
+  const VIEW float *running, const VIEW float *moments, VIEW float *out, float scale,
+  float unbiased, float epsilon, ulong items, int per_thread)
 {
-  running += running_off;
-  moments += moments_off;
-  out += out_off;
   EACH_ITEM(c)
   {
     const float inv_std = moments[items + c];
@@ -258,29 +233,22 @@ __kernel void running_stats_update(
 /* The mean and inverse standard deviation from the running statistics. An item is one channel.
  * Stale updates from many workers can make a variance temporarily negative, so it is clamped. */
 __kernel void running_moments(
-  const __global float *running, ulong running_off, __global float *moments, ulong moments_off,
-  float epsilon, ulong items, int per_thread)
+  const VIEW float *running, VIEW float *moments, float epsilon, ulong items, int per_thread)
 {
   EACH_ITEM(c)
   {
-    const float variance = running[running_off + items + c];
-    moments[moments_off + c] = running[running_off + c];
-    moments[moments_off + items + c] = 1 / sqrt((variance < 0 ? 0 : variance) + epsilon);
+    const float variance = running[items + c];
+    moments[c] = running[c];
+    moments[items + c] = 1 / sqrt((variance < 0 ? 0 : variance) + epsilon);
   }
 }
 
 /* Normalize, scale and shift. An item is one element. */
 __kernel void batch_normalize(
-  const __global float *a, ulong a_off, const __global float *gain, ulong gain_off,
-  const __global float *bias, ulong bias_off, const __global float *moments, ulong moments_off,
-  __global float *out, ulong out_off, ulong channels, ulong size, ulong items, int per_thread)
+  const VIEW float *a, const VIEW float *gain, const VIEW float *bias, const VIEW float *moments,
+  VIEW float *out, ulong channels, ulong size, ulong items, int per_thread)
 {
   ELEMENT_RANGE
-  a += a_off;
-  out += out_off;
-  gain += gain_off;
-  bias += bias_off;
-  moments += moments_off;
   EACH_ELEMENT(first, end, size, {
     out[x] = (a[x] - moments[c]) * (moments[channels + c] * gain[c]) + bias[c];
   })
@@ -289,14 +257,9 @@ __kernel void batch_normalize(
 /* Sum grad_output, and grad_output times the normalized input, into sums[2,items]. An item is one
  * plane. */
 GROUP_KERNEL void plane_products(
-  const __global float *grad_output, ulong grad_output_off, const __global float *a, ulong a_off,
-  const __global float *moments, ulong moments_off, __global float *sums, ulong sums_off,
+  const VIEW float *grad_output, const VIEW float *a, const VIEW float *moments, VIEW float *sums,
   ulong channels, ulong size, ulong items, int per_thread)
 {
-  grad_output += grad_output_off;
-  a += a_off;
-  moments += moments_off;
-  sums += sums_off;
   EACH_TEAM_ITEM(plane)
   {
     const ulong c = plane % channels;
@@ -312,20 +275,11 @@ GROUP_KERNEL void plane_products(
 
 /* The input gradient. An item is one element; `out` may alias grad_output. */
 __kernel void batch_normalize_gradient(
-  const __global float *grad_output, ulong grad_output_off, const __global float *a, ulong a_off,
-  const __global float *gain, ulong gain_off, const __global float *moments, ulong moments_off,
-  const __global float *grad_gain, ulong grad_gain_off, const __global float *grad_bias,
-  ulong grad_bias_off, __global float *out, ulong out_off, ulong channels, ulong size, float count,
-  ulong items, int per_thread)
+  const VIEW float *grad_output, const VIEW float *a, const VIEW float *gain,
+  const VIEW float *moments, const VIEW float *grad_gain, const VIEW float *grad_bias,
+  VIEW float *out, ulong channels, ulong size, float count, ulong items, int per_thread)
 {
   ELEMENT_RANGE
-  grad_output += grad_output_off;
-  a += a_off;
-  gain += gain_off;
-  moments += moments_off;
-  grad_gain += grad_gain_off;
-  grad_bias += grad_bias_off;
-  out += out_off;
   EACH_ELEMENT(first, end, size, {
     const float inv_std = moments[channels + c];
     const float mean_grad = grad_bias[c] / count;

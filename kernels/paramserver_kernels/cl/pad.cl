@@ -1,12 +1,11 @@
 /* Copy planes [h,w] into the zero-padded layout [padded_h, row], where each row is deinterleaved
  * into `phases` runs of `run` elements. An item is one plane. */
 __kernel void pad(
-  const __global float *x, ulong x_off, __global float *out, int h, int w, int padded_h, int row,
-  int run, int phases, int pad_y, int pad_x, ulong items, int per_thread)
+  const VIEW float *x, __global float *out, int h, int w, int padded_h, int row, int run,
+  int phases, int pad_y, int pad_x, ulong items, int per_thread)
 {
-  const ulong first = get_global_id(0) * (ulong)per_thread;
-  for (ulong item = first; item < min(first + per_thread, items); item++) {
-    const __global float *plane = x + x_off + item * h * w;
+  EACH_ITEM(item) {
+    const __global float *plane = x + item * h * w;
     __global float *to = out + item * padded_h * row;
     for (int y = 0; y < padded_h; y++, to += row) {
       const bool inside = y >= pad_y && y < pad_y + h;

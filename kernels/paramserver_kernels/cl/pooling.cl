@@ -35,12 +35,11 @@ static inline float window_max(
 /* The members share the windows, or the elements of the only window, as in global pooling. */
 #define POOL(NAME, START, COMBINED, REDUCED, RESULT)                                               \
   GROUP_KERNEL void NAME(                                                                          \
-    const __global float *x, ulong x_off, __global float *out, ulong out_off, GEOMETRY,            \
-    ulong items, int per_thread)                                                                   \
+    const VIEW float *x, VIEW float *out, GEOMETRY, ulong items, int per_thread)                   \
   {                                                                                                \
     EACH_TEAM_ITEM(item)                                                                           \
-    const __global float *from = x + x_off + item * h * w;                                         \
-    __global float *to = out + out_off + item * oh * ow;                                           \
+    const __global float *from = x + item * h * w;                                                 \
+    __global float *to = out + item * oh * ow;                                                     \
     const bool is_shared = oh * ow == 1;                                                           \
     float value = START;                                                                           \
     int count = 1;                                                                                 \
@@ -79,12 +78,12 @@ static inline bool is_first_max(
 /* SHARE is the part of a window's gradient `grad` that goes to the element input[at]. */
 #define POOL_GRADIENT(NAME, SHARE)                                                                 \
   GROUP_KERNEL void NAME(                                                                          \
-    const __global float *grad_output, ulong grad_output_off, const __global float *x, ulong x_off,\
-    __global float *out, ulong out_off, GEOMETRY, int derivative, ulong items, int per_thread)     \
+    const VIEW float *grad_output, const VIEW float *x, VIEW float *out, GEOMETRY, int derivative, \
+    ulong items, int per_thread)                                                                   \
   {                                                                                                \
     EACH_TEAM_ITEM(item)                                                                           \
-    const __global float *from = grad_output + grad_output_off + item * oh * ow;                   \
-    const __global float *input = x + x_off + item * h * w;                                        \
+    const __global float *from = grad_output + item * oh * ow;                                     \
+    const __global float *input = x + item * h * w;                                                \
     EACH_SHARE(at, h * w) {                                                                        \
       float sum = 0;                                                                               \
       EACH_COVERING(oy, oh, at / w, window_y, stride_y, pad_y)                                     \
@@ -93,7 +92,7 @@ static inline bool is_first_max(
           const float grad = from[oy * ow + ox];                                                   \
           sum += SHARE;                                                                            \
         }                                                                                          \
-      out[out_off + item * h * w + at] = derivative ? backward_1(sum, input[at], derivative) : sum;\
+      out[item * h * w + at] = derivative ? backward_1(sum, input[at], derivative) : sum;          \
     }                                                                                              \
   }
 POOL_GRADIENT(
@@ -102,27 +101,22 @@ POOL_GRADIENT(mean_pool_gradient, grad / ((y_end - y_first) * (x_end - x_first))
 
 #else
 
-__kernel void max_pool(
-  const __global float *x, ulong x_off, __global float *out, ulong out_off, GEOMETRY, ulong items,
-  int per_thread)
+__kernel void max_pool(const VIEW float *x, VIEW float *out, GEOMETRY, ulong items, int per_thread)
 {
-  const ulong first = get_global_id(0) * (ulong)per_thread;
   const bool is_2x2 = window_y == 2 && window_x == 2 && stride_y == 2 && stride_x == 2 &&
                       pad_y == 0 && pad_x == 0 && 2 * oh <= h && 2 * ow <= w;
-  for (ulong item = first; item < min(first + per_thread, items); item++) {
-    const __global float *from = x + x_off + item * h * w;
-    __global float *to = out + out_off + item * oh * ow;
+  EACH_ITEM(item) {
+    const __global float *from = x + item * h * w;
+    __global float *to = out + item * oh * ow;
     if (is_2x2) {
       for (int oy = 0; oy < oh; oy++) {
         const __global float *one = from + 2 * oy * w, *two = one + w;
         int ox = 0;
-#if LANES == 16
         for (; ox + 4 <= ow; ox += 4) {
           const float8 above = LOAD8(one + 2 * ox), below = LOAD8(two + 2 * ox);
           const float4 a = LARGER_4(above.even, above.odd), b = LARGER_4(below.even, below.odd);
           *(__global unaligned4 *)(to + oy * ow + ox) = LARGER_4(a, b);
         }
-#endif
         for (; ox < ow; ox++) {
           const float a = LARGER(one[2 * ox], one[2 * ox + 1]);
           const float b = LARGER(two[2 * ox], two[2 * ox + 1]);
@@ -140,22 +134,20 @@ __kernel void max_pool(
 }
 
 __kernel void max_pool_gradient(
-  const __global float *grad_output, ulong grad_output_off, const __global float *x, ulong x_off,
-  __global float *out, ulong out_off, GEOMETRY, int derivative, ulong items, int per_thread)
+  const VIEW float *grad_output, const VIEW float *x, VIEW float *out, GEOMETRY, int derivative,
+  ulong items, int per_thread)
 {
-  const ulong first = get_global_id(0) * (ulong)per_thread;
   const bool is_2x2 = window_y == 2 && window_x == 2 && stride_y == 2 && stride_x == 2 &&
                       pad_y == 0 && pad_x == 0 && 2 * oh <= h && 2 * ow <= w;
-  for (ulong item = first; item < min(first + per_thread, items); item++) {
-    const __global float *from = grad_output + grad_output_off + item * oh * ow;
-    const __global float *input = x + x_off + item * h * w;
-    __global float *to = out + out_off + item * h * w;
+  EACH_ITEM(item) {
+    const __global float *from = grad_output + item * oh * ow;
+    const __global float *input = x + item * h * w;
+    __global float *to = out + item * h * w;
     if (is_2x2) {
       for (int oy = 0; oy < oh; oy++) {
         const __global float *one = input + 2 * oy * w, *two = one + w;
         __global float *to_one = to + 2 * oy * w, *to_two = to_one + w;
         int ox = 0;
-#if LANES == 16
         for (; ox + 4 <= ow; ox += 4) {
           const float8 above = LOAD8(one + 2 * ox), below = LOAD8(two + 2 * ox);
           const float4 ab = LARGER_4(above.even, above.odd), cd = LARGER_4(below.even, below.odd);
@@ -172,7 +164,6 @@ __kernel void max_pool_gradient(
           STORE8(to_one + 2 * ox, to_above);
           STORE8(to_two + 2 * ox, to_below);
         }
-#endif
         for (; ox < ow; ox++) {
           const float a = one[2 * ox], b = one[2 * ox + 1], c = two[2 * ox], d = two[2 * ox + 1];
           const float ab = LARGER(a, b), cd = LARGER(c, d), best = LARGER(ab, cd);
@@ -209,14 +200,11 @@ __kernel void max_pool_gradient(
 }
 
 /* Average pooling; padding is excluded from the average. */
-__kernel void mean_pool(
-  const __global float *x, ulong x_off, __global float *out, ulong out_off, GEOMETRY, ulong items,
-  int per_thread)
+__kernel void mean_pool(const VIEW float *x, VIEW float *out, GEOMETRY, ulong items, int per_thread)
 {
-  const ulong first = get_global_id(0) * (ulong)per_thread;
-  for (ulong item = first; item < min(first + per_thread, items); item++) {
-    const __global float *from = x + x_off + item * h * w;
-    __global float *to = out + out_off + item * oh * ow;
+  EACH_ITEM(item) {
+    const __global float *from = x + item * h * w;
+    __global float *to = out + item * oh * ow;
     EACH_WINDOW
     {
       WINDOW
@@ -230,13 +218,12 @@ __kernel void mean_pool(
 }
 
 __kernel void mean_pool_gradient(
-  const __global float *grad_output, ulong grad_output_off, const __global float *x, ulong x_off,
-  __global float *out, ulong out_off, GEOMETRY, int derivative, ulong items, int per_thread)
+  const VIEW float *grad_output, const VIEW float *x, VIEW float *out, GEOMETRY, int derivative,
+  ulong items, int per_thread)
 {
-  const ulong first = get_global_id(0) * (ulong)per_thread;
-  for (ulong item = first; item < min(first + per_thread, items); item++) {
-    const __global float *from = grad_output + grad_output_off + item * oh * ow;
-    __global float *to = out + out_off + item * h * w;
+  EACH_ITEM(item) {
+    const __global float *from = grad_output + item * oh * ow;
+    __global float *to = out + item * h * w;
     for (int position = 0; position < h * w; position++) to[position] = 0;
     EACH_WINDOW
     {
@@ -247,7 +234,7 @@ __kernel void mean_pool_gradient(
     }
     if (derivative)
       for (int position = 0; position < h * w; position++)
-        to[position] = backward_1(to[position], x[x_off + item * h * w + position], derivative);
+        to[position] = backward_1(to[position], x[item * h * w + position], derivative);
   }
 }
 

@@ -111,20 +111,19 @@ DEFINE_SAMPLERS(1, float)
 /* An item is one block of four columns; `out` may alias x. */
 #define SAMPLER_KERNEL(NAME)                                                                       \
   __kernel void NAME(                                                                              \
-    const __global float *x, ulong x_off, __global float *out, ulong out_off,                      \
-    const __global int *rng_state, ulong rng_state_off, uint columns, uint stream_id, float rate,  \
-    float scale, ulong items, int per_thread)                                                      \
+    const VIEW float *x, VIEW float *out, const VIEW int *rng_state, uint columns, uint stream_id, \
+    float rate, float scale, ulong items, int per_thread)                                          \
   {                                                                                                \
     const ulong blocks = ((ulong)columns + 3) / 4;                                                 \
     const ulong first = get_global_id(0) * (ulong)per_thread, end = min(first + per_thread, items);\
     for (ulong item = first, run; item < end; item += run) {                                       \
       const ulong row = item / blocks, block = item % blocks, column = 4 * block;                  \
-      const __global float *from = x + x_off + row * columns + column;                             \
-      __global float *to = out + out_off + row * columns + column;                                 \
+      const __global float *from = x + row * columns + column;                                     \
+      __global float *to = out + row * columns + column;                                           \
       run = LANES == 1 ? 1 : min(min(end - item, blocks - block), (ulong)LANES);                   \
       const int count = min(4 * run, columns - column);                                            \
       VECTOR u[4];                                                                                 \
-      draw((float *)u, run, block, row, stream_id, rng_state + rng_state_off);                     \
+      draw((float *)u, run, block, row, stream_id, rng_state);                                     \
       EACH_SAMPLE(NAME)                                                                            \
     }                                                                                              \
   }
@@ -138,16 +137,15 @@ SAMPLER_KERNEL(truncated_exponential)
 /* One-hot categorical sampling: pick the first column whose cumulative probability exceeds u times
  * the row's total. An item is one row. */
 __kernel void sample_class(
-  const __global float *p, ulong p_off, __global float *out, ulong out_off,
-  const __global int *rng_state, ulong rng_state_off, uint columns, uint stream_id, ulong items,
-  int per_thread)
+  const VIEW float *p, VIEW float *out, const VIEW int *rng_state, uint columns, uint stream_id,
+  ulong items, int per_thread)
 {
   EACH_ITEM(row)
   {
-    const __global float *from = p + p_off + row * columns;
-    __global float *to = out + out_off + row * columns;
+    const __global float *from = p + row * columns;
+    __global float *to = out + row * columns;
     float u[4], total = 0, sum = 0;
-    draw(u, 1, 0, row, stream_id, rng_state + rng_state_off);
+    draw(u, 1, 0, row, stream_id, rng_state);
     for (uint c = 0; c < columns; c++) total += from[c];
     const float threshold = u[0] * total, zero_or_nan = total - total;
     bool found = false;
@@ -163,13 +161,12 @@ __kernel void sample_class(
 /* 1 / (1 - exp(-x)) - 1 / x, written as 1/2 plus an odd function, with a Taylor series near 0. An
  * item is one element. */
 __kernel void truncated_exponential_mean(
-  const __global float *x, ulong x_off, __global float *out, ulong out_off, ulong items,
-  int per_thread)
+  const VIEW float *x, VIEW float *out, ulong items, int per_thread)
 {
   EACH_ITEM(item)
   {
-    const float a = x[x_off + item], square = a * a;
+    const float a = x[item], square = a * a;
     const float near = a * (1 / 12.0f - square * (1 / 720.0f - square * (1 / 30240.0f)));
-    out[out_off + item] = 0.5f + (square < 0.25f ? near : 0.5f / tanh(0.5f * a) - 1 / a);
+    out[item] = 0.5f + (square < 0.25f ? near : 0.5f / tanh(0.5f * a) - 1 / a);
   }
 }

@@ -11,11 +11,8 @@
 
 /* Sum the rows of a[rows,items] into out[items]. */
 GROUP_KERNEL void column_sum(
-  const __global float *a, ulong a_off, __global float *out, ulong out_off, int rows, ulong items,
-  int per_thread)
+  const VIEW float *a, VIEW float *out, int rows, ulong items, int per_thread)
 {
-  a += a_off;
-  out += out_off;
 #define COLUMN_SUM(T, LOAD, STORE, ROOT)                                                           \
   T sum = 0;                                                                                       \
   EACH_COLUMN_SHARE(row, rows) sum += LOAD(a + row * items + column);                              \
@@ -29,10 +26,9 @@ GROUP_KERNEL void column_sum(
  * pairwise, so the summation order depends only on the size. On a GPU, the lanes are the 16 members
  * of a team. */
 GROUP_KERNEL void sum_chunks(
-  const __global float *a, ulong a_off, __global float *out, ulong out_off, ulong size,
-  float factor, int squares, ulong items, int per_thread)
+  const VIEW float *a, VIEW float *out, ulong size, float factor, int squares, ulong items,
+  int per_thread)
 {
-  a += a_off;
   EACH_TEAM_ITEM(chunk)
   {
     const ulong stop = min((chunk + 1) * CHUNK, size);
@@ -43,7 +39,7 @@ GROUP_KERNEL void sum_chunks(
       sum += squares ? scaled * scaled : a[x];
     }
     sum = TEAM_SUM(sum);
-    if (MEMBER == 0) out[out_off + chunk] = sum;
+    if (MEMBER == 0) out[chunk] = sum;
 #else
     float16 sum = 0;
     for (ulong x = chunk * CHUNK; x < stop; x += 16) {
@@ -58,7 +54,7 @@ GROUP_KERNEL void sum_chunks(
       }
       sum = sum + value;
     }
-    out[out_off + chunk] = sum_16(sum);
+    out[chunk] = sum_16(sum);
 #endif
   }
 }

@@ -21,14 +21,12 @@ static inline float max_of(const __global float *x, int n)
   return row_max;
 }
 
-GROUP_KERNEL void softmax(
-  const __global float *x, ulong x_off, __global float *out, ulong out_off, int n, ulong items,
-  int per_thread)
+GROUP_KERNEL void softmax(const VIEW float *x, VIEW float *out, int n, ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
-    const __global float *from = x + x_off + row * n;
-    __global float *to = out + out_off + row * n;
+    const __global float *from = x + row * n;
+    __global float *to = out + row * n;
     const float row_max = TEAM_MAX(max_of(from, n));
     float16 sums = 0;
     float total = 0;

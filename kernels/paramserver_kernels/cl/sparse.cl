@@ -9,11 +9,6 @@
  * zeroing to its last addition, so the members need no barrier.
  */
 
-#define BAG_ARGUMENTS                                                                              \
-  const __global int *indptr, ulong indptr_off, const __global int *indices, ulong indices_off,    \
-    const __global float *values, ulong values_off, const __global int *rows, ulong rows_off
-#define APPLY_BAG_OFFSETS (indptr += indptr_off, indices += indices_off, values += values_off)
-
 static inline void zero_own_rows(__global float *table, int rows, int n, int part, int parts)
 {
   if (!GPU && parts == 1) {
@@ -44,19 +39,17 @@ static inline float sum_8(float8 v)
 /* An item is one example. A row is `units` weights, then `units` vectors of `rank` factors. The
  * first `pad` outputs are 0. Only member u % TEAM accesses the output of unit u. */
 GROUP_KERNEL void embedding_bag(
-  BAG_ARGUMENTS, const __global float *table, ulong table_off, const __global float *bias,
-  ulong bias_off, __global float *sums, ulong sums_off, __global float *out, ulong out_off,
-  int units, int rank, int pad, int mean, int has_bias, ulong items, int per_thread)
+  const VIEW int *indptr, const VIEW int *indices, const VIEW float *values, const VIEW int *rows,
+  const VIEW float *table, const VIEW float *bias, VIEW float *sums, VIEW float *out, int units,
+  int rank, int pad, int mean, int has_bias, ulong items, int per_thread)
 {
-  APPLY_BAG_OFFSETS;
-  table += table_off;
   const ulong n = (ulong)units * (1 + rank);
   EACH_TEAM_ITEM(item)
   {
     /* The ids of a warm-up launch are not initialized. */
     const int first = items ? indptr[item] : 0, end = items ? indptr[item + 1] : 0;
     const float scale = mean && end > first ? 1.0f / (end - first) : 1.0f;
-    __global float *to = out + out_off + item * (pad + units) + pad;
+    __global float *to = out + item * (pad + units) + pad;
     EACH_SHARE(x, pad) to[x - pad] = 0;
     /* A few units would leave most members idle, so they share the entries instead. */
     const int narrow_units = GPU && units < 8 ? units : 0;
@@ -77,13 +70,13 @@ GROUP_KERNEL void embedding_bag(
       for (int j = first; j < end; j++) sum += values[j] * table[indices[j] * n + x];
       to[x] = scale * sum;
     }
-    if (has_bias) add_scaled(to, bias + bias_off, 1.0f, units);
+    if (has_bias) add_scaled(to, bias, 1.0f, units);
     /* Each entry is multiplied by the sum of the earlier ones: unlike the usual difference of
      * squares, this does not cancel. */
     const int factored_units = rank ? units : 0;
     for (int unit = 0; unit < factored_units; unit++) {
       const __global float *factors = table + units + (ulong)unit * rank;
-      __global float *saved = sums + sums_off + (item * units + unit) * rank;
+      __global float *saved = sums + (item * units + unit) * rank;
       float total = 0;
       for (x = MEMBER; !GPU && x + 8 <= rank; x += 8) {
         float8 sum = 0, pairs = 0;
@@ -112,14 +105,11 @@ GROUP_KERNEL void embedding_bag(
 }
 
 GROUP_KERNEL void embedding_bag_gradient(
-  BAG_ARGUMENTS, const __global float *table, ulong table_off, const __global float *sums,
-  ulong sums_off, const __global float *grad_output, ulong grad_output_off,
-  __global float *grad_table, ulong grad_table_off, __global float *grad_bias, ulong grad_bias_off,
-  int examples, int units, int rank, int pad, int mean, int has_bias, ulong items, int per_thread)
+  const VIEW int *indptr, const VIEW int *indices, const VIEW float *values, const VIEW int *rows,
+  const VIEW float *table, const VIEW float *sums, const VIEW float *grad_output,
+  VIEW float *grad_table, VIEW float *grad_bias, int examples, int units, int rank, int pad,
+  int mean, int has_bias, ulong items, int per_thread)
 {
-  APPLY_BAG_OFFSETS;
-  table += table_off;
-  grad_table += grad_table_off;
   const ulong n = (ulong)units * (1 + rank);
   const int mask = items - 1;
   if (!items) return;
@@ -127,13 +117,13 @@ GROUP_KERNEL void embedding_bag_gradient(
   {
     const int part = item;
     const bool sums_bias = has_bias && part == 0;
-    zero_own_rows(grad_table, rows[rows_off], n, part, items);
-    if (sums_bias) EACH_SHARE(x, units) grad_bias[grad_bias_off + x] = 0;
+    zero_own_rows(grad_table, rows[0], n, part, items);
+    if (sums_bias) EACH_SHARE(x, units) grad_bias[x] = 0;
     for (int b = 0; b < examples; b++) {
       const int first = indptr[b], end = indptr[b + 1];
       const float scale = mean && end > first ? 1.0f / (end - first) : 1.0f;
-      const __global float *from = grad_output + grad_output_off + (ulong)b * (pad + units) + pad;
-      if (sums_bias) add_scaled(grad_bias + grad_bias_off, from, 1.0f, units);
+      const __global float *from = grad_output + (ulong)b * (pad + units) + pad;
+      if (sums_bias) add_scaled(grad_bias, from, 1.0f, units);
       if (!GPU && n == 1) { /* linear and logistic regression */
         const float grad = from[0];
         for (int j = first; j < end; j++)
@@ -146,7 +136,7 @@ GROUP_KERNEL void embedding_bag_gradient(
         add_scaled(grad_table + indices[j] * n, from, scale * value, units);
         for (int unit = 0; rank && unit < units; unit++) {
           const ulong column = units + (ulong)unit * rank, at = indices[j] * n + column;
-          const __global float *sum = sums + sums_off + ((ulong)b * units + unit) * rank;
+          const __global float *sum = sums + ((ulong)b * units + unit) * rank;
           const float factor = value * from[unit];
           int x = (TEAM + MEMBER - column % TEAM) % TEAM;
           for (; !GPU && x + 8 <= rank; x += 8) {
@@ -163,23 +153,22 @@ GROUP_KERNEL void embedding_bag_gradient(
 
 /* An item is one example, [length, n]. */
 GROUP_KERNEL void sparse_embedding(
-  BAG_ARGUMENTS, const __global float *table, ulong table_off, __global float *out, ulong out_off,
-  int length, int n, ulong items, int per_thread)
+  const VIEW int *indptr, const VIEW int *indices, const VIEW float *values, const VIEW int *rows,
+  const VIEW float *table, VIEW float *out, int length, int n, ulong items, int per_thread)
 {
-  APPLY_BAG_OFFSETS;
   if (!items) return; /* The ids of a warm-up launch are not initialized. */
   EACH_TEAM_ITEM(item)
   {
     const int first = indptr[item], used = min(indptr[item + 1] - first, length);
-    __global float *to = out + out_off + item * length * n;
+    __global float *to = out + item * length * n;
 #if GPU
     EACH_SHARE(at, length * n) {
       const int j = first + at / n;
-      to[at] = j < first + used ? values[j] * table[table_off + (ulong)indices[j] * n + at % n] : 0;
+      to[at] = j < first + used ? values[j] * table[(ulong)indices[j] * n + at % n] : 0;
     }
 #else
     for (int j = first; j < first + used; j++, to += n) {
-      const __global float *from = table + table_off + (ulong)indices[j] * n;
+      const __global float *from = table + (ulong)indices[j] * n;
       int x = 0;
       for (; x + 8 <= n; x += 8) STORE8(to + x, values[j] * LOAD8(from + x));
       for (; x < n; x++) to[x] = values[j] * from[x];
@@ -190,21 +179,19 @@ GROUP_KERNEL void sparse_embedding(
 }
 
 GROUP_KERNEL void sparse_embedding_gradient(
-  BAG_ARGUMENTS, const __global float *grad_output, ulong grad_output_off,
-  __global float *grad_table, ulong grad_table_off, int examples, int length, int n, ulong items,
-  int per_thread)
+  const VIEW int *indptr, const VIEW int *indices, const VIEW float *values, const VIEW int *rows,
+  const VIEW float *grad_output, VIEW float *grad_table, int examples, int length, int n,
+  ulong items, int per_thread)
 {
-  APPLY_BAG_OFFSETS;
-  grad_table += grad_table_off;
   const int mask = items - 1;
   if (!items) return;
   EACH_TEAM_ITEM(item)
   {
     const int part = item;
-    zero_own_rows(grad_table, rows[rows_off], n, part, items);
+    zero_own_rows(grad_table, rows[0], n, part, items);
     for (int b = 0; b < examples; b++) {
       const int first = indptr[b], used = min(indptr[b + 1] - first, length);
-      const __global float *from = grad_output + grad_output_off + (ulong)b * length * n;
+      const __global float *from = grad_output + (ulong)b * length * n;
       for (int j = first; j < first + used; j++, from += n)
         if ((indices[j] & mask) == part)
           add_scaled(grad_table + (ulong)indices[j] * n, from, values[j], n);
@@ -214,16 +201,16 @@ GROUP_KERNEL void sparse_embedding_gradient(
 
 /* An item is one example, [fields, units, rank]. The first `pad` outputs are 0. */
 GROUP_KERNEL void interactions(
-  const __global float *in, ulong in_off, __global float *out, ulong out_off, int fields,
-  int units, int rank, int pad, ulong items, int per_thread)
+  const VIEW float *in, VIEW float *out, int fields, int units, int rank, int pad, ulong items,
+  int per_thread)
 {
   const ulong n = (ulong)units * rank;
   EACH_TEAM_ITEM(item)
   {
-    __global float *to = out + out_off + item * (pad + units) + pad;
+    __global float *to = out + item * (pad + units) + pad;
     EACH_SHARE(x, pad) to[x - pad] = 0;
     for (int unit = 0; unit < units; unit++) {
-      const __global float *from = in + in_off + item * fields * n + (ulong)unit * rank;
+      const __global float *from = in + item * fields * n + (ulong)unit * rank;
       float total = 0;
       int x = MEMBER;
       for (; !GPU && x + 8 <= rank; x += 8) {
@@ -249,18 +236,17 @@ GROUP_KERNEL void interactions(
 }
 
 GROUP_KERNEL void interactions_gradient(
-  const __global float *in, ulong in_off, const __global float *grad_output, ulong grad_output_off,
-  __global float *out, ulong out_off, int fields, int units, int rank, int pad, ulong items,
-  int per_thread)
+  const VIEW float *in, const VIEW float *grad_output, VIEW float *out, int fields, int units,
+  int rank, int pad, ulong items, int per_thread)
 {
   const ulong n = (ulong)units * rank;
   EACH_TEAM_ITEM(item)
   {
     for (int unit = 0; unit < units; unit++) {
-      const float grad = grad_output[grad_output_off + item * (pad + units) + pad + unit];
+      const float grad = grad_output[item * (pad + units) + pad + unit];
       const ulong start = item * fields * n + (ulong)unit * rank;
-      const __global float *from = in + in_off + start;
-      __global float *to = out + out_off + start;
+      const __global float *from = in + start;
+      __global float *to = out + start;
       int x = MEMBER;
       for (; !GPU && x + 8 <= rank; x += 8) {
         float8 sum = 0;

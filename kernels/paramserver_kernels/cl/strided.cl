@@ -5,10 +5,10 @@
  */
 
 __kernel void strided_copy(
-  const __global float *x, ulong x_off, __global float *out, ulong out_off, ulong x_start,
-  ulong out_start, int n0, int n1, int n2, int n3, int n4, int n5, int a0, int a1, int a2, int a3,
-  int a4, int a5, int b0, int b1, int b2, int b3, int b4, int b5, int m0, int m1, int m2, int s0,
-  int s1, int s2, ulong items, int per_thread)
+  const VIEW float *x, VIEW float *out, ulong x_start, ulong out_start, int n0, int n1, int n2,
+  int n3, int n4, int n5, int a0, int a1, int a2, int a3, int a4, int a5, int b0, int b1, int b2,
+  int b3, int b4, int b5, int m0, int m1, int m2, int s0, int s1, int s2, ulong items,
+  int per_thread)
 {
   ulong item = get_global_id(0) * (ulong)per_thread;
   const ulong end = min(item + per_thread, items);
@@ -18,7 +18,7 @@ __kernel void strided_copy(
   /* One run along the last axis at a time, so that the divisions are rare on a CPU. */
   while (item < end) {
     const long first = item % n5, count = min((ulong)(n5 - first), end - item);
-    long from = x_off + x_start + first * a5, to = out_off + out_start + first * b5;
+    long from = x_start + first * a5, to = out_start + first * b5;
     ulong rest = item / n5;
     for (int axis = 4; axis >= 0 && rest; axis--) {
       const long index = rest % sizes[axis];

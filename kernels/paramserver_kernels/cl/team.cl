@@ -19,6 +19,19 @@
 /* Loop over this member's share of 0 <= i < n. */
 #define EACH_SHARE(i, n) for (int i = MEMBER; i < (n); i += TEAM)
 
+/* Set out[i] = EXPRESSION(SUFFIX, LOAD) for each of this work-item's elements, without a team. */
+#if GPU
+#define MAP_ELEMENTS(EXPRESSION)                                                                   \
+  ELEMENT_RANGE                                                                                    \
+  for (ulong i = first; i < end; i++) out[i] = EXPRESSION(1, *);
+#else
+#define MAP_ELEMENTS(EXPRESSION)                                                                   \
+  ELEMENT_RANGE                                                                                    \
+  ulong i = first;                                                                                 \
+  EACH_16(i, end) STORE16(out + i, EXPRESSION(16, LOAD16));                                        \
+  for (; i < end; i++) out[i] = EXPRESSION(1, *);
+#endif
+
 #if TEAM == 1
 
 #define MEMBER 0

@@ -1,5 +1,6 @@
 """`DeviceContext`: the OpenCL context, command queues, program builds and copies of one device."""
 
+import re
 import shutil
 import warnings
 import weakref
@@ -40,6 +41,10 @@ COPY_NS_PER_BYTE = 0.1
 BufferRef = tuple[Any, int]
 """An OpenCL buffer and an offset into it, in elements."""
 
+_VIEW = re.compile(r"\bVIEW (\w+) \*(\w+)")
+_KERNEL_HEAD = re.compile(r"\([^()]*\bVIEW\b[^()]*\)[\s\\]*\{")
+"""A parameter list that has a view, up to the brace that opens the kernel's body."""
+
 
 @lru_cache
 def shared_context(*devices: Any) -> Any:
@@ -48,9 +53,27 @@ def shared_context(*devices: Any) -> Any:
 
 
 def source(*names: str) -> str:
-    """Return the named files of `paramserver_kernels/cl`, concatenated."""
+    """Return the named files of `paramserver_kernels/cl`, concatenated, with their views expanded."""
     directory = files("paramserver_kernels") / "cl"
-    return "\n".join((directory / name).read_text(encoding="utf-8") for name in names)
+    text = "\n".join((directory / name).read_text(encoding="utf-8") for name in names)
+    return _KERNEL_HEAD.sub(_expand_views, text)
+
+
+def _expand_views(head: re.Match[str]) -> str:
+    """Turn each `VIEW` parameter of a kernel into the two arguments of a `BufferRef`.
+
+    OpenCL 1.2 cannot pass a pointer into the middle of a buffer, so the kernel has to add the offset.
+    As in pyopencl's `ElementwiseKernel`, that code is generated, and cannot be forgotten::
+
+        (const VIEW float *x, int n) {
+        (const __global float *x, ulong x_offset, int n) { x += x_offset;
+
+    Line numbers do not change. This runs before the preprocessor, so a macro cannot supply a view to a
+    kernel outside of it. Such a `VIEW` stays in the source, and fails to compile.
+    """
+    declarations = _VIEW.sub(r"__global \1 *\2, ulong \2_offset", head[0])
+    additions = (f" {name} += {name}_offset;" for _, name in _VIEW.findall(head[0]))
+    return declarations + "".join(additions)
 
 
 def define(values: Mapping[str, int | str]) -> str:

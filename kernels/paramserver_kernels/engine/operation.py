@@ -48,7 +48,7 @@ TEAM_PER_COLUMN = WorkGroup(256, 16)
 class Operation:
     """An OpenCL kernel and its NumPy reference.
 
-    The kernel takes a buffer and an element offset (`ulong`) for each array, then the scalars, then
+    The kernel takes a `VIEW` pointer (see device/device.py) for each array, then the scalars, then
     `ulong items` and `int per_thread`. Each work-item processes up to `per_thread` items, and does
     nothing if none are left. Results must not depend on `per_thread`.
 
