@@ -120,29 +120,11 @@ def test_nan_propagates_to_loss(engine: Engine, name: str, index: int) -> None:
 
 @pytest.mark.parametrize("name", LABELED)
 def test_out_of_range_label_gives_nan(engine: Engine, name: str) -> None:
-    for label, kind in (
-        (-2, np.int32), (4, np.int32), (2**31 - 1, np.int32), (-2, np.float32), (4, np.float32),
-        (0.5, np.float32), (3e9, np.float32), (np.nan, np.float32), (-np.inf, np.float32),
-    ):  # fmt: skip
-        labels = np.array([0, label, 1], kind)
+    for label in (-1, 4, 2**31 - 1):
+        labels = np.array([0, label, 1], np.int32)
         grad_output, stats = run_loss(engine, name, normal(1, 3, 4), labels)
         assert np.isnan(stats[0])
         assert np.isnan(grad_output).any(axis=1).tolist() == [False, True, False]
-
-
-@pytest.mark.parametrize("kind", [np.int32, np.float32])
-@pytest.mark.parametrize("name", LABELED)
-def test_label_minus_one_is_ignored(engine: Engine, name: str, kind: type[np.generic]) -> None:
-    output, labels = example(name, (33, 5), 1.0)
-    some = np.arange(33) % 3 > 0
-    known = run_loss(engine, name, output[some], labels[some])
-    output[~some, 2] = np.nan
-    with np.errstate(invalid="ignore"):
-        grad_output, stats = run_loss(engine, name, output, np.where(some, labels, -1).astype(kind))
-    np.testing.assert_array_equal(grad_output[some], known[0])
-    # On a GPU, the position of a row decides which work-item adds its loss.
-    np.testing.assert_allclose(stats, known[1], rtol=5e-7 if engine.info.type == "gpu" else 0)
-    assert (grad_output[~some] == 0).all()
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -155,13 +137,13 @@ def test_weight_scales_loss_and_gradient_only(engine: Engine, name: str) -> None
         np.testing.assert_allclose(actual[1], stats * (weight, 1), rtol=1e-6)
 
 
-def test_correct_predictions_are_counted(engine: Engine) -> None:
+def test_correct_predictions_are_counted_only_for_labels(engine: Engine) -> None:
     output = np.array([[2, -1, -1], [-1, 2, 1], [-3, -2, -1]], np.float32)
     signs = np.array([[1, -1, -1], [-1, 1, -1], [-1, -1, -1]], np.float32)
     for name, target, correct in (
         ("hinge", np.array([0, 2, 2], np.int32), 2),
-        ("mean_squared_error", signs, 2),
-        ("binary_cross_entropy", (signs + 1) / 2, 2),
+        ("mean_squared_error", signs, 0),
+        ("binary_cross_entropy", (signs + 1) / 2, 0),
     ):
         assert run_loss(engine, name, output, target)[1][1] == correct
 
@@ -182,22 +164,18 @@ def test_softmax_is_stable(engine: Engine) -> None:
     assert (grad_output.tolist(), stats.tolist()) == ([[0, 0], [0, 0]], [0, 2])
     expected = np.array([[1], [0]], np.float32)
     grad_output, stats = run_loss(engine, "binary_cross_entropy", logits[:, :1], expected)
-    assert (grad_output.tolist(), stats.tolist()) == ([[0], [0]], [0, 2])
+    assert (grad_output.tolist(), stats.tolist()) == ([[0], [0]], [0, 0])
 
 
-@pytest.mark.parametrize("dtype", [np.int32, np.float32])
 @pytest.mark.parametrize("name", LABELED)
-def test_class_weights_scale_each_example(engine: Engine, name: str, dtype: type) -> None:
+def test_class_weights_scale_each_example(engine: Engine, name: str) -> None:
     output, labels = example(name, (129, 17), 2.0)
     expected, rows = reference_result(name, output, labels)
     weights = np.linspace(0.25, 8, 17, dtype=np.float32)
     factors = weights[labels] * 0.5
-    labels[3] = -1
-    factors[3] = 0
-    rows[1, 3] = 0
     grad = engine.empty(output.shape)
     stats = engine.empty((2,))
-    arrays = put(engine, output), put(engine, labels.astype(dtype)), grad, stats
+    arrays = put(engine, output), put(engine, labels), grad, stats
     getattr(losses, name)(engine, *arrays, losses.workspace(engine, 129), 0.5, put(engine, weights))
     np.testing.assert_allclose(get(engine, grad), expected * factors[:, None], atol=1e-5)
     np.testing.assert_allclose(get(engine, stats), [rows[0] @ factors, rows[1].sum()], rtol=1e-5)
@@ -225,7 +203,7 @@ def test_invalid_shapes_are_rejected(engine: Engine) -> None:
     dense = losses.mean_absolute_error
     with pytest.raises(KernelError, match=r"expected shape \[3\]"):
         labeled(engine, logits, engine.empty((4,), np.int32), logits, stats, rows)
-    with pytest.raises(KernelError, match="labels: expected int32"):
+    with pytest.raises(KernelError, match="target: expected int32"):
         labeled(engine, logits, engine.empty((3,), np.uint32), logits, stats, rows)
     with pytest.raises(KernelError, match="workspace holds 2 rows"):
         labeled(engine, logits, labels, logits, stats, losses.workspace(engine, 2))

@@ -91,7 +91,7 @@ def test_kernels_of_one_source_know_their_own_work_groups(
     monkeypatch.setattr(operations, "source", lambda *_: text)
     out = opencl.empty((3,), np.int32)
     for name, group in groups.items():
-        opencl.run(Operation(name, "groups.cl", 1, (), lambda _: None, group), (out,), items=1)
+        opencl.run(Operation(name, "groups.cl", (), lambda _: None, group), (out,), items=1)
         expected = [0, 1, 1] if opencl.info.type == "cpu" else [1, *group]
         assert get(opencl, out).tolist() == expected
 

@@ -16,36 +16,6 @@
   if (weight != 1)                                                                                 \
     EACH_SHARE(c, n) d[c] *= weight;
 
-/* A label is an int, or a float's bits if `float_labels` is set. A non-integer is an invalid
- * label. */
-static inline int decode_label(int bits, int float_labels)
-{
-  const float label = as_float(bits);
-  if (!float_labels) return bits;
-  return label >= -1 && label < 0x1p24f && label == floor(label) ? (int)label : INT_MIN;
-}
-
-/* A row labeled -1 is ignored. A team must not skip its reductions, so it computes such a row like
- * any other, and then clears it. */
-#define CLEAR_ROW                                                                                  \
-  EACH_SHARE(c, n) d[c] = 0;                                                                       \
-  if (MEMBER == 0) rows[row] = rows[items + row] = 0;
-#if TEAM == 1
-#define SKIP_IGNORED                                                                               \
-  if (label == -1) {                                                                               \
-    CLEAR_ROW                                                                                      \
-    continue;                                                                                      \
-  }
-#else
-#define SKIP_IGNORED
-#endif
-#define LABEL                                                                                      \
-  const int label = decode_label(target[row], float_labels);                                       \
-  SKIP_IGNORED
-#define LABELED_RESULT(loss, hit)                                                                  \
-  RESULT(loss, hit)                                                                                \
-  if (label == -1) { CLEAR_ROW }
-
 #if TEAM == 1
 #define ARGMAX(x) argmax(x, n)
 #define TEAM_TOP(x, top) (top)
@@ -126,12 +96,12 @@ static inline bool has_nan(const __global float *x, int n)
 /* Softmax shifted by the row's maximum; a label outside 0..n-1 gives NaN. */
 GROUP_KERNEL void softmax_cross_entropy(
   const VIEW float *output, const VIEW int *target, VIEW float *grad, VIEW float *rows, int n,
-  float weight, int float_labels, ulong items, int per_thread)
+  float weight, ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
     ROW
-    LABEL
+    const int label = target[row];
     const bool valid = label >= 0 && label < n;
     const int top = ARGMAX(x);
     const float row_max = x[top];
@@ -139,37 +109,34 @@ GROUP_KERNEL void softmax_cross_entropy(
     const float total = TEAM_SUM(exponentials(x, row_max, d, n)), factor = valid ? 1 / total : NAN;
     EACH_SHARE(c, n) d[c] *= factor;
     if (valid && label % TEAM == MEMBER) d[label] -= 1;
-    LABELED_RESULT(log(total) - picked, top == label)
+    RESULT(log(total) - picked, top == label)
   }
 }
 
 GROUP_KERNEL void mean_squared_error(
   const VIEW float *output, const VIEW float *target, VIEW float *grad, VIEW float *rows, int n,
-  float weight, int float_labels, ulong items, int per_thread)
+  float weight, ulong items, int per_thread)
 {
   const float slope = 2.0f / n;
   EACH_TEAM_ITEM(row)
   {
     ROW
     const __global float *t = target + row * n;
-    int top = MEMBER, top_target = MEMBER;
     float total = 0;
     EACH_SHARE(c, n) {
       const float difference = x[c] - t[c];
       total += difference * difference;
-      if (x[c] > x[top]) top = c;
-      if (t[c] > t[top_target]) top_target = c;
       d[c] = slope * difference;
     }
     total = TEAM_SUM(total);
-    RESULT(total / n, TEAM_TOP(x, top) == TEAM_TOP(t, top_target))
+    RESULT(total / n, false)
   }
 }
 
 /* Computed from logits; using e = exp(-|x|) avoids overflow. */
 GROUP_KERNEL void binary_cross_entropy(
   const VIEW float *output, const VIEW float *target, VIEW float *grad, VIEW float *rows, int n,
-  float weight, int float_labels, ulong items, int per_thread)
+  float weight, ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
@@ -177,12 +144,10 @@ GROUP_KERNEL void binary_cross_entropy(
     const __global float *t = target + row * n;
     const float slope = 1.0f / n;
     float total = 0;
-    bool hit = true;
 #if GPU
     EACH_SHARE(c, n) {
       const float logit = x[c], e = exp(-fabs(logit));
       total += (logit < 0 ? 0 : logit) - logit * t[c] + log1p(e);
-      hit = hit && (logit > 0) == (t[c] > 0.5f);
       d[c] = ((logit < 0 ? e : 1) / (1 + e) - t[c]) * slope;
     }
 #else
@@ -192,20 +157,17 @@ GROUP_KERNEL void binary_cross_entropy(
       const float16 e = EXP_16(logits < 0 ? logits : -logits);
       const float16 losses = (logits < 0 ? 0 : logits) - logits * targets + LOG1P_16(e);
       store_partial(d + c, ((logits < 0 ? e : 1) / (1 + e) - targets) * slope, count);
-      for (int lane = 0; lane < count; lane++) {
-        total += ((float *)&losses)[lane];
-        hit = hit && (x[c + lane] > 0) == (t[c + lane] > 0.5f);
-      }
+      for (int lane = 0; lane < count; lane++) total += ((float *)&losses)[lane];
     }
 #endif
     total = TEAM_SUM(total);
-    RESULT(total / n, !TEAM_ANY(!hit))
+    RESULT(total / n, false)
   }
 }
 
 GROUP_KERNEL void mean_absolute_error(
   const VIEW float *output, const VIEW float *target, VIEW float *grad, VIEW float *rows, int n,
-  float weight, int float_labels, ulong items, int per_thread)
+  float weight, ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
@@ -219,7 +181,7 @@ GROUP_KERNEL void mean_absolute_error(
       d[c] = difference > 0 ? slope : difference < 0 ? -slope : difference;
     }
     total = TEAM_SUM(total);
-    RESULT(total / n, ARGMAX(x) == ARGMAX(t))
+    RESULT(total / n, false)
   }
 }
 
@@ -227,12 +189,12 @@ GROUP_KERNEL void mean_absolute_error(
  * class. */
 GROUP_KERNEL void hinge(
   const VIEW float *output, const VIEW int *target, VIEW float *grad, VIEW float *rows, int n,
-  float weight, int float_labels, ulong items, int per_thread)
+  float weight, ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
     ROW
-    LABEL
+    const int label = target[row];
     const bool valid = !TEAM_ANY(has_nan(x, n)) && label >= 0 && label < n;
     int runner_up = label == MEMBER ? MEMBER + TEAM : MEMBER;
     for (int c = runner_up + TEAM; c < n; c += TEAM)
@@ -241,18 +203,18 @@ GROUP_KERNEL void hinge(
     const float margin = !valid ? NAN : runner_up < n ? 1 + x[runner_up] - x[label] : 0;
     const float slope = !valid ? NAN : margin > 0 ? 1 : 0;
     EACH_SHARE(c, n) d[c] = c == label ? -slope : c == runner_up || !valid ? slope : 0;
-    LABELED_RESULT(margin < 0 ? 0 : margin, ARGMAX(x) == label)
+    RESULT(margin < 0 ? 0 : margin, ARGMAX(x) == label)
   }
 }
 
 /* Multiply each row's loss and gradient by the weight of its class. */
 GROUP_KERNEL void weight_classes(
   const VIEW int *target, const VIEW float *weights, VIEW float *grad, VIEW float *rows, int n,
-  int float_labels, ulong items, int per_thread)
+  ulong items, int per_thread)
 {
   EACH_TEAM_ITEM(row)
   {
-    const int label = decode_label(target[row], float_labels);
+    const int label = target[row];
     if (label >= 0 && label < n) {
       const float weight = weights[label];
       if (MEMBER == 0) rows[row] *= weight;

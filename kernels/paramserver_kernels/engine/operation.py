@@ -5,7 +5,6 @@ The OpenCL engine launches the kernel and the NumPy engine calls the reference, 
 operation requires no change to the engines.
 """
 
-import inspect
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple, Self
@@ -56,7 +55,6 @@ class Operation:
         name: The unique name of the kernel function.
         source: Its file in `paramserver_kernels/cl`, compiled after common.cl and team.cl on
             first use.
-        arrays: Number of array arguments (float32 or int32).
         scalars: Types of the scalar arguments.
         reference: The NumPy implementation, called with the arrays and then the scalars. It computes
             in the arrays' dtype, so gradients can be checked by finite differences in float64.
@@ -67,7 +65,6 @@ class Operation:
 
     name: str
     source: str
-    arrays: int
     scalars: tuple[Scalar, ...]
     reference: Callable[..., None]
     group: WorkGroup = ITEM_PER_THREAD
@@ -86,8 +83,5 @@ class Operation:
         function's last parameters are the scalars, whose types are `scalars`, and all parameters before
         them are arrays.
         """
-        arrays = reference.__code__.co_argcount
-        if not reference.__code__.co_flags & inspect.CO_VARARGS:  # ``*args`` takes all scalars
-            arrays -= len(scalars)
         name = reference.__name__.removesuffix("_reference")
-        return cls(name, source, arrays, scalars, reference, group)
+        return cls(name, source, scalars, reference, group)

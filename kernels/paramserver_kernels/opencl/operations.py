@@ -44,7 +44,7 @@ class Operations:
         work: float | None,
     ) -> None:
         """Enqueue an operation's kernel. The arguments are as in `Engine.run`."""
-        kernel = self._kernels.get(operation.name) or self._prepare(operation)
+        kernel = self._kernels.get(operation.name) or self._prepare(operation, len(arrays))
         work_items = WORK_ITEMS_PER_UNIT * self._device.info.compute_units
         per_thread = max(grain, -(-items // work_items)) if self._cpu else 1
         refs = (part for at in arrays for part in at or (None, 0))
@@ -56,7 +56,7 @@ class Operations:
         # The work-group size is 1 on CPUs, because PoCL recompiles a kernel for every size.
         return WorkGroup(1, per_thread) if self._cpu else operation.group
 
-    def _prepare(self, operation: Operation) -> Kernel:
+    def _prepare(self, operation: Operation, arrays: int) -> Kernel:
         """Compile a kernel and launch it with zero items, since many drivers compile lazily."""
         device = self._device
         group = self._group(operation, 1)
@@ -66,12 +66,10 @@ class Operations:
             program = self._programs.get((operation.source, group))
             if program is None:
                 program = self._programs[operation.source, group] = device.build(text, {})
-            at = (None, np.uint64) * operation.arrays
+            at = (None, np.uint64) * arrays
             types = (*at, *operation.scalars, np.uint64, np.int32)
             kernel = Kernel(device, program, operation.name, types)
-            dummies = [
-                part for _ in range(operation.arrays) for part in (device.buffer(WARM_UP_BYTES), 0)
-            ]
+            dummies = [part for _ in range(arrays) for part in (device.buffer(WARM_UP_BYTES), 0)]
             scalars = [1 for _ in operation.scalars]
             sizes = group.launch_sizes(1)
             device.warm_up(lambda: kernel(*sizes, *dummies, *scalars, 0, 1, work=0.0))

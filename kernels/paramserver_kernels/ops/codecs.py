@@ -403,7 +403,7 @@ def decode_top_k_reference(
 
 _SCALARS = (np.uint64, np.int32, np.int32)
 ENCODERS = {
-    name: Operation(f"encode_{name}", "codecs.cl", 5, _SCALARS, partial(encode_reference, pack))
+    name: Operation(f"encode_{name}", "codecs.cl", _SCALARS, partial(encode_reference, pack))
     for name, pack in (
         ("bf16", _pack_bf16),
         ("int8", partial(_quantize, 8)),
@@ -412,7 +412,7 @@ ENCODERS = {
     )
 }
 DECODERS = {
-    name: Operation(f"decode_{name}", "codecs.cl", 3, _SCALARS, reference)
+    name: Operation(f"decode_{name}", "codecs.cl", _SCALARS, reference)
     for name, reference in (
         ("bf16", partial(decode_reference, _unpack_bf16)),
         ("int8", partial(decode_reference, partial(_dequantize, 8))),

@@ -7,7 +7,8 @@ All share the signature
 - `target`: labels [B] or float32 targets [B,C], depending on the loss.
 - `grad`: [B,C]; receives the gradient of each example's loss with respect to `output`, not divided
   by B.
-- `stats`: [2]; receives the sum of the losses and the number of correct predictions.
+- `stats`: [2]; receives the sum of the losses and the number of correct predictions, which is 0 for a
+  loss without labels.
 - `rows`: Scratch from `workspace`; the next loss may reuse it.
 - `weight`: Multiplies the loss and the gradient, but not the count of correct predictions.
 - `class_weights`: [C], optional, for losses with labels; multiplies each example's loss and gradient
@@ -15,13 +16,13 @@ All share the signature
 - `sample_weights`: [B], optional; multiplies each example's loss, gradient and count as a correct
   prediction.
 
-Labels are integers 0..C-1, stored as int32 or float32. An example labeled -1 (e.g. padding) is
-ignored: it has no loss or gradient and does not count as correct. Any other label gives NaN, as does
-a NaN in the output of an example that is not ignored.
+Labels are int32 values 0..C-1. Any other label gives NaN, as does a NaN in an example's output.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial, wraps
+from typing import Any
 
 import numpy as np
 
@@ -76,31 +77,20 @@ class Loss:
         count, columns = check_matrix("loss", output, grad)
         check_shapes("loss", (target, (count,) if self.labeled else output.shape), (stats, (2,)))
         check_float32("loss", stats, rows)
-        float_labels = target.dtype == np.float32
-        if self.labeled and not float_labels:
-            check_dtype("loss labels", target, np.int32)
-        else:
-            check_float32("loss", target)
+        check_dtype("loss target", target, np.int32 if self.labeled else np.float32)
         if rows.size < 2 * count:
             raise KernelError(
                 f"loss: the workspace holds {rows.size // 2} rows, but {count} are needed"
             )
+        if class_weights is not None and not self.labeled:
+            raise KernelError("loss: class weights need a loss with labels")
+        check_arrays("loss", (class_weights, (columns,)), (sample_weights, (count,)))
+        per_row = partial(engine.run, items=count, grain=max(1, GRAIN // columns))
+        per_row(self.operation, (output, target, grad, rows), (columns, weight))
         if class_weights is not None:
-            if not self.labeled:
-                raise KernelError("loss: class weights need a loss with labels")
-            check_arrays("loss", (class_weights, (columns,)))
+            per_row(WEIGHT_CLASSES, (target, class_weights, grad, rows), (columns,))
         if sample_weights is not None:
-            check_arrays("loss", (sample_weights, (count,)))
-        scalars = (columns, weight, float_labels)
-        grain = max(1, GRAIN // columns)
-        engine.run(self.operation, (output, target, grad, rows), scalars, items=count, grain=grain)
-        if class_weights is not None:
-            arrays = (target, class_weights, grad, rows)
-            engine.run(WEIGHT_CLASSES, arrays, (columns, float_labels), items=count, grain=grain)
-        if sample_weights is not None:
-            engine.run(
-                WEIGHT_SAMPLES, (sample_weights, grad, rows), (columns,), items=count, grain=grain
-            )
+            per_row(WEIGHT_SAMPLES, (sample_weights, grad, rows), (columns,))
         engine.run(SUM_ROWS, (rows, stats), (count,), items=1)
 
 
@@ -129,7 +119,7 @@ def mean_squared_error_reference(
     np.subtract(output, target, out=grad)
     losses = np.square(grad).sum(axis=1) / columns
     grad *= 2 / columns
-    _store_rows(rows, losses, output.argmax(axis=1) == target.argmax(axis=1))
+    _store_rows(rows, losses)
 
 
 def binary_cross_entropy_reference(
@@ -141,7 +131,7 @@ def binary_cross_entropy_reference(
     np.divide(np.where(logits < 0, small, 1), 1 + small, out=grad)
     grad -= target
     grad /= columns
-    _store_rows(rows, losses.sum(axis=1) / columns, ((logits > 0) == (target > 0.5)).all(axis=1))
+    _store_rows(rows, losses.sum(axis=1) / columns)
 
 
 def mean_absolute_error_reference(
@@ -152,7 +142,7 @@ def mean_absolute_error_reference(
     losses = np.abs(grad).sum(axis=1) / columns
     np.sign(grad, out=grad)
     grad /= columns
-    _store_rows(rows, losses, output.argmax(axis=1) == target.argmax(axis=1))
+    _store_rows(rows, losses)
 
 
 def hinge_reference(
@@ -173,7 +163,7 @@ def hinge_reference(
     _store_rows(rows, np.where(valid, margin, np.nan), output.argmax(axis=1) == labels)
 
 
-def _store_rows(rows: np.ndarray, losses: np.ndarray, hits: np.ndarray) -> None:
+def _store_rows(rows: np.ndarray, losses: np.ndarray, hits: np.ndarray | bool = False) -> None:
     """Write each example's loss, and a flag for a correct prediction, to the scratch array `rows`."""
     count = len(losses)
     flat = rows.reshape(-1)
@@ -182,16 +172,11 @@ def _store_rows(rows: np.ndarray, losses: np.ndarray, hits: np.ndarray) -> None:
 
 
 def weight_classes_reference(
-    labels: np.ndarray,
-    weights: np.ndarray,
-    grad: np.ndarray,
-    rows: np.ndarray,
-    classes: int,
-    _: int,
+    labels: np.ndarray, weights: np.ndarray, grad: np.ndarray, rows: np.ndarray, classes: int
 ) -> None:
     """Multiply each example's loss and gradient by the weight of its class."""
-    valid = (labels >= 0) & (labels < classes)  # the other rows are already 0 or NaN
-    factors = weights[np.where(valid, labels, 0).astype(np.int32)]
+    valid = (labels >= 0) & (labels < classes)  # the other rows are already NaN
+    factors = weights[np.where(valid, labels, 0)]
     rows.reshape(-1)[: len(labels)] *= factors
     grad *= factors[:, None]
 
@@ -210,61 +195,32 @@ def sum_rows_reference(rows: np.ndarray, stats: np.ndarray, count: int) -> None:
     stats[...] = pairs.sum(axis=1, dtype=np.float64)
 
 
-def _loss(name: str, unweighted: Callable[..., None], *, labeled: bool = False) -> Loss:
-    """Create the `Loss` called `name` from a NumPy function that computes it without a weight.
+def _loss(unweighted: Callable[..., None], *, labeled: bool = False) -> Loss:
+    """Create a `Loss` from the function ``NAME_reference``, which computes it without a weight."""
 
-    The new reference multiplies the losses and gradients of `unweighted` by the loss's weight. If
-    `labeled` is True, it also accepts class labels stored as floats, and ignores examples labeled -1.
-    """
-
-    def reference(
-        output: np.ndarray,
-        target: np.ndarray,
-        grad: np.ndarray,
-        rows: np.ndarray,
-        columns: int,
-        weight: float,
-        float_labels: int,
-    ) -> None:
-        if labeled and float_labels:
-            integral = (target >= -1) & (target < 1 << 24) & (target == np.floor(target))
-            target = np.where(integral, target, columns).astype(np.int32)
+    @wraps(unweighted)
+    def reference(*arguments: Any) -> None:
+        output, target, grad, rows, columns, weight = arguments
         unweighted(output, target, grad, rows, columns)
-        count = len(output)
-        losses, hits = rows.reshape(-1)[: 2 * count].reshape(2, count)
-        losses *= losses.dtype.type(weight)
+        rows.reshape(-1)[: len(output)] *= rows.dtype.type(weight)
         grad *= grad.dtype.type(weight)
-        if labeled:
-            ignored = target == -1
-            grad[ignored] = losses[ignored] = hits[ignored] = 0
 
-    scalars = (np.int32, np.float32, np.int32)
-    return Loss(Operation(name, "losses.cl", 4, scalars, reference, TEAM_PER_ROW), labeled)
+    operation = Operation.of(reference, "losses.cl", np.int32, np.float32, group=TEAM_PER_ROW)
+    return Loss(operation, labeled)
 
 
-softmax_cross_entropy = _loss(
-    "softmax_cross_entropy", softmax_cross_entropy_reference, labeled=True
-)
+softmax_cross_entropy = _loss(softmax_cross_entropy_reference, labeled=True)
 """The loss -log(softmax(logits)[label]), with `grad = softmax - onehot`.
 
 A prediction is correct if the argmax is the label.
 """
-mean_squared_error = _loss("mean_squared_error", mean_squared_error_reference)
-"""The mean over C of (output - target)^2.
-
-A prediction is correct if output and target have the same argmax.
-"""
-binary_cross_entropy = _loss("binary_cross_entropy", binary_cross_entropy_reference)
-"""The mean over C of the binary cross-entropy of sigmoid(logits) and targets in [0, 1].
-
-A prediction is correct if `(logits > 0) == (target > 0.5)` in every column.
-"""
-mean_absolute_error = _loss("mean_absolute_error", mean_absolute_error_reference)
-"""The mean over C of |output - target|; the subgradient at 0 is 0.
-
-A prediction is correct if output and target have the same argmax.
-"""
-hinge = _loss("hinge", hinge_reference, labeled=True)
+mean_squared_error = _loss(mean_squared_error_reference)
+"""The mean over C of (output - target)^2."""
+binary_cross_entropy = _loss(binary_cross_entropy_reference)
+"""The mean over C of the binary cross-entropy of sigmoid(logits) and targets in [0, 1]."""
+mean_absolute_error = _loss(mean_absolute_error_reference)
+"""The mean over C of |output - target|; the subgradient at 0 is 0."""
+hinge = _loss(hinge_reference, labeled=True)
 """The multiclass hinge loss, max(0, 1 + best other score - the label's score).
 
 Ties go to the first class. A prediction is correct if the argmax is the label.
@@ -272,8 +228,6 @@ Ties go to the first class. A prediction is correct if the argmax is the label.
 Source: Crammer and Singer 2001, "On the algorithmic implementation of multiclass kernel-based
 vector machines", as in scikit-learn and Keras.
 """
-WEIGHT_CLASSES = Operation.of(
-    weight_classes_reference, "losses.cl", np.int32, np.int32, group=TEAM_PER_ROW
-)
+WEIGHT_CLASSES = Operation.of(weight_classes_reference, "losses.cl", np.int32, group=TEAM_PER_ROW)
 WEIGHT_SAMPLES = Operation.of(weight_samples_reference, "losses.cl", np.int32, group=TEAM_PER_ROW)
 SUM_ROWS = Operation.of(sum_rows_reference, "losses.cl", np.int32, group=TEAM_PER_ROW)

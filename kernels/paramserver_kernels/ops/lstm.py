@@ -329,7 +329,5 @@ def _split_steps(rows: np.ndarray, steps: int) -> np.ndarray:
 _SCALARS = (np.uint64, np.int32, np.int32, np.int32, np.int32, np.float32)
 LSTM_STEP = Operation.of(lstm_step_reference, "lstm.cl", *_SCALARS)
 LSTM_STEP_GRADIENT = Operation.of(lstm_step_gradient_reference, "lstm.cl", *_SCALARS)
-LSTM_SEQUENCE = Operation("lstm_sequence", "lstm.cl", 8, _SCALARS, lstm_sequence_reference)
-LSTM_SEQUENCE_GRADIENT = Operation(
-    "lstm_sequence_gradient", "lstm.cl", 9, _SCALARS, lstm_sequence_gradient_reference
-)
+LSTM_SEQUENCE = Operation.of(lstm_sequence_reference, "lstm.cl", *_SCALARS)
+LSTM_SEQUENCE_GRADIENT = Operation.of(lstm_sequence_gradient_reference, "lstm.cl", *_SCALARS)

@@ -239,14 +239,8 @@ def row_distances_gradient_reference(
 _SOURCE = "merge.cl"
 _COMBINED = (np.int32, np.int32, np.float32)  # kind, count, scale
 _COLUMNS = (np.uint64,) * 5
-COMBINE = Operation("combine", _SOURCE, MAX_OPERANDS + 1, _COMBINED, combine_reference)
-COMBINE_GRADIENT = Operation(
-    "combine_gradient",
-    _SOURCE,
-    MAX_OPERANDS + 2,
-    (*_COMBINED, np.int32),
-    combine_gradient_reference,
-)
+COMBINE = Operation.of(combine_reference, _SOURCE, *_COMBINED)
+COMBINE_GRADIENT = Operation.of(combine_gradient_reference, _SOURCE, *_COMBINED, np.int32)
 COPY_COLUMNS = Operation.of(copy_columns_reference, _SOURCE, *_COLUMNS)
 TRANSPOSE = Operation.of(
     transpose_reference, _SOURCE, np.uint64, np.uint64, group=WorkGroup(TILE * TILE, 1)

@@ -204,7 +204,7 @@ def _elementwise_sampler(
         out.reshape(-1)[...] = result.reshape(-1)
 
     types = (np.uint32, np.uint32, np.float32, np.float32)
-    return Operation(name, "random.cl", 3, types, reference)
+    return Operation(name, "random.cl", types, reference)
 
 
 def _dropout(x: np.ndarray, u: np.ndarray, rate: np.float32, scale: np.float32) -> np.ndarray:

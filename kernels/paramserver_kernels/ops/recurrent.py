@@ -343,7 +343,7 @@ def _operation(reference: Callable[..., None], arrays: int) -> Operation:
         reference(*arguments[:arrays], _Step(*arguments[arrays:]))
 
     scalars = (*(np.int32,) * 5, np.float32, np.int32)
-    return Operation(reference.__name__.lstrip("_"), "recurrent.cl", arrays + 1, scalars, call)
+    return Operation(reference.__name__.lstrip("_"), "recurrent.cl", scalars, call)
 
 
 RNN_STEP = _operation(_rnn_step, 4)

@@ -14,7 +14,6 @@ from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops.random import masking_noise
 from paramserver_kernels.ops.reductions import column_sum
-from paramserver_kernels.ops.vectors import fill
 
 
 class Autoencoder:
@@ -57,7 +56,6 @@ class Autoencoder:
         engine.matmul(corrupted, weight, code, Epilogue(bias, stage.activation))
         engine.matmul(code, weight, decoded, Epilogue(visible_bias), layout="nt")
         self._reconstruction.enqueue(decoded, step.x, grad_decoded, step.stats)
-        fill(engine, step.stats.view(1, (1,)), 0.0)  # the loss wrote its correct count here
 
         derivative = Epilogue(derivative=(stage.activation, code))
         engine.matmul(grad_decoded, weight, grad_code, derivative)

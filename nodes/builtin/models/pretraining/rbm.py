@@ -18,7 +18,7 @@ from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops.boltzmann import binarize, pseudo_likelihood
 from paramserver_kernels.ops.reductions import column_sum
-from paramserver_kernels.ops.vectors import add_row, affine, difference, fill
+from paramserver_kernels.ops.vectors import add_row, affine, difference
 
 
 class Rbm:
@@ -79,7 +79,8 @@ class Rbm:
             )
         scratch = self._scratch.view(0, v_data.shape)
         self._reconstruction.enqueue(reconstruction, v_data, scratch, step.stats)
-        self._enqueue_pseudo_likelihood(step, v_data)
+        if stage.is_binary:
+            self._enqueue_pseudo_likelihood(step, v_data)
 
         if stage.chains is None:
             self._gibbs_steps(step, state, v_model, h_model)
@@ -168,9 +169,6 @@ class Rbm:
         stage = self._stage
         rows = v_data.shape[0]
         sums = step.stats.view(1, (1,))
-        if not stage.is_binary:
-            fill(engine, sums, 0.0)
-            return
         bits = self._scratch.view(0, v_data.shape)
         binarize(engine, v_data, bits)
         weight, _, bias = stage.views(step.weights)
