@@ -66,26 +66,6 @@ static inline int argmax(const __global float *x, int n, __local int *scratch)
 }
 #endif
 
-/* Set this member's share of d to exp(x - row_max), and return its sum. */
-static inline float exponentials(
-  const __global float *x, float row_max, __global float *d, int n)
-{
-  float16 sums = 0;
-  float total = 0;
-  int c = MEMBER;
-  for (; LANES == 16 && c < n; c += 16) {
-    const float16 e = EXP_16(load_partial(x + c, n - c) - row_max);
-    store_partial(d + c, e, n - c);
-    if (c + 16 <= n) sums += e;
-    else for (int rest = c; rest < n; rest++) total += d[rest];
-  }
-  for (; c < n; c += TEAM) {
-    d[c] = exp(x[c] - row_max);
-    total += d[c];
-  }
-  return total + sum_16(sums);
-}
-
 static inline bool has_nan(const __global float *x, int n)
 {
   bool result = false;

@@ -5,7 +5,6 @@
 
 #pragma OPENCL FP_CONTRACT OFF
 
-#define PLAIN(p) *(p)
 
 #define MULTIPLY 1
 #define MAX 2
@@ -33,7 +32,7 @@ __kernel void combine(
   }                                                                                                \
   STORE(out + x, result * scale);
   EACH_16(x, end) { COMBINE(float16, LOAD16, STORE16) }
-  for (; x < end; x++) { COMBINE(float, PLAIN, STORE1) }
+  for (; x < end; x++) { COMBINE(float, *, STORE1) }
 }
 
 /* The gradient with respect to array `index`: grad_output times `scale` for a sum, times the other
@@ -58,7 +57,7 @@ __kernel void combine_gradient(
   }                                                                                                \
   STORE(out + x, LOAD(grad_output + x) * factor);
   EACH_16(x, end) { COMBINE_GRADIENT(float16, LOAD16, STORE16) }
-  for (; x < end; x++) { COMBINE_GRADIENT(float, PLAIN, STORE1) }
+  for (; x < end; x++) { COMBINE_GRADIENT(float, *, STORE1) }
 }
 
 /* Loop over a work-item's items in runs that stay within one row of `columns` items. */
@@ -115,29 +114,13 @@ GROUP_KERNEL void transpose(
 }
 
 /* This member's share of the dot product and of the squared distance of two rows. */
-#define ROW_SUM(NAME, TERM)                                                                        \
-  static inline float NAME(const __global float *a, const __global float *b, int n)                \
-  {                                                                                                \
-    float16 sums = 0;                                                                              \
-    float sum = 0;                                                                                 \
-    int c = MEMBER;                                                                                \
-    EACH_16(c, n) sums += TERM(LOAD16);                                                            \
-    for (; c < n; c += TEAM) sum += TERM(PLAIN);                                                   \
-    return sum + sum_16(sums);                                                                     \
-  }
 #define PRODUCT(LOAD) LOAD(a + c) * LOAD(b + c)
 #define SQUARE(LOAD) (LOAD(a + c) - LOAD(b + c)) * (LOAD(a + c) - LOAD(b + c))
-ROW_SUM(dot_product, PRODUCT)
-ROW_SUM(squared_distance, SQUARE)
+DEFINE_ROW_SUM(dot_product, (const __global float *a, const __global float *b, int n), PRODUCT)
+DEFINE_ROW_SUM(squared_distance, (const __global float *a, const __global float *b, int n), SQUARE)
 
 /* 1 / L2 norm from the squared norm; 0 for a zero row. */
 static inline float inverse_norm(float square) { return square == 0 ? 0 : 1 / sqrt(square); }
-
-/* Write an expression to each element of a row. */
-#define EACH_OF_ROW(EXPRESSION)                                                                    \
-  int c = MEMBER;                                                                                  \
-  EACH_16(c, n) STORE16(to + c, EXPRESSION(LOAD16));                                               \
-  for (; c < n; c += TEAM) to[c] = EXPRESSION(PLAIN);
 
 /* Divide a row [n] by its L2 norm. An item is one row. */
 GROUP_KERNEL void l2_normalize(
@@ -149,7 +132,7 @@ GROUP_KERNEL void l2_normalize(
     __global float *to = out + row * n;
     const float inverse = inverse_norm(TEAM_SUM(dot_product(from, from, n)));
 #define UNIT(LOAD) LOAD(from + c) * inverse
-    EACH_OF_ROW(UNIT)
+    MAP_ROW(UNIT)
   }
 }
 
@@ -166,7 +149,7 @@ GROUP_KERNEL void l2_normalize_gradient(
     const float inverse = inverse_norm(TEAM_SUM(dot_product(from, from, n)));
     const float projection = TEAM_SUM(dot_product(d, from, n)) * inverse;
 #define ORTHOGONAL(LOAD) (LOAD(d + c) - LOAD(from + c) * inverse * projection) * inverse
-    EACH_OF_ROW(ORTHOGONAL)
+    MAP_ROW(ORTHOGONAL)
   }
 }
 
@@ -193,6 +176,6 @@ GROUP_KERNEL void row_distances_gradient(
     const float factor =
       grad_output[row] * inverse_norm(TEAM_SUM(squared_distance(row_a, from, n)));
 #define SCALED_DIFFERENCE(LOAD) (LOAD(row_a + c) - LOAD(from + c)) * factor
-    EACH_OF_ROW(SCALED_DIFFERENCE)
+    MAP_ROW(SCALED_DIFFERENCE)
   }
 }

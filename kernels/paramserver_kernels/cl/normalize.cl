@@ -6,37 +6,16 @@
  * elements belong to different channels.
  */
 
-/* Sum an expression over this member's share of 0 <= c < n: vectorized, with a scalar remainder. */
-#define SUM(n, EXPRESSION)                                                                         \
-  float16 sums_16 = 0;                                                                             \
-  float sum = 0;                                                                                   \
-  int c = MEMBER;                                                                                  \
-  EACH_16(c, n) sums_16 += EXPRESSION(LOAD16);                                                     \
-  for (; c < n; c += TEAM) sum += EXPRESSION(*);                                                   \
-  sum += sum_16(sums_16);
-
 #define IDENTITY(LOAD) LOAD(x + c)
-static inline float sum_of(const __global float *x, int n)
-{
-  SUM(n, IDENTITY)
-  return sum;
-}
+DEFINE_ROW_SUM(sum_of, (const __global float *x, int n), IDENTITY)
 
 #define SQUARE(LOAD) (LOAD(x + c) - mean) * (LOAD(x + c) - mean)
-static inline float squares_of(const __global float *x, float mean, int n)
-{
-  SUM(n, SQUARE)
-  return sum;
-}
+DEFINE_ROW_SUM(squares_of, (const __global float *x, float mean, int n), SQUARE)
 
 /* Sum grad_output times the centered input, before dividing by the standard deviation. */
 #define PRODUCT(LOAD) LOAD(d + c) * (LOAD(x + c) - mean)
-static inline float products_of(
-  const __global float *d, const __global float *x, float mean, int n)
-{
-  SUM(n, PRODUCT)
-  return sum;
-}
+DEFINE_ROW_SUM(
+  products_of, (const __global float *d, const __global float *x, float mean, int n), PRODUCT)
 
 /* An item is one row [n]. Its mean and inverse standard deviation are saved in moments[2,items]. */
 GROUP_KERNEL void layer_norm(
@@ -49,10 +28,8 @@ GROUP_KERNEL void layer_norm(
     __global float *to = out + row * n;
     const float mean = TEAM_SUM(sum_of(from, n)) / n;
     const float inv_std = 1 / sqrt(TEAM_SUM(squares_of(from, mean, n)) / n + epsilon);
-    int c = MEMBER;
-    EACH_16(c, n)
-    STORE16(to + c, (LOAD16(from + c) - mean) * inv_std * LOAD16(gain + c) + LOAD16(bias + c));
-    for (; c < n; c += TEAM) to[c] = (from[c] - mean) * inv_std * gain[c] + bias[c];
+#define NORMALIZED(LOAD) (LOAD(from + c) - mean) * inv_std * LOAD(gain + c) + LOAD(bias + c)
+    MAP_ROW(NORMALIZED)
     if (MEMBER == 0) {
       moments[row] = mean;
       moments[items + row] = inv_std;
@@ -158,18 +135,12 @@ GROUP_KERNEL void plane_sums(
   }
 }
 
-/* Sum one column of sums[rows,items]. */
-#define COLUMN_SUM(T, LOAD)                                                                        \
-  T sum = 0;                                                                                       \
-  EACH_COLUMN_SHARE(row, rows) sum += LOAD(sums + row * items + column);                           \
-  sum = TEAM_SUM(sum);
-
 /* The mean of each channel's `count` elements. An item is one channel. */
 GROUP_KERNEL void channel_means(
   const VIEW float *sums, VIEW float *moments, int rows, float count, ulong items, int per_thread)
 {
 #define MEAN(T, LOAD, STORE, ROOT)                                                                 \
-  COLUMN_SUM(T, LOAD)                                                                              \
+  COLUMN_SUM(T, LOAD, sums)                                                                        \
   if (OWNS_COLUMN) STORE(moments + column, sum / count);
   EACH_TEAM_COLUMN(MEAN)
 }
@@ -210,7 +181,7 @@ GROUP_KERNEL void channel_deviations(
   int per_thread)
 {
 #define DEVIATION(T, LOAD, STORE, ROOT)                                                            \
-  COLUMN_SUM(T, LOAD)                                                                              \
+  COLUMN_SUM(T, LOAD, sums)                                                                        \
   if (OWNS_COLUMN) STORE(moments + items + column, 1 / ROOT(sum / count + epsilon));
   EACH_TEAM_COLUMN(DEVIATION)
 }

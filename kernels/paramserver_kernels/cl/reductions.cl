@@ -13,12 +13,10 @@
 GROUP_KERNEL void column_sum(
   const VIEW float *a, VIEW float *out, int rows, ulong items, int per_thread)
 {
-#define COLUMN_SUM(T, LOAD, STORE, ROOT)                                                           \
-  T sum = 0;                                                                                       \
-  EACH_COLUMN_SHARE(row, rows) sum += LOAD(a + row * items + column);                              \
-  sum = TEAM_SUM(sum);                                                                             \
+#define STORE_SUM(T, LOAD, STORE, ROOT)                                                            \
+  COLUMN_SUM(T, LOAD, a)                                                                           \
   if (OWNS_COLUMN) STORE(out + column, sum);
-  EACH_TEAM_COLUMN(COLUMN_SUM)
+  EACH_TEAM_COLUMN(STORE_SUM)
 }
 
 /* Sum a[size] in chunks of 256, one per item. The first pass sums (a * factor)^2; later passes sum
@@ -43,11 +41,7 @@ GROUP_KERNEL void sum_chunks(
 #else
     float16 sum = 0;
     for (ulong x = chunk * CHUNK; x < stop; x += 16) {
-      float16 value = 0;
-      if (x + 16 <= stop)
-        value = LOAD16(a + x);
-      else
-        for (ulong lane = 0; x + lane < stop; lane++) ((float *)&value)[lane] = a[x + lane];
+      float16 value = load_partial(a + x, stop - x);
       if (squares) {
         value = value * factor;
         value = value * value;

@@ -28,24 +28,8 @@ GROUP_KERNEL void softmax(const VIEW float *x, VIEW float *out, int n, ulong ite
     const __global float *from = x + row * n;
     __global float *to = out + row * n;
     const float row_max = TEAM_MAX(max_of(from, n));
-    float16 sums = 0;
-    float total = 0;
-    int c = MEMBER;
-    EACH_16(c, n)
-    {
-      const float16 e = EXP_16(LOAD16(from + c) - row_max);
-      STORE16(to + c, e);
-      sums += e;
-    }
-    if (LANES == 16 && c < n)
-      store_partial(to + c, EXP_16(load_partial(from + c, n - c) - row_max), n - c);
-    for (; c < n; c += TEAM) {
-      if (LANES != 16) to[c] = exp(from[c] - row_max);
-      total += to[c];
-    }
-    total = TEAM_SUM(total + sum_16(sums));
-    c = MEMBER;
-    EACH_16(c, n) STORE16(to + c, LOAD16(to + c) / total);
-    for (; c < n; c += TEAM) to[c] /= total;
+    const float total = TEAM_SUM(exponentials(from, row_max, to, n));
+#define PROBABILITY(LOAD) LOAD(to + c) / total
+    MAP_ROW(PROBABILITY)
   }
 }

@@ -100,3 +100,49 @@ DEFINE_REDUCTION(team_min_int, int, min(a, b))
 #define OWNS_COLUMN (MEMBER == 0 && column < items)
 
 #endif
+
+/* Set to[c] = EXPRESSION(LOAD) for this member's share of 0 <= c < n. */
+#define MAP_ROW(EXPRESSION)                                                                        \
+  int c = MEMBER;                                                                                  \
+  EACH_16(c, n) STORE16(to + c, EXPRESSION(LOAD16));                                               \
+  for (; c < n; c += TEAM) to[c] = EXPRESSION(*);
+
+/* Define a function that sums TERM(LOAD) over this member's share of 0 <= c < n. PARAMETERS is its
+ * parameter list, which includes n. */
+#define DEFINE_ROW_SUM(NAME, PARAMETERS, TERM)                                                     \
+  static inline float NAME PARAMETERS                                                              \
+  {                                                                                                \
+    float16 sums = 0;                                                                              \
+    float sum = 0;                                                                                 \
+    int c = MEMBER;                                                                                \
+    EACH_16(c, n) sums += TERM(LOAD16);                                                            \
+    for (; c < n; c += TEAM) sum += TERM(*);                                                       \
+    return sum + sum_16(sums);                                                                     \
+  }
+
+/* Declare `sum` as the sum of this team's column of a[rows,items]. */
+#define COLUMN_SUM(T, LOAD, a)                                                                     \
+  T sum = 0;                                                                                       \
+  EACH_COLUMN_SHARE(row, rows) sum += LOAD(a + row * items + column);                              \
+  sum = TEAM_SUM(sum);
+
+/* Set this member's share of d to exp(x - row_max), and return its sum. */
+static inline float exponentials(
+  const __global float *x, float row_max, __global float *d, int n)
+{
+  float16 sums = 0;
+  float total = 0;
+  int c = MEMBER;
+  EACH_16(c, n)
+  {
+    const float16 e = EXP_16(LOAD16(x + c) - row_max);
+    STORE16(d + c, e);
+    sums += e;
+  }
+  if (!GPU && c < n) store_partial(d + c, EXP_16(load_partial(x + c, n - c) - row_max), n - c);
+  for (; c < n; c += TEAM) {
+    if (GPU) d[c] = exp(x[c] - row_max);
+    total += d[c];
+  }
+  return total + sum_16(sums);
+}

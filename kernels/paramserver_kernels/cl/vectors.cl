@@ -18,10 +18,8 @@ __kernel void difference(
   const VIEW float *a, const VIEW float *b, VIEW float *out, float factor, ulong items,
   int per_thread)
 {
-  ELEMENT_RANGE
-  ulong x = first;
-  EACH_16(x, end) STORE16(out + x, (LOAD16(a + x) - LOAD16(b + x)) * factor);
-  for (; x < end; x++) out[x] = (a[x] - b[x]) * factor;
+#define DIFFERENCE(SUFFIX, LOAD) (LOAD(a + i) - LOAD(b + i)) * factor
+  MAP_ELEMENTS(DIFFERENCE)
 }
 
 /* out = a + row, broadcast over the rows of a matrix. out may alias a. */
@@ -45,17 +43,9 @@ __kernel void affine(
   const VIEW float *x, VIEW float *out, float scale, float shift, int accumulate, ulong items,
   int per_thread)
 {
-  ELEMENT_RANGE
-  ulong i = first;
-  EACH_16(i, end)
-  {
-    const float16 result = LOAD16(x + i) * scale + shift;
-    STORE16(out + i, accumulate ? LOAD16(out + i) + result : result);
-  }
-  for (; i < end; i++) {
-    const float result = x[i] * scale + shift;
-    out[i] = accumulate ? out[i] + result : result;
-  }
+#define SCALED(LOAD) (LOAD(x + i) * scale + shift)
+#define AFFINE(SUFFIX, LOAD) (accumulate ? LOAD(out + i) + SCALED(LOAD) : SCALED(LOAD))
+  MAP_ELEMENTS(AFFINE)
 }
 
 /* Adding x - x (normally 0) turns NaN and infinity into NaN, so they stay detectable. */
