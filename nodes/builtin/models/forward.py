@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any, Protocol
@@ -24,16 +25,6 @@ PLAN_CACHE_SIZE = 8
 """The number of batch sizes for which `HostForward` caches the buffer layout."""
 
 
-class ForwardPass(Protocol):
-    """A function that runs a model's forward pass with a fixed set of weights."""
-
-    def __call__(self, x: Floats, ids: IdBatch | None = None, /) -> Doubles:
-        """Return the model's outputs [rows, width] for the preprocessed examples `x` [rows, inputs].
-
-        A model with sparse layers also needs the examples' `ids`.
-        """
-
-
 class RowLookup(Protocol):
     """A sparse table for inference, such as `paramserver.checkpoint.rows.MappedRows`."""
 
@@ -51,7 +42,59 @@ class RowTable(RowLookup, Protocol):
         """Return the number of rows."""
 
 
-class HostForward:
+Tables = Mapping[str, RowLookup]
+
+
+class ForwardPass(ABC):
+    """A function that runs a model's forward pass in batches, with a fixed set of weights."""
+
+    _dtype: type[np.floating] = np.float32
+
+    def __init__(
+        self, engine: Engine, model: Model, weights: Floats, tables: Tables | None
+    ) -> None:
+        self._tables = tables or {}
+        self._engine = engine
+        self._model = model
+        self._rows = model.max_batch_rows(MAX_BATCH_ROWS)
+        self._weights = Parameters(model, engine.empty((model.size,)))
+        self.set_weights(weights)
+
+    def set_weights(self, weights: Floats) -> None:
+        """Replace the dense weights, float32 [model.size]. No forward pass may run meanwhile."""
+        self._engine.upload(self._weights.flat, weights)
+        self._engine.wait()
+
+    def __call__(self, x: Floats, ids: IdBatch | None = None) -> Doubles:
+        """Return the model's outputs [rows, width] for the preprocessed examples `x` [rows, inputs].
+
+        A model with sparse layers also needs the examples' `ids`.
+        """
+        results = np.empty((len(x), self._model.width), self._dtype)
+        for start in range(0, len(x), self._rows):
+            batch = slice(start, start + self._rows)
+            inputs, activations = self._buffers(len(x[batch]))
+            if activations.sparse is not None:
+                activations.sparse.load(self._look_up(ids, batch))
+            self._engine.upload(inputs, x[batch])
+            outputs = activations.forward(inputs, self._weights, training=False)
+            download_outputs(self._engine, outputs, results[batch])
+        return results.astype(np.float64, copy=False)
+
+    def _look_up(self, ids: IdBatch | None, examples: slice) -> SparseInput:
+        """Return the ids of the given `examples`, with their rows of each sparse table."""
+        if ids is None:
+            raise ModelError("the model reads ids, but the input has none")
+        batch = ids if len(ids) <= self._rows else ids[examples]
+        rows = {name: table.lookup(batch.ids) for name, table in self._tables.items()}
+        return SparseInput(batch, rows)
+
+    @abstractmethod
+    def _buffers(self, rows: int) -> tuple[Array, Activations]:
+        """Return the input array [rows, inputs] and the activations for one batch."""
+
+
+class HostForward(ForwardPass):
     """A `ForwardPass` that runs in NumPy. It keeps no activations between calls, so it is thread-safe.
 
     It computes in float64 because float32 sums depend on the BLAS library and the batch size. In
@@ -64,36 +107,18 @@ class HostForward:
         tables: The model's sparse tables by name.
     """
 
-    def __init__(
-        self, model: Model, weights: Floats, tables: Mapping[str, RowLookup] | None = None
-    ) -> None:
-        self._tables = tables or {}
-        self._model = model
-        self._engine = Float64Engine()
-        self._weights = Parameters(model, self._engine.empty((model.size,)))
-        self.set_weights(weights)
-        self._rows = model.max_batch_rows(MAX_BATCH_ROWS)
+    _dtype = np.float64
+
+    def __init__(self, model: Model, weights: Floats, tables: Tables | None = None) -> None:
+        super().__init__(Float64Engine(), model, weights, tables)
         self._plan = lru_cache(PLAN_CACHE_SIZE)(partial(plan_activations, model, training=False))
 
-    def set_weights(self, weights: Floats) -> None:
-        """Replace the dense weights, float32 [model.size]. No forward pass may run meanwhile."""
-        self._engine.upload(self._weights.flat, weights)
-
-    def __call__(self, x: Floats, ids: IdBatch | None = None) -> Doubles:
-        """Return the outputs [rows, width] for preprocessed examples `x` [rows, inputs]."""
-        results = np.empty((len(x), self._model.width))
-        for start in range(0, len(x), self._rows):
-            batch = x[start : start + self._rows]
-            activations = Activations(self._engine, self._model, self._plan(len(batch)))
-            _load_rows(activations, self._tables, ids, slice(start, start + len(batch)))
-            value = self._engine.empty(batch.shape)
-            self._engine.upload(value, batch)
-            outputs = activations.forward(value, self._weights, training=False)
-            download_outputs(self._engine, outputs, results[start : start + len(batch)])
-        return results
+    def _buffers(self, rows: int) -> tuple[Array, Activations]:
+        inputs = self._engine.empty((rows, self._model.inputs))
+        return inputs, Activations(self._engine, self._model, self._plan(rows))
 
 
-class EngineForward:
+class EngineForward(ForwardPass):
     """A `ForwardPass` that runs on a device, in batches. Use it only from the engine's thread.
 
     Args:
@@ -104,55 +129,15 @@ class EngineForward:
     """
 
     def __init__(
-        self,
-        engine: Engine,
-        model: Model,
-        weights: Floats,
-        tables: Mapping[str, RowLookup] | None = None,
+        self, engine: Engine, model: Model, weights: Floats, tables: Tables | None = None
     ) -> None:
-        self._tables = tables or {}
-        self._engine = engine
-        self._model = model
-        self._rows = model.max_batch_rows(MAX_BATCH_ROWS)
+        super().__init__(engine, model, weights, tables)
         self._input = engine.empty((self._rows, model.inputs))
-        self._activations = Activations(
-            engine, model, plan_activations(model, self._rows, training=False)
-        )
-        self._weights = Parameters(model, engine.empty((model.size,)))
-        self.set_weights(weights)
+        plan = plan_activations(model, self._rows, training=False)
+        self._activations = Activations(engine, model, plan)
 
-    def set_weights(self, weights: Floats) -> None:
-        """Replace the dense weights, float32 [model.size]. No forward pass may run meanwhile."""
-        self._engine.upload(self._weights.flat, weights)
-        self._engine.wait()
-
-    def __call__(self, x: Floats, ids: IdBatch | None = None) -> Doubles:
-        """Return the outputs [rows, width] for preprocessed examples `x` [rows, inputs]."""
-        results = np.empty((len(x), self._model.width), np.float32)
-        for start in range(0, len(x), self._rows):
-            batch = slice(start, start + self._rows)
-            _load_rows(self._activations, self._tables, ids, batch)
-            value = self._input.view(0, (len(x[batch]), self._model.inputs))
-            self._engine.upload(value, x[batch])
-            outputs = self._activations.forward(value, self._weights, training=False)
-            download_outputs(self._engine, outputs, results[batch])
-        return results.astype(np.float64)
-
-
-def _load_rows(
-    activations: Activations, tables: Mapping[str, RowLookup], ids: IdBatch | None, examples: slice
-) -> None:
-    """Look up the sparse table rows that the given `examples` need, and upload them to the device.
-
-    The function does nothing if the model has no sparse layer.
-    """
-    if activations.sparse is None:
-        return
-    if ids is None:
-        raise ModelError("the model reads ids, but the input has none")
-    batch = ids if examples.start == 0 and examples.stop >= len(ids) else ids[examples]
-    rows = {name: table.lookup(batch.ids) for name, table in tables.items()}
-    activations.sparse.load(SparseInput(batch, rows))
+    def _buffers(self, rows: int) -> tuple[Array, Activations]:
+        return self._input.view(0, (rows, self._model.inputs)), self._activations
 
 
 def download_outputs(engine: Engine, outputs: Sequence[Array], out: npt.NDArray[Any]) -> None:
