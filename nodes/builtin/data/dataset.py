@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from functools import cached_property
+from dataclasses import dataclass
+from functools import cached_property, lru_cache, partial
 from typing import Any
 
 import numpy as np
@@ -59,9 +58,6 @@ class Dataset:
     schema: Schema
     store: BlockStore
     augment: Augment | None = None
-    _orders: OrderedDict[tuple[int, int], EpochOrder] = field(
-        default_factory=OrderedDict, init=False
-    )
 
     @staticmethod
     def open(digest: str, fetch: Fetch | None = None, name: str = "data") -> Dataset:
@@ -229,12 +225,9 @@ class Dataset:
         """Return the manifest's content hash, which covers the schema and every row."""
         return self.store.digest
 
-    def _order(self, seed: int, epoch: int) -> EpochOrder:
-        order = self._orders.get((seed, epoch))
-        if order is None:
-            sizes = [block.rows for block in self.train.blocks]
-            order = EpochOrder(seed, epoch, sizes, self.manifest.windows)
-            self._orders[seed, epoch] = order
-            if len(self._orders) > MAX_CACHED_EPOCH_ORDERS:
-                self._orders.popitem(last=False)
-        return order
+    @cached_property
+    def _order(self) -> Callable[[int, int], EpochOrder]:
+        """A function from a seed and an epoch to that epoch's order, which keeps the recent ones."""
+        sizes = [block.rows for block in self.train.blocks]
+        order = partial(EpochOrder, sizes=sizes, samples=self.manifest.windows)
+        return lru_cache(MAX_CACHED_EPOCH_ORDERS)(order)

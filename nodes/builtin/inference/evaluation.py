@@ -208,11 +208,8 @@ def open_device(select: str) -> Iterator[tuple[Engine | None, str]]:
     if info.type == "numpy":
         yield None, info.name
         return
-    engine = open_engine(str(info.index))
-    try:
+    with contextlib.closing(open_engine(info.selector)) as engine:
         yield engine, info.name
-    finally:
-        engine.close()
 
 
 def _load_recipe_dataset(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -102,7 +102,7 @@ def _multilabel(schema: Schema, state: MetricState) -> dict[str, object]:
         "hamming_loss": float((cells[:, 0, 1] + cells[:, 1, 0]).sum() / cells.sum()),
         "macro": {name: float(values.mean()) for name, values in scores.items()},
         "micro": {name: float(values[0]) for name, values in pooled.items()},
-        "roc_auc": _mean(defined) if defined else None,
+        "roc_auc": fmean(defined) if defined else None,
         "baseline": {
             "hamming_loss": float(shares.min(axis=1).mean()),
             "loss": _entropy(shares) / schema.outputs,
@@ -190,7 +190,7 @@ def _roc_auc(scores: Floats, labels: npt.NDArray[np.int32], weights: Floats) -> 
             _binary_auc(outputs[:, code], labels == code, weights) for code in np.unique(labels)
         ]
     defined = [area for area in areas if area is not None]
-    return _mean(defined) if defined else None
+    return fmean(defined) if defined else None
 
 
 def _binary_auc(
@@ -228,13 +228,13 @@ def _regression(schema: Schema, state: MetricState) -> dict[str, object]:
             defined_r2.append((variance - weight * squared_errors) / variance)
         r2.append(defined_r2[-1] if variance > 0 else None)
     return {
-        "loss": _mean([error / std**2 for error, std in zip(mse, scale, strict=True)]),
-        "mse": _mean(mse),
-        "mae": _mean(mae),
-        "r2": _mean(defined_r2) if len(defined_r2) == len(r2) else None,
+        "loss": fmean([error / std**2 for error, std in zip(mse, scale, strict=True)]),
+        "mse": fmean(mse),
+        "mae": fmean(mae),
+        "r2": fmean(defined_r2) if len(defined_r2) == len(r2) else None,
         "baseline": {
-            "mse": _mean(variances),
-            "loss": _mean([error / std**2 for error, std in zip(variances, scale, strict=True)]),
+            "mse": fmean(variances),
+            "loss": fmean([error / std**2 for error, std in zip(variances, scale, strict=True)]),
             "r2": 0.0,
         },
         "targets": [
@@ -242,10 +242,6 @@ def _regression(schema: Schema, state: MetricState) -> dict[str, object]:
             for values in zip(names, mse, mae, r2, strict=True)
         ],
     }
-
-
-def _mean(values: Sequence[float]) -> float:
-    return math.fsum(values) / len(values)
 
 
 def _ratio(numerator: Totals, denominator: Totals) -> Doubles:

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+from numpy.lib.stride_tricks import sliding_window_view
 
 OFFSETS = ((-1, 0), (1, 0), (0, -1), (0, 1))
 """The (row, column) offsets for up, down, left and right."""
@@ -19,13 +20,7 @@ def with_shifts(x: npt.NDArray[Any], shape: tuple[int, ...]) -> npt.NDArray[Any]
         shape: [height, width] or [channels, height, width].
     """
     height, width = shape[-2:]
-    images = x.reshape(len(x), *shape)
-    augmented = np.zeros((1 + len(OFFSETS), *images.shape), x.dtype)
-    augmented[0] = images
-    for shifted, (down, right) in zip(augmented[1:], OFFSETS, strict=True):
-        rows = slice(max(down, 0), height + min(down, 0))
-        columns = slice(max(right, 0), width + min(right, 0))
-        source_rows = slice(max(-down, 0), height + min(-down, 0))
-        source_columns = slice(max(-right, 0), width + min(-right, 0))
-        shifted[..., rows, columns] = images[..., source_rows, source_columns]
-    return augmented.reshape(-1, x.shape[1])
+    padded = np.pad(x.reshape(-1, height, width), ((0, 0), (1, 1), (1, 1)))
+    windows = sliding_window_view(padded, (height, width), axis=(1, 2))
+    copies = [windows[:, 1 - down, 1 - right] for down, right in ((0, 0), *OFFSETS)]
+    return np.concatenate(copies).reshape(-1, x.shape[1])
