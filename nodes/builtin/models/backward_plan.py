@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 from nodes.builtin.models.buffer_plan import LiveRange
 from nodes.builtin.models.graph import INPUT_VERTEX, Vertex, VertexRef
@@ -70,8 +70,11 @@ class BackwardPlan:
         return sum(s.size for slot, s in enumerate(sources) if self.accumulates(index, slot, s))
 
 
-class VertexBuffers(NamedTuple):
-    """The buffers of one vertex for a minibatch. An unused buffer has size 0.
+Buffer = TypeVar("Buffer")
+
+
+class VertexBuffers(NamedTuple, Generic[Buffer]):
+    """The buffers of one vertex for a minibatch, or their live ranges. An unused one has size 0.
 
     Attributes:
         output: The layer's output.
@@ -82,12 +85,12 @@ class VertexBuffers(NamedTuple):
         partial_grads: Input gradients, until they are accumulated into their source's gradient.
     """
 
-    output: LiveRange
-    grad_output: LiveRange
-    saved: LiveRange
-    forward_scratch: LiveRange
-    backward_scratch: LiveRange
-    partial_grads: LiveRange
+    output: Buffer
+    grad_output: Buffer
+    saved: Buffer
+    forward_scratch: Buffer
+    backward_scratch: Buffer
+    partial_grads: Buffer
 
 
 def live_ranges(
@@ -97,7 +100,7 @@ def live_ranges(
     rows: int,
     *,
     training: bool,
-) -> list[VertexBuffers]:
+) -> list[VertexBuffers[LiveRange]]:
     """Return the size and live range of each vertex's buffers, for minibatches of `rows` examples.
 
     Operations are numbered in execution order: the forward pass of each vertex, the loss, then the

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from itertools import chain, pairwise
+from itertools import chain, islice, pairwise
 
 import numpy as np
 import numpy.typing as npt
@@ -144,15 +144,9 @@ class Activations:
         self._engine = engine
         self._model = model
         memory = engine.empty((plan.total,))
-        views = [memory.view(offset, (size,)) for offset, size in plan.regions]
+        views = (memory.view(offset, (size,)) for offset, size in plan.regions)
         count = len(VertexBuffers._fields)
-        # The views are ordered by vertex, and within a vertex like the fields of `VertexBuffers`.
-        self._outputs = views[0::count]
-        self._grad_outputs = views[1::count]
-        self._saved = views[2::count]
-        self._forward_scratch = views[3::count]
-        self._backward_scratch = views[4::count]
-        self._partial_grads = views[5::count]
+        self._buffers = [VertexBuffers(*islice(views, count)) for _ in model.vertices]
         self._rng_state = engine.staging((4,), np.int32)
         self.sparse: RowBuffers | None = None
         if model.sparse_tables:
@@ -181,7 +175,7 @@ class Activations:
     def outputs(self, rows: int) -> list[Array]:
         """Return each head's output [rows, ...] from the last forward pass."""
         sources = (head.source for head in self._model.heads)
-        return [self._outputs[vertex].view(0, (rows, *shape)) for vertex, shape in sources]
+        return [self._buffers[vertex].output.view(0, (rows, *shape)) for vertex, shape in sources]
 
     def layer_input(self, index: int, x: Array, parameters: Parameters) -> Array:
         """Return the input of the vertex `index`, by running the earlier vertices on `x`.
@@ -194,7 +188,7 @@ class Activations:
     def grad_output(self, head: int, rows: int) -> Array:
         """Return the buffer that receives the loss's gradient with respect to a head's output."""
         source = self._model.heads[head].source
-        return self._grad_outputs[source.vertex].view(0, (rows, *source.shape))
+        return self._buffers[source.vertex].grad_output.view(0, (rows, *source.shape))
 
     def backward(
         self, vertices: range, x: Array, parameters: Parameters, gradients: Parameters
@@ -216,14 +210,14 @@ class Activations:
             if not plan.requires_grad[index]:
                 continue
             ctx = self._context(index, x, parameters, gradients, training=True)
-            grad_output = self._grad_outputs[index].view(0, ctx.out.shape)
+            grad_output = self._buffers[index].grad_output.view(0, ctx.out.shape)
             if layer.activation != "identity" and not plan.fused[index]:
                 activate_gradient(engine, layer.activation, grad_output, ctx.out, grad_output)
             grads = [self._grad_input(index, slot, rows) for slot in range(len(vertex.sources))]
             layer.backward(ctx, grad_output, grads)
             for slot, (source, grad) in enumerate(zip(vertex.sources, grads, strict=True)):
                 if grad is not None and plan.accumulates(index, slot, source):
-                    total = self._grad_outputs[source.vertex].view(0, grad.out.shape)
+                    total = self._buffers[source.vertex].grad_output.view(0, grad.out.shape)
                     affine(engine, grad.out, total, accumulate=True)
 
     def _grad_input(self, index: int, slot: int, rows: int) -> InputGrad | None:
@@ -240,13 +234,13 @@ class Activations:
         if (index, slot) in plan.first_edges:
             layer = self._model.vertices[source].layer
             activation = layer.activation if plan.fused[source] else "identity"
-            return InputGrad(self._grad_outputs[source].view(0, shape), activation)
+            return InputGrad(self._buffers[source].grad_output.view(0, shape), activation)
         offset = rows * plan.accumulated_size(index, sources[:slot])
-        return InputGrad(self._partial_grads[index].view(offset, shape), "identity")
+        return InputGrad(self._buffers[index].partial_grads.view(offset, shape), "identity")
 
     def _read(self, source: VertexRef, x: Array) -> Array:
         """Return the vertex output or model input that `source` refers to, in the source's shape."""
-        array = x if source.vertex == INPUT_VERTEX else self._outputs[source.vertex]
+        array = x if source.vertex == INPUT_VERTEX else self._buffers[source.vertex].output
         return array.view(0, (x.shape[0], *source.shape))
 
     def _context(
@@ -265,19 +259,19 @@ class Activations:
         vertex = self._model.vertices[index]
         rows = x.shape[0]
         layer = vertex.layer
-        scratch = self._forward_scratch[index]
+        scratch = self._buffers[index].forward_scratch
         weight_grads = None
         if grads is not None:
-            scratch = self._backward_scratch[index]
+            scratch = self._buffers[index].backward_scratch
             if not vertex.frozen:
                 weight_grads = grads.layers[index]
         return LayerContext(
             self._engine,
             tuple(self._read(source, x) for source in vertex.sources),
-            self._outputs[index].view(0, (rows, *layer.outputs)),
+            self._buffers[index].output.view(0, (rows, *layer.outputs)),
             weights.layers[index],
             weight_grads,
-            self._saved[index].view(0, (layer.saved_size(rows),)),
+            self._buffers[index].saved.view(0, (layer.saved_size(rows),)),
             scratch.view(0, (layer.scratch_size(rows, training=training),)),
             self._rng_state.array,
             FIRST_STREAM_ID + index,
