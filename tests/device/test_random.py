@@ -25,7 +25,7 @@ EXACT: dict[str, Draw] = {
     "bernoulli": random.bernoulli,
 }
 ROUNDED: dict[str, Draw] = {
-    "gaussian": partial(random.gaussian, std=0.5),
+    "gaussian": random.gaussian,
     "noisy relu": random.noisy_relu,
     "truncated exponential": random.truncated_exponential,
 }

@@ -9,6 +9,7 @@ import numpy as np
 
 from paramserver_kernels.engine.activations import ACTIVATIONS_BY_CODE, get_activation
 from paramserver_kernels.engine.arrays import Array
+from paramserver_kernels.engine.cell import activation_gradient
 from paramserver_kernels.engine.checks import (
     check_matrix,
     check_same_size,
@@ -51,9 +52,7 @@ def activate_gradient_reference(
     grad_output: np.ndarray, y: np.ndarray, out: np.ndarray, code: int
 ) -> None:
     """Multiply `grad_output` by an activation's derivative, computed from its output `y`."""
-    grad = grad_output.reshape(-1).copy()
-    ACTIVATIONS_BY_CODE[code].backward(grad, y.reshape(-1))
-    out.reshape(-1)[...] = grad
+    out.reshape(-1)[...] = activation_gradient(grad_output.reshape(-1), y.reshape(-1), code)
 
 
 def softmax_reference(x: np.ndarray, out: np.ndarray, columns: int) -> None:

@@ -7,7 +7,7 @@ rescaling. So neither the optimizer nor the shards need to know about the constr
 import numpy as np
 
 from paramserver_kernels.engine.arrays import Array
-from paramserver_kernels.engine.checks import check_arrays
+from paramserver_kernels.engine.checks import check_matrix
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import TEAM_PER_COLUMN, Operation
 from paramserver_kernels.errors import KernelError
@@ -18,9 +18,7 @@ GRAIN = 4096
 
 def max_norm(engine: Engine, weights: Array, out: Array, *, limit: float) -> None:
     """Copy weights[I,U] to out[I,U], rescaling each column to an L2 norm of at most `limit`."""
-    rows, columns = _check("max_norm", weights, out, limit)
-    grain = max(16, GRAIN // rows)
-    engine.run(MAX_NORM, (weights, out), (rows, limit), items=columns, grain=grain)
+    _run(engine, MAX_NORM, (weights, out), limit)
 
 
 def max_norm_gradient(
@@ -30,18 +28,15 @@ def max_norm_gradient(
 
     All arrays are [I,U]; `out` may alias `grad_output`.
     """
-    rows, columns = _check("max_norm_gradient", weights, out, limit)
-    check_arrays("max_norm_gradient", (grad_output, weights.shape))
-    arrays = (grad_output, weights, out)
-    grain = max(16, GRAIN // rows)
-    engine.run(MAX_NORM_GRADIENT, arrays, (rows, limit), items=columns, grain=grain)
+    _run(engine, MAX_NORM_GRADIENT, (grad_output, weights, out), limit)
 
 
-def _check(op_name: str, weights: Array, out: Array, limit: float) -> tuple[int, int]:
-    if len(weights.shape) != 2 or not limit > 0:
-        raise KernelError(f"{op_name}: expected a matrix and a positive limit")
-    check_arrays(op_name, (weights, weights.shape), (out, weights.shape))
-    return weights.shape[0], weights.shape[1]
+def _run(engine: Engine, operation: Operation, arrays: tuple[Array, ...], limit: float) -> None:
+    """Enqueue an operation on matrices of one shape, with a column as its item."""
+    rows, columns = check_matrix(operation.name, *arrays)
+    if not limit > 0:
+        raise KernelError(f"{operation.name}: expected a positive limit, got {limit}")
+    engine.run(operation, arrays, (rows, limit), items=columns, grain=max(16, GRAIN // rows))
 
 
 def _factors(weights: np.ndarray, limit: float) -> tuple[np.ndarray, np.ndarray]:

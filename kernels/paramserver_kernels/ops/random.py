@@ -86,11 +86,9 @@ def bernoulli(
     _run(engine, BERNOULLI, probabilities, out, rng_state, stream_id)
 
 
-def gaussian(
-    engine: Engine, mean: Array, out: Array, rng_state: Array, *, std: float = 1.0, stream_id: int
-) -> None:
-    """Compute `out = mean + std * n` with standard normal noise n, where |n| <= 5.3."""
-    _run(engine, GAUSSIAN, mean, out, rng_state, stream_id, 0.0, std)
+def gaussian(engine: Engine, mean: Array, out: Array, rng_state: Array, *, stream_id: int) -> None:
+    """Compute `out = mean + n` with standard normal noise n, where |n| <= 5.3."""
+    _run(engine, GAUSSIAN, mean, out, rng_state, stream_id, scale=1.0)
 
 
 def noisy_relu(engine: Engine, x: Array, out: Array, rng_state: Array, *, stream_id: int) -> None:
