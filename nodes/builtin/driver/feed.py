@@ -27,10 +27,12 @@ from nodes.builtin.data.following.file_log import (
     VerdictRecord,
 )
 from nodes.builtin.data.following.folder import FileStamp, name_in
+from nodes.builtin.data.following.guard import MIN_ROWS
 from nodes.builtin.data.following.reading import (
     PreparedFile,
     echo_plain_paths,
     file_path,
+    label_range,
     prepare_file,
     sniff,
     wait_for_first_file,
@@ -337,7 +339,8 @@ class FileFeed:
         except (ParamserverError, ArithmeticError) as error:
             echo(f"warning: {path} has no detailed score, so the guard cannot judge it: {error}")
             return Verdict({})
-        verdict = judge_file(self._log, file.position, summary, holds=self._holds)
+        first_range = label_range(self._fitted) if self._fitted.examples >= MIN_ROWS else None
+        verdict = judge_file(self._log, file.position, summary, first_range, holds=self._holds)
         scores = {name: metrics[name] for name in SCORES if metrics.get(name) is not None}
         if verdict.is_held:
             echo(f"warning: held back {path} until `paramserver runs review`: {verdict.anomaly}")

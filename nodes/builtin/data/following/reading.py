@@ -33,7 +33,6 @@ from nodes.builtin.data.remote.mirror import local_path
 from nodes.builtin.data.schema import TabularSchema
 from nodes.builtin.data.sources import resolve_paths
 from nodes.builtin.data.tabular.image_paths import ImagePaths
-from nodes.builtin.data.tabular.labels import are_absurd
 from nodes.builtin.data.tabular.model_inputs import read_as_trained, reading_as_trained
 from nodes.builtin.data.tabular.opening import open_files
 from nodes.builtin.data.tabular.selection import match_weights
@@ -183,7 +182,7 @@ def prepare_file(
             if config.kind == "jsonl" and config.sql is None:
                 unused |= _add_absent_keys(source, known)
             labeled = InputOptions(
-                config, labeled=True, counts=counts, label_range=_label_range(fitted)
+                config, labeled=True, counts=counts, label_range=label_range(fitted)
             )
             with (
                 read_as_trained(source, schema, labeled, ImagePaths(root / name)) as inputs,
@@ -203,10 +202,7 @@ def prepare_file(
                 if is_frequent(skipped, rows):
                     unused[""] = problem + _class_advice(bad, run)
                 unused |= unused_values(counts, rows)
-                dataset = writer.finish()
-                if far := _describe_far_labels(dataset, fitted):
-                    unused[known.labels[0]] = far
-                return PreparedFile(dataset, skipped, unused, counts)
+                return PreparedFile(writer.finish(), skipped, unused, counts)
     except DataError as error:
         message = str(error).replace(str(path), shown).replace(str(copies), str(root))
         raise DataError(message + _class_advice(bad, run)) from None
@@ -223,28 +219,13 @@ def _class_advice(bad: BadRows, run: Path) -> str:
     )
 
 
-def _label_range(fitted: Dataset) -> Doubles | None:
+def label_range(fitted: Dataset) -> Doubles | None:
     """Return the lowest and the highest labels [2, targets] of a regression, in their own units."""
     if fitted.task != "regression":
         return None
     bounds = np.array([fitted.manifest.targets.minimum, fitted.manifest.targets.maximum])
     scale = fitted.schema.target
     return bounds if scale is None else scale.inverse(bounds)
-
-
-def _describe_far_labels(file: Dataset, fitted: Dataset) -> str:
-    """Return a message if a file has too many absurd labels to skip them as bad rows, or else "".
-
-    The guard usually holds such a file, but it cannot judge a tiny one, or one without a history.
-    """
-    found = _label_range(file)
-    usual = _label_range(fitted)
-    if found is None or usual is None or not (far := found[are_absurd(found, usual)]).size:
-        return ""
-    return (
-        f"labels such as {far[0]:.6g} are far outside those of the first file "
-        "(if they are wrong, undo this file with `paramserver runs rollback`)"
-    )
 
 
 def _add_absent_keys(source: TabularData, known: TabularSchema) -> dict[str, str]:

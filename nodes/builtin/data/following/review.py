@@ -10,6 +10,8 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
 
+import numpy as np
+
 from nodes.builtin.data.following.file_log import (
     FileLog,
     FileRecord,
@@ -18,9 +20,10 @@ from nodes.builtin.data.following.file_log import (
     VerdictRecord,
 )
 from nodes.builtin.data.following.folder import Folder
-from nodes.builtin.data.following.guard import FileSummary, RecentFile, find_anomaly
+from nodes.builtin.data.following.guard import Anomaly, FileSummary, RecentFile, find_anomaly
 from nodes.builtin.data.following.partitions import partition_of
-from paramserver.base import did_you_mean, join_first, pluralize
+from nodes.builtin.data.tabular.labels import are_absurd
+from paramserver.base import Doubles, did_you_mean, join_first, pluralize
 from paramserver.errors import UserError
 
 MAX_RECENT_FILES = 1000
@@ -28,12 +31,20 @@ MIN_BAD_SCORES = 2
 """The number of files in a row that must score badly before the model is suspected."""
 
 
-def judge_file(log: FileLog, position: int, summary: FileSummary, *, holds: bool) -> VerdictRecord:
-    """Return the verdict on the file at a position, and record one if there is none yet."""
+def judge_file(
+    log: FileLog, position: int, summary: FileSummary, first_range: Doubles | None, *, holds: bool
+) -> VerdictRecord:
+    """Return the verdict on the file at a position, and record one if there is none yet.
+
+    ``first_range`` is the `label_range` of the first file, if that can vouch for a regression's labels.
+    """
     while position not in log.verdicts:
         anomaly = None
         if position not in log.accepted:
-            anomaly = find_anomaly(summary, _recent_files(log, position))
+            recent = _recent_files(log, position)
+            anomaly = find_anomaly(summary, recent)
+            if anomaly is None and first_range is not None:
+                anomaly = _find_absurd_mean(summary, recent, first_range)
         if anomaly is None:
             log.append(VerdictRecord(position, summary, None, is_held=False))
         else:
@@ -41,6 +52,22 @@ def judge_file(log: FileLog, position: int, summary: FileSummary, *, holds: bool
                 VerdictRecord(position, summary, anomaly.reason, holds, anomaly.scores_badly)
             )
     return log.verdicts[position]
+
+
+def _find_absurd_mean(
+    file: FileSummary, recent: Sequence[RecentFile], first_range: Doubles
+) -> Anomaly | None:
+    """Return an anomaly if a file has so many absurd labels that even their mean is absurd.
+
+    They are too many to skip as bad rows, and would ruin the model. So this also applies to a file
+    that is too small for `find_anomaly`, or comes too early.
+    """
+    known = [*first_range.mean(axis=1), *(one.summary.mean for one in recent if not one.is_held)]
+    usual = np.array([min(known), max(known)])
+    if not are_absurd(np.array(file.mean), usual):
+        return None
+    reason = f"the mean label is {file.mean:.3g}, against {usual[0]:.3g} to {usual[1]:.3g} so far"
+    return Anomaly(reason, scores_badly=False)
 
 
 def _recent_files(log: FileLog, position: int) -> list[RecentFile]:

@@ -15,6 +15,7 @@ from nodes.builtin.data.following.config import FollowConfig
 from nodes.builtin.data.following.file_log import FileLog, FileRecord
 from nodes.builtin.data.following.folder import FileStamp, Folder, Watcher
 from nodes.builtin.driver.feed import FileFeed
+from nodes.builtin.inference.metric_state import compute_state, serialize_state
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.follow_defaults import check_first_fit
 from nodes.builtin.recipe.loading import load_recipe
@@ -316,7 +317,31 @@ def test_only_a_few_absurd_labels_are_bad_rows(
     file = feed.next_file(0)
     assert file is not None
     assert (file.examples, feed.skipped_rows()) == (100 + rows - skipped, skipped)
-    assert ("1.csv: labels such as" in str(feed.warnings())) == (label == 5000)
+
+
+def test_many_absurd_labels_are_held_even_without_a_history(events: Path) -> None:
+    header = "price,clicked\n"
+    deliver(events, "0.csv", (header + "".join(f"{n},{n}.5\n" for n in range(100))).encode())
+    feed = start(events)
+    position = 0
+    for name in "12":
+        deliver(events, f"{name}.csv", f"{header}{name},99999\n".encode())
+
+    def is_held() -> bool:
+        nonlocal position
+        file = feed.next_file(position)
+        assert file is not None
+        position = file.position
+        schema = feed._fitted.schema
+        state = compute_state(schema, np.zeros((1, 1)), np.full((1, 1), 99_999.0))
+        return feed.judge(file, [serialize_state(state)]).held_because is not None
+
+    assert is_held()
+    assert is_held()
+    feed.review(["1.csv"], [])
+    assert not is_held()
+    deliver(events, "3.csv", f"{header}3,99999\n".encode())
+    assert not is_held()
 
 
 @pytest.mark.parametrize(
