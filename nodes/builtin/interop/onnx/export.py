@@ -50,7 +50,7 @@ def to_onnx(
     if rows > MAX_SPARSE_ROWS:
         raise ModelError(
             f"{trained.path}: its sparse tables have {rows:,} rows, and ONNX export is limited to "
-            f"{MAX_SPARSE_ROWS:,}: serve the model with `paramserver predict --listen`"
+            f"{MAX_SPARSE_ROWS:,}: serve the model with `paramserver serve`"
         )
     too_large = ModelError(f"{trained.path}: its weights exceed the 2 GiB of an ONNX file")
     if trained.weights.nbytes + sum(one.arrays[1].nbytes for one in tables) > MAX_WEIGHT_BYTES:
