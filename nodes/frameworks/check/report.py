@@ -55,12 +55,16 @@ class Measurement(BaseModel):
 
 
 class WorkerRecord(BaseModel):
-    """A worker's device, and for each precision what plain PyTorch gave, or why it has refused."""
+    """A worker's device, and for each precision what plain PyTorch gave, or why it has refused.
+
+    ``misses_gpu`` is True if the worker was given a GPU, but its PyTorch has found only the CPU.
+    """
 
     name: str
     device: str
     plain: dict[str, Measurement]
     unsupported: dict[str, str]
+    misses_gpu: bool = False
 
 
 class Measurements(BaseModel):
@@ -152,13 +156,17 @@ def _judge(
     """Report the results of a finished run, which may have gone on without a host or the kill."""
     for worker in measured.workers:
         findings.ok(f"{worker.name}: {worker.device}")
+        if worker.misses_gpu:
+            advice = "install its driver, and a build of PyTorch for it"
+            findings.problem(f"{worker.name} has a GPU that PyTorch cannot use", advice)
         for precision, measurement in worker.plain.items():
             findings.note(f"{precision}, plain PyTorch: {measurement}")
         for precision, reason in worker.unsupported.items():
             findings.note(f"{precision} is not tested here, since plain PyTorch fails: {reason}")
-    for host in hosts:
-        prefix = name_on_destination("worker-", host)
-        if not any(one.name.startswith(prefix) for one in measured.workers):
+    # Hosts that differ only in their domain or port have the same prefix.
+    prefixes = [name_on_destination("worker-", host) for host in hosts]
+    for host, prefix in zip(hosts, prefixes, strict=True):
+        if sum(one.name.startswith(prefix) for one in measured.workers) < prefixes.count(prefix):
             findings.problem(f"{host} has not trained", "the run's output above says why")
     for precision, measurement in measured.together.items():
         if wrong := describe_errors({precision: measurement.error}):
@@ -167,6 +175,8 @@ def _judge(
             findings.ok(f"{precision}, paramserver: {measurement}")
     if not measured.together:
         findings.problem("the PyTorch run has returned no measurements")
+    elif result.replaced_peers > 1:
+        findings.problem(f"{result.replaced_peers} peers have died, and only one was killed")
     elif result.replaced_peers and not result.restarts:
         findings.ok("a worker was killed, the run went on, and a new worker joined")
     else:

@@ -28,6 +28,7 @@ from nodes.frameworks.check.report import MEASUREMENTS_FILE, TOLERANCES, describ
 from nodes.frameworks.torch.backend import device_name
 from nodes.frameworks.torch.run import TorchRun, prepare
 from nodes.frameworks.worker import setup
+from paramserver.operating_system import find_gpus
 
 STEPS = 12
 POLL_INTERVAL = 0.5
@@ -113,7 +114,9 @@ def check_device(device: Any, reference: Training) -> dict[str, Any]:
     name = device_name(device)
     if wrong := describe_errors({key: one["error"] for key, one in plain.items()}):
         raise ArithmeticError(f"{name} computes wrongly even without paramserver: {wrong}")
-    return {"device": name, "plain": plain, "unsupported": unsupported}
+    _, gpus = find_gpus()
+    misses_gpu = bool(gpus) and device.type == "cpu"
+    return {"device": name, "plain": plain, "unsupported": unsupported, "misses_gpu": misses_gpu}
 
 
 def gather(run: TorchRun, training: Training, value: Any) -> list[Any]:
@@ -134,6 +137,8 @@ def train_through_a_kill(run: TorchRun, training: Training, record: dict[str, An
     for _ in run.steps(1):  # later on, a slow worker may get no microbatch
         run.state.workers = dict(gather(run, training, (group.name, record)))
         run.state.members = list(group.members)
+    if len(run.state.workers) < len(run.state.members):
+        raise RuntimeError("a worker has computed no microbatch, so its device would go untested")
     training.train(run.steps(training.batches[: STEPS // 2]), run.backward)
     for poll in run.steps(MAX_POLLS):
         gather(run, training, None)

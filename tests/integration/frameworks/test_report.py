@@ -32,16 +32,14 @@ if any(word.endswith({workers!r}) for word in sys.orig_argv):
 """
 
 
-def report(folder: Path, site: str, *options: str, code: int) -> Any:
+def report(folder: Path, site: str, *options: str, code: int, gpus: str = "") -> Any:
     """Run the command with a ``sitecustomize``, and without OpenCL, whose kernels take minutes."""
     modules = folder / "modules"
     modules.mkdir()
     (modules / "pyopencl.py").write_text(NO_OPENCL)
     (modules / "sitecustomize.py").write_text(site)
-    path = f"{modules}{os.pathsep}{ROOT}"
-    done = run(
-        "paramserver", "doctor", "--report", *options, cwd=folder, seconds=440, PYTHONPATH=path
-    )
+    variables = {"PYTHONPATH": f"{modules}{os.pathsep}{ROOT}", "CUDA_VISIBLE_DEVICES": gpus}
+    done = run("paramserver", "doctor", "--report", *options, cwd=folder, seconds=440, **variables)
     print(done.stderr, done.stdout)
     assert done.returncode == code
     assert sorted(one.name for one in folder.iterdir()) == ["modules", REPORT_FILE]
@@ -63,9 +61,11 @@ def test_the_report_passes_on_a_cpu(tmp_path: Path) -> None:
     assert document["devices"][0]["errors"]
 
 
-def test_it_passes_on_a_gpu_without_autocast_beside_a_cpu(tmp_path: Path) -> None:
+def test_a_gpu_may_lack_autocast_but_pytorch_must_find_it(tmp_path: Path) -> None:
     site = SIMULATED_GPU.format(workers="worker-0", factor=1)
-    training = report(tmp_path, site, "--hosts", "localhost", code=0)["pytorch"]
+    document = report(tmp_path, site, "--hosts", "localhost", code=3, gpus="0,1")
+    assert document["problems"] == ["#1-worker-1 has a GPU that PyTorch cannot use"]
+    training = document["pytorch"]
     assert_trained(training, list(TOLERANCES))
     (gpu,) = (one for one in training["workers"] if "simulated GPU" in one["device"])
     assert list(gpu["unsupported"]) == ["float16", "bfloat16"]

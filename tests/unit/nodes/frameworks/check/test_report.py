@@ -17,6 +17,8 @@ from paramserver.training import Result
         (math.nan, 1, [], "float16"),
         (0.001, 0, [], "loss of a worker"),
         (0.001, 1, ["box", "box-2"], "box-2"),
+        (0.001, 1, ["box.a.org", "box.b.org"], "has not trained"),
+        (0.001, 2, [], "2 peers have died"),
     ],
 )
 def test_finishing_is_not_enough(
@@ -29,5 +31,4 @@ def test_finishing_is_not_enough(
     monkeypatch.setattr(report, "_train", lambda *_: (result, measured))
     findings = Findings(print)
     report.check_training(findings, hosts, [])
-    (problem,) = findings.problems
-    assert named in problem.what
+    assert {named in problem.what for problem in findings.problems} == {True}
