@@ -152,9 +152,12 @@ class RunOptions(LaunchOptions):
         """Return True if the run starts its own cluster over SSH."""
         return settings.launch.on == "ssh" and not (self.join or settings.cluster.zookeeper.address)
 
-    def check_shards(self, settings: nodes.run.RunSettings) -> None:
-        """Raise `UserError` if ``--shards`` would be ignored, because the run joins a cluster."""
-        if self.shards is not None and (self.join or settings.cluster.zookeeper.address):
+    def check_cluster(self, settings: nodes.run.RunSettings) -> None:
+        """Raise `UserError` for ``--config`` without a cluster to join, or ``--shards`` with one."""
+        joins = self.join or settings.cluster.zookeeper.address
+        if self.config is not None and not joins:
+            raise UserError(f"{self.config} has no cluster.zookeeper.address: add it, or --join")
+        if self.shards is not None and joins:
             raise UserError("--shards starts a new cluster: omit it, or --join and --zookeeper")
 
 

@@ -72,7 +72,7 @@ def run(
         config = load_script_config(
             given.set_ or (), flags, None if auto else checkpoint, given.config
         )
-        given.check_shards(config)
+        given.check_cluster(config)
 
         def show(line: Line) -> None:
             with contextlib.suppress(OSError, ValueError):

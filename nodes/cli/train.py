@@ -111,7 +111,7 @@ def train(
                 ).config
             if checkpoint is not None:
                 checkpoint = match_recipe(checkpoint, config)
-        given.check_shards(config)
+        given.check_cluster(config)
         check_no_counts(flags, config, given.join)
         session = TrainingSession(result, output=target, join=given.join, checkpoint=checkpoint)
         dataset = None

@@ -40,12 +40,14 @@ def test_invalid_argument_is_reported(tmp_path: Path, arguments: list[str], expe
         ("--shards 1", "requires cluster.workers"),
         ("--workers 2:", "--workers 2:: expected a number or a range"),
         ("--workers 2 --shards 1 --join 127.0.0.1:1", "--shards starts a new cluster"),
+        ("--config peer.toml", "peer.toml has no cluster.zookeeper.address"),
         ("--microbatches 0", "train.microbatches: must be positive"),
     ],
 )
 def test_train_and_run_combine_options_alike(
     tmp_path: Path, command: str, subject: str, options: str, expected: str
 ) -> None:
+    (tmp_path / "peer.toml").write_text("cluster.port = 7000")
     assert expected in fails(2, command, "--json", *options.split(), subject, cwd=tmp_path)
 
 
