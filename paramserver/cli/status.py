@@ -15,7 +15,7 @@ from paramserver.cli.options import ClusterOptions, Json, LocalRun
 from paramserver.client import Operator
 from paramserver.cluster import MemberInfo
 from paramserver.config import parse_strict, read_status_tokens
-from paramserver.errors import RequestFailed, UserError
+from paramserver.errors import NotReady, RequestFailed, UserError
 from paramserver.monitor import ListedRun, Status, describe_cluster, format_status
 
 
@@ -46,10 +46,11 @@ def status(
         async with connect_operator(target) as client:
             cluster_map = await client.cluster_map()
             health = await client.health()
+            if health.coordinator is None:
+                raise NotReady("the peer that has answered is still waiting for its coordinator")
             members = parse_strict(RootModel[list[MemberInfo]], health.members).root
             document = describe_cluster(target.cluster.name, cluster_map, members, health)
-            if health.coordinator is not None:
-                document["coordinator"] = health.coordinator
+            document["coordinator"] = health.coordinator
             runs = document["runs"]
             if target.run is not None and cluster_map.queued(target.run) is None:
                 runs[:] = [run for run in runs if run["name"] == client.run]

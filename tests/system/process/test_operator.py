@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.command import error_line, run_in_process
 from tests.harness.process import Running
+from tests.harness.zookeeper.server import free_ports
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -62,3 +64,12 @@ def test_peer_reports_waiting_for_the_coordinator(tmp_path: Path) -> None:
         first, last = peer.stderr.splitlines()
     assert first == "waiting for the coordinator at 127.0.0.1:1, 1 s at most"
     assert last.startswith("paramserver: cannot reach the coordinator at 127.0.0.1:1 after 1 s")
+
+
+def test_status_does_not_call_a_peer_without_a_coordinator_healthy(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    options = ("--join", "127.0.0.1:1", "--listen", address, "--roles", "none")
+    with Running("paramserver", "start", *options, cwd=tmp_path) as peer:
+        peer.wait_until(lambda: "waiting for the coordinator" in peer.stderr)
+        done = run_in_process("paramserver", "status", "--join", address)
+    assert "still waiting for its coordinator" in error_line(done, 3)
