@@ -323,6 +323,8 @@ CHECKS: dict[str, Check] = {
     **_call(embedding.embedding_gradient, (ROWS, INNER), _IDS, (COLUMNS, INNER)),
     **_call(activations.activate, "tanh", MATRIX, MATRIX),
     **_call(activations.activate_gradient, "tanh", MATRIX, MATRIX, MATRIX),
+    **_call(activations.gelu, MATRIX, MATRIX),
+    **_call(activations.gelu_gradient, MATRIX, MATRIX, MATRIX),
     **_call(activations.softmax, MATRIX, MATRIX),
     **_call(nonlinearities.softmax_gradient, MATRIX, PROBABILITIES, MATRIX),
     **_call(nonlinearities.nonlinearity, _SILU, MATRIX, MATRIX),

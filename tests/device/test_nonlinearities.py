@@ -1,16 +1,12 @@
 """Unfused activations against their float64 references, including extreme inputs."""
 
-import math
-
 import numpy as np
 import pytest
 
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops import nonlinearities as ops
 from tests.device.arrays import get, normal, put
-from tests.device.gradients import assert_gradient
 
-GELU = ops.Nonlinearity("gelu")
 EXTREMES = [-1e4, -90.0, -3.0, 0.0, 1.5, 3.0, 80.0]
 
 
@@ -30,58 +26,6 @@ def test_value_and_gradient_match_float64(engine: Engine, name: ops.Nonlinearity
     assert np.isnan(value[-1])
     ops.nonlinearity_gradient(engine, function, put(engine, grad), on_x, out)
     np.testing.assert_allclose(get(engine, out)[:-1], slope[:-1], rtol=1e-5, atol=1e-5)
-
-
-@pytest.mark.parametrize("size", [1, 15, 16, 17, 9001])
-def test_gelu_and_its_gradient(engine: Engine, size: int) -> None:
-    x = 3 * normal(1, size)
-    grad_output = normal(2, size)
-    array = put(engine, x)
-    out = engine.empty((size,))
-    ops.nonlinearity(engine, GELU, array, out)
-    exact = np.empty(size)
-    ops.nonlinearity_reference(x.astype(float), exact, *GELU.scalars)
-    np.testing.assert_allclose(get(engine, out), exact, rtol=3e-6, atol=1e-6)
-    ops.nonlinearity_gradient(engine, GELU, put(engine, grad_output), array, out)
-    ops.nonlinearity_gradient_reference(
-        grad_output.astype(float), x.astype(float), exact, *GELU.scalars
-    )
-    np.testing.assert_allclose(get(engine, out), exact, rtol=3e-6, atol=1e-6)
-
-
-def test_gelu_matches_erf_formula() -> None:
-    x = np.array([-3.0, -1.0, 0.0, 0.5, 2.0])
-    out = np.empty(5)
-    ops.nonlinearity_reference(x, out, *GELU.scalars)
-    expected = [v * 0.5 * (1 + math.erf(v / math.sqrt(2))) for v in x]
-    np.testing.assert_allclose(out, expected, atol=1e-15)
-    actual = np.empty(5)
-    ops.nonlinearity_gradient_reference(np.ones(5), x, actual, *GELU.scalars)
-
-    def total() -> float:
-        ops.nonlinearity_reference(x, out, *GELU.scalars)
-        return float(out.sum())
-
-    assert_gradient(total, x, actual)
-
-
-@pytest.mark.parametrize("size", [1, 37])
-def test_gelu_extreme_values(engine: Engine, size: int) -> None:
-    for value, expected, slope in ((1e30, 1e30, 1.0), (-1e30, 0.0, 0.0), (0.0, 0.0, 0.5)):
-        x = put(engine, np.full(size, value, np.float32))
-        out = engine.empty((size,))
-        ones = put(engine, np.ones(size, np.float32))
-        ops.nonlinearity(engine, GELU, x, out)
-        np.testing.assert_allclose(get(engine, out), np.float32(expected), rtol=1e-6)
-        ops.nonlinearity_gradient(engine, GELU, ones, x, out)
-        np.testing.assert_allclose(get(engine, out), slope, atol=1e-6)
-    nan = put(engine, np.full(size, np.nan, np.float32))
-    for run in (
-        lambda: ops.nonlinearity(engine, GELU, nan, out),
-        lambda: ops.nonlinearity_gradient(engine, GELU, ones, nan, out),
-    ):
-        run()
-        assert np.isnan(get(engine, out)).all()
 
 
 def test_softmax_gradient_multiplies_by_the_jacobian(engine: Engine) -> None:

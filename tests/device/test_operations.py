@@ -20,7 +20,6 @@ from paramserver_kernels.ops import (
     layer_norm,
     losses,
     lstm,
-    nonlinearities,
     pooling,
     random,
     reductions,
@@ -76,9 +75,8 @@ def run_rows(engine: Engine, make: Callable[..., Array]) -> list[Array]:
     x = put(engine, normal(1, *SHAPE))
     results = [make(*SHAPE) for _ in range(3)]
     activations.softmax(engine, x, results[0])
-    gelu = nonlinearities.Nonlinearity("gelu")
-    nonlinearities.nonlinearity(engine, gelu, x, results[1])
-    nonlinearities.nonlinearity_gradient(engine, gelu, x, x, results[2])
+    activations.gelu(engine, x, results[1])
+    activations.gelu_gradient(engine, x, x, results[2])
     for name in ("tanh", "sigmoid", "elu", "softplus"):
         results.append(make(*SHAPE))
         activations.activate(engine, name, x, results[-1])

@@ -13,6 +13,7 @@ from nodes.builtin.models.layers.dense import Dense
 from nodes.builtin.models.layers.elementwise import (
     Activation,
     Affine,
+    Gelu,
     Nonlinear,
     Prelu,
     Softmax,
@@ -128,6 +129,8 @@ def _forward(
             return attended.transpose(1, 2).reshape(len(x), layer.steps, layer.units)
         case Activation():
             return x
+        case Gelu():
+            return functional.gelu(x)
         case Affine():
             return x * layer.scale + layer.shift
         case merging.ElementwiseMerge(kind=kind):

@@ -10,36 +10,20 @@
 #define GELU_TANH 7
 #define RELU 8
 #define ELU 9
-#define GELU 10
 
 #define SELU_SCALE 1.0507009873554805f
 #define SELU_ALPHA 1.6732632423543772f
 #define SQRT_2_OVER_PI 0.7978845608028654f
-#define INV_SQRT_2PI 0.398942280f
 #define GELU_CUBIC 0.044715f
 
 #define LOGISTIC(SUFFIX, x) (1 / (1 + EXP_##SUFFIX(-(x))))
 #define SOFTPLUS(SUFFIX, T, x) activate_##SUFFIX(x, ACTIVATION_SOFTPLUS)
 
-/* Comparisons are written so that NaN propagates, for the finiteness check.
- *
- * normal_cdf is (1 + erf(x / sqrt(2))) / 2, to within 3e-7. The built-in erf is not vectorized, so it
- * uses Eigen's rational approximation (generic_fast_erf). */
+/* Comparisons are written so that NaN propagates, for the finiteness check. */
 #define DEFINE_NONLINEARITIES(SUFFIX, T)                                                           \
   static inline T unit_##SUFFIX(T x) { return x < 0 ? (T)0 : x > 1 ? (T)1 : x; }                   \
-  static inline T normal_cdf_##SUFFIX(T x)                                                         \
-  {                                                                                                \
-    const T z = x * M_SQRT1_2_F, s = z * z;                                                        \
-    const T high = -5.69250639e-5f + s * (-2.10102402e-6f +                                        \
-                   s * (2.77068142e-8f - s * 2.72614226e-10f));                                    \
-    const T numerator = -1.60960333e-2f + s * (-2.95459980e-3f + s * (-7.34990631e-4f + s * high));\
-    const T denominator = -1.42647391e-2f + s * (-7.37332917e-3f + s * (-1.68282697e-3f +          \
-                    s * (-2.13374055e-4f - s * 1.45660718e-5f)));                                  \
-    return z < -4 ? (T)0 : z > 4 ? (T)1 : 0.5f + 0.5f * z * numerator / denominator;               \
-  }                                                                                                \
   static inline T value_##SUFFIX(T x, int code, float alpha, float limit)                          \
   {                                                                                                \
-    if (code == GELU) return x * normal_cdf_##SUFFIX(x);                                           \
     if (code == RELU) return x < 0 ? alpha * x : x > limit ? (T)limit : x;                         \
     if (code == SILU) return x * LOGISTIC(SUFFIX, x);                                              \
     if (code == HARD_SIGMOID) return unit_##SUFFIX(alpha * x + 0.5f);                              \
@@ -54,8 +38,6 @@
   }                                                                                                \
   static inline T slope_##SUFFIX(T x, int code, float alpha, float limit)                          \
   {                                                                                                \
-    if (code == GELU)                                                                              \
-      return normal_cdf_##SUFFIX(x) + x * (INV_SQRT_2PI * EXP_##SUFFIX(-0.5f * x * x));            \
     if (code == RELU) return x <= 0 ? (T)alpha : x >= limit ? (T)0 : (T)1;                         \
     if (code == HARD_SIGMOID) return alpha * x <= -0.5f || alpha * x >= 0.5f ? (T)0 : (T)alpha;    \
     if (code == HARD_SWISH) return x <= -3 ? (T)0 : x >= 3 ? (T)1 : x / 3 + 0.5f;                  \

@@ -1,7 +1,7 @@
 """Activations that cannot be fused into an epilogue: they have parameters, or need their input.
 
 Sources: SiLU, Elfwing et al. 2017; SELU, Klambauer et al. 2017; Mish, Misra 2019; hard swish, Howard
-et al. 2019; GELU and its tanh form, Hendrycks and Gimpel 2016. `out` may alias an input.
+et al. 2019; the tanh form of GELU, Hendrycks and Gimpel 2016. `out` may alias an input.
 """
 
 import math
@@ -27,7 +27,7 @@ GELU_CUBIC = 0.044715
 
 NonlinearityName = Literal[
     "silu", "selu", "softsign", "mish", "exponential", "hard_sigmoid", "hard_swish", "gelu_tanh",
-    "relu", "elu", "gelu",
+    "relu", "elu",
 ]  # fmt: skip
 NAMES: tuple[NonlinearityName, ...] = get_args(NonlinearityName)
 """The names of all functions. The kernels identify a function by its index in this tuple."""
@@ -83,10 +83,6 @@ def any_differs(engine: Engine, x: Array, value: float, out: Array) -> None:
     engine.run(ANY_DIFFERS, (x, out), (columns, value), items=rows, grain=max(1, GRAIN // columns))
 
 
-_erfc = np.frompyfunc(math.erfc, 1, 1)
-"""Elementwise erfc, which NumPy lacks."""
-
-
 def _sigmoid(x: np.ndarray) -> np.ndarray:
     result: np.ndarray = 0.5 * np.tanh(0.5 * x) + 0.5  # this form cannot overflow
     return result
@@ -111,10 +107,6 @@ def _value_and_slope(
             scale, alpha = (SELU_SCALE, SELU_ALPHA) if name == "selu" else (1.0, alpha)
             below = alpha * np.expm1(np.minimum(x, 0))
             return scale * np.where(x < 0, below, x), scale * np.where(x <= 0, below + alpha, 1)
-        case "gelu":
-            cdf = 0.5 * np.asarray(_erfc(-x * math.sqrt(0.5)), x.dtype)
-            density = np.exp(-0.5 * x * x) * (0.5 / math.pi) ** 0.5
-            return x * cdf, cdf + x * density
         case "mish":
             gate = np.tanh(np.logaddexp(x, 0))
             return x * gate, gate + x * _sigmoid(x) * (1 - gate * gate)

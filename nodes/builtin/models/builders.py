@@ -15,6 +15,7 @@ from nodes.builtin.models.layers.elementwise import (
     Activation,
     Affine,
     Dropout,
+    Gelu,
     Nonlinear,
     Prelu,
     Softmax,
@@ -106,8 +107,8 @@ def _add_activation(
 def _activation_layer(name: str, config: LayerConfig, shape: Shape) -> BaseLayer:
     if name in ACTIVATIONS and config.alpha is None and config.max_value is None:
         return Activation(shape, name)
-    if name == "softmax":
-        return Softmax(shape)
+    if name in ("gelu", "softmax"):
+        return Gelu(shape) if name == "gelu" else Softmax(shape)
     alpha = config.alpha if config.alpha is not None else DEFAULT_ALPHAS.get(name, 0.0)
     limit = 6.0 if name == "relu6" else config.max_value or math.inf
     function = name if name in NAMES else "relu"  # leaky_relu and relu6 are variants of relu

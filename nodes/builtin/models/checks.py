@@ -11,7 +11,7 @@ from nodes.builtin.data.encoded import Features
 from nodes.builtin.models.backward_plan import BackwardPlan
 from nodes.builtin.models.config import CLASSIFICATION_LOSSES, DISTANCE_LOSSES, ModelConfig
 from nodes.builtin.models.graph import INPUT_VERTEX, Head, Vertex, feature_indices
-from nodes.builtin.models.layers.elementwise import Nonlinear, Softmax
+from nodes.builtin.models.layers.elementwise import Gelu, Nonlinear, Softmax
 from nodes.builtin.models.layers.sequences import Attention, DenseEmbedding, Lstm, Recurrent
 from nodes.builtin.models.layers.sparse import SparseLayer
 from nodes.builtin.models.layers.wrappers import unwrap
@@ -40,7 +40,7 @@ def check_outputs(
         if head.loss in DISTANCE_LOSSES:
             continue
         if vertices[index].layer.activation != "identity" or isinstance(
-            unwrap(vertices[index].layer), Nonlinear | Softmax
+            unwrap(vertices[index].layer), Gelu | Nonlinear | Softmax
         ):
             raise ModelError(f"{where} has an activation, but the loss expects logits: {hint}")
     units = sum(head.source.shape[-1] for head in heads)

@@ -26,6 +26,12 @@ def activate(g: OnnxGraph, name: str, x: Tensor) -> Tensor:
     return x if name == "identity" else g(OPERATORS[name], x)
 
 
+def gelu(g: OnnxGraph, x: Tensor) -> Tensor:
+    """Apply the exact GELU, which has no operator before opset 20."""
+    erf = g("Erf", g("Div", x, np.float32(math.sqrt(2))))
+    return g("Mul", g("Mul", x, g("Add", erf, np.float32(1))), np.float32(0.5))
+
+
 def nonlinearity(g: OnnxGraph, function: Nonlinearity, x: Tensor) -> Tensor:
     """Add the ONNX nodes that apply an activation such as ELU or leaky ReLU to `x`."""
     alpha = function.alpha
@@ -43,9 +49,6 @@ def nonlinearity(g: OnnxGraph, function: Nonlinearity, x: Tensor) -> Tensor:
             return g("Mul", x, g("Sigmoid", x))
         case "mish":
             return g("Mul", x, g("Tanh", g("Softplus", x)))
-        case "gelu":  # it has no operator before opset 20
-            erf = g("Erf", g("Div", x, np.float32(math.sqrt(2))))
-            return g("Mul", g("Mul", x, g("Add", erf, np.float32(1))), np.float32(0.5))
         case "gelu_tanh":
             cubic = g("Mul", g("Mul", g("Mul", x, x), x), np.float32(GELU_CUBIC))
             argument = g("Mul", g("Add", x, cubic), np.float32(math.sqrt(8 / math.pi)))

@@ -144,6 +144,8 @@ def _convert(
             return g("ReduceMax", steps, axes=[2], keepdims=0)
         case elementwise.Activation() | elementwise.Dropout():
             return x
+        case elementwise.Gelu():
+            return activations.gelu(g, x)
         case elementwise.Nonlinear():
             return activations.nonlinearity(g, layer.function, x)
         case elementwise.Softmax():

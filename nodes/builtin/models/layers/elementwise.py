@@ -16,7 +16,7 @@ from nodes.builtin.models.layers.interface import (
 )
 from nodes.builtin.models.layers.rearranging import broadcast_view
 from paramserver_kernels.engine.arrays import Array
-from paramserver_kernels.ops.activations import activate, softmax
+from paramserver_kernels.ops.activations import activate, gelu, gelu_gradient, softmax
 from paramserver_kernels.ops.merge import combine
 from paramserver_kernels.ops.nonlinearities import (
     Nonlinearity,
@@ -48,6 +48,19 @@ class Activation(SameShapeLayer):
         The caller has already multiplied `grad_output` by the activation's derivative.
         """
         affine(ctx.engine, grad_output, only_grad(grad_inputs).out)
+
+
+@dataclass(frozen=True)
+class Gelu(SameShapeLayer):
+    """The exact (erf) Gaussian error linear unit (Hendrycks and Gimpel 2016)."""
+
+    def forward(self, ctx: LayerContext) -> None:
+        """Enqueue the activation."""
+        gelu(ctx.engine, ctx.inputs[0], ctx.out)
+
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradient with respect to the input."""
+        gelu_gradient(ctx.engine, grad_output, ctx.inputs[0], only_grad(grad_inputs).out)
 
 
 @dataclass(frozen=True)

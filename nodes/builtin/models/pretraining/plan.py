@@ -12,7 +12,7 @@ from nodes.builtin.data import Dataset
 from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.models.graph import INPUT_VERTEX, Vertex
 from nodes.builtin.models.layers.dense import Dense
-from nodes.builtin.models.layers.elementwise import Nonlinear, Softmax
+from nodes.builtin.models.layers.elementwise import Gelu, Nonlinear, Softmax
 from nodes.builtin.models.layers.interface import Weight
 from nodes.builtin.models.layers.wrappers import WithoutWeights
 from nodes.builtin.models.model import TensorSpec, merge_spans
@@ -276,7 +276,7 @@ def _check_layers(model: Model, pretrained: Sequence[int], biased: Sequence[int]
     unfused = {
         source.vertex: vertex.name.rpartition(".")[2]
         for vertex in model.vertices
-        if isinstance(vertex.layer, Nonlinear | Softmax)
+        if isinstance(vertex.layer, Gelu | Nonlinear | Softmax)
         for source in vertex.sources
     }
     for index in pretrained:

@@ -10,7 +10,7 @@ from nodes.builtin.models import Model
 from nodes.builtin.models.graph import INPUT_VERTEX
 from nodes.builtin.models.layers.convolution import Conv2d
 from nodes.builtin.models.layers.dense import Dense
-from nodes.builtin.models.layers.elementwise import Nonlinear
+from nodes.builtin.models.layers.elementwise import Gelu
 from nodes.builtin.models.layers.interface import BaseLayer
 from nodes.builtin.models.layers.merging import ElementwiseMerge, SliceLayer
 from nodes.builtin.models.layers.normalization import LayerNorm
@@ -269,7 +269,7 @@ def _compute(jax: Any, layer: BaseLayer, params: list[Any], inputs: list[Any]) -
             mean = x.mean(-1, keepdims=True)
             variance = x.var(-1, keepdims=True)
             return (x - mean) / numpy.sqrt(variance + layer.epsilon) * params[0] + params[1]
-        case Nonlinear() if layer.function.name == "gelu":
+        case Gelu():
             return jax.nn.gelu(x, approximate=False)
         case ElementwiseMerge(kind="add"):
             return sum(inputs[1:], x)

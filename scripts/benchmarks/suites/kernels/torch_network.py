@@ -11,7 +11,7 @@ from nodes.builtin.models import Model
 from nodes.builtin.models.graph import INPUT_VERTEX
 from nodes.builtin.models.layers.convolution import Conv2d
 from nodes.builtin.models.layers.dense import Dense
-from nodes.builtin.models.layers.elementwise import Nonlinear
+from nodes.builtin.models.layers.elementwise import Gelu
 from nodes.builtin.models.layers.interface import BaseLayer
 from nodes.builtin.models.layers.merging import (
     ElementwiseMerge,
@@ -124,7 +124,7 @@ def _compute(torch: Any, layer: BaseLayer, module: Any, inputs: list[Any]) -> An
             q, k, v = x.view(len(x), layer.steps, 3, layer.heads, -1).permute(2, 0, 3, 1, 4)
             attended = functional.scaled_dot_product_attention(q, k, v, is_causal=layer.causal)
             return attended.transpose(1, 2).reshape(len(x), layer.steps, layer.units)
-        case Nonlinear() if layer.function.name == "gelu":
+        case Gelu():
             return functional.gelu(x)
         case ElementwiseMerge(kind="add"):
             return sum(inputs[1:], x)
