@@ -12,6 +12,7 @@ import pytest
 
 from nodes.frameworks.check.report import TOLERANCES
 from paramserver.monitor.doctor.report import REPORT_FILE
+from tests.harness.documents import readme_commands
 from tests.harness.managers.ssh_runs import open_lab
 from tests.harness.process import ROOT, run
 
@@ -55,17 +56,23 @@ def assert_trained(training: Any, precisions: list[str]) -> None:
 
 
 def test_the_report_passes_on_a_cpu(tmp_path: Path) -> None:
+    assert readme_commands("Test your GPU") == ["paramserver doctor --report"]
     document = report(tmp_path, "", code=0)
     assert_trained(document["pytorch"], list(TOLERANCES))
     assert [list(one["plain"]) for one in document["pytorch"]["workers"]] == 2 * [list(TOLERANCES)]
     assert document["devices"][0]["errors"]
 
 
-def test_a_gpu_may_lack_autocast_but_pytorch_must_find_it(tmp_path: Path) -> None:
+@pytest.mark.long  # the next test has the same devices
+def test_pytorch_must_find_each_gpu(tmp_path: Path) -> None:
     site = SIMULATED_GPU.format(workers="worker-0", factor=1)
     document = report(tmp_path, site, "--hosts", "localhost", code=3, gpus="0,1")
     assert document["problems"] == ["#1-worker-1 has a GPU that PyTorch cannot use"]
-    training = document["pytorch"]
+
+
+def test_it_passes_on_a_gpu_without_autocast_beside_a_cpu(tmp_path: Path) -> None:
+    site = SIMULATED_GPU.format(workers="worker-0", factor=1)
+    training = report(tmp_path, site, "--hosts", "localhost", code=0)["pytorch"]
     assert_trained(training, list(TOLERANCES))
     (gpu,) = (one for one in training["workers"] if "simulated GPU" in one["device"])
     assert list(gpu["unsupported"]) == ["float16", "bfloat16"]
