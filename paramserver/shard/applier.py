@@ -59,16 +59,6 @@ class _QueuedWork:
     oom_logged: bool = False
 
 
-class _NoWork(Work):
-    """A job that computes nothing, submitted only so that a table's optimizer kernels get compiled."""
-
-    def prepare(self) -> Job:
-        return Job(())
-
-    def finish(self, job: Job) -> None:
-        pass
-
-
 class Applier:
     """Executes a shard's work, in submission order within each table; see `Work.may_overtake`.
 
@@ -113,7 +103,8 @@ class Applier:
         """Compile a table's optimizer kernels if necessary, waiting at most ``timeout`` seconds."""
         table = ShardTable(name, spec, 0)
         if any(optimizer not in self._optimizers for optimizer in table.optimizers):
-            await asyncio.wait([self.submit(_NoWork(table, ()))], timeout=timeout)
+            # Even an empty job gets its table's kernels compiled.
+            await asyncio.wait([self.submit(Work(table, ()))], timeout=timeout)
 
     def submit(
         self, work: Work, release: Callable[[], None] = lambda: None

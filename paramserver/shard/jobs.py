@@ -43,18 +43,6 @@ class Sum:
 
 
 @dataclass(slots=True)
-class Average:
-    """An operation that writes the mean ``total / examples``, rounded to float32, to ``out``.
-
-    A weighted mean of finite values cannot overflow.
-    """
-
-    total: Floats | Doubles
-    examples: int
-    out: Floats
-
-
-@dataclass(slots=True)
 class Updates:
     """Apply one optimizer to several slice ranges atomically.
 
@@ -73,14 +61,6 @@ class Updates:
 
 
 @dataclass(slots=True)
-class Copy:
-    """Copy ``source`` to ``target``."""
-
-    source: Floats
-    target: Floats
-
-
-@dataclass(slots=True)
 class CheckBounded:
     """An operation that sets `Job.bounded` to False if a value in ``arrays`` is too large.
 
@@ -88,45 +68,6 @@ class CheckBounded:
     """
 
     arrays: Sequence[Floats]
-
-
-@dataclass(slots=True)
-class Combine:
-    """Write a linear combination to ``out``, accumulated in float64 and rounded once.
-
-    Each summand is (coefficient, array, optional elementwise factor).
-    """
-
-    summands: Sequence[tuple[float, Floats, Floats | None]]
-    out: Floats
-
-
-@dataclass(slots=True)
-class Dot:
-    """Append the dot product of two arrays to ``results``.
-
-    It is accumulated in float64, in an order that depends only on the array size.
-    """
-
-    left: Floats
-    right: Floats
-    results: list[float]
-
-
-@dataclass(slots=True)
-class Clamp:
-    """Clip ``values`` in place to a magnitude of ``limit``."""
-
-    values: Floats
-    limit: float
-
-
-@dataclass(slots=True)
-class SumSquares:
-    """Append the sum of squares of ``values`` to ``results``, accumulated like `Dot`."""
-
-    values: Floats
-    results: list[float]
 
 
 @dataclass(slots=True)
@@ -153,26 +94,21 @@ class Checksum:
 
 
 @dataclass(slots=True)
-class SlowCall:
-    """An operation that calls a ``function`` that is too slow for the event loop."""
+class Call:
+    """An operation that calls ``function``.
+
+    Attributes:
+        function: What to call.
+        cost: As `Job.cost`. The default keeps the call off the event loop.
+        bounded: False if it writes weights without checking their magnitude; see `Job.bounded`.
+    """
 
     function: Callable[[], None]
+    cost: float = math.inf
+    bounded: bool = True
 
 
-Op = (
-    Sum
-    | Average
-    | Updates
-    | Copy
-    | CheckBounded
-    | Combine
-    | Dot
-    | Clamp
-    | SumSquares
-    | Merge
-    | Checksum
-    | SlowCall
-)
+Op = Sum | Updates | CheckBounded | Merge | Checksum | Call
 
 
 class Job:
@@ -204,30 +140,16 @@ class Job:
             match self._ops[self._done]:
                 case Updates() as op:
                     self.bounded &= _update(op, runners)
-                case Copy(source, target):
-                    np.copyto(target, source)
                 case CheckBounded(arrays):
                     self.bounded = self.bounded and all(map(is_bounded, arrays))
                 case Sum() as op:
                     with np.errstate(all="ignore"):  # the result is checked later
                         _add(op)
-                case Average(total, examples, out):
-                    with np.errstate(all="ignore"):
-                        np.divide(total, np.float64(examples), out=out, casting="same_kind")
-                    self.bounded = False
-                case Combine(summands, out):
-                    _combine(summands, out)
-                    self.bounded = False
-                case Dot(left, right, results):
-                    results.append(_dot(left, right))
-                case Clamp(values, limit):
-                    _clamp(values, limit)
-                case SumSquares(values, results):
-                    results.append(_sum_squares(values))
                 case Checksum() as op:
                     op.result = checksum_of(op.arrays)
-                case SlowCall(function):
-                    function()
+                case Call() as op:
+                    op.function()
+                    self.bounded &= op.bounded
                 case Merge() as op:
                     _merge(op)
                     self.bounded = False
@@ -238,24 +160,98 @@ def _cost(op: Op) -> float:
     if isinstance(op, Updates):
         overhead, per_element = UPDATE_COST[state_count(op.optimizer.name)]
         return sum([overhead + per_element * update.weights.size for update in op.updates])
-    if isinstance(op, SlowCall):
-        return math.inf
+    if isinstance(op, Call):
+        return op.cost
     if isinstance(op, Merge):
         overhead, per_element = UPDATE_COST[len(op.old)]
         return overhead + per_element * op.total.size
-    overhead, per_element = ELEMENTWISE_COST
     if isinstance(op, Sum):
-        return (overhead + per_element * op.total.nbytes / 4) * len(op.summands)
-    if isinstance(op, Combine):
-        return (overhead + 2 * per_element * op.out.nbytes / 4) * (len(op.summands) + 1)
-    if isinstance(op, CheckBounded | Checksum):
-        return sum([overhead + per_element * array.size for array in op.arrays])
-    if isinstance(op, Dot):
-        return overhead + 2 * per_element * op.left.nbytes / 4
-    if isinstance(op, Clamp | SumSquares):
-        return overhead + 2 * per_element * op.values.size
-    array = op.total if isinstance(op, Average) else op.source
-    return overhead + per_element * array.nbytes / 4
+        return _elementwise_cost(op.total.nbytes / 4) * len(op.summands)
+    return sum([_elementwise_cost(array.size) for array in op.arrays])
+
+
+def _elementwise_cost(size: float) -> float:
+    """Return the cost of a pass over ``size`` float32 values. A float64 counts as two."""
+    overhead, per_element = ELEMENTWISE_COST
+    return overhead + per_element * size
+
+
+def copy_op(source: Floats, target: Floats) -> Call:
+    """Return an operation that copies ``source`` to ``target``."""
+    return Call(lambda: np.copyto(target, source), _elementwise_cost(source.size))
+
+
+def average_op(total: Floats | Doubles, examples: int, out: Floats) -> Call:
+    """Return an operation that writes the mean ``total / examples``, rounded to float32, to ``out``.
+
+    A weighted mean of finite values cannot overflow.
+    """
+
+    def run() -> None:
+        with np.errstate(all="ignore"):
+            np.divide(total, np.float64(examples), out=out, casting="same_kind")
+
+    return Call(run, _elementwise_cost(total.nbytes / 4), bounded=False)
+
+
+def combine_op(summands: Sequence[tuple[float, Floats, Floats | None]], out: Floats) -> Call:
+    """Return an operation that writes a linear combination to ``out``.
+
+    Each summand is (coefficient, array, optional elementwise factor). The result is accumulated in
+    float64 and rounded once.
+    """
+    cost = _elementwise_cost(2 * out.size) * (len(summands) + 1)
+    return Call(lambda: _combine(summands, out), cost, bounded=False)
+
+
+def dot_op(left: Floats, right: Floats, results: list[float]) -> Call:
+    """Return an operation that appends the dot product of two arrays to ``results``.
+
+    It is accumulated in float64, in an order that depends only on the array size. The summation
+    order of BLAS depends on the CPU.
+    """
+
+    def run() -> None:
+        total = 0.0
+        for start in range(0, left.size, CHUNK_SIZE):
+            chunk = slice(start, start + CHUNK_SIZE)
+            total += float(np.multiply(left[chunk], right[chunk], dtype=np.float64).sum())
+        results.append(total)
+
+    return Call(run, _elementwise_cost(2 * left.size))
+
+
+def clamp_op(values: Floats, limit: float) -> Call:
+    """Return an operation that clips ``values`` in place to a magnitude of ``limit``.
+
+    It raises `NotFinite` rather than hide an infinity.
+    """
+
+    def run() -> None:
+        if not is_finite(values):
+            raise NotFinite("the gradient contains NaN or infinity")
+        bound = np.float32(min(limit, float(np.finfo(np.float32).max)))
+        np.clip(values, -bound, bound, out=values)
+
+    return Call(run, _elementwise_cost(2 * values.size))
+
+
+def squares_op(values: Floats, results: list[float]) -> Call:
+    """Return an operation that appends the sum of squares of ``values`` to ``results``.
+
+    It accumulates like `dot_op`, and raises `NotFinite` unless the values are finite.
+    """
+
+    def run() -> None:
+        total = 0.0
+        for start in range(0, values.size, CHUNK_SIZE):
+            chunk = values[start : start + CHUNK_SIZE].astype(np.float64)
+            total += float(np.square(chunk, out=chunk).sum())
+        if not math.isfinite(total):
+            raise NotFinite("the gradient contains NaN or infinity")
+        results.append(total)
+
+    return Call(run, _elementwise_cost(2 * values.size))
 
 
 def _add(op: Sum) -> None:
@@ -301,34 +297,6 @@ def _combine(summands: Sequence[tuple[float, Floats, Floats | None]], out: Float
             np.copyto(piece, total, casting="same_kind")
     if not is_finite(out):
         raise NotFinite("the linear combination contains NaN or infinity")
-
-
-def _dot(left: Floats, right: Floats) -> float:
-    """Return a reproducible dot product; the summation order of BLAS depends on the CPU."""
-    total = 0.0
-    for start in range(0, left.size, CHUNK_SIZE):
-        chunk = slice(start, start + CHUNK_SIZE)
-        total += float(np.multiply(left[chunk], right[chunk], dtype=np.float64).sum())
-    return total
-
-
-def _clamp(values: Floats, limit: float) -> None:
-    """Clip values in place; raise `NotFinite` rather than hide an infinity."""
-    if not is_finite(values):
-        raise NotFinite("the gradient contains NaN or infinity")
-    bound = np.float32(min(limit, float(np.finfo(np.float32).max)))
-    np.clip(values, -bound, bound, out=values)
-
-
-def _sum_squares(values: Floats) -> float:
-    """Return a reproducible sum of squares; raise `NotFinite` unless the values are finite."""
-    total = 0.0
-    for start in range(0, values.size, CHUNK_SIZE):
-        chunk = values[start : start + CHUNK_SIZE].astype(np.float64)
-        total += float(np.square(chunk, out=chunk).sum())
-    if not math.isfinite(total):
-        raise NotFinite("the gradient contains NaN or infinity")
-    return total
 
 
 def _merge(op: Merge) -> None:

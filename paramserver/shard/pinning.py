@@ -163,17 +163,11 @@ class PinWork(Work):
         self._target: int | None = None
         self._stopped = False
 
-    def prepare(self) -> Job:
-        """Return a job with no operations, because pinning computes nothing.
-
-        The work goes through the applier's queue only so that it runs between two updates.
-        """
-        return Job(())
-
     def finish(self, job: Job) -> None:
         """Pin the current version of each slice, and subscribe to the slices' later updates."""
         if self._stopped:
             return
+        # Pinning computes nothing: it is queued only so that this runs between two updates.
         snapshots = [pin_snapshot(slice_) for slice_ in self.slices]
         size = sum(array.nbytes for snapshot in snapshots for array in snapshot.tensors.values())
         self._max_versions = min(max(VERSIONS_BYTES // max(size, 1), MIN_VERSIONS), MAX_VERSIONS)
@@ -189,16 +183,12 @@ class PinWork(Work):
 
     def _follow(self, slice_: Slice) -> None:
         kept = self._kept[slice_.index]
-        if kept[-1].updates == slice_.n:  # a tentative version was overwritten
+        is_overwritten = kept[-1].updates == slice_.n  # it was a tentative version
+        if is_overwritten or (self._target is not None and slice_.n <= self._target):
             kept.pop().release()
-            kept.append(pin_snapshot(slice_))
-        elif self._target is None and len(kept) < self._max_versions:
-            kept.append(pin_snapshot(slice_))
-        elif self._target is not None and slice_.n <= self._target:
-            kept.pop().release()
-            kept.append(pin_snapshot(slice_))
-        else:
+        elif self._target is not None or len(kept) >= self._max_versions:
             return
+        kept.append(pin_snapshot(slice_))
         self.changes += 1
         self._on_change()
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar, Protocol
 
@@ -304,11 +303,11 @@ def record_vectors(table: ShardTable, slice_: Slice) -> None:
         )
 
 
-class Work(ABC):
+class Work:
     """A unit of work on a table's slices, executed in submission order; see `may_overtake`.
 
     The event loop calls `prepare`, the returned job runs on any thread, and the event loop then
-    calls `finish` or `fail`.
+    calls `finish` or `fail`. By default the job is empty, so the work only waits for its turn.
 
     Attributes:
         retry_on_oom: True if the job is retried when memory runs out, blocking later work on its
@@ -331,15 +330,14 @@ class Work(ABC):
         """
         return False
 
-    @abstractmethod
     def prepare(self) -> Job:
         """Return the job to run, based on the slices' current state.
 
         Raises:
             OutOfMemory: An allocation failed; nothing was changed.
         """
+        return Job(())
 
-    @abstractmethod
     def finish(self, job: Job) -> None:
         """Publish the job's results."""
 

@@ -15,7 +15,7 @@ from paramserver.base import Floats
 from paramserver.config import TableSpec, clip_factor
 from paramserver.shard.dense.sums import SubtreeSum
 from paramserver.shard.dense.update_ops import Change, plan_rows, update_ops
-from paramserver.shard.jobs import Average, Checksum, Job, Op, Sum
+from paramserver.shard.jobs import Checksum, Job, Op, Sum, average_op
 from paramserver.shard.replication.messages import MAX_ENCODED_PUSHES, EncodedSum, StepUpdate
 from paramserver.shard.slice import LastUpdate, Slice
 from paramserver.shard.table import ShardTable, record_vectors
@@ -169,7 +169,7 @@ class MeanWeights(Payload):
     def plan(self, totals: Sequence[SubtreeSum]) -> list[Op]:
         """Return the operations that divide each slice's sum by its number of examples."""
         return [
-            Average(cast(Floats, total.values), total.examples, out)
+            average_op(cast(Floats, total.values), total.examples, out)
             for total, out in zip(totals, self._outputs, strict=True)
         ]
 

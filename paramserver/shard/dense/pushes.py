@@ -60,13 +60,9 @@ def apply_directly(
         out = table.buffers.empty(slice_.size)
         # For a stateless optimizer, checking the result costs no more than checking the gradient.
         safe = slice_.bounded and bool(state) and is_bounded(gradient)
-        bounded = runner.apply(
-            (
-                Update(
-                    current.array, out, state, gradient, message.scale, rate, step, safe, momentum
-                ),
-            )
-        )
+        weights = current.array
+        update = Update(weights, out, state, gradient, message.scale, rate, step, safe, momentum)
+        bounded = runner.apply((update,))
     except (NotFinite, OutOfMemory, HostOutOfMemory):
         return None
     except Exception as error:
@@ -163,24 +159,17 @@ class SequencedPush(Work):
 
     def prepare(self) -> Job:
         """Return the job that updates the weights."""
+        scale = self._message.scale
+        rate = self._message.learning_rate
         ops: list[Op] = []
         if self._rows:
-            gradients = [(s, self._rows[s], self._message.scale) for s in self.new]
-            rate = self._message.learning_rate
+            gradients = [(s, self._rows[s], scale) for s in self.new]
             self._row_update, ops = plan_rows(
                 self.table, gradients, rate, may_refuse=True, sets_rows=self._message.sets_rows
             )
-        outputs = [self.table.buffers.empty(slice_.size) for slice_ in self.new]
         self._changes = [
-            Change(
-                slice_,
-                gradient,
-                self._message.scale,
-                None,
-                out,
-                learning_rate=self._message.learning_rate,
-            )
-            for slice_, gradient, out in zip(self.new, self._gradients, outputs, strict=True)
+            Change(s, gradient, scale, None, self.table.buffers.empty(s.size), learning_rate=rate)
+            for s, gradient in zip(self.new, self._gradients, strict=True)
         ]
         return Job(ops + update_ops(self.table, self._changes))
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from paramserver.base import Doubles, Floats
 from paramserver.errors import OutOfMemory
-from paramserver.shard.jobs import CheckBounded, Clamp, Copy, Op, SlowCall, SumSquares, Updates
+from paramserver.shard.jobs import Call, CheckBounded, Op, Updates, clamp_op, copy_op, squares_op
 from paramserver.shard.rows.update import RowAssignment, RowGradients, RowSums, RowUpdate
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import SUBTRACT, ShardTable
@@ -102,7 +102,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
         if change.new_state and used == [(0, slice_.size)] and step != 1:
             update.old_state = slice_.state
         elif change.new_state:
-            ops += map(Copy, slice_.state, state)
+            ops += map(copy_op, slice_.state, state)
         if used == [(0, weights)]:
             updated.append(update)
             continue
@@ -132,9 +132,9 @@ def clipping_ops(
     ops = list[Op]()
     for start, stop in ranges:
         if optimizer.clip_value is not None:
-            ops.append(Clamp(total[start:stop], optimizer.clip_value * divisor))
+            ops.append(clamp_op(total[start:stop], optimizer.clip_value * divisor))
         if optimizer.clip_norm is not None:
-            ops.append(SumSquares(total[start:stop], squares))
+            ops.append(squares_op(total[start:stop], squares))
     return ops
 
 
@@ -178,7 +178,7 @@ def plan_rows(
             memory.require_room(table.name, update.new_bytes)
 
     if update.is_large:
-        return update, [SlowCall(compute)]
+        return update, [Call(compute)]
     compute()
     update.reserve()
     return update, []
@@ -192,7 +192,7 @@ def _skipping_ops(update: Update, used: list[tuple[int, int]], slice_: Slice) ->
     """
     edges = [0, *(edge for pair in used for edge in pair), update.weights.size]
     skipped = [(a, b) for a, b in zip(edges[::2], edges[1::2], strict=True) if a < b]
-    ops: list[Op] = [Copy(update.weights[a:b], update.out[a:b]) for a, b in skipped]
+    ops: list[Op] = [copy_op(update.weights[a:b], update.out[a:b]) for a, b in skipped]
     if skipped and (not slice_.bounded or update.step % BOUND_CHECK_INTERVAL == 0):
         arrays = (update.weights, *update.state)
         ops.append(CheckBounded([array[a:b] for array in arrays for a, b in skipped]))

@@ -52,20 +52,16 @@ class ShardHandlers:
         self._store = store
         self._wait = wait
 
-    def _table(self, request: AnyRequest, name: str) -> ShardTable:
-        """Return the table ``name`` that a request addresses.
+    def _find(
+        self, request: AnyRequest, name: str, refs: Sequence[SliceRef | PushedSlice]
+    ) -> tuple[ShardTable, list[Slice]]:
+        """Return the table and the slices that a request addresses.
 
         The method raises `WrongAttempt` if the request is meant for an earlier or later table of that
         name.
         """
         table = self._store.table(name)
         request.require_attempt(table.attempt, f"table {name!r}")
-        return table
-
-    def _find(
-        self, request: AnyRequest, name: str, refs: Sequence[SliceRef | PushedSlice]
-    ) -> tuple[ShardTable, list[Slice]]:
-        table = self._table(request, name)
         return table, self._store.find(table, refs)
 
     def _reply_when(

@@ -170,13 +170,10 @@ class PullHandlers(ShardHandlers):
         leased = partial(replication.has_read_lease, slices)
         committed = replication.commit_condition(slices)
         changes = self._applier.published
-        poll = LongPoll(
-            request,
-            lambda: leased() or committed(),
-            changes,
-            self._wait,
-            table.transferred,
-            table.name,
-        )
+
+        def is_settled() -> bool:
+            return leased() or committed()
+
+        poll = LongPoll(request, is_settled, changes, self._wait, table.transferred, table.name)
         ready = await poll.wait() and await changes.until(leased, self._wait)
         return await await_response(read(ready))

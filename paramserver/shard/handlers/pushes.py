@@ -38,8 +38,7 @@ class PushHandlers(ShardHandlers):
 
     def _decoded_push(self, request: Request[Push], decoded: Floats | None) -> HandlerResult:
         message = request.message
-        table = self._table(request, message.table)
-        slices = self._store.find(table, message.slices)
+        table, slices = self._find(request, message.table, message.slices)
         if message.sets_rows and table.spec.size:
             raise BadMessage(f"table {table.name!r} has dense weights, so its rows cannot be set")
         gradient, rows = self._pushed(
@@ -63,17 +62,14 @@ class PushHandlers(ShardHandlers):
             return self._after_commit(
                 request, table, slices, lambda: replies.push_reply(push, committed=True)
             )
+
         # An earlier attempt is in flight. Once it ends, this retry is either a duplicate or new.
-        return self._reply_when(
-            request,
-            table,
-            push.original_finished,
-            lambda ended: (
-                self._decoded_push(request, decoded)
-                if ended
-                else replies.push_reply(push, committed=False)
-            ),
-        )
+        def retry(ended: bool) -> HandlerResult:
+            if ended:
+                return self._decoded_push(request, decoded)
+            return replies.push_reply(push, committed=False)
+
+        return self._reply_when(request, table, push.original_finished, retry)
 
     def _applied(
         self,

@@ -151,9 +151,6 @@ class BuildBatchesWork(Work):
         self.batches = build_batches(primaries, self._clock(), self.table.dedup)
         return Job(())
 
-    def finish(self, job: Job) -> None:
-        """Do nothing: `prepare` has built the batches."""
-
     def fail(self, error: Exception) -> ParamserverError:
         """Discard the batches; later batches will resend their changes."""
         for outgoing in self.batches:

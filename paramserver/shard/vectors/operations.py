@@ -13,7 +13,7 @@ from paramserver.errors import (
     ParamserverError,
     Rejected,
 )
-from paramserver.shard.jobs import Combine, Dot, Job, Op
+from paramserver.shard.jobs import Job, Op, combine_op, dot_op
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable, Work, record_vectors
 from paramserver.shard.vectors.messages import MAX_SUMMANDS, CombineVectors
@@ -92,7 +92,7 @@ class ComputeWork(Work):
             start += slice_.size
             results: list[float] = []
             ops += [
-                Dot(
+                dot_op(
                     self._lookup(slice_, created, left),
                     self._lookup(slice_, created, right),
                     results,
@@ -139,7 +139,7 @@ class ComputeWork(Work):
             ):
                 raise Rejected(f"vector {number} already exists, and vectors are immutable")
             out = self.table.buffers.empty(slice_.size)
-            ops.append(Combine(summands, out))
+            ops.append(combine_op(summands, out))
             created[number] = out
 
         if message.put is not None:
