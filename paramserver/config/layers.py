@@ -100,24 +100,18 @@ class ConfigLayers:
         if source.origin == COMMAND_LINE:
             self._options += leaves(to_builtin(value), key)  # a copy: later keys change `value`
         target: Any = self.merged
-        for depth, part in enumerate(key[:-1]):
-            if isinstance(target, list):
-                target = self._element(target, key, depth, source)
-                if target is None:
-                    return
-                continue
-            child = target.get(part) if isinstance(target, dict) else None
-            if not isinstance(child, dict | list):
-                child = {}
-                target[part] = child
-                self._sources.pop(key[: depth + 1], None)
-            target = child
-        if isinstance(target, list):
-            if self._element(target, key, len(key) - 1, source) is None:
+        for depth, part in enumerate(key):
+            if isinstance(target, list) and part not in range(len(target)):
+                problem = f"{dotted(key[:depth])} only has indices 0 to {len(target) - 1}"
+                self.errors.append(f"{source.error_prefix}: {problem}")
                 return
-            target[int(key[-1])] = value
-        else:
-            target[key[-1]] = value
+            child = target.get(part) if isinstance(target, dict) else target[part]
+            if depth == len(key) - 1:
+                target[part] = value
+            elif not isinstance(child, dict | list):
+                target[part] = {}
+                self._sources.pop(key[: depth + 1], None)
+            target = target[part]
         for other in [known for known in self._sources if known[: len(key)] == key]:
             del self._sources[other]
         for inner, _ in leaves(value, key):
@@ -139,16 +133,6 @@ class ConfigLayers:
                     break
             if not _is_same(value, kept) and not (value == {} and isinstance(kept, dict)):
                 yield key, value, kept
-
-    def _element(self, target: list[Any], key: Key, depth: int, source: ValueSource) -> Any:
-        part = key[depth]
-        if isinstance(part, int) and part < len(target):
-            return target[part]
-        line = (
-            f"{source.error_prefix}: {dotted(key[:depth])} only has indices 0 to {len(target) - 1}"
-        )
-        self.errors.append(line)
-        return None
 
     def locate(self, key: Key, name: str) -> str:
         """Return the start of an error message about ``key``, which names the value's source and key.

@@ -220,7 +220,7 @@ class Runner:
             stack.enter_context(record_outcome(result))
             target, _ = stack.enter_context(open_run(result, self._output))
             session = stack.enter_context(self._session(result, output=target, join=self._join))
-            with self._given.open(session.directory, session.track_file) as (recipe, schema):
+            with self._given.open(session.directory, session.lock.track) as (recipe, schema):
                 self._given.data = None  # the files replace it
                 check_no_counts(self._given.flags, recipe, self._join)
                 session.prepare(recipe, schema)

@@ -270,7 +270,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
                 if file.read(len(RECIPE_HEADER)) != RECIPE_HEADER.encode():
                     return
         except FileNotFoundError:
-            self.track_file(path)
+            self.lock.track(path)
         except OSError:
             return
         write_atomic(path, recipe_file(recipe, self.result.run))

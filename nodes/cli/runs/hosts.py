@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
-from nodes.cli.runs.selection import RUN_HELP, find_record
+from nodes.cli.runs.selection import RUN_HELP, call_with, find_record
 from nodes.run import RunRecord, SshRun, add_host, remove_host, survey_new_host
-from paramserver.base import echo, run_loop
+from paramserver.base import echo
 from paramserver.cli import Json, interruptible, print_result
 from paramserver.config import check_host
 from paramserver.errors import UserError
@@ -53,12 +53,7 @@ def _require_record(run: str) -> RunRecord:
 
 
 def _change(record: RunRecord, change: Callable[[SshRun], Awaitable[None]], *, json_: bool) -> None:
-    async def connected() -> None:
-        async with SshRun.connect(record) as run:
-            await change(run)
-
-    with interruptible():
-        run_loop(connected())
+    call_with(SshRun.connect(record), change)
     info = record.read()
     hosts = [] if info.is_closed else list(info.hosts)
     if hosts:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Annotated, NamedTuple, TypeVar
 
@@ -44,6 +45,7 @@ from paramserver.launch import find_local_run
 from paramserver.training import RUNS, ClusterRuns, RunState, connect_stored_runs, read_submitted
 
 T = TypeVar("T")
+C = TypeVar("C")
 
 ENDED = ("done", "stopped", "failed")
 """The statuses of a run that has ended."""
@@ -98,13 +100,7 @@ class SelectedRun(NamedTuple):
 
     def call(self, request: Callable[[DetachedRun], Awaitable[T]]) -> T:
         """Run ``request`` with the connection of `open`, and return its result."""
-
-        async def connected() -> T:
-            async with self.open() as run:
-                return await request(run)
-
-        with interruptible():
-            return run_loop(connected())
+        return call_with(self.open(), request)
 
     def operate(self, request: Callable[[Operator], Awaitable[T]]) -> T:
         """Run ``request`` with an operator of the cluster that trains the run, detached or not."""
@@ -316,10 +312,15 @@ def _only_run(target: ClusterTarget) -> str:
 
 def call(target: ClusterTarget, request: Callable[[ClusterRuns], Awaitable[T]]) -> T:
     """Run ``request`` with a connection to a cluster's runs, and return its result."""
+    return call_with(connect_stored_runs(target.cluster, target.join, target.secret), request)
+
+
+def call_with(opening: AbstractAsyncContextManager[C], request: Callable[[C], Awaitable[T]]) -> T:
+    """Open a connection, run ``request`` with it, and return its result. A signal interrupts it."""
 
     async def connected() -> T:
-        async with connect_stored_runs(target.cluster, target.join, target.secret) as runs:
-            return await request(runs)
+        async with opening as connection:
+            return await request(connection)
 
     with interruptible():
         return run_loop(connected())

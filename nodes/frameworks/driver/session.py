@@ -117,7 +117,7 @@ class ScriptSession(Session[ScriptPlan]):
         plan = partial(self._plan_peers, join=join)
         self._connect(self._place(config, plan, script=ScriptCommand.parse(script).find()))
         if not (self.directory / EVENTS_FILE).exists():
-            self.track_file(self.directory / EVENTS_FILE)
+            self.lock.track(self.directory / EVENTS_FILE)
 
     def _plan_peers(self, settings: RunSettings, join: Sequence[str] | None = None) -> Peers:
         peers = plan_peers(
@@ -270,7 +270,7 @@ class ScriptSession(Session[ScriptPlan]):
                         await service.finish()
                 except ParamserverError as error:
                     if not isinstance(error, UserError):  # a UserError is clear without the logs
-                        self._directory.keep()
+                        self.lock.keep()
                     if isinstance(error, SlicesLost) and roster.last_failure is not None:
                         raise roster.last_failure from error
                     raise

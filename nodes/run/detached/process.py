@@ -16,7 +16,7 @@ from typing import Any
 
 from nodes.run.detached.successor import Successor
 from nodes.run.driver.peers import Daemons
-from paramserver.base import POLL_INTERVAL, cancel_and_wait, echo, new_identity, run_loop
+from paramserver.base import POLL_INTERVAL, echo, in_background, new_identity, run_loop
 from paramserver.checkpoint import Manifest, attempt_and_step, open_directory
 from paramserver.cli import start_logging
 from paramserver.daemon.messages import DriverEndpoint, DriverRegistered, RegisterDriver
@@ -90,13 +90,11 @@ async def drive_on_host(
 
     session.use_daemons(Daemons(job.hosts, job.address, publish, wait_for_standby))
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, session.stored.hand_over)
-    beating = asyncio.create_task(send_heartbeats())
     try:
-        await session.drive()
+        async with in_background(send_heartbeats()):
+            await session.drive()
     except (StorageFailed, OSError) as error:
-        await cancel_and_wait(beating)
         await send_heartbeat(str(error))  # because a full disk has no room for it in the log
         raise
     finally:
-        await cancel_and_wait(beating)
         await pool.close()

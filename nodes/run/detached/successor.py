@@ -38,7 +38,7 @@ class Successor(Session[P]):
 
     def __init__(self, writer: RunWriter, peer: Peer | None = None) -> None:
         super().__init__(Result(writer.state.run, ""), output=writer.directory)
-        self._directory = RunDirectory(writer.directory, resuming=True)
+        self.lock = RunDirectory(writer.directory, resuming=True)
         self._writer = writer
         self._peer = peer
         self._output = DriverOutput(writer.directory)

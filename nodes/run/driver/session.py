@@ -121,6 +121,7 @@ class Session(ABC, Generic[P]):
         directory: The run's local directory.
         location: Where the run is kept: its URL if it has one, and otherwise `directory`.
         survey: The SSH hosts, if they were prepared before it was known where the driver runs.
+        lock: The lock of the run's directory.
     """
 
     def __init__(
@@ -144,7 +145,7 @@ class Session(ABC, Generic[P]):
         self._join = join
         self._checkpoint = checkpoint
         self._resuming = home is not None and home.resolve() == self.directory.resolve()
-        self._directory = RunDirectory(self.directory, resuming=self._resuming)
+        self.lock = RunDirectory(self.directory, resuming=self._resuming)
         self._exit_stack = contextlib.ExitStack()
         self._plan: P | None = None
         self._launched: Launch | None = None
@@ -161,7 +162,7 @@ class Session(ABC, Generic[P]):
 
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as stack:
-            stack.enter_context(self._directory)
+            stack.enter_context(self.lock)
             if not self._resuming:
                 _require_own_result(self.directory / RESULT_FILE)
                 _refuse_detached(self.directory)
@@ -171,10 +172,6 @@ class Session(ABC, Generic[P]):
     def __exit__(self, *_: object) -> None:
         self._plan = None
         self._exit_stack.close()
-
-    def track_file(self, path: Path) -> None:
-        """Register a new file in the run's directory for removal if the run fails to start."""
-        self._directory.track(path)
 
     def use_daemons(self, daemons: Daemons) -> None:
         """Make this the session of a driver on an SSH host. Call this before preparing the run."""
@@ -204,7 +201,7 @@ class Session(ABC, Generic[P]):
             peers = replace(peers, job=with_variables(peers.job, sent_variables(peers.job.config)))
             launcher = create_launcher(peers.job)
         logs = [self.directory / f"{name}.log" for name in peers.job.commands]
-        self._exit_stack.callback(self._directory.track, *(log for log in logs if not log.exists()))
+        self._exit_stack.callback(self.lock.track, *(log for log in logs if not log.exists()))
         self._exit_stack.callback(launcher.stop)
         self._launched = Launch(peers, launcher, launcher.connect())
 
@@ -234,11 +231,6 @@ class Session(ABC, Generic[P]):
 
     def _first_step(self) -> int:
         return int(self._checkpoint.run["steps"]) if self._checkpoint is not None else 0
-
-    @property
-    def lock(self) -> RunDirectory:
-        """The lock of the run's directory."""
-        return self._directory
 
     @contextlib.asynccontextmanager
     async def submitting(
@@ -301,7 +293,7 @@ class Session(ABC, Generic[P]):
         elif plan.log is None:
             plan = replace(plan, log=RunLog(open_log(self.directory)))
         (self.directory / MARKER_FILE).unlink(missing_ok=True)
-        self._directory.keep()
+        self.lock.keep()
         self.result.output = str(self.directory)
         self._plan = plan
         return plan

@@ -19,6 +19,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationEr
 from pydantic_core import InitErrorDetails, PydanticCustomError
 
 from paramserver.base import to_scalar
+from paramserver.config.spec.models import FrozenModel
 
 MAX_RATE = 1e30
 """The largest allowed learning rate."""
@@ -32,10 +33,8 @@ Factor = Annotated[float, Field(gt=0, le=1)]
 Updates = Annotated[int, Field(gt=0, le=MAX_SAFE_INTEGER)]
 
 
-class _DecaySchedule(BaseModel):
-    model_config = ConfigDict(
-        frozen=True, extra="forbid", strict=True, allow_inf_nan=False, defer_build=True
-    )
+class _DecaySchedule(FrozenModel):
+    model_config = ConfigDict(strict=True)
 
 
 class StepDecay(_DecaySchedule):

@@ -6,6 +6,7 @@ import math
 import re
 from bisect import bisect_right
 from collections.abc import Mapping
+from dataclasses import fields
 from functools import cached_property
 from itertools import pairwise
 from operator import attrgetter
@@ -406,16 +407,9 @@ def optimizer_spec(optimizer: Optimizer) -> OptimizerSpec:
 
     That type has no schedules, so it gets the momentum of the first update.
     """
-    return OptimizerSpec(
-        name=optimizer.name,
-        momentum=optimizer.hyperparameters_at(0)[1],
-        beta1=optimizer.beta1,
-        beta2=optimizer.beta2,
-        decay=optimizer.decay,
-        epsilon=optimizer.epsilon,
-        weight_decay=optimizer.weight_decay,
-        l1=optimizer.l1,
-    )
+    values = {field.name: getattr(optimizer, field.name) for field in fields(OptimizerSpec)}
+    values["momentum"] = optimizer.hyperparameters_at(0)[1]
+    return OptimizerSpec(**values)
 
 
 RESERVED_COPIES = 3

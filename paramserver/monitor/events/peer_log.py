@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
@@ -174,7 +175,7 @@ class AttemptLog:
         self._ended = attempt is None
         self._lines = EventLines(self._write_event, EPOCH_LOG_INTERVAL, self._clock)
         self._stream = EventStream(self._lines)
-        self._no_workers = _Debouncer()
+        self._report_idle_at: float | None = None  # None with workers, infinite once reported
 
     def update(
         self, attempt: tuple[str, int] | None, document: Mapping[str, object] | None
@@ -211,34 +212,17 @@ class AttemptLog:
             self._stream(run)
             removed = removed or run["phase"] == "finished"
             outcome = _format_outcome(run)
-            idle = not run["workers"] and not removed
-            if self._no_workers.changed(idle, self._clock()) and idle:
+            if run["workers"] or removed:
+                self._report_idle_at = None
+            elif self._report_idle_at is None:
+                self._report_idle_at = self._clock() + DEBOUNCE
+            elif self._clock() >= self._report_idle_at:
+                self._report_idle_at = math.inf
                 self._write(f"run {name} is waiting for {run.get('waits_for') or 'a worker'}")
         if removed:
             self._ended = True
             self._lines.flush()
             self._write(f"run {name} {outcome}")
-
-
-class _Debouncer:
-    """Ignores brief conditions: its flag is set only after one has held for `DEBOUNCE` seconds.
-
-    The flag is cleared as soon as the condition stops holding.
-    """
-
-    def __init__(self) -> None:
-        self._since: float | None = None
-        self._set = False
-
-    def changed(self, condition: bool, now: float) -> bool:
-        """Update the flag from `condition`; return True if the flag changed."""
-        if not condition:
-            self._since = None
-        elif self._since is None:
-            self._since = now
-        before = self._set
-        self._set = self._since is not None and now - self._since >= DEBOUNCE
-        return before != self._set
 
 
 def _format_outcome(run: RunDocument) -> str:

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 
 from nodes.run.detached.ssh.connection import SshRun
 from nodes.run.detached.ssh.record import RunRecord
-from paramserver.base import POLL_INTERVAL, cancel_and_wait, echo
+from paramserver.base import POLL_INTERVAL, echo, in_background
 from paramserver.config import split_address
 from paramserver.errors import DirectoryInUse, NotReady, TryAgain, UserError
 from paramserver.launch import LOCALHOST, SurveyedHost, survey_hosts
@@ -115,8 +115,7 @@ async def _manage_until(run: SshRun, is_done: Callable[[], Awaitable[bool]], wha
             if managing is None:
                 with contextlib.suppress(DirectoryInUse):
                     stack.enter_context(RunDirectory(run.directory, resuming=True))
-                    managing = asyncio.create_task(run.manage_hosts())
-                    stack.push_async_callback(cancel_and_wait, managing)
+                    managing = await stack.enter_async_context(in_background(run.manage_hosts()))
             elif managing.done():
                 managing.result()
             if now() > deadline:

@@ -57,7 +57,7 @@ def test_user_written_recipe_is_not_overwritten(tmp_path: Path) -> None:
             assert path.read_text().startswith(f"# The recipe of run {run}.\n")
             assert load_recipe(path, environ={}).config == recipe
             if run == "first":
-                session._directory.keep()  # it failed, and left no model
+                session.lock.keep()  # it failed, and left no model
     path.write_text("# mine\n")
     with TrainingSession(Result(run="third", recipe="digits"), output=tmp_path) as session:
         session._write_recipe(recipe)
