@@ -100,11 +100,11 @@ def bash_blocks(text: str) -> list[str]:
 def test_cluster_of_the_readme(tmp_path: Path) -> None:
     section = (ROOT / "README.md").read_text().split("## A cluster\n")[1].split("\n## ")[0]
     (zookeeper,) = re.findall(r"`(\./scripts/zookeeper.*?)`", section)
-    (block,) = bash_blocks(section)
-    *commands, kill = block.splitlines()
+    (commands,) = bash_blocks(section)
+    (kill,) = re.findall(r"`(kill .*?)`", section)
     with open_terminal(copy_script(tmp_path), **ENV, **WITH_SPARES) as terminal:
         terminal.enter(f"(TMPDIR=$PWD {zookeeper} &)", until="serving")  # no job of this shell
-        output = terminal.enter("\n".join(commands))
+        output = terminal.enter(commands)
         assert re.search(r"^test accuracy 0\.9", output, re.MULTILINE)
         assert '"kind":"zookeeper"' in output
 

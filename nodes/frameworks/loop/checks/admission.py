@@ -21,7 +21,8 @@ from nodes.frameworks.state import suspects
 
 _OVERRIDE = "; to train on regardless, pass --warn-only admission"
 _OTHER_EXAMPLES = (
-    "it has loaded other examples, so give all workers the same files and the same seeds"
+    "it has loaded other examples, so give all workers the same files and the same seeds, and call "
+    "run.barrier() after code under run.is_main that draws random numbers"
 )
 
 
