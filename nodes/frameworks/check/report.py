@@ -26,7 +26,7 @@ from paramserver.training import Result
 
 MEASUREMENTS_FILE = "measurements.json"
 TOLERANCES = {"float32": 0.01, "float16": 0.02, "bfloat16": 0.1}
-"""The largest `Measurement.error` that passes, which is at least ten times what rounding causes.
+"""The largest `TrainingMeasurement.error` that passes: at least ten times what rounding causes.
 
 A GPU may compute float32 in TF32, which rounds like float16.
 """
@@ -38,7 +38,7 @@ SETTINGS = (
 )
 
 
-class Measurement(BaseModel):
+class TrainingMeasurement(BaseModel):
     """The result of training in one precision.
 
     Attributes:
@@ -62,7 +62,7 @@ class WorkerRecord(BaseModel):
 
     name: str
     device: str
-    plain: dict[str, Measurement]
+    plain: dict[str, TrainingMeasurement]
     unsupported: dict[str, str]
     misses_gpu: bool = False
 
@@ -71,7 +71,7 @@ class Measurements(BaseModel):
     """The script's results: those of each worker, and those of the run by precision."""
 
     workers: list[WorkerRecord] = []
-    together: dict[str, Measurement] = {}
+    together: dict[str, TrainingMeasurement] = {}
 
 
 def describe_errors(errors: Mapping[str, float]) -> str:

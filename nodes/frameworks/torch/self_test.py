@@ -36,7 +36,7 @@ MAX_POLLS = 600
 """How often the workers look for the killed one's replacement."""
 
 
-class Training:
+class SmallTraining:
     """Trains a model with attention and a convolution, always from the same weights and examples."""
 
     def __init__(self, device: Any, precision: str) -> None:
@@ -55,10 +55,11 @@ class Training:
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.02, momentum=0.9)
         # The default scale may overflow, and the scaler would then skip a step.
         self.scaler = torch.amp.GradScaler(device.type, 256.0, enabled=precision == "float16")
-        self._initial = self._weights()
+        self.initial = self.weights()
         self._seconds: list[float] = []
 
-    def _weights(self) -> list[Any]:
+    def weights(self) -> list[Any]:
+        """Return copies of the parameters, in float64 on the CPU."""
         return [one.detach().cpu().double().clone() for one in self.model.parameters()]
 
     def loss(self, x: Any, y: Any) -> Any:
@@ -85,22 +86,22 @@ class Training:
             self._seconds.append(time.perf_counter() - started)
             started = time.perf_counter()
 
-    def measure(self, reference: Training) -> dict[str, float]:
-        """Return the fields of this training's `Measurement`."""
-        tensors = zip(self._weights(), reference._weights(), reference._initial, strict=True)
+    def measure(self, reference: SmallTraining) -> dict[str, float]:
+        """Return the fields of this training's `TrainingMeasurement`."""
+        tensors = zip(self.weights(), reference.weights(), reference.initial, strict=True)
         errors = [(own - right).norm() / (right - first).norm() for own, right, first in tensors]
         error = torch.stack(errors).max().item()  # Python's max would overlook NaN
         return {"error": error, "step_seconds": statistics.median(self._seconds)}
 
 
-def train_alone(device: Any, precision: str) -> Training:
+def train_alone(device: Any, precision: str) -> SmallTraining:
     """Train with plain PyTorch."""
-    training = Training(device, precision)
+    training = SmallTraining(device, precision)
     training.train([[batch] for batch in training.batches], torch.Tensor.backward)
     return training
 
 
-def check_device(device: Any, reference: Training) -> dict[str, Any]:
+def check_device(device: Any, reference: SmallTraining) -> dict[str, Any]:
     """Return a device's part of a `WorkerRecord`, or fail if it computes wrongly."""
     plain = {}
     unsupported = {}
@@ -119,7 +120,7 @@ def check_device(device: Any, reference: Training) -> dict[str, Any]:
     return {"device": name, "plain": plain, "unsupported": unsupported, "misses_gpu": misses_gpu}
 
 
-def gather(run: TorchRun, training: Training, value: Any) -> list[Any]:
+def gather(run: TorchRun, training: SmallTraining, value: Any) -> list[Any]:
     """Return each microbatch's ``value``, in a step that leaves the weights as they are."""
     training.optimizer.zero_grad()
     batch = run.split(training.batches[0])
@@ -129,9 +130,10 @@ def gather(run: TorchRun, training: Training, value: Any) -> list[Any]:
     return batch.outputs
 
 
-def train_through_a_kill(run: TorchRun, training: Training, record: dict[str, Any]) -> Any:
+def train_through_a_kill(run: TorchRun, training: SmallTraining, record: dict[str, Any]) -> Any:
     """Kill a worker halfway, train on with its replacement, and return all workers' records."""
-    group = run._script.group
+    group = setup.current_group()
+    assert group is not None, "only `paramserver run` starts this script"
     run.state.workers = {}
     run.state.members = []
     for _ in run.steps(1):  # later on, a slow worker may get no microbatch
@@ -162,7 +164,7 @@ def main() -> None:
     record = check_device(device, reference)
     trainings = {}
     for precision in TOLERANCES:
-        training = Training(device, precision if precision in record["plain"] else "float32")
+        training = SmallTraining(device, precision if precision in record["plain"] else "float32")
         trainings[precision] = training
         run = prepare(training.model, training.optimizer, training.scaler)
         if precision == "float32":  # whose tolerance hides the least
