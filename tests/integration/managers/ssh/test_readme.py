@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.harness.documents import readme_commands, readme_output
+from tests.harness.documents import readme_commands, readme_output, readme_sections
 from tests.harness.managers.laptop import TIMEOUT, Laptop
 from tests.harness.managers.ssh_runs import open_lab
 from tests.harness.process import ROOT
@@ -14,6 +14,7 @@ from tests.harness.process import ROOT
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(1200)]
 
 EXAMPLE = "examples/pytorch_digits.py"
+SECTION = "A script on several machines"
 
 
 def execute(laptop: Laptop, command: str) -> str:
@@ -43,8 +44,12 @@ def test_the_commands_for_a_script() -> None:
             assert without_figures(line.replace("box", "host")) in without_figures(printed)
         saved.unlink()
 
-        commands = readme_commands("A script on several machines")
+        commands = readme_commands(SECTION)
         checked, _, attached = (execute(laptop, command) for command in commands)
         assert checked.count("bit for bit (disturbed after step") == 3
         assert float(re.findall(r"accuracy ([\d.]+)", attached)[0]) > 0.88
+        saved.unlink()
+
+        (local,) = re.findall(r"`(paramserver [^`]+)`", readme_sections()[SECTION])
+        execute(laptop, local)
         assert saved.exists()
