@@ -43,7 +43,7 @@ class SmallTraining:
         torch.manual_seed(0)
         self._device = device
         self._dtype = getattr(torch, precision)
-        # Unlike random floats, random integers have the same bits on every processor.
+        # Unlike random floats, random integers are bit-identical on every processor.
         self.batches = [(x, x[:, 0]) for x in torch.randint(32, (STEPS, 64, 16))]
         self.model = nn.Sequential(
             nn.Embedding(32, 32),
