@@ -23,7 +23,7 @@ from nodes.builtin.inference.serving.live_model import LiveModel, LiveRows, RowD
 from nodes.builtin.inference.serving.predictor import Predictor
 from nodes.builtin.inference.serving.service import NAMESPACE, PredictionService
 from nodes.builtin.inference.versions import checkpoint_model
-from paramserver.base import cancel_and_wait, echo
+from paramserver.base import echo, in_background
 from paramserver.checkpoint import (
     MODEL_INFO_FILE,
     READ_BYTES,
@@ -96,15 +96,12 @@ class Follower:
 
     async def run(self, stop: asyncio.Event) -> None:
         """Call `poll` until ``stop`` is set, which also interrupts it; raises like `poll`."""
-        polling = asyncio.create_task(self._keep_polling())
-        polling.add_done_callback(lambda _: stop.set())
-        try:
-            await stop.wait()
-            if polling.done():
-                polling.result()
-        finally:
-            await cancel_and_wait(polling)
-            self._calls.close()
+        with contextlib.closing(self._calls):
+            async with in_background(self._keep_polling()) as polling:
+                polling.add_done_callback(lambda _: stop.set())
+                await stop.wait()
+                if polling.done():
+                    polling.result()
 
     async def _keep_polling(self) -> None:
         is_remote = isinstance(self._output, ObjectUrl)

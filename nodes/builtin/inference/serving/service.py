@@ -25,7 +25,7 @@ from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.inference.serving.batching import Batcher
 from nodes.builtin.inference.serving.costs import MAX_COST, RequestTooLarge, parsing_cost
 from nodes.builtin.inference.serving.predictor import Predictor
-from paramserver.base import cancel_and_wait, echo
+from paramserver.base import echo, in_background
 from paramserver.config import is_loopback, join_address
 from paramserver.errors import UserError
 from paramserver.monitor import (
@@ -142,15 +142,12 @@ class PredictionService:
         listener = await asyncio.get_running_loop().create_server(
             server, sock=sock, backlog=server.limit
         )
-        batching = asyncio.create_task(self.batcher.run())
-        try:
-            yield join_address(*listener.sockets[0].getsockname()[:2])
-        finally:
-            listener.close()
+        async with in_background(self.batcher.run()):
             try:
-                await server.close(SHUTDOWN_GRACE)
+                yield join_address(*listener.sockets[0].getsockname()[:2])
             finally:
-                await cancel_and_wait(batching)
+                listener.close()
+                await server.close(SHUTDOWN_GRACE)
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         try:
