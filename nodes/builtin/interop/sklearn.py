@@ -114,9 +114,9 @@ class Estimator(BaseEstimator):
         if self.hidden_layer_sizes is not None:
             sizes = np.atleast_1d(self.hidden_layer_sizes).tolist()
             given["model.layers"] = [*({"units": units} for units in sizes), {}]
-        given = {key: _plain(value) for key, value in given.items() if value is not None}
+        given = {key: value for key, value in given.items() if value is not None}
         given |= {"device.select": self.device, "seed": int(seed), **keys}
-        settings = {key: _plain(value) for key, value in (self.settings or {}).items()}
+        settings = self.settings or {}
         if twice := sorted(given.keys() & settings.keys()):
             raise ValueError(f"settings: {twice[0]} is set by the estimator or its parameters")
         with _as_value_error():
@@ -208,11 +208,6 @@ class Regressor(RegressorMixin, Estimator):
         """Return the predictions: [rows] for one target, and otherwise [rows, targets]."""
         outputs = self._outputs(X)
         return outputs[:, 0] if outputs.shape[1] == 1 else outputs
-
-
-def _plain(value: Any) -> Any:
-    """Convert a NumPy scalar, as a search draws it from an array, to a Python value."""
-    return value.item() if isinstance(value, np.generic) else value
 
 
 @contextlib.contextmanager

@@ -10,6 +10,8 @@ import numpy.typing as npt
 import onnx
 from onnx import helper, numpy_helper
 
+from paramserver.base import unused_name
+
 OPSET = 17
 """The version of ONNX's standard operators. It is old enough for runtimes on phones and in browsers."""
 ML_OPSET = 2
@@ -59,8 +61,7 @@ class OnnxGraph:
         return sum(int(one.ByteSize()) for one in (*self._nodes, *self._constants))
 
     def _unique(self, name: str) -> str:
-        while name in self._names:
-            name += "_"
+        name = unused_name(name, self._names)
         self._names.add(name)
         return name
 

@@ -1,6 +1,7 @@
 """The ``pyspark.ml`` model: predicts on the executors, and is saved as an ordinary model file."""
 
 import atexit
+import contextlib
 import shutil
 import tempfile
 import uuid
@@ -163,12 +164,8 @@ class _Writer(DefaultParamsWriter):
             super().saveImpl(path)
             system, file = _model_file(self.sparkSession, path)
             stream = system.create(file, False)
-            try:
-                with self.instance._artifact.open("rb") as local:
-                    while piece := local.read(COPY_BYTES):
-                        stream.write(piece)
-            finally:
-                stream.close()
+            with contextlib.closing(stream), self.instance._artifact.open("rb") as local:
+                shutil.copyfileobj(local, stream, COPY_BYTES)
 
 
 class _Reader(DefaultParamsReader):
@@ -178,12 +175,9 @@ class _Reader(DefaultParamsReader):
                 metadata = self.loadMetadata(path, self.sparkSession)
                 system, file = _model_file(self.sparkSession, path)
                 stream = system.open(file)
-                try:
-                    with (Path(directory) / MODEL_FILE).open("wb") as local:
-                        while piece := stream.readNBytes(COPY_BYTES):
-                            local.write(piece)
-                finally:
-                    stream.close()
+                with contextlib.closing(stream), Path(directory, MODEL_FILE).open("wb") as local:
+                    while piece := stream.readNBytes(COPY_BYTES):
+                        local.write(piece)
             try:
                 model = SparkModel(directory)
             except ModelError as error:
