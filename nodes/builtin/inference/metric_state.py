@@ -113,9 +113,7 @@ def compute_state(
         The batch's state, for `merge_states` or `compute_metrics`.
     """
     if schema.task == "regression":
-        return merge_states(
-            [_regression_state(outputs.astype(np.float64), targets.astype(np.float64), weights)]
-        )
+        return _regression_state(outputs.astype(np.float64), targets.astype(np.float64), weights)
     total_scores = (
         outputs.size if examples is None else examples * schema.positions * schema.outputs
     )
@@ -125,17 +123,12 @@ def compute_state(
         weights = None if weights is None else np.repeat(weights, schema.positions)
     step = max(1, CHUNK_SCORES // schema.outputs)
     keep_scores = total_scores <= MAX_SCORES
-    return merge_states(
-        [
-            _classification_state(
-                outputs[start : start + step],
-                targets[start : start + step],
-                None if weights is None else weights[start : start + step],
-                keep_scores,
-            )
-            for start in range(0, max(len(outputs), 1), step)
-        ]
-    )
+    states = []
+    for start in range(0, max(len(outputs), 1), step):
+        rows = slice(start, start + step)
+        row_weights = None if weights is None else weights[rows]
+        states.append(_classification_state(outputs[rows], targets[rows], row_weights, keep_scores))
+    return merge_states(states)
 
 
 def merge_states(states: Sequence[MetricState]) -> MetricState:
@@ -221,16 +214,12 @@ def _score_classes(outputs: Doubles, labels: npt.NDArray[np.int32]) -> _RowScore
 
 def _regression_state(outputs: Doubles, targets: Doubles, weights: Floats | None) -> MetricState:
     errors = outputs - targets
-    sums = [
-        total
-        for target, error in zip(targets.T, errors.T, strict=True)
-        for total in (
-            exact_sum(target, weights),
-            exact_sum_of_squares(target, weights),
-            exact_sum_of_squares(error, weights),
-            exact_sum(np.abs(error), weights),
-        )
-    ]
+    sums = []
+    for target, error in zip(targets.T, errors.T, strict=True):
+        sums.append(exact_sum(target, weights))
+        sums.append(exact_sum_of_squares(target, weights))
+        sums.append(exact_sum_of_squares(error, weights))
+        sums.append(exact_sum(np.abs(error), weights))
     sums.append(_total_weight(len(targets), weights))
     none = np.empty(0, np.int64)
     scores = np.empty((0, 0), np.float32)

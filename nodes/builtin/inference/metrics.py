@@ -95,14 +95,13 @@ def _multilabel(schema: Schema, state: MetricState) -> dict[str, object]:
     shares = _ratio(cells.sum(axis=2), cells.sum(axis=(1, 2))[:, None])
     columns = zip(state.scores.T, state.labels.T == 1, strict=True)
     areas = [_binary_auc(logits, positive, state.weights) for logits, positive in columns]
-    defined = [area for area in areas if area is not None]
     return {
         "loss": state.sums[0] / state.sums[2],
         "subset_accuracy": state.sums[1] / state.sums[2],
         "hamming_loss": float((cells[:, 0, 1] + cells[:, 1, 0]).sum() / cells.sum()),
         "macro": {name: float(values.mean()) for name, values in scores.items()},
         "micro": {name: float(values[0]) for name, values in pooled.items()},
-        "roc_auc": fmean(defined) if defined else None,
+        "roc_auc": _mean_of_defined(areas),
         "baseline": {
             "hamming_loss": float(shares.min(axis=1).mean()),
             "loss": _entropy(shares) / schema.outputs,
@@ -189,8 +188,7 @@ def _roc_auc(scores: Floats, labels: npt.NDArray[np.int32], weights: Floats) -> 
         areas = [
             _binary_auc(outputs[:, code], labels == code, weights) for code in np.unique(labels)
         ]
-    defined = [area for area in areas if area is not None]
-    return fmean(defined) if defined else None
+    return _mean_of_defined(areas)
 
 
 def _binary_auc(
@@ -216,7 +214,6 @@ def _regression(schema: Schema, state: MetricState) -> dict[str, object]:
     mse = []
     mae = []
     variances = []
-    defined_r2 = []
     r2: list[float | None] = []
     for first in range(0, len(sums), 4):
         total, squares, squared_errors, absolute_errors = sums[first : first + 4]
@@ -224,14 +221,12 @@ def _regression(schema: Schema, state: MetricState) -> dict[str, object]:
         mae.append(absolute_errors / weight)
         variance = weight * squares - total**2
         variances.append(max(variance, 0) / weight**2)
-        if variance > 0:
-            defined_r2.append((variance - weight * squared_errors) / variance)
-        r2.append(defined_r2[-1] if variance > 0 else None)
+        r2.append((variance - weight * squared_errors) / variance if variance > 0 else None)
     return {
         "loss": fmean([error / std**2 for error, std in zip(mse, scale, strict=True)]),
         "mse": fmean(mse),
         "mae": fmean(mae),
-        "r2": fmean(defined_r2) if len(defined_r2) == len(r2) else None,
+        "r2": None if None in r2 else _mean_of_defined(r2),
         "baseline": {
             "mse": fmean(variances),
             "loss": fmean([error / std**2 for error, std in zip(variances, scale, strict=True)]),
@@ -242,6 +237,12 @@ def _regression(schema: Schema, state: MetricState) -> dict[str, object]:
             for values in zip(names, mse, mae, r2, strict=True)
         ],
     }
+
+
+def _mean_of_defined(scores: list[float | None]) -> float | None:
+    """Return the mean of the scores that are not None, or None if there are no such scores."""
+    defined = [score for score in scores if score is not None]
+    return fmean(defined) if defined else None
 
 
 def _ratio(numerator: Totals, denominator: Totals) -> Doubles:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from paramserver.training import Result
@@ -10,19 +10,16 @@ from paramserver.training import Result
 MAX_LISTED = 20
 """Maximum number of classes or targets listed, and of classes in a printed confusion matrix."""
 
-SUMMARY_METRICS: dict[str, Callable[[Mapping[str, Any]], float | None]] = {
-    "balanced accuracy": lambda metrics: metrics["balanced_accuracy"] if _trades(metrics) else None,
-    "macro F1": lambda metrics: metrics["macro"]["f1"],
-    "ROC AUC": lambda metrics: metrics["roc_auc"],
-    "MCC": lambda metrics: metrics.get("mcc"),
-    "top-5 accuracy": lambda metrics: metrics.get("top_5"),
-}
-"""Classification metrics reported in addition to accuracy and loss, by display name."""
-
 
 def summary_metrics(metrics: Mapping[str, Any]) -> dict[str, float]:
-    """Return the `SUMMARY_METRICS` that are defined in a classifier's `metrics`."""
-    values = {name: getter(metrics) for name, getter in SUMMARY_METRICS.items()}
+    """Return a classifier's defined metrics to report beside accuracy and loss, by display name."""
+    values = {
+        "balanced accuracy": metrics["balanced_accuracy"] if _trades(metrics) else None,
+        "macro F1": metrics["macro"]["f1"],
+        "ROC AUC": metrics["roc_auc"],
+        "MCC": metrics.get("mcc"),
+        "top-5 accuracy": metrics.get("top_5"),
+    }
     return {name: value for name, value in values.items() if value is not None}
 
 
