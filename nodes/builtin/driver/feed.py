@@ -371,21 +371,18 @@ class FileFeed:
         A file that has changed after it was read counts too, because its new rows are not learned.
         """
         log = self._log
-        count = 0
-        last = None
+        problems = []
         for name, stamp in self._changed.items():
             if self._watcher.files.get(name) == stamp:
-                count = count + 1
-                last = _printable(f"{name}: {_CHANGED}")
+                problems.append(f"{name}: {_CHANGED}")
         for position, problem in log.problems.items():
             if log.is_held(position):
                 continue
             name = log.files[position].name
             is_there = log.positions[name] == position and self._watcher.exists(self._locate(name))
             if is_there and name not in log.excluded:
-                count = count + 1
-                last = _printable(f"{name}: {problem}")
-        return count, last
+                problems.append(f"{name}: {problem}")
+        return len(problems), _printable(problems[-1]) if problems else None
 
     def warnings(self) -> dict[ProblemKind, str]:
         """Return the other problems with the files; see `Feed.warnings`."""
