@@ -131,7 +131,6 @@ PaddingPair = Annotated[tuple[_Padding, _Padding], BeforeValidator(_pair)]
 _Axis = Annotated[int, Field(ge=0, le=3)]
 _PER_AXIS = Field(min_length=1, max_length=4)
 _PADDING: TypeAdapter[Pair] = TypeAdapter(PaddingPair)
-_Width = Annotated[int, Field(gt=0, le=1 << 20)]
 _Count = Annotated[int, Field(gt=0, le=1 << 10)]
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]{1,64}$")]
 ShapeConfig = Annotated[tuple[Dim, ...], Strict(False), _PER_AXIS]
@@ -285,7 +284,7 @@ class LayerConfig(Section):
         Annotated[tuple[Name, ...], Strict(False), Field(min_length=1, max_length=64)] | None
     ) = None
     frozen: bool | None = None
-    units: _Width | None = None
+    units: Dim | None = None
     filters: Annotated[int, Field(gt=0, le=1 << 16)] | None = None
     kernel_size: SizePair | None = None
     stride: SizePair | None = None
@@ -297,7 +296,7 @@ class LayerConfig(Section):
     decay: Annotated[float, Field(ge=0, lt=1)] | None = None
     epsilon: Annotated[float, Field(gt=0, le=1)] | None = None
     rate: Annotated[float, Field(ge=0, lt=1)] | None = None
-    vocab_size: _Width | None = None
+    vocab_size: Dim | None = None
     return_sequences: bool | None = None
     num_heads: _Count | None = None
     causal: bool | None = None
@@ -329,7 +328,7 @@ class LayerConfig(Section):
     factors: Annotated[tuple[_WindowSize, ...], Strict(False), _PER_AXIS] | None = None
     rank: _Count | None = None
     pooling: Literal["sum", "mean"] | None = None
-    length: _Width | None = None
+    length: Dim | None = None
     optimizer: SparseOptimizer | None = None
     gradient_reduction: Literal["mean", "sum"] | None = None
     init_scale: float | None = None
