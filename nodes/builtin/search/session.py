@@ -209,10 +209,7 @@ class SearchSession:
         runner = SearchRunner(settings, variants, journal, display, self._parallel, self._keep)
         try:
             with record_error(self.result):
-                try:
-                    runner.run()
-                finally:
-                    self.signals = runner.signals
+                runner.run()
                 trials = ranked(journal.trials.values(), maximize=maximize)
                 self.result.status = "done" if self._ended == settings.trials else "stopped"
                 if self.result.status == "done" and trials[0].status != "done":
@@ -220,6 +217,7 @@ class SearchSession:
                         f"every trial failed; trial 1: {journal.trials[1].error}"
                     )
         finally:
+            self.signals = runner.signals
             if self.result.output is not None:
                 self._write_results(settings, variants)
 
