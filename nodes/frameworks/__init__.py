@@ -14,6 +14,7 @@ protocol for that is in `paramserver.training.member`.
 - `check` rehearses failures in short runs, for `paramserver check`.
 - `memory` recognizes that a script has run out of memory, and keeps the sizes that fit.
 - `versions` warns of a version of a library that has not been tested.
+- `patching` replaces an attribute of a library's object for a while.
 - `description` defines what a worker tells the driver about the script.
 - `task` turns a description into a run specification.
 - `settings` has the settings of `paramserver run`, and `command` finds the script's file or module.

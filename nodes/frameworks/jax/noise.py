@@ -18,6 +18,8 @@ import jax.extend.random
 import jax.numpy as jnp
 import numpy as np
 
+from nodes.frameworks.patching import replaced
+
 UNIFORM = 0.4
 """The constant that replaces uniform random numbers.
 
@@ -75,11 +77,7 @@ def _with_running_statistics(original: Callable[..., Any]) -> Callable[..., Any]
     def call(layer: Any, x: Any, use_running_average: bool | None = None, **options: Any) -> Any:
         # Linen refuses to get the flag both as an attribute and as an argument, and its layers are
         # frozen dataclasses.
-        flag = layer.use_running_average
-        vars(layer)["use_running_average"] = None
-        try:
+        with replaced(layer, "use_running_average", None):
             return original(layer, x, use_running_average=True, **options)
-        finally:
-            vars(layer)["use_running_average"] = flag
 
     return call

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from nodes.frameworks.loop import Precision
+from nodes.frameworks.patching import replaced
 
 
 def precision_of_products(device: Any) -> Precision:
@@ -34,10 +35,8 @@ def without_autocast(device: Any) -> Iterator[None]:
     PyTorch lets the innermost context decide. So the function with which that context turns autocast
     on is replaced. This also covers checkpointed segments, which enter it again in the backward pass.
     """
-    set_enabled = torch.set_autocast_enabled
-    with torch.autocast(device.type, enabled=False):
-        torch.set_autocast_enabled = lambda *_: None
-        try:
-            yield
-        finally:
-            torch.set_autocast_enabled = set_enabled
+    with (
+        torch.autocast(device.type, enabled=False),
+        replaced(torch, "set_autocast_enabled", lambda *_: None),
+    ):
+        yield

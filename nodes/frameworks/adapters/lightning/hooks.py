@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from functools import wraps
 from importlib.util import find_spec
 from typing import Any
 
+from nodes.frameworks.patching import replaced
 from paramserver.base import import_optional
 
 NEW = "lightning.pytorch"
@@ -79,17 +80,13 @@ def surround_next_call(
     The result is a function that removes the wrapper, in case the hook is never called.
     """
     hook = getattr(owner, name)
-    original = {name: hook} if name in vars(owner) else {}  # as in a LambdaCallback
-
-    def restore() -> None:
-        vars(owner).pop(name, None)
-        vars(owner).update(original)
+    wrapping = ExitStack()
 
     @wraps(hook)
     def call(*arguments: Any, **options: Any) -> Any:
-        restore()
+        wrapping.close()
         with context():
             return hook(*arguments, **options)
 
-    vars(owner)[name] = call
-    return restore
+    wrapping.enter_context(replaced(owner, name, call))
+    return wrapping.close

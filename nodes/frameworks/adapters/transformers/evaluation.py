@@ -18,6 +18,7 @@ from transformers.trainer_pt_utils import find_batch_size
 from nodes.frameworks.adapters.tallies import helpers_of
 from nodes.frameworks.adapters.transformers.step import tallies_of
 from nodes.frameworks.adapters.transformers.training import Training
+from nodes.frameworks.patching import replaced
 
 LIBRARIES = ("transformers.", "trl.")
 """The packages whose ``prediction_step`` has no effects other than those that `Tallies` carries."""
@@ -41,25 +42,12 @@ def share(
     with contextlib.ExitStack() as stack:
         stack.callback(predictions.outputs.close)
         # The prepared loader stays, because it tells the loop how many examples the last batch has.
-        stack.enter_context(_replaced(loader, "base_dataloader", predictions))
-        stack.enter_context(_replaced(trainer, "prediction_step", predictions.take))
+        stack.enter_context(replaced(loader, "base_dataloader", predictions))
+        stack.enter_context(replaced(trainer, "prediction_step", predictions.take))
         if trainer.preprocess_logits_for_metrics is not None:
             name = "preprocess_logits_for_metrics"
-            stack.enter_context(_replaced(trainer, name, lambda logits, _: logits))
+            stack.enter_context(replaced(trainer, name, lambda logits, _: logits))
         return loop(*arguments, **options)
-
-
-@contextlib.contextmanager
-def _replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
-    """Give an object another attribute or method for the duration of a block."""
-    attributes = vars(owner)
-    original = {name: attributes[name]} if name in attributes else {}
-    attributes[name] = value
-    try:
-        yield
-    finally:
-        del attributes[name]
-        attributes.update(original)
 
 
 class _Predictions:
