@@ -26,6 +26,7 @@ import numpy as np
 from nodes.frameworks.data.batches import Part, StepExamples, split_batch
 from nodes.frameworks.data.probes import BatchSummary
 from nodes.frameworks.state import Framework, Generators, decode, encode, is_generator
+from nodes.frameworks.state.trees import is_kind
 from paramserver.errors import UserError
 
 MAX_MARK_INTERVAL = 64
@@ -281,7 +282,7 @@ def open_source(
 
 def check_data(data: Any) -> None:
     """Raise `UserError` if a loader is wrapped in tqdm, or its sampler splits it among processes."""
-    if any(cls.__name__ == "tqdm" for cls in type(data).__mro__):
+    if is_kind(data, "tqdm"):
         raise UserError("tqdm hides the data from the run: write tqdm(run.steps(loader)) instead")
     for owner, sampler in _owners(data):
         if sampler and (getattr(owner, "num_replicas", None) or 1) > 1:

@@ -18,7 +18,6 @@ from nodes.frameworks.jax.noise import running_statistics
 from nodes.frameworks.jax.state import (
     JAX,
     Params,
-    is_kind,
     is_mutable,
     is_variable,
     named_leaves,
@@ -32,7 +31,7 @@ from nodes.frameworks.loop import (
     Precision,
 )
 from nodes.frameworks.state import Variables, contents, discover
-from nodes.frameworks.state.trees import package_of
+from nodes.frameworks.state.trees import is_kind, package_of
 from paramserver.errors import UserError
 from paramserver.operating_system import allowed_cores, apple_chip
 

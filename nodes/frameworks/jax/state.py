@@ -15,6 +15,7 @@ import jax.numpy as jnp
 
 from nodes.frameworks.state import Framework, TensorLayout, Variables
 from nodes.frameworks.state.framework import LOCAL, Bytes, Role
+from nodes.frameworks.state.trees import is_kind
 
 _ARRAY = "jax"
 """The `TensorLayout.device` of an ordinary array. A random key has its algorithm's name instead."""
@@ -25,11 +26,6 @@ _WEAK = "jax, weakly typed"
 def is_variable(value: Any) -> bool:
     """Return True for an ``nnx.Variable``."""
     return hasattr(type(value), "set_raw_value")
-
-
-def is_kind(value: Any, *classes: str) -> bool:
-    """Return True for an instance of a class with one of these names, such as NNX's "Param"."""
-    return any(cls.__name__ in classes for cls in type(value).__mro__)
 
 
 def is_key(value: Any) -> bool:

@@ -22,10 +22,11 @@ import jax.numpy as jnp
 import numpy as np
 
 from nodes.frameworks.jax.noise import constant_keys
-from nodes.frameworks.jax.state import JAX, is_kind, is_variable, named_leaves, value_of
+from nodes.frameworks.jax.state import JAX, is_variable, named_leaves, value_of
 from nodes.frameworks.loop import Microbatch
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import encode
+from nodes.frameworks.state.trees import is_kind
 from paramserver.errors import UserError
 
 

@@ -73,6 +73,15 @@ def package_of(definition: Any) -> str:
     return str(getattr(definition, "__module__", "")).partition(".")[0]
 
 
+def is_kind(value: object, *class_names: str) -> bool:
+    """Return True if the class of ``value``, or one of its bases, has one of these names.
+
+    Unlike `isinstance`, this needs no import of an optional library such as Flax, and works for both
+    ``lightning`` and ``pytorch_lightning``.
+    """
+    return any(base.__name__ in class_names for base in type(value).__mro__)
+
+
 def is_user_defined(definition: Any) -> bool:
     """Return True for a class or function of the user's own code, also in an installed package."""
     name = getattr(definition, "__module__", None) or ""

@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from nodes.frameworks.patching import replaced
+from nodes.frameworks.state.trees import is_kind, package_of
 from paramserver.base import import_optional
 
 NEW = "lightning.pytorch"
@@ -33,16 +34,7 @@ BACKWARD_HOOKS = ("on_before_zero_grad", "on_before_backward", "on_after_backwar
 
 def is_from_lightning(definition: Any) -> bool:
     """Return True for a class or function of Lightning itself."""
-    package = str(getattr(definition, "__module__", "")).partition(".")[0]
-    return package in ("lightning", "lightning_fabric", OLD)
-
-
-def is_a(value: object, *class_names: str) -> bool:
-    """Return True if the class of ``value``, or one of its bases, has one of these names.
-
-    Unlike `isinstance`, this works for both ``lightning`` and ``pytorch_lightning``.
-    """
-    return any(base.__name__ in class_names for base in type(value).__mro__)
+    return package_of(definition) in ("lightning", "lightning_fabric", OLD)
 
 
 def owners_of(trainer: Any) -> list[Any]:
@@ -63,7 +55,7 @@ def defined_by_script(trainer: Any, names: Iterable[str]) -> list[tuple[Any, str
 
 def receive_batches(trainer: Any) -> bool:
     """Return True if a hook may use a training batch, or its outputs."""
-    measures_batches = any(is_a(callback, "ThroughputMonitor") for callback in trainer.callbacks)
+    measures_batches = any(is_kind(callback, "ThroughputMonitor") for callback in trainer.callbacks)
     return measures_batches or bool(defined_by_script(trainer, BATCH_HOOKS))
 
 

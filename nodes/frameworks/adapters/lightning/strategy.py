@@ -21,6 +21,7 @@ from nodes.frameworks.adapters.lightning import hooks, internals, logs
 from nodes.frameworks.adapters.lightning.fit import Fit
 from nodes.frameworks.adapters.lightning.hooks import NEW, OLD, pl
 from nodes.frameworks.loop.script import Script, script_of
+from nodes.frameworks.state.trees import is_kind
 from nodes.frameworks.torch.state.conversion import TORCH
 from nodes.frameworks.versions import warn_if_untested
 from nodes.frameworks.worker import host_first
@@ -180,7 +181,7 @@ class _Hooks:
         if settings is not None and settings.mode == "diloco":
             yield "DiLoCo: write the loop with paramserver.torch"
         for callback in trainer.callbacks:
-            if hooks.is_a(callback, *REFUSED_CALLBACKS):
+            if is_kind(callback, *REFUSED_CALLBACKS):
                 yield f"{type(callback).__name__}, whose changes a joining worker would miss"
 
     def barrier(self, name: str | None = None) -> None:
@@ -319,7 +320,7 @@ class _Hooks:
         ranked.rank.on_read = weakref.WeakMethod(self._note_read)
         if is_active and not (was_active or is_new):
             for logger in self.lightning_module.trainer.loggers:
-                if hooks.is_a(logger, "CSVLogger"):
+                if is_kind(logger, "CSVLogger"):
                     internals.continue_csv(logger)
 
 

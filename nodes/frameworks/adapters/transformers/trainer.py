@@ -33,6 +33,7 @@ from nodes.frameworks.adapters.transformers.training import (
     is_reporter,
 )
 from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.state.trees import is_kind
 from nodes.frameworks.torch.state.conversion import TORCH
 from nodes.frameworks.versions import warn_if_untested
 from paramserver.errors import UserError
@@ -89,8 +90,7 @@ def prepare(
     if problems := list(_problems(trainer)):
         raise UserError(f"{type(trainer).__name__} cannot train in a run: {'; '.join(problems)}")
     batches = trainer.args.gradient_accumulation_steps
-    names = {cls.__name__ for cls in type(trainer).__mro__}
-    if microbatches is None and names & {*COMPARING_TRAINERS}:
+    if microbatches is None and is_kind(trainer, *COMPARING_TRAINERS):
         microbatches = batches
     if microbatches is not None:  # round up to a multiple of the step's batches
         microbatches = -(-microbatches // batches) * batches
