@@ -473,7 +473,7 @@ class Accelerator(accelerate.Accelerator):
 
     def _should_save(self) -> bool:
         self._refuse_in_microbatch("save")
-        return self._script.read_is_main()
+        return self._script.main.read_is_main()
 
     def load_state(self, *arguments: Any, **options: Any) -> None:
         """Load accelerate's checkpoint in every worker, once the main worker has finished saving."""

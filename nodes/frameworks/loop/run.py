@@ -83,7 +83,7 @@ class IsMain:
         self._script = script
 
     def __bool__(self) -> bool:
-        return self._script.read_is_main()
+        return self._script.main.read_is_main()
 
     def __eq__(self, other: object) -> bool:
         return bool(self) == other
@@ -370,7 +370,7 @@ class Run:
                     self._end_epoch()
                 self._context.require_whole_step("the next epoch")
                 self._end_round()
-                script.share_state()
+                script.main.share_state()
                 script.advance(loop)
             if script.is_catching_up and loop.index != END:  # a finished run is resumed
                 script.boundary(script.iteration)
@@ -421,7 +421,7 @@ class Run:
             if not self._rounds:
                 script.compare(always=self._epochs_left == 1)
             if len(loop.position) == 1:
-                script.share_state()
+                script.main.share_state()
 
     def _enter(self, loop: Loop, place: Place = "step") -> None:
         """Pass the boundary before a loop or an epoch, where a worker that catches up may arrive.
@@ -477,7 +477,7 @@ class Run:
                 if not (self._rounds.is_due or loop.index == loop.length):
                     continue
                 self._end_round()
-                script.share_state()
+                script.main.share_state()
             self._pass_boundary(loop, until, time.monotonic() - started)
 
     def _pass_boundary(self, loop: Loop, until: Callable[[], bool], seconds: float) -> None:
@@ -514,7 +514,7 @@ class Run:
         admits = self._context.passes > 0 and script.has_newcomers
         if not self._rounds and (admits or is_due(self.step)):  # DiLoCo compares in its rounds
             script.compare(always=admits)
-            script.share_state()
+            script.main.share_state()
         elif not self._rounds:
             script.main.step_barrier()
         if admits:

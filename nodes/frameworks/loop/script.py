@@ -338,7 +338,7 @@ class Script:
         loop = Loop(self._next_position(), first)
         self.main.note_hidden_code()
         if len(self.loops) == 1:
-            self.share_state()
+            self.main.share_state()
             if self.was_saved_in_loop or self.target[:1] != loop.position:
                 self.preload()  # for the code that opens an epoch, or follows a skipped loop
             self.state.end_setup()
@@ -438,13 +438,9 @@ class Script:
 
     @property
     def is_main(self) -> bool:
-        """True in the main worker. This is for an adapter's own use; see `read_is_main`."""
+        """True in the main worker. This is for an adapter's own use; see `MainWorker.read_is_main`."""
         self._group.require_main_at_end()
         return self.main.is_main
-
-    def read_is_main(self) -> bool:
-        """Return `is_main` to the user's script; see `MainWorker`."""
-        return self.main.read_is_main()
 
     def exchange(self, label: str, value: Any) -> dict[str, Any]:
         """Send a small ``value`` to all workers, and return each worker's value by its name."""
@@ -467,10 +463,6 @@ class Script:
             recorded[self._phase_position] = self.from_main("the output directories", own)
         return recorded.get(self._phase_position, own)
 
-    def share_state(self) -> None:
-        """Give all workers the main worker's ``run.state``, and its plain objects' attributes."""
-        self.main.share_state()
-
     def broadcast(self, value: Any, *, with_files: bool = False) -> Any:
         """Return a copy of the main worker's ``value``, and record it for workers that catch up.
 
@@ -481,7 +473,7 @@ class Script:
         position = self._next_broadcast()
         marks = self.progress.marks
         if self.loops[-1].source is None:  # a `break` may follow, and skip the end of the epoch
-            self.share_state()
+            self.main.share_state()
             self.mark((*position, 0))
         if not self.is_catching_up:
             produce = partial(encode, value, self.framework, "the value of run.broadcast()")
@@ -507,7 +499,7 @@ class Script:
         """
         position = (*self._next_broadcast(), 0)  # no broadcast has this position
         if not self.is_catching_up:
-            self.share_state()
+            self.main.share_state()
         self.share_files("run.barrier()")
         if self.loops[-1].source is None:  # no worker catches up through a step
             self.mark(position)

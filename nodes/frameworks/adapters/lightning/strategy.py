@@ -121,7 +121,7 @@ class _Hooks:
         During the set-up, only reads in the script's own hooks are recorded, and not Lightning's.
         """
         if self._in_script_setup or not _script().main.in_setup:
-            _script().read_is_main()
+            _script().main.read_is_main()
 
     @contextlib.contextmanager
     def _script_setup(self) -> Iterator[None]:

@@ -1,7 +1,7 @@
 """Tells the script and the trainer whether this worker is the main one.
 
 If the script asks before its first step, the main worker has a set-up of its own, which a new main
-worker must repeat; see `Script.read_is_main`. The trainer asks all the time, and its questions do not
+worker must repeat; see `MainWorker`. The trainer asks all the time, and its questions do not
 count.
 """
 
@@ -40,7 +40,7 @@ def is_main(_: object = None) -> bool:
     """Return True in the main worker. This function also serves as a method and as a property."""
     script = script_of(TORCH)
     if _reader.get() == "script":
-        return script.read_is_main()
+        return script.main.read_is_main()
     return _reader.get() == "writer" or script.is_main
 
 
@@ -58,7 +58,7 @@ def in_script_setup(state: Any) -> Iterator[None]:
     """Treat each check for the main worker in this block as one by the user's script.
 
     That includes checks through the fields of ``state``, a ``TrainerState``. After such a check, the
-    next main worker must repeat the set-up; see `Script.read_is_main`.
+    next main worker must repeat the set-up; see `MainWorker`.
     """
     original = type(state)
     extend(state, _State, original)
