@@ -237,10 +237,9 @@ class Roster:
             if old.joined_as:
                 earlier.append(old.joined_as)
         elif len(self.workers) >= MAX_WORKERS:
-            recent = {name: one for name, one in self.workers.items() if now - one.seen_at < RECENT}
-            self.workers = {
-                n: c for n, c in self.workers.items() if n in recent or n in self._launched
-            }
+            for name, one in list(self.workers.items()):
+                if now - one.seen_at >= RECENT and name not in self._launched:
+                    del self.workers[name]
             if len(self.workers) >= MAX_WORKERS:
                 raise NotReady(f"run {self._run} already has {MAX_WORKERS} workers")
         worker = ScriptWorker(replace(report, shows_output=False), now)

@@ -119,12 +119,10 @@ class TorchBackend(FrameworkBackend):
             # The other tensors in a container are values, such as a history of losses.
             if is_leaf and (one.requires_grad or id(one) in arguments):
                 self._names.setdefault(one, f"the registered tensor of shape {list(one.shape)}")
-        for group in (group for one in self._optimizers for group in one.param_groups):
-            for parameter in group["params"]:
-                if parameter not in self._names:
-                    self._names[parameter] = (
-                        f"the optimizer's tensor of shape {list(parameter.shape)}"
-                    )
+        for optimizer in self._optimizers:
+            for parameter in TORCH.parameters(optimizer):
+                name = f"the optimizer's tensor of shape {list(parameter.shape)}"
+                self._names.setdefault(parameter, name)
         self._modules = {name: module for module, name in modules.items()}
         self._buffers.find(self._modules)
         self._scalers.parameters = self._names

@@ -78,18 +78,15 @@ def run_script(
         local, file = project.enter(
             command, worker.output.show_status, membership.config.cluster.recovery_timeout
         )
-    except ParamserverError as error:
-        return process.fail(ScriptEnd(error.exit_code, _line(str(error))))
-    worker.output.show_status("")
-    worker.has_started = True
-    if file is None:
-        missing = f"{command.target} does not exist on {socket.gethostname()}: install it there"
-        return process.fail(ScriptEnd(NotReady.exit_code, missing))
-    sys.argv = [str(file) if local.is_module else local.target, *local.arguments]
-    sys.path.insert(0, str(Path.cwd() if local.is_module else file.resolve().parent))
-    try:
+        worker.output.show_status("")
+        worker.has_started = True
+        if file is None:
+            missing = f"{command.target} does not exist on {socket.gethostname()}: install it there"
+            return process.fail(ScriptEnd(NotReady.exit_code, missing))
+        sys.argv = [str(file) if local.is_module else local.target, *local.arguments]
+        sys.path.insert(0, str(Path.cwd() if local.is_module else file.resolve().parent))
         check_script_directory(Path(sys.path[0]))
-    except NotReady as error:
+    except ParamserverError as error:
         return process.fail(ScriptEnd(error.exit_code, _line(str(error))))
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)

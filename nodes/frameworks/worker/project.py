@@ -251,7 +251,7 @@ class WorkerProject:
         Raises:
             ParamserverError: The upload failed. `TryAgain` means that there is a new main worker.
         """
-        if stage in ("ended", "exited"):
+        if stage == "ended":
             await self.close()
         if self._outputs is not None:
             try:
