@@ -121,8 +121,9 @@ class TorchBackend(FrameworkBackend):
                 self._names.setdefault(one, f"the registered tensor of shape {list(one.shape)}")
         for optimizer in self._optimizers:
             for parameter in TORCH.parameters(optimizer):
-                name = f"the optimizer's tensor of shape {list(parameter.shape)}"
-                self._names.setdefault(parameter, name)
+                if parameter not in self._names:  # a model's lazy parameter has no shape yet
+                    name = f"the optimizer's tensor of shape {list(parameter.shape)}"
+                    self._names[parameter] = name
         self._modules = {name: module for module, name in modules.items()}
         self._buffers.find(self._modules)
         self._scalers.parameters = self._names
