@@ -6,7 +6,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple
+
+from typing_extensions import TypeVar
 
 from nodes.builtin.data.config import DataConfig, LabelColumns
 from nodes.builtin.data.dataset import Dataset
@@ -18,6 +20,9 @@ from paramserver.base import Doubles, Floats
 
 if TYPE_CHECKING:  # it imports Arrow
     from nodes.builtin.data.pipeline.values import ValueCounts
+
+Batch = TypeVar("Batch", default=tuple[Encoded, Labels | None])
+"""The form of some preprocessed rows. A source provides their features and any labels."""
 
 
 @dataclass(frozen=True)
@@ -51,13 +56,14 @@ class InputOptions:
     label_range: Doubles | None = None
 
 
-class ModelInputs(NamedTuple):
+@dataclass(frozen=True)
+class ModelInputs(Generic[Batch]):
     """The rows of a source as a trained model's preprocessed inputs.
 
     Attributes:
         rows: The number of rows, including any that are left out of an evaluation because of missing or
             invalid values.
-        chunks: The features and any labels, in the order of the source and in bounded memory.
+        batches: The features and any labels, in the order of the source and in bounded memory.
         files: The file of each row, if they are images or videos.
         weights: The sample weights of all rows, if they are an array beside the data.
         keeps_rows: False if a query has added, removed or possibly reordered rows.
@@ -65,7 +71,7 @@ class ModelInputs(NamedTuple):
     """
 
     rows: int
-    chunks: Iterator[tuple[Encoded, Labels | None]]
+    batches: Iterator[Batch]
     files: Sequence[str] = ()
     weights: Floats | None = None
     keeps_rows: bool = True

@@ -17,10 +17,11 @@ from nodes.builtin.data import DataConfig, Dataset, Schema, load_dataset
 from nodes.builtin.data.arrays.npz import check_weights
 from nodes.builtin.data.blocks.split import Split
 from nodes.builtin.data.config import PATH_KEYS
+from nodes.builtin.data.interface import ModelInputs
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.readers.in_memory import DataFrame, is_frame, to_array
 from nodes.builtin.inference.baseline import find_warnings
-from nodes.builtin.inference.inputs import InputBatch, InputBatches, open_inputs
+from nodes.builtin.inference.inputs import InputBatch, open_inputs
 from nodes.builtin.inference.metric_state import MetricState, compute_state, merge_states
 from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.inference.trained import TrainedModel
@@ -87,7 +88,7 @@ def evaluate_model(
         else:
             with suppress_echo(not progress):
                 dataset = _load_recipe_dataset(trained, data_root, sql)
-            inputs = InputBatches(len(dataset.test), _batches(dataset, dataset.test))
+            inputs = ModelInputs(len(dataset.test), _batches(dataset, dataset.test))
             description = f"the test split of {dataset.name}"
         given = inputs.weights
         if not inputs.keeps_rows and (given is not None or sample_weight is not None):
@@ -139,7 +140,7 @@ def evaluate_validation(data: Dataset, trained: TrainedModel | None) -> dict[str
     Without a model, all outputs are 0. That result shows which metrics these rows define.
     """
     schema = data.schema
-    inputs = InputBatches(len(data.validation), _batches(data, data.validation))
+    inputs = ModelInputs(len(data.validation), _batches(data, data.validation))
     width = schema.positions * schema.outputs
     zeros = ((np.zeros((len(batch.x), width)), batch) for batch in inputs.batches)
     batches = zeros if trained is None else trained.run_batches(inputs)

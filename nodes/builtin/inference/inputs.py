@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from nodes.builtin.data.encoded import Encoded, IdBatch, Labels
-from nodes.builtin.data.interface import InputOptions
+from nodes.builtin.data.interface import InputOptions, ModelInputs
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.sources import read_for_model
 from nodes.builtin.models.forward import MAX_BATCH_ROWS
@@ -34,34 +33,15 @@ class InputBatch(NamedTuple):
     weights: Floats | None = None
 
 
-@dataclass(frozen=True)
-class InputBatches:
-    """Preprocessed rows in their original order.
-
-    Attributes:
-        rows: The number of rows, including any that are left out of an evaluation because of missing or
-            invalid values.
-        batches: The rows, in batches.
-        files: The file of each row, if they are images or videos.
-        weights: The sample weights of all rows, if they are an array beside the data.
-        keeps_rows: False if a query has added, removed or possibly reordered rows.
-        kept: Each row's cells in the columns `InputOptions.keep`.
-    """
-
-    rows: int
-    batches: Iterator[InputBatch]
-    files: Sequence[str] = ()
-    weights: Floats | None = None
-    keeps_rows: bool = True
-    kept: Iterable[Sequence[object]] = ()
+InputBatches = ModelInputs[InputBatch]
 
 
 @contextlib.contextmanager
 def open_inputs(data: Any, schema: Schema, options: InputOptions) -> Iterator[InputBatches]:
     """Open data as a trained model's preprocessed inputs, in batches that each fit one forward pass."""
     with read_for_model(data, schema, options) as inputs:
-        batches = (batch for x, y in inputs.chunks for batch in _split(x, y))
-        yield InputBatches(
+        batches = (batch for x, y in inputs.batches for batch in _split(x, y))
+        yield ModelInputs(
             inputs.rows, batches, inputs.files, inputs.weights, inputs.keeps_rows, inputs.kept
         )
 

@@ -188,7 +188,7 @@ def prepare_file(
                 read_as_trained(source, schema, labeled, ImagePaths(root / name)) as inputs,
                 BlockWriter(shown, config, schema) as writer,
             ):
-                for x, y in inputs.chunks:
+                for x, y in inputs.batches:
                     assert y is not None
                     writer.add("train", x, y)
                 rows = inputs.rows + bad.malformed

@@ -124,7 +124,7 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
                 with read_as_trained(
                     other, schema, InputOptions(config, labeled=True), paths
                 ) as inputs:
-                    for x, y in inputs.chunks:
+                    for x, y in inputs.batches:
                         assert y is not None
                         writer.add(split, x, y)
         return writer.finish()

@@ -84,7 +84,7 @@ class Vocabulary:
         options = replace(trained.input_options(sql=sql), labeled=True, observe=self._observe)
         for source in data:
             with suppress_echo(), read_for_model(source, trained.schema, options) as inputs:
-                for _ in inputs.chunks:
+                for _ in inputs.batches:
                     pass
         if lacking := int((~self._explained).sum()):
             raise ModelError(
