@@ -133,7 +133,7 @@ def read_as_trained(
                 valid, x = reader.encode(replace(chunk, batch=renamed), encode)
                 yield reader.weigh(x, chunk, valid), None if y is None else y[valid]
         reader.finish()
-        for line in source.unusual:
+        for line in source.query.unusual:
             echo(f"{source.name}: {line}")
 
     keep = find_labels(source, options.keep, "--keep")

@@ -96,7 +96,7 @@ class TabularSource(Source):
                 inputs = stack.enter_context(
                     read_as_trained(source, schema, options, ImagePaths(path))
                 )
-            yield replace(inputs, weights=weights, keeps_rows=source.keeps_rows)
+            yield replace(inputs, weights=weights, keeps_rows=source.query.keeps_rows)
 
 
 def _inputs_to_frame(data: Any, *, labeled: bool) -> Any:

@@ -20,7 +20,7 @@ from nodes.builtin.data.readers.tabular.columns import common_type, simplify
 from nodes.builtin.data.readers.tabular.nested import find_leaves
 from nodes.builtin.data.readers.tabular.parsing import ParsedRows
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique_names
-from nodes.builtin.data.readers.tabular.source import TabularData
+from nodes.builtin.data.readers.tabular.source import QueryReport, TabularData
 from nodes.builtin.data.readers.tabular.spool import Spool
 from nodes.errors import DataError
 from paramserver.base import echo, pluralize
@@ -55,11 +55,7 @@ class Query:
         options: Supplies the directory for temporary files, and the known formats and zones of dates.
 
     Attributes:
-        date_formats: The format of each column of dates in ``main``, once the query has run.
-        date_zones: The time zones of those that the query names: those of training, if they are known.
-        unusual: Lines that count the dates in other time zones than those of training. For
-            prediction, they also say if the result's rows do not line up with those of ``main``.
-        keeps_rows: False if the query has run, and has added, removed or possibly reordered rows.
+        report: What the query has found out, once it has run.
 
     Raises:
         DataError: The query is invalid or not reproducible, or names a missing file.
@@ -78,12 +74,8 @@ class Query:
         self._sql = sql
         self.main = main
         self._options = options
-        self._scratch = options.scratch
-        self.date_formats = dict(options.date_formats)
-        self.date_zones = dict(options.date_zones)
-        self.unusual = list[str]()
+        self.report = QueryReport(dict(options.date_formats), dict(options.date_zones))
         self._nodes = _parse(sql)
-        self.keeps_rows = True
         self._sources = {MAIN_TABLE: main} | {n: open_file(n) for n in _find_files(self._nodes)}
         self.files = [files for source in self._sources.values() for files in source.files]
 
@@ -129,12 +121,13 @@ class Query:
 
     @cached_property
     def _result(self) -> tuple[tuple[str, ...], Spool]:
-        spool = Spool(self._scratch)
-        with database.private_database(self._scratch) as connection:
+        report = self.report
+        spool = Spool(self._options.scratch)
+        with database.private_database(self._options.scratch) as connection:
             try:
                 zoned = []
                 for name, source in self._sources.items():
-                    days = self.date_formats if name == MAIN_TABLE else {}
+                    days = report.date_formats if name == MAIN_TABLE else {}
                     with source.parse(any_type=True) as data:
                         zoned += _load(connection, name, data, days)
                         if name == MAIN_TABLE:
@@ -165,12 +158,14 @@ class Query:
                 raise DataError(f"data.sql: {database.summarize(error)}") from None
         restored = ordered not in (None, self._sql)
         same_rows = rows == given and not repeats
-        self.keeps_rows = same_rows and (restored or not any(map(_may_reorder, self._nodes)))
+        report.keeps_rows = same_rows and (restored or not any(map(_may_reorder, self._nodes)))
         if self._options.keep_empty_rows and (not same_rows or ordered is None):  # in prediction
             problem = "an order that only ORDER BY would fix"
             problem = "possibly some rows in place of others" if repeats else problem
             problem = problem if rows == given else f"{pluralize(rows, 'row')} instead of {given:,}"
-            self.unusual.append(f"the predictions are for the query's result, which has {problem}")
+            report.unusual.append(
+                f"the predictions are for the query's result, which has {problem}"
+            )
         return names, spool
 
     def _in_input_order(self, connection: duckdb.DuckDBPyConnection) -> str | None:
@@ -221,24 +216,25 @@ class Query:
         return connection.sql(count).fetchall() == [(True,)]
 
     def _check_zones(self, data: ParsedRows) -> None:
-        """Record the time zones of the query's date columns, and note new zones in `unusual`.
+        """Record the time zones of the query's date columns, and note new zones in `report`.
 
         The pipeline cannot check this later, because an expression such as `hour(time)` drops the
         zone.
         """
         named = {name.lower() for node in self._nodes for name in node.get("column_names", ())}
+        formats = self.report.date_formats
         counts = ValueCounts(strict=False)
         for name, kind in zip(data.schema.names, data.schema.types, strict=True):
-            if name.lower() in named and (name in self.date_formats or pa.types.is_timestamp(kind)):
-                known = self.date_zones.get(name, ())
+            if name.lower() in named and (name in formats or pa.types.is_timestamp(kind)):
+                known = self.report.date_zones.get(name, ())
                 found = set()
-                day = self.date_formats.get(name, cells.ISO)
+                day = formats.get(name, cells.ISO)
                 dates = Input(name=name, kind="date", format=day, zones=known)
                 for batch in data.batches():
                     present = ~np.isnan(np.asarray(dates.read(batch[name], counts)))
                     found.update(find_zones(batch[name]).filter(present).unique().to_pylist())
-                self.date_zones[name] = known or tuple(sorted(found))
-        self.unusual = counts.lines()
+                self.report.date_zones[name] = known or tuple(sorted(found))
+        self.report.unusual = counts.lines()
 
 
 def _load(

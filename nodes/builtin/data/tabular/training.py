@@ -102,7 +102,7 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
             rows = _TrainingRows(
                 name, data, features, label_columns, weights, split_by, verbatim, config, base
             )
-            for line in source.unusual:
+            for line in source.query.unusual:
                 echo(f"{data.name}: {line}")
         paths = ImagePaths(config.path, directories)
         pipeline = rows.fit(paths, None if choose_sparse else config.sparse)
@@ -320,8 +320,10 @@ class _TrainingRows:
             changed=tuple(
                 n for n in (*columns, *target.names, target.weights) if n and n in changed
             ),
-            date_formats=tuple(source.date_formats.items()),
-            date_zones=tuple(one for one in source.date_zones.items() if one[0] not in columns),
+            date_formats=tuple(source.query.date_formats.items()),
+            date_zones=tuple(
+                one for one in source.query.date_zones.items() if one[0] not in columns
+            ),
             sample_weight=target.weights,
             images=pipeline.image_spans,
         )

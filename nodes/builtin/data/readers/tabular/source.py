@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Protocol
 
@@ -42,6 +42,24 @@ class Origin(Protocol):
         """
 
 
+@dataclass
+class QueryReport:
+    """What an SQL query finds out while it runs. The defaults hold for data without a query.
+
+    Attributes:
+        date_formats: The format of each column of dates in the query's main input.
+        date_zones: The time zones of those that the query names: those of training, if they are known.
+        unusual: Lines that count the dates in other time zones than those of training. For
+            prediction, they also say if the result's rows do not line up with those of the input.
+        keeps_rows: False if the query has added, removed or possibly reordered rows.
+    """
+
+    date_formats: dict[str, str] = field(default_factory=dict)
+    date_zones: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    unusual: list[str] = field(default_factory=list)
+    keeps_rows: bool = True
+
+
 class TabularData:
     """Tabular data from files, a data frame or a query.
 
@@ -55,6 +73,7 @@ class TabularData:
     Attributes:
         name: The data's name in messages to the user, such as its path.
         files: The files on which the rows depend, including those that a query names.
+        query: The report of the query that gives the rows. It is complete after `parse`.
     """
 
     def __init__(self, origin: Origin, options: ReadOptions) -> None:
@@ -62,6 +81,7 @@ class TabularData:
         self._options = options
         self.name = origin.name
         self.files = origin.files
+        self.query: QueryReport = getattr(origin, "report", QueryReport())
 
     @cached_property
     def names(self) -> tuple[str, ...]:
@@ -104,26 +124,6 @@ class TabularData:
     def changed(self) -> Collection[str]:
         """The columns that the SQL query may have redefined under an input column's name, if any."""
         return getattr(self._origin, "changed", ())
-
-    @property
-    def date_formats(self) -> Mapping[str, str]:
-        """The formats in which a query has read the dates of its input, by column."""
-        return getattr(self._origin, "date_formats", {})
-
-    @property
-    def date_zones(self) -> Mapping[str, tuple[str, ...]]:
-        """The time zones found in each date column that the SQL query uses; empty without a query."""
-        return getattr(self._origin, "date_zones", {})
-
-    @property
-    def unusual(self) -> Sequence[str]:
-        """Warnings about the SQL query's input and result, once it has run; see `Query.unusual`."""
-        return getattr(self._origin, "unusual", ())
-
-    @property
-    def keeps_rows(self) -> bool:
-        """False if a query has added, removed or possibly reordered rows."""
-        return getattr(self._origin, "keeps_rows", True)
 
     def add_empty_columns(self, names: Sequence[str]) -> None:
         """Add columns that the data lacks. `parse` fills them with missing values."""
