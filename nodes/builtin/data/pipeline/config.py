@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
 from itertools import pairwise
 from typing import Annotated, Any, Literal
 
@@ -301,3 +303,11 @@ class Step(StepConfig):
             super().__init__(**to_builtin({"type": type, "columns": columns, **keys}))
         except ValidationError as error:
             raise DataError(f"step {type}: {format_first_error(error, StepConfig)}") from None
+
+
+def first_step(column: str, steps: Sequence[StepConfig]) -> StepConfig | None:
+    """Return the first of the pipeline's ``steps`` that applies to ``column``, or None if none does."""
+    for step in steps:
+        if any(column == name or fnmatchcase(column, name) for name in step.columns or ()):
+            return step
+    return None

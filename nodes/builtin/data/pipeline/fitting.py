@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 from pydantic import ValidationError
 
 from nodes.builtin.data.pipeline import inference, sparse_choice, unix_times
-from nodes.builtin.data.pipeline.config import Step, StepConfig, StepType
+from nodes.builtin.data.pipeline.config import Step, StepConfig, StepType, first_step
 from nodes.builtin.data.pipeline.defaults import Defaults, Scaling
 from nodes.builtin.data.pipeline.fitted import (
     ID_KINDS,
@@ -71,22 +71,14 @@ def text_columns(steps: Sequence[StepConfig], names: Sequence[str]) -> list[str]
 
     These are the columns that a step casts to a type, or inserts into the path of an image file.
     """
-    patterns = [
-        pattern
-        for step in steps
-        if step.type == "cast" or step.path != "{}"
-        for pattern in step.columns or ()
-    ]
-    return [name for name in names if any(name == p or fnmatchcase(name, p) for p in patterns)]
+    verbatim = [step for step in steps if step.type == "cast" or step.path != "{}"]
+    return [name for name in names if first_step(name, verbatim) is not None]
 
 
 def id_columns(steps: Sequence[StepConfig], names: Sequence[str]) -> set[str]:
     """Return the columns among ``names`` whose first step makes ids, so that any cell is valid."""
-    first_steps: dict[str, StepType] = {}
-    for step in reversed(steps):
-        for pattern in step.columns or ():
-            first_steps |= {n: step.type for n in names if n == pattern or fnmatchcase(n, pattern)}
-    return {name for name, kind in first_steps.items() if kind == "ids"}
+    first_steps = {name: first_step(name, steps) for name in names}
+    return {name for name, step in first_steps.items() if step is not None and step.type == "ids"}
 
 
 def fit_pipeline(

@@ -13,7 +13,7 @@ from pydantic import ValidationError
 
 from nodes.builtin.data.config import DataConfig, drop_columns_option
 from nodes.builtin.data.dataset import PIXEL_SCALE
-from nodes.builtin.data.pipeline.config import Step
+from nodes.builtin.data.pipeline.config import Step, first_step
 from nodes.builtin.data.pipeline.defaults import MAX_CATEGORIES, MAX_TOKENS
 from nodes.builtin.data.pipeline.fitted import FittedPipeline, FittedStep, advance, apply_operation
 from nodes.builtin.data.pipeline.inputs import Input
@@ -26,7 +26,6 @@ from nodes.builtin.data.pipeline.scaling import Transform
 from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.data.pretrained import COLUMN_KEYS, SCALING_KEYS, Pretrained
 from nodes.builtin.data.readers.tabular.source import TabularData
-from nodes.builtin.data.tabular.image_paths import first_step
 from nodes.builtin.data.tabular.model_inputs import load_pipeline
 from nodes.builtin.data.tabular.selection import (
     find_inputs,

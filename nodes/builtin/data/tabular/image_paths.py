@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import TypeVar
 
 import pyarrow as pa
 
 from nodes.builtin.data.paths import is_pattern, pattern_root
-from nodes.builtin.data.pipeline.config import IMAGE_STEPS, StepConfig
+from nodes.builtin.data.pipeline.config import IMAGE_STEPS, StepConfig, first_step
 from nodes.builtin.data.pipeline.inference import media_files
 from nodes.builtin.data.pipeline.inputs import is_string
 
@@ -88,11 +87,3 @@ class ImagePaths:
             else:
                 paths.append(beside)
         return paths
-
-
-def first_step(column: str, steps: Sequence[StepConfig]) -> StepConfig | None:
-    """Return the first of the pipeline's ``steps`` that applies to ``column``, or None if none does."""
-    for step in steps:
-        if any(column == name or fnmatchcase(column, name) for name in step.columns or ()):
-            return step
-    return None
