@@ -70,20 +70,17 @@ class ImagePaths:
             directory /= (
                 pattern_root(self.source) if is_pattern(self.source) else self.source.parent
             )
-        paths: list[str | None] = []
-        for cell in cells.to_pylist():
-            name = template.replace("{}", cell or "")
-            beside = os.path.join(directory, name)
-            is_beside = os.path.exists(beside)
-            is_here = not is_beside and os.path.exists(name)
-            if cell:
-                self.directories.add(os.path.dirname(beside))
-                if not is_beside:  # kept relative: a later run may have another current directory
-                    self.directories.add(os.path.dirname(name) or os.curdir)
-            if not cell:
-                paths.append(None)
-            elif is_here:
-                paths.append(os.path.abspath(name))
-            else:
-                paths.append(beside)
-        return paths
+        return [
+            self._find_file(directory, template.replace("{}", cell)) if cell else None
+            for cell in cells.to_pylist()
+        ]
+
+    def _find_file(self, directory: Path, name: str) -> str:
+        """Return the path of ``name`` in ``directory``, unless only the current directory has it."""
+        beside = os.path.join(directory, name)
+        self.directories.add(os.path.dirname(beside))
+        if os.path.exists(beside):
+            return beside
+        # This one stays relative, because a later run may have another current directory.
+        self.directories.add(os.path.dirname(name) or os.curdir)
+        return os.path.abspath(name) if os.path.exists(name) else beside
