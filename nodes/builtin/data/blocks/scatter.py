@@ -120,27 +120,11 @@ class _Run:
 
     def __init__(self, path: Path, rows: Block, order: npt.NDArray[np.int64]) -> None:
         self.rows = self._left = len(rows)
-        self._dense = _Stack(path.with_suffix(".dense"), rows.x.dense)
-        self._labels = _Stack(path.with_suffix(".labels"), rows.y)
-        weights = rows.x.weights
-        self._weights = [] if weights is None else [_Stack(path.with_suffix(".weights"), weights)]
-        self._sparse: list[_Stack] = []
-        sparse = rows.x.sparse
-        if sparse is not None:
-            self._width = sparse.width
-            arrays = sparse.indptr, sparse.indices, sparse.values
-            self._sparse = [_Stack(path.with_suffix(f".{n}"), a) for n, a in enumerate(arrays)]
+        self._width = None if rows.x.sparse is None else rows.x.sparse.width
+        self._stacks = {name: _Stack(path.with_suffix(f".{name}"), a) for name, a in _arrays(rows)}
         for indices in np.array_split(order, math.ceil(rows.nbytes / PIECE_BYTES)):
-            piece = rows[indices]
-            self._dense.push(piece.x.dense)
-            self._labels.push(piece.y)
-            if piece.x.weights is not None:
-                self._weights[0].push(piece.x.weights)
-            sparse = piece.x.sparse
-            if sparse is not None:
-                arrays = np.diff(sparse.indptr), sparse.indices, sparse.values
-                for stack, array in zip(self._sparse, arrays, strict=True):
-                    stack.push(array)
+            for name, array in _arrays(rows[indices]):
+                self._stacks[name].push(array)
 
     @staticmethod
     def pop(runs: Sequence[_Run], keep: Sequence[int]) -> Block:
@@ -151,17 +135,29 @@ class _Run:
         counts = [run._left - left for run, left in zip(runs, keep, strict=True)]
         for run, left in zip(runs, keep, strict=True):
             run._left = left
+
+        def pop(name: str, sizes: Sequence[int]) -> npt.NDArray[Any]:
+            return _Stack.pop([run._stacks[name] for run in runs], sizes)
+
         sparse = None
-        if runs[0]._sparse:
-            lengths, indices, values = zip(*(run._sparse for run in runs), strict=True)
-            indptr = offsets(_Stack.pop(lengths, counts))
+        if "lengths" in runs[0]._stacks:
+            indptr = offsets(pop("lengths", counts))
             entries = np.diff(indptr[offsets(np.array(counts))]).tolist()
-            columns = _Stack.pop(indices, entries)
-            sparse = Sparse(indptr, columns, _Stack.pop(values, entries), runs[0]._width)
-        dense = _Stack.pop([run._dense for run in runs], counts)
-        stacks = [stack for run in runs for stack in run._weights]
-        x = Encoded(dense, sparse, _Stack.pop(stacks, counts) if stacks else None)
-        return Block(x, _Stack.pop([run._labels for run in runs], counts))
+            sparse = Sparse(indptr, pop("indices", entries), pop("values", entries), runs[0]._width)
+        weights = pop("weights", counts) if "weights" in runs[0]._stacks else None
+        return Block(Encoded(pop("dense", counts), sparse, weights), pop("labels", counts))
+
+
+def _arrays(rows: Block) -> Iterator[tuple[str, npt.NDArray[Any]]]:
+    """Yield the names and the arrays in which a `_Run` stores some rows."""
+    yield "dense", rows.x.dense
+    yield "labels", rows.y
+    if rows.x.weights is not None:
+        yield "weights", rows.x.weights
+    if rows.x.sparse is not None:
+        yield "lengths", np.diff(rows.x.sparse.indptr)
+        yield "indices", rows.x.sparse.indices
+        yield "values", rows.x.sparse.values
 
 
 class _Stack:
