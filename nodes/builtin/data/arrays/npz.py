@@ -97,7 +97,7 @@ def load_npz(config: DataConfig, base: Pretrained | None = None) -> Dataset:
         for subset, (_, y) in arrays.items()
     }
     for subset, (path, splits) in places.items():
-        rows[subset] = attach_weights(rows[subset], read_weights(path, splits))
+        rows[subset] = attach_weights(rows[subset], read_weights(path, splits, len(flat[subset])))
     train = rows[TRAIN]
     for subset, other in rows.items():
         location = arrays[subset][0].location
@@ -152,7 +152,7 @@ def _read_names(path: Path) -> tuple[str, ...]:
     """Return the names in the array `Y_NAMES`, or nothing if the file lacks it."""
     if Y_NAMES not in array_names(path):
         return ()
-    return tuple(read_npz(path, [Y_NAMES])[Y_NAMES].astype(str).ravel().tolist())
+    return tuple(_read(path, Y_NAMES).values.astype(str).ravel().tolist())
 
 
 def order_columns(y: NamedArray, own: Sequence[str], names: Sequence[str]) -> NamedArray:
@@ -219,15 +219,15 @@ def read_xy(
     Raises:
         DataError: The features or the labels are missing. The message lists the file's arrays.
     """
-    x, y = _read(path, splits, "xy")
+    x, y = (_read(path, name) for name in _array_names(path, splits, "xy"))
     return x, order_columns(y, _read_names(path), names)
 
 
-def read_weights(path: Path, splits: Sequence[str]) -> NamedArray | None:
-    """Read the sample weights that go with the result of `read_xy`, if the file has any."""
+def read_weights(path: Path, splits: Sequence[str], rows: int) -> Floats | None:
+    """Read and check the sample weights of the ``rows`` rows of `read_xy`, if the file has any."""
     by_role = find_arrays(path)
     name = by_role.get("w" + next(subset for subset in splits if f"x{subset}" in by_role))
-    return NamedArray(f"{path}: array {name!r}", read_npz(path, [name])[name]) if name else None
+    return check_weights(*_read(path, name), rows) if name else None
 
 
 def check_weights(location: str, values: npt.NDArray[Any], rows: int) -> Floats:
@@ -246,30 +246,27 @@ def check_weights(location: str, values: npt.NDArray[Any], rows: int) -> Floats:
     return weights
 
 
-def attach_weights(rows: Examples, given: NamedArray | None) -> Examples:
-    """Return the examples with the sample weights ``given``, but without those whose weight is 0."""
-    if given is None:
+def attach_weights(rows: Examples, weights: Floats | None) -> Examples:
+    """Return the examples with the sample ``weights``, but without those whose weight is 0."""
+    if weights is None:
         return rows
-    weights = check_weights(*given, len(rows.y))
     kept = np.flatnonzero(weights)
     return Examples(RowView(rows.x, kept), rows.y[kept], weights[kept])
 
 
 def read_x(path: Path, splits: Sequence[str]) -> NamedArray:
     """Read the features of the first of ``splits`` that an .npz file contains, without the labels."""
-    return _read(path, splits, "x")[0]
+    return _read(path, _array_names(path, splits, "x")[0])
 
 
 def read_y(path: Path) -> tuple[tuple[int, ...], NamedArray]:
     """Return the shape of an .npz file's training features, and its training labels."""
     x, y = _array_names(path, [TRAIN], "xy")
-    return array_shape(path, x), NamedArray(f"{path}: array {y!r}", read_npz(path, [y])[y])
+    return array_shape(path, x), _read(path, y)
 
 
-def _read(path: Path, splits: Sequence[str], kinds: str) -> list[NamedArray]:
-    names = _array_names(path, splits, kinds)
-    arrays = read_npz(path, names)
-    return [NamedArray(f"{path}: array {name!r}", arrays[name]) for name in names]
+def _read(path: Path, name: str) -> NamedArray:
+    return NamedArray(f"{path}: array {name!r}", read_npz(path, [name])[name])
 
 
 def _array_names(path: Path, splits: Sequence[str], kinds: str) -> list[str]:

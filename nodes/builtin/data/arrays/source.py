@@ -108,8 +108,7 @@ def read_arrays(
 def read_file_weights(data: Any, rows: int) -> Floats | None:
     """Return the sample weights that go with the result of `read_arrays`, if an .npz file has any."""
     is_npz = isinstance(data, Path) and data.suffix.lower() == ".npz"
-    given = npz.read_weights(data, PREFERRED_SPLITS) if is_npz else None
-    return None if given is None else npz.check_weights(*given, rows)
+    return npz.read_weights(data, PREFERRED_SPLITS, rows) if is_npz else None
 
 
 def scaled_chunks(

@@ -63,19 +63,16 @@ def read_npz(path: Path, names: Iterable[str]) -> dict[str, npt.NDArray[Any]]:
 
 @contextlib.contextmanager
 def _open_archive(path: Path) -> Iterator[zipfile.ZipFile]:
-    try:
-        with open_file(path) as file, zipfile.ZipFile(file) as archive:
-            yield archive
-    except FileNotFoundError:
-        raise DataError(f"{path}: no such file") from None
-    except OSError as error:
-        raise DataError(f"{path}: cannot be read: {error.strerror or error}") from None
-    except (
-        *(zipfile.BadZipFile, zlib.error, lzma.LZMAError, struct.error, EOFError, KeyError),
-        *(RuntimeError, ValueError, OverflowError),
-    ) as error:  # what zipfile raises for corrupt archives
-        reason = str(error) or "unexpected end of file"
-        raise DataError(f"{path}: corrupt, or not an .npz file: {reason}") from None
+    with translate_file_errors(path):
+        try:
+            with open_file(path) as file, zipfile.ZipFile(file) as archive:
+                yield archive
+        except (
+            *(zipfile.BadZipFile, zlib.error, lzma.LZMAError, struct.error, EOFError, KeyError),
+            *(RuntimeError, ValueError, OverflowError),
+        ) as error:  # what zipfile raises for corrupt archives
+            reason = str(error) or "unexpected end of file"
+            raise DataError(f"{path}: corrupt, or not an .npz file: {reason}") from None
 
 
 def read_npy(path: Path) -> npt.NDArray[Any]:
