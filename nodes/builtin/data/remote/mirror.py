@@ -144,18 +144,13 @@ class Mirror:
             partial.replace(root / item.key)
 
         pool = ThreadPoolExecutor(MAX_DOWNLOADS, "download")
-        shown = 0
         megabytes = sum(item.size for item in objects) // 10**6
         try:
             with ProgressMeter(f"downloading {self._url}", megabytes, "MB") as progress:
                 for future in [pool.submit(download, item) for item in objects]:
-                    while True:
-                        done = wait((future,), REDRAW_INTERVAL).done
-                        new = received // 10**6 - shown
-                        progress.advance(new)
-                        shown += new
-                        if done:
-                            break
+                    while wait((future,), REDRAW_INTERVAL).not_done:
+                        progress.update(received // 10**6)
+                    progress.update(received // 10**6)
                     future.result()
         finally:
             stopped.set()
