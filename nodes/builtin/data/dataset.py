@@ -16,7 +16,6 @@ from nodes.builtin.data.blocks.split import Split
 from nodes.builtin.data.blocks.store import BlockStore, Fetch
 from nodes.builtin.data.config import Task
 from nodes.builtin.data.encoded import IdBatch, Labels
-from nodes.builtin.data.pipeline.scaling import Transform
 from nodes.builtin.data.schema import Schema
 from paramserver.base import Floats, pluralize
 from paramserver.training import Cache
@@ -44,7 +43,7 @@ class Dataset:
     they return None.
 
     `Split.features` and `Split.labels` read a whole split into memory. The features are then
-    [rows, features]: either float32 and preprocessed, or integers that still need `transform`.
+    [rows, features]: either float32 and preprocessed, or integers that still need `schema.transform`.
     Training rows that fill more than one block are not in the order of the source.
 
     Attributes:
@@ -147,23 +146,9 @@ class Dataset:
         return self.schema.class_names
 
     @property
-    def transform(self) -> Transform:
-        """The feature preprocessing, applied at load time, or per minibatch for uint8 features."""
-        return self.schema.transform
-
-    @property
     def examples(self) -> int:
         """The number of training examples per epoch."""
         return self.manifest.windows or len(self.train)
-
-    @property
-    def scale(self) -> float:
-        """The factor applied to the stored features per minibatch; 1 unless they are uint8."""
-        return self.train.scale
-
-    def class_counts(self) -> npt.NDArray[np.int64]:
-        """Return the number of training examples per class."""
-        return self.train.class_counts()
 
     def order(self, seed: int, epoch: int) -> npt.NDArray[np.int64]:
         """Return the indices of the training rows in the order in which the given epoch visits them."""

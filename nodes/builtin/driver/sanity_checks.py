@@ -142,7 +142,7 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
             'rows: if it is continuous, set data.task = "regression"'
         )
     elif len(dataset.test) and dataset.schema.positions == 1:
-        rows = dataset.class_counts()
+        rows = dataset.train.class_counts()
         tested = dataset.test.class_counts()
         few = np.flatnonzero((rows > 0) & (tested == 0))
         if len(few):
@@ -205,7 +205,7 @@ def find_dense_only_keys(model: ModelConfig, keys: Iterable[str]) -> list[str]:
 def _constant_label(dataset: Dataset) -> str | None:
     """Return the label that all training rows share; None if they differ."""
     if dataset.task == "classification":
-        there = np.flatnonzero(dataset.class_counts())
+        there = np.flatnonzero(dataset.train.class_counts())
         return dataset.schema.labels[int(there[0])] if len(there) == 1 else None
     targets = dataset.manifest.targets
     scale = dataset.schema.target

@@ -93,7 +93,8 @@ def infer_recipe(
     if base is not None and inherited is not None and not own_model:
         _add_classes(inherited, base.schema, dataset.schema)
     own_model = own_model or inherited is not None
-    if dataset.schema.image_spans and dataset.scale != 1 and not own_model:  # arrays of pixels
+    # Only arrays of pixels are stored with a scale.
+    if dataset.schema.image_spans and dataset.train.scale != 1 and not own_model:
         return image_recipe(dataset, given, data)
     if dataset.schema.ids is None:
         size = DataSize.of(dataset)

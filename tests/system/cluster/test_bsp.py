@@ -109,7 +109,7 @@ def reference_weights(seed: int, batch: int, epochs: int, rate: float, mu: float
     """Train a 64-16-10 MLP on digits with unsplit minibatches: an independent float64 reference."""
     plan = plan_of(recipe_of(seed=seed))
     data = plan.task.dataset
-    x = data.train.features().astype(np.float64) * data.scale
+    x = data.train.features().astype(np.float64) * data.train.scale
     w = plan.task.model.initial_weights(seed).astype(np.float64)
     velocity = np.zeros_like(w)
     cuts = np.cumsum([64 * 16, 16, 16 * 10])

@@ -47,7 +47,7 @@ async def main():
             nodes.train("digits", progress=False, **given)
         except ParamserverError as error:
             faults.append([type(error).__name__, str(error)])
-    raw = iris.train.features() / iris.transform.factor + iris.transform.mean
+    raw = iris.train.features() / iris.schema.transform.factor + iris.schema.transform.mean
     found = {
         "shown": repr(runs[0]),
         "results": [one.dump() for one in runs],

@@ -112,8 +112,8 @@ def _dataset_arrays(data: Dataset) -> dict[str, npt.NDArray[Any]]:
         "_validation": data.validation,
     }.items():
         x = split.features()
-        if x.dtype == np.uint8 and data.transform != Transform(scale=PIXEL_SCALE):
-            x = data.transform.apply(x)
+        if x.dtype == np.uint8 and data.schema.transform != Transform(scale=PIXEL_SCALE):
+            x = data.schema.transform.apply(x)
         if len(x):
             arrays |= {f"x{suffix}": x.reshape(len(x), *data.shape), f"y{suffix}": split.labels()}
         if split.weighted:

@@ -140,7 +140,7 @@ def test_preprocessing_does_not_depend_on_dtype(
             batch = data.buffers(ROWS)
             data.batch(np.arange(ROWS), *batch)
             results.append(batch[0])
-            assert (data.transform.mean is None) == pixels
+            assert (data.schema.transform.mean is None) == pixels
         np.testing.assert_array_equal(results[0], results[1])
         np.testing.assert_array_equal(results[0], results[2])
         assert results[0].std() == pytest.approx(0.29 if pixels else 1.0, abs=0.02)
@@ -150,9 +150,9 @@ def test_rescale_pixels_overrides_detection(path: Path, x: np.ndarray, y: np.nda
     numbers = x.astype(np.uint8)
     assert load(path, {"x": numbers, "y": y}, rescale_pixels=True).transform.scale == 1 / 255
     plain = load(path, {"x": numbers, "y": y}, rescale_pixels=False, standardize=False, test=0.0)
-    assert (plain.train.features().dtype, plain.scale) == (np.uint8, 1.0)
+    assert (plain.train.features().dtype, plain.train.scale) == (np.uint8, 1.0)
     images = np.full((ROWS, 2, 2), 200, np.uint8)
-    assert load(path, {"x": images, "y": y}, rescale_pixels=False).transform.mean is not None
+    assert load(path, {"x": images, "y": y}, rescale_pixels=False).schema.transform.mean is not None
 
 
 def test_in_memory_string_labels(path: Path, x: np.ndarray, y: np.ndarray) -> None:
@@ -181,7 +181,7 @@ def test_channels_last_images_are_converted(path: Path, rng: np.random.Generator
     last = load(path, {"x": images.transpose(0, 2, 3, 1), "y": y}, test=0.0)
     assert (first.shape, first.fingerprint()) == (last.shape, last.fingerprint())
     x = read_inputs(path, last.schema)[0]
-    np.testing.assert_array_equal(x, last.transform.apply(last.train.features()))
+    np.testing.assert_array_equal(x, last.schema.transform.apply(last.train.features()))
 
 
 def test_in_memory_dataset_supports_validation_split(path: Path) -> None:

@@ -76,7 +76,7 @@ def test_an_epoch_mixes_sorted_classes_and_has_every_row_once(
     np.testing.assert_array_equal(
         data.test.features()[:, 0], np.arange(ROWS)
     )  # held-out rows keep order
-    assert data.class_counts().tolist() == [ROWS // CLASSES] * CLASSES
+    assert data.train.class_counts().tolist() == [ROWS // CLASSES] * CLASSES
     for indices in ([0, ROWS], [-1, 0]):
         with pytest.raises(IndexError):
             data.batch(np.array(indices), *data.buffers(2))

@@ -20,7 +20,7 @@ def test_digits_matches_scikit_learn() -> None:
     data = load_dataset(DataConfig(source="digits"))
     images, labels = load_digits(return_X_y=True)
     assert (len(data.train.features()), len(data.test.features())) == (1438, 359)
-    assert (data.shape, data.outputs, data.scale) == ((8, 8), 10, 1 / 16)
+    assert (data.shape, data.outputs, data.train.scale) == ((8, 8), 10, 1 / 16)
     kept, held = hold_out(labels)
     for x, y, rows in (
         (data.train.features(), data.train.labels(), kept),

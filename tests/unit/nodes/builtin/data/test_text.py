@@ -81,7 +81,7 @@ def test_non_text_datasets_use_a_permutation() -> None:
 def test_the_training_text_is_stored_once(tmp_path: Path) -> None:
     data = load(write_text(tmp_path, TEXT * 100), context_length=64)
     assert sum(block.size for block in data.train.blocks) < len(TEXT) * 100
-    assert data.class_counts().sum() == len(data.train.features())
+    assert data.train.class_counts().sum() == len(data.train.features())
 
 
 def test_directory_is_concatenated_by_file_name(tmp_path: Path) -> None:

@@ -45,7 +45,7 @@ def test_library_matches_the_command(iris_model: Path, capsys: pytest.CaptureFix
 
 def test_arrays_match_the_same_data_in_a_file(iris_model: Path, tmp_path: Path) -> None:
     iris = load_dataset(DataConfig(source="iris"))
-    x = iris.train.features() / iris.transform.factor + iris.transform.mean
+    x = iris.train.features() / iris.schema.transform.factor + iris.schema.transform.mean
     np.savez(tmp_path / "iris.npz", x=x, y=iris.train.labels())
     model = nodes.load(iris_model)
     from_file = nodes.evaluate(model, tmp_path / "iris.npz", device="numpy")
@@ -87,7 +87,7 @@ def test_model_trained_on_an_in_memory_dataset_has_a_test_split(tmp_path: Path) 
     write_model(path, weights, model, iris.schema, json.dumps(recipe.dump_for_model()))
     (tmp_path / "result.json").write_text(json.dumps({"settings": recipe.dump()}))
     metrics = nodes.evaluate(tmp_path, device="numpy")
-    x = iris.test.features() / iris.transform.factor + iris.transform.mean
+    x = iris.test.features() / iris.schema.transform.factor + iris.schema.transform.mean
     expected = nodes.evaluate(tmp_path, (x, iris.test.labels()), device="numpy")
     assert metrics["rows"] == 30
     assert metrics["loss"] == pytest.approx(expected["loss"], rel=1e-5)

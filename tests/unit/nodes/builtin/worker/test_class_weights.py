@@ -27,7 +27,7 @@ def compute_of(task: RecipeTask, **keys: Any) -> ModelCompute:
 def test_weights_have_mean_one_over_the_training_rows() -> None:
     balanced = task_of("balanced")
     named = task_of({3: 20})
-    counts = balanced.dataset.class_counts()
+    counts = balanced.dataset.train.class_counts()
     assert balanced.class_weights is not None
     assert named.class_weights is not None
     np.testing.assert_allclose(balanced.class_weights * counts, counts.mean(), rtol=1e-6)
