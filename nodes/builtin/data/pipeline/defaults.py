@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
 
 import numpy as np
 import pyarrow.compute as pc
 
+from nodes.builtin.data.config import Standardize
 from nodes.builtin.data.pipeline.config import DatePart, Step
 from nodes.builtin.data.pipeline.fitted import Column
 from nodes.builtin.data.pipeline.inference import FEW_VALUES
@@ -16,8 +16,6 @@ from nodes.builtin.data.pipeline.operations.lists import MAX_SCORE
 from nodes.builtin.data.pipeline.operations.numbers import is_constant
 from nodes.builtin.data.pipeline.values import Ragged, Strings, Value
 from paramserver.base import Doubles
-
-Scaling = bool | Literal["min_max"]
 
 MARGIN = 2.0
 """How far a value may lie beyond the training range before it is clipped, in standard deviations."""
@@ -77,7 +75,7 @@ class Defaults:
     rows: int
     numbers: int
     categories: int
-    scaling: Scaling = True
+    scaling: Standardize = True
     sparse: bool = False
 
     def steps(self, name: str, column: Column, value: Value) -> list[Step]:

@@ -12,9 +12,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pydantic import ValidationError
 
+from nodes.builtin.data.config import Standardize
 from nodes.builtin.data.pipeline import inference, sparse_choice, unix_times
 from nodes.builtin.data.pipeline.config import Step, StepConfig, StepType, first_step
-from nodes.builtin.data.pipeline.defaults import Defaults, Scaling
+from nodes.builtin.data.pipeline.defaults import Defaults
 from nodes.builtin.data.pipeline.fitted import (
     ID_KINDS,
     AnyOperation,
@@ -86,7 +87,7 @@ def fit_pipeline(
     sample: pa.Table,
     *,
     rows: int | None = None,
-    scaling: Scaling = True,
+    scaling: Standardize = True,
     formats: Mapping[str, inference.InferredType] | None = None,
     sparse: bool | None = False,
     weights: Floats | None = None,
@@ -271,7 +272,7 @@ class _Fitter:
         unread = self._unread.items()
         return {name: sparse_choice.with_ids(t, self._sample[name], rows) for name, t in unread}
 
-    def add_defaults(self, rows: int, scaling: Scaling, *, sparse: bool) -> None:
+    def add_defaults(self, rows: int, scaling: Standardize, *, sparse: bool) -> None:
         """Add the default steps for the columns that the user's steps have not turned into features.
 
         These steps produce either ids for a sparse model or numeric features without missing values.

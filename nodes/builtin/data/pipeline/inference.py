@@ -28,6 +28,7 @@ from nodes.builtin.data.readers.tabular.cells import (
     parse_dates,
     swap_day_and_month,
 )
+from nodes.builtin.data.readers.tabular.nested import is_list
 from paramserver.base import Doubles, Floats, pluralize
 
 FEW_VALUES = 20
@@ -188,7 +189,7 @@ def infer_column(
         if any(is_encoded_image(content) or is_encoded_video(content) for content in first):
             return InferredType(Input(name=name, kind="image"))
     if spelling is not None and spelling.declared and not inputs.is_binary(kind):
-        if inputs.is_list(kind):
+        if is_list(kind):
             return InferredType(Input(name=name, kind="tokens"))
         return _infer_strings(name, array, spelling)
     if inputs.is_moment(kind):
@@ -197,9 +198,9 @@ def infer_column(
         return InferredType(Input(name=name, kind="sparse"))
     if _is_number(kind):
         return _infer_numbers(Input(name=name, kind="number"), array)
-    if inputs.is_list(kind) and _is_number(kind.value_type):
+    if is_list(kind) and _is_number(kind.value_type):
         return InferredType(Input(name=name, kind="list"))
-    if inputs.is_list(kind) and inputs.is_string(kind.value_type):
+    if is_list(kind) and inputs.is_string(kind.value_type):
         return InferredType(Input(name=name, kind="tokens"))
     remark = f"has the unsupported type {kind}"
     return InferredType(Input(name=name, kind="category"), "unsupported", remark)

@@ -349,11 +349,6 @@ def is_moment(kind: pa.DataType) -> bool:
     return bool(pa.types.is_timestamp(kind) or pa.types.is_date(kind) or pa.types.is_time(kind))
 
 
-def is_list(kind: pa.DataType) -> bool:
-    """Return True for Arrow's list types."""
-    return isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType)
-
-
 def is_sparse(kind: pa.DataType) -> bool:
     """Return True for the Arrow type of sparse rows: a map from integer indices to values."""
     return bool(pa.types.is_map(kind) and pa.types.is_integer(kind.key_type))

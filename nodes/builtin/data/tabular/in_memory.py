@@ -28,7 +28,7 @@ from nodes.builtin.data.readers.tabular.streams import unify_stream
 from nodes.builtin.data.schema import WEIGHTS_COLUMN, TabularSchema
 from nodes.builtin.data.tabular.selection import list_names
 from nodes.errors import DataError
-from paramserver.base import Floats, pluralize
+from paramserver.base import Floats, pluralize, unused_name
 
 SPARSE_CHUNK_ROWS = 1 << 16
 """The rows per chunk of a converted sparse matrix.
@@ -161,10 +161,7 @@ def with_labels(x: object, y: Any, names: tuple[str, ...] = ()) -> tuple[pa.Tabl
     elif shared := [name for name in own if name in frame.column_names]:
         raise DataError(f"data: the label {shared[0]!r} is also a column of x: drop it from x")
     else:
-        label = DEFAULT_LABEL
-        while label in frame.column_names:
-            label += "_"
-        names = tuple(own) or (label,)
+        names = tuple(own) or (unused_name(DEFAULT_LABEL, frame.column_names),)
     if len(names) == 1 < len(columns):
         columns = [np.stack(columns, axis=1)]
     if len(columns) != len(names):

@@ -15,8 +15,9 @@ from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.encoded import Encoded, KnownIds, Labels
 from nodes.builtin.data.interface import InputOptions, ModelInputs
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
-from nodes.builtin.data.pipeline.inputs import Input, is_list
+from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.values import CellError, ValueCounts
+from nodes.builtin.data.readers.tabular.nested import is_list
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.schema import Schema, TabularSchema

@@ -84,9 +84,7 @@ def load_text(config: DataConfig, base: Pretrained | None = None) -> Dataset:
         int(len(text) * (1 - config.validation - config.test)),
         int(len(text) * (1 - config.test)),
     )
-    train = text[: ends[0]]
-    validation = text[ends[0] : ends[1]]
-    test = text[ends[1] :]
+    train, validation, test = np.split(text, ends)
     if config.validation_path is not None:
         _, validation = read_text(config.validation_path, encoding, vocabulary)
     if config.test_path is not None:

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nodes.builtin.data.readers.tabular import cells
-from nodes.builtin.data.readers.tabular.nested import IMAGE_FIELDS
+from nodes.builtin.data.readers.tabular.nested import IMAGE_FIELDS, is_list
 
 DAY_OF_TIMES = int(np.datetime64("1900-01-01", "us").astype(np.int64))
 """The date that `strptime` gives a time of day, in microseconds since 1970."""
@@ -85,8 +85,7 @@ def simplify(values: pa.Array) -> pa.Array:
     kind = values.type
     if pa.types.is_uint64(kind) and (pc.max(values).as_py() or 0) >= 1 << 63:
         return values.cast(pa.string())
-    is_list = isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType)
-    unsigned = is_list and pa.types.is_uint64(kind.value_type)
+    unsigned = is_list(kind) and pa.types.is_uint64(kind.value_type)
     if unsigned and (pc.max(values.flatten()).as_py() or 0) >= 1 << 63:
         return values.cast(pa.list_(pa.string()))
     if pa.types.is_decimal(kind):  # through text, which rounds correctly
@@ -112,7 +111,7 @@ def cast_dictionaries(
     def replace(kind: pa.DataType) -> pa.DataType:
         if pa.types.is_struct(kind):
             return pa.struct([field.with_type(replace(field.type)) for field in kind])
-        if isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType):
+        if is_list(kind):
             item = replace(kind.value_type)
             return kind if item == kind.value_type else pa.large_list(item)
         return convert(kind) if pa.types.is_dictionary(kind) else kind

@@ -55,13 +55,17 @@ def struct_fields(kind: pa.DataType) -> Sequence[tuple[str, pa.DataType]]:
     return [(field.name, field.type) for field in kind]
 
 
+def is_list(kind: pa.DataType) -> bool:
+    """Return True for Arrow's list types."""
+    return isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType)
+
+
 def is_categorical(kind: pa.DataType) -> bool:
     """Return True for a dictionary type, or for lists of one.
 
     This is how Arrow declares categories, such as pandas' `category` and Polars' `Categorical`.
     """
-    is_list = isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType)
-    return bool(pa.types.is_dictionary(kind.value_type if is_list else kind))
+    return bool(pa.types.is_dictionary(kind.value_type if is_list(kind) else kind))
 
 
 def find_leaves(
