@@ -77,8 +77,7 @@ def analyze_tabular(config: DataConfig, *, choose_sparse: bool = False) -> Analy
                     _describe_sample(column, values[column.name])
             _count(analysis, data, inputs)
             if classes:
-                batches = (batch[label] for batch in data.batches())
-                _set_classes(analysis, count_labels(data, label, batches))
+                _set_classes(analysis, count_labels(data, label))
     for column in analysis.columns:
         analysis.warnings += _column_warnings(column, analysis.rows)
     analysis.leaks = [leak for name in labels for leak in _find_leaks(analysis, values, name)]

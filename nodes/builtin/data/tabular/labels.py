@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 import numpy as np
 import numpy.typing as npt
@@ -31,15 +31,15 @@ BOOLEANS = ("false", "true")
 ABSURD_WIDTHS = 10
 
 
-def count_labels(data: ParsedRows, label: str, columns: Iterator[pa.Array]) -> Counter[str]:
-    """Count the rows of each label, given the batches of a column of strings or of lists.
+def count_labels(data: ParsedRows, label: str) -> Counter[str]:
+    """Count the rows of each label in a column of strings or of lists.
 
     Raises:
         DataError: There are far too many distinct labels for a classification.
     """
     counts: Counter[str] = Counter()
-    for column in columns:
-        values, rows = pc.value_counts(_items(column).drop_null()).flatten()
+    for batch in data.batches():
+        values, rows = pc.value_counts(_items(batch[label]).drop_null()).flatten()
         counts.update(dict(zip(values.to_pylist(), rows.to_pylist(), strict=True)))
         if len(counts) > MAX_DISTINCT_LABELS:
             raise DataError(

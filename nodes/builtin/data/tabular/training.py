@@ -467,7 +467,7 @@ def _find_classes(
     """
     if config.class_names is not None:
         return LabelEncoder(config.class_names, accept_indices=True)
-    found = list(labels.count_labels(data, label, (batch[label] for batch in data.batches())))
+    found = list(labels.count_labels(data, label))
     if labels.only_numbers(found):
         found = [text for text in found if not is_missing_token(text)]
     location = f"{data.name}: {describe_column(data, label)}"
