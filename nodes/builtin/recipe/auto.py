@@ -93,7 +93,7 @@ def infer_recipe(
     if base is not None and inherited is not None and not own_model:
         _add_classes(inherited, base.schema, dataset.schema)
     own_model = own_model or inherited is not None
-    # Only arrays of pixels are stored with a scale.
+    # Arrays of pixels are recognized by their scale.
     if dataset.schema.image_spans and dataset.train.scale != 1 and not own_model:
         return image_recipe(dataset, given, data)
     if dataset.schema.ids is None:

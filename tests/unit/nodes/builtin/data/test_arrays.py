@@ -148,7 +148,8 @@ def test_preprocessing_does_not_depend_on_dtype(
 
 def test_rescale_pixels_overrides_detection(path: Path, x: np.ndarray, y: np.ndarray) -> None:
     numbers = x.astype(np.uint8)
-    assert load(path, {"x": numbers, "y": y}, rescale_pixels=True).transform.scale == 1 / 255
+    pixels = load(path, {"x": numbers, "y": y}, rescale_pixels=True)
+    assert pixels.schema.transform.scale == 1 / 255
     plain = load(path, {"x": numbers, "y": y}, rescale_pixels=False, standardize=False, test=0.0)
     assert (plain.train.features().dtype, plain.train.scale) == (np.uint8, 1.0)
     images = np.full((ROWS, 2, 2), 200, np.uint8)
