@@ -80,10 +80,8 @@ def load_text(config: DataConfig, base: Pretrained | None = None) -> Dataset:
     known = "".join(base.schema.class_names) if base and base.schema.positions > 1 else ""
     vocabulary, text = read_text(path, encoding, include=known)
     context = config.context_length or DEFAULT_CONTEXT_LENGTH
-    ends = (
-        int(len(text) * (1 - config.validation - config.test)),
-        int(len(text) * (1 - config.test)),
-    )
+    held_out = config.test if config.test_path is None else 0.0
+    ends = (int(len(text) * (1 - config.validation - held_out)), int(len(text) * (1 - held_out)))
     train, validation, test = np.split(text, ends)
     if config.validation_path is not None:
         _, validation = read_text(config.validation_path, encoding, vocabulary)

@@ -96,7 +96,7 @@ def test_directory_is_concatenated_by_file_name(tmp_path: Path) -> None:
 def test_separate_validation_and_test_files(tmp_path: Path) -> None:
     path = write_text(tmp_path)
     other = write_text(tmp_path, TEXT[:100], "b.txt")
-    data = load(path, context_length=8, validation_path=other, test_path=other)
+    data = load(path, context_length=8, validation_path=other, test_path=other, test=0.2)
     assert len(data.validation.features()) == len(data.test.features()) == 99 // 8
     assert len(data.train.features()) == len(TEXT) - 8
     unknown = write_text(tmp_path, TEXT[:100] + "\nTür", "c.txt")
