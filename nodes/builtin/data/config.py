@@ -411,6 +411,11 @@ class DataConfig(Section):
         return [path for key in SOURCE_KEYS if (path := getattr(self, key)) is not None]
 
     @property
+    def scaling(self) -> Standardize:
+        """How a table's numbers are scaled: as `standardize` says, unless they are pixels."""
+        return False if self.rescale_pixels else self.standardize
+
+    @property
     def needs_listing(self) -> bool:
         """True if `path` is a prefix in an object store, which must be listed to find its format."""
         return self.source is None and isinstance(self.path, ObjectUrl) and not self.path.suffix

@@ -106,7 +106,7 @@ def _describe_training(
             config.pipeline,
             selected,
             rows=analysis.rows,
-            scaling=config.standardize,
+            scaling=config.scaling,
             formats=formats,
             sparse=sparse,
         )

@@ -273,13 +273,12 @@ class _TrainingRows:
             for name, one in self.formats.items()
             if not skip or one.declared or one.input.kind != "category"
         }
-        scaling = False if config.rescale_pixels else config.standardize
         fit = partial(
             fit_pipeline,
             config.pipeline,
             sample,
             rows=rows,
-            scaling=scaling,
+            scaling=config.scaling,
             formats=formats,
             sparse=sparse,
             weights=weights,

@@ -53,6 +53,15 @@ def test_a_table_is_described(sales: str, capsys: pytest.CaptureFixture[str]) ->
     assert not as_json(capsys, sales, set_=["data.drop=net,tax"])["leaks"]
 
 
+def test_pixels_are_not_reported_as_standardized(
+    sales: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    numbers = as_json(capsys, sales)
+    pixels = as_json(capsys, sales, set_=["data.rescale_pixels=true"])
+    assert "standardize" in numbers["columns"]["net"]["steps"]
+    assert "standardize" not in pixels["columns"]["net"]["steps"]
+
+
 def test_counts_cover_all_rows_of_a_sampled_table(
     sales: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
