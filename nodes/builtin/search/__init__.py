@@ -10,6 +10,7 @@ Each trial is an ordinary run of `nodes.builtin.driver`. Start reading at `sessi
     space     parses the keys and values to search
     study     chooses the next point and prunes trials, with Optuna
     variants  builds each trial's recipe, and keeps the scores comparable
+    ranking   the metric that ranks the trials
     records   the settings and the trials that a search stores
     journal   the file in which it stores them
     display   shows the progress

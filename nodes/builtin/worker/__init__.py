@@ -8,6 +8,7 @@ gradients, and calls this code in between. The layers are in `nodes.builtin.mode
   `trial` checks and times one step of it there.
 - `compute` gathers the examples of each minibatch. Start reading there, and then at `learner`.
   `sparse_compute` extends it to models with sparse tables, and `base_rate` initializes their bias.
+- `read_ahead` gathers the next examples while the device computes.
 - `learner` records and replays the kernel launches of a training step.
 - `host_vectors` moves weights and gradients between host and device, and `accumulation` lets a GPU add
   up microbatches first.

@@ -179,7 +179,6 @@ def mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 def test_download_is_cached(tmp_path: Path, mirror: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cache = tmp_path / "cache"
     monkeypatch.setattr(mnist_module, "cache_directory", lambda: cache)
-    monkeypatch.setattr(mnist_module, "MIRRORS", (mirror,))
     assert mnist_module.download(cache, (mirror,)) == cache
     assert sorted(path.name for path in cache.iterdir()) == sorted(small())
     assert mnist_module.download(cache, ()) == cache
