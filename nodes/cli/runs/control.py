@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from nodes.cli.runs.selection import Found, Run, SelectedRun, call, find, find_record, resolve_run
+from nodes.cli.runs.selection import Run, SelectedRun, call, find, find_record, resolve_run
 from nodes.run import (
     ClusterRun,
     DetachedRun,
@@ -151,16 +151,9 @@ def stop(
         paramserver runs stop NAME --join 127.0.0.1:7000
     """
     selected = resolve_run(run, cluster)
-    name, directory, place, record = selected
-
-    async def request(target: ClusterTarget, runs: ClusterRuns) -> Outcome:
-        found = await find(runs, name)
-        if found.state is not None and not found.state.ended:
-            return await _stop_detached(ClusterRun(name, directory, runs, target))
-        return await _stop_attached(runs, target, name, found)
-
+    name, _, place, record = selected
     if isinstance(place, ClusterTarget):
-        outcome, text = call(place, partial(request, place))
+        outcome, text = call(place, partial(_stop_on_cluster, selected, place))
     elif isinstance(place, RunState):
         outcome = "ended"
         text = "has already ended"
@@ -211,23 +204,27 @@ async def _stop_detached(run: DetachedRun) -> Outcome:
     return "ended", "has ended: `paramserver runs download` copies it"
 
 
-async def _stop_attached(
-    runs: ClusterRuns, target: ClusterTarget, run: str, found: Found
+async def _stop_on_cluster(
+    selected: SelectedRun, target: ClusterTarget, runs: ClusterRuns
 ) -> Outcome:
-    """Stop a run whose driver is the process that submitted it, or take it out of the queue."""
+    """Stop a cluster's run, whether it is detached, queued, or driven by its submitter."""
+    run = selected.name
     records = runs.coordinator.records
-    state, spec, driven = found
+    state, spec = await find(runs, run)
+    if state is not None and not state.ended:
+        return await _stop_detached(ClusterRun(run, selected.directory, runs, target))
     if spec is None:
         return "ended", "has already ended"
     if await _is_queued(records, run):
         text = "was taken out of the queue"
         await records.put_withdrawal(run, spec.attempt, f"run {run} {text} by {REASON}")
         return "dequeued", text
-    if state is not None and state.ended and state.tenure == spec.tenure:
+    if state is not None and state.tenure == spec.tenure:
         return "ended", "has already ended"  # its driver is about to withdraw it
-    if not driven:
+    members = await runs.coordinator.members.read()
+    if not any(member.id == spec.driver for member in members):
         return "stopping", f"has lost its driver, and ends within {spec.recovery_timeout:g} s"
-    async with connect_operator(target, await runs.coordinator.members.read()) as operator:
+    async with connect_operator(target, members) as operator:
         await operator.stop(REASON)
     return "stopping", "is stopping: the process that submitted it saves its model"
 

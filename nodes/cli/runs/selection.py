@@ -87,7 +87,8 @@ class SelectedRun(NamedTuple):
                 yield run
             return
         async with connect_stored_runs(place.cluster, place.join, place.secret) as runs:
-            if (await find(runs, self.name)).state is None:
+            state, _ = await find(runs, self.name)
+            if state is None:
                 raise UserError(
                     f"run {self.name} is not detached: its files are on the machine that submitted it"
                 )
@@ -326,29 +327,17 @@ def call_with(opening: AbstractAsyncContextManager[C], request: Callable[[C], Aw
         return run_loop(connected())
 
 
-class Found(NamedTuple):
-    """What a cluster knows about a run.
+async def find(runs: ClusterRuns, name: str) -> tuple[RunState | None, RunSpec | None]:
+    """Return a run's state in the cluster's storage, and its specification in the coordinator.
 
-    Attributes:
-        state: The run's state in the cluster's storage.
-        spec: Its specification in the coordinator.
-        driven: True if the driver that the specification names is a member of the cluster.
+    Raises:
+        UserError: The cluster has neither.
     """
-
-    state: RunState | None
-    spec: RunSpec | None
-    driven: bool
-
-
-async def find(runs: ClusterRuns, name: str) -> Found:
-    """Return what the cluster knows about a run; raise `UserError` if that is nothing."""
     state = await runs.state(name) if await runs.hosts() else None
     _, spec = await read_submitted(runs.coordinator.records, name)
     if state is None and spec is None:
         raise UserError(f"the cluster has no run {name}: `paramserver runs` with --join lists them")
-    members = await runs.coordinator.members.read()
-    driven = spec is not None and any(one.id == spec.driver for one in members)
-    return Found(state, spec, driven)
+    return state, spec
 
 
 async def read_rows(runs: ClusterRuns) -> list[dict[str, object]]:
