@@ -70,7 +70,7 @@ def doctor(
 
     target = resolve_cluster(options)
     cluster = target.cluster
-    flags = listener_flags(listen, None, None, None)
+    flags = listener_flags(listen)
     if listen is not None:
         cluster = cluster.model_copy(
             update={key: flags[f"cluster.{key}"] for key in ("host", "port")}

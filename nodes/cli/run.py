@@ -62,7 +62,7 @@ def run(
     name = sanitize_name(ScriptCommand.parse(script).name)
     result = Result(run=new_run_name(name), recipe=name)
     with foreground(result, json_=given.json_, progress=given.progress) as command:
-        flags = listener_flags(listen, None, insecure, None) | given.flags()
+        flags = listener_flags(listen, insecure) | given.flags()
         flags |= {"project.include": include or None, "project.exclude": exclude or None}
         flags["warn_only"] = warn_only or None
         if command.rejoin(given, detach=detach):

@@ -130,7 +130,7 @@ class PeerOptions(ClusterOptions):
 
     def flags(self) -> dict[str, object]:
         """Return the configuration keys that these options set; None means unset."""
-        return listener_flags(self.listen, self.secret_file, self.insecure, self.zookeeper)
+        return listener_flags(self.listen, self.insecure) | super().flags()
 
 
 def load_peer(
@@ -159,9 +159,7 @@ def without_zookeeper(config: paramserver.config.PeerConfig) -> paramserver.conf
     return config.model_copy(update={"cluster": cluster})
 
 
-def listener_flags(
-    listen: str | None, secret_file: Path | None, insecure: bool | None, zookeeper: str | None
-) -> dict[str, object]:
+def listener_flags(listen: str | None, insecure: bool | None = None) -> dict[str, object]:
     """Map the options of a command that listens to configuration keys; None means unset.
 
     Raises:
@@ -173,13 +171,7 @@ def listener_flags(
         )
     except ValueError as error:
         raise UserError(f"--listen {listen}: {error}") from None
-    return {
-        "cluster.host": host,
-        "cluster.port": port,
-        "cluster.secret_file": secret_file,
-        "cluster.insecure": insecure,
-        "cluster.zookeeper.address": zookeeper,
-    }
+    return {"cluster.host": host, "cluster.port": port, "cluster.insecure": insecure}
 
 
 @contextlib.contextmanager
