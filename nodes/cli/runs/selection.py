@@ -195,12 +195,10 @@ async def read_hosted_row(record: RunRecord) -> dict[str, object]:
                 }
                 if not state.ended:
                     row["write_error"] = report.write_error
-                    if (
-                        report.role is not DaemonRole.DRIVING
-                    ):  # the host has rebooted, or cannot write
-                        row["status"] = (
-                            "failing" if report.role is DaemonRole.FAILING else "interrupted"
-                        )
+                    if report.role is DaemonRole.FAILING:  # the host cannot write
+                        row["status"] = "failing"
+                    elif report.role is not DaemonRole.DRIVING:  # it has rebooted
+                        row["status"] = "interrupted"
                 return row
     return {"status": "unreachable"}
 

@@ -54,10 +54,8 @@ TRANSITIONS: dict[tuple[WatchState, WatchEvent], WatchState] = {
     (WatchState.CATCHING_UP, WatchEvent.DOWNLOADED): WatchState.SUPERSEDED,
     (WatchState.CATCHING_UP, WatchEvent.CAUGHT_UP): WatchState.DONE,
     (WatchState.CATCHING_UP, WatchEvent.STOP_WANTED): WatchState.REQUESTING_STOP,
-    (
-        WatchState.CATCHING_UP,
-        WatchEvent.RUN_ACTIVE,
-    ): WatchState.FOLLOWING,  # a takeover has replaced the end
+    # A takeover has replaced the end.
+    (WatchState.CATCHING_UP, WatchEvent.RUN_ACTIVE): WatchState.FOLLOWING,
 }
 """The next state. An event that is not listed for a state leaves it unchanged."""
 

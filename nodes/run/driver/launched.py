@@ -139,14 +139,13 @@ class LaunchedPeers:
         own: bool = True,
     ) -> None:
         self._min_shards = launch.peers.min_shards if own else 1
-        self._min_workers = launch.peers.min_workers
-        timeout = cluster.recovery_timeout
         # In an existing cluster, the user may start further workers, and let the run wait for them.
         self._awaited = 1 if own else cluster.min_workers
         self._peers = launch.peers
         self._peer = peer
         job = launch.peers.job
         workers = launch.peers.workers
+        timeout = cluster.recovery_timeout
         self.supervisor = Supervisor(
             launch.launcher, job, workers, bootstrap, recovery_timeout=timeout, review=review
         )
@@ -169,7 +168,7 @@ class LaunchedPeers:
     @property
     def min_workers(self) -> int:
         """The number of workers that the run's start still waits for."""
-        return min(max(len(self.workers - self._unavailable), 1), self._min_workers)
+        return min(max(len(self.workers - self._unavailable), 1), self._peers.min_workers)
 
     def preferred_to(self, worker: str) -> set[str]:
         """Return the workers that should be a script's main worker rather than ``worker``.
@@ -225,17 +224,15 @@ class LaunchedPeers:
 
         ``microbatches`` is the number with which an earlier driver has started the run, if any.
         """
-        least = max(self._min_workers, self._awaited)
+        least = max(self._peers.min_workers, self._awaited)
         build = partial(
             plan.spec, min_workers=least, min_shards=self._min_shards, microbatches=microbatches
         )
         spec = build(workers=least)
+        if spec.elastic_microbatches:
+            return spec
         # A fixed number of microbatches must leave one for each peer that may come.
-        return (
-            spec
-            if spec.elastic_microbatches
-            else build(workers=max(len(self._peers.workers), least))
-        )
+        return build(workers=max(len(self._peers.workers), least))
 
     def begin_attempt(self, driver: BaseDriver) -> None:
         """Set how many workers and shards the driver waits for before it starts or restarts training.
