@@ -10,7 +10,7 @@ import typer
 from nodes.cli import options
 from nodes.cli.foreground import foreground
 from nodes.cli.runs.selection import (
-    RUN_HELP,
+    RequiredRun,
     Run,
     call,
     find_record,
@@ -97,7 +97,7 @@ def download(
 
 
 def upload(
-    run: Annotated[str, typer.Argument(metavar="RUN", help=RUN_HELP)],
+    run: RequiredRun,
     url: Annotated[Path, typer.Argument(metavar="URL", help="Such as s3://bucket/runs/first.")],
     json_: Json = False,
 ) -> None:
@@ -164,7 +164,7 @@ def export(
 
 
 def delete(
-    run: Annotated[str, typer.Argument(metavar="RUN", help=RUN_HELP)],
+    run: RequiredRun,
     cluster: ClusterOptions,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     force: Annotated[

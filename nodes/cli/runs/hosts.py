@@ -7,18 +7,17 @@ from typing import Annotated
 
 import typer
 
-from nodes.cli.runs.selection import RUN_HELP, call_with, find_record
+from nodes.cli.runs.selection import RequiredRun, call_with, find_record
 from nodes.run import RunRecord, SshRun, add_host, remove_host, survey_new_host
 from paramserver.base import echo
 from paramserver.cli import Json, interruptible, print_result
 from paramserver.config import check_host
 from paramserver.errors import UserError
 
-RunName = Annotated[str, typer.Argument(metavar="RUN", help=RUN_HELP)]
 Host = Annotated[str, typer.Argument(metavar="HOST", help="The machine, as in --hosts.")]
 
 
-def add(run: RunName, host: Host, json_: Json = False) -> None:
+def add(run: RequiredRun, host: Host, json_: Json = False) -> None:
     """Add a machine to a run over SSH. The others train on while it installs the packages.
 
     Examples:
@@ -34,7 +33,7 @@ def add(run: RunName, host: Host, json_: Json = False) -> None:
     _change(record, lambda opened: add_host(opened, surveyed), json_=json_)
 
 
-def remove(run: RunName, host: Host, json_: Json = False) -> None:
+def remove(run: RequiredRun, host: Host, json_: Json = False) -> None:
     """Take a machine out of a run over SSH, or declare that an unreachable one is gone.
 
     If it runs the driver, the run stops at a checkpoint, and continues on another host.

@@ -54,6 +54,7 @@ LISTING_TIMEOUT = 30.0
 """Seconds for which a listing waits for the host of a run over SSH."""
 
 RUN_HELP = "The run's name or directory."
+RequiredRun = Annotated[str, typer.Argument(metavar="RUN", help=RUN_HELP)]
 Run = Annotated[
     str | None,
     typer.Argument(metavar="RUN", help=f"{RUN_HELP} Needed only if there are several runs."),

@@ -11,7 +11,7 @@ import typer
 
 from nodes.cli.runs.selection import parse_run
 from nodes.run import parse_path
-from paramserver.base import echo, escape_controls, format_columns, run_loop
+from paramserver.base import echo, format_columns, run_loop
 from paramserver.checkpoint import (
     Checkpoint,
     ListedVersion,
@@ -152,6 +152,6 @@ def review(
     for name, verdict in left.items():
         state = "held" if verdict.is_held else "learned"
         files.append({"file": name, "state": state, "reason": str(verdict.anomaly)})
-    rows = [[escape_controls(cell) for cell in file.values()] for file in files]
-    lines = format_columns([["FILE", "STATE", "REASON"], *rows], "<<<")
+    rows = [list(file.values()) for file in files]
+    lines = format_columns([["FILE", "STATE", "REASON"], *rows])
     print_result({"files": files}, lines if files else ["no file awaits a review"], json_=json_)

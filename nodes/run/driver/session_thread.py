@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from nodes.run.driver.session import Session
-from paramserver.base import run_loop
+from paramserver.base import TERMINATION_SIGNALS, run_loop
 from paramserver.cli import SignalDebouncer
 from paramserver.monitor import Mailbox, ProgressDisplay
 from paramserver.training import Event
@@ -181,7 +181,7 @@ def handle_signals(request_stop: Callable[[str], None]) -> Iterator[list[signal.
 
     before = {}
     if threading.current_thread() is threading.main_thread():
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        for number in TERMINATION_SIGNALS:
             own = signal.getsignal(number)
             ours = number is signal.SIGINT and own not in (None, signal.SIG_IGN)
             if ours or own is signal.SIG_DFL:
