@@ -60,11 +60,7 @@ def temporary_forwarding(host: str, given: Sequence[str], forward: Sequence[str]
         if path is not None:
             # With the user's configuration, ssh would also cancel the forwardings that it lists.
             shared = ["-F", "/dev/null", "-S", path.replace("%", "%%")]
-            command = ["ssh", *shared, "-O", "cancel", *forward, "--", host]
-            with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-                subprocess.run(
-                    command, input=b"", capture_output=True, timeout=CANCEL_TIMEOUT, check=False
-                )
+            _try_ssh([*shared, "-O", "cancel", *forward], host, CANCEL_TIMEOUT)
 
 
 def _configuration(host: str, given: Sequence[str]) -> dict[str, str]:
@@ -73,12 +69,16 @@ def _configuration(host: str, given: Sequence[str]) -> dict[str, str]:
     A failure gives an empty result, because the login will report the cause anyway.
     """
     # In batch mode, Debian's ssh reports a ServerAliveInterval that the user has not set.
-    command = ["ssh", "-G", "-oBatchMode=no", *given, "--", host]
-    try:
-        done = subprocess.run(
-            command, input=b"", capture_output=True, timeout=QUERY_TIMEOUT, check=False
-        )
-    except (OSError, subprocess.TimeoutExpired):
-        return {}
-    lines = [line.partition(" ") for line in done.stdout.decode(errors="replace").splitlines()]
+    output = _try_ssh(["-G", "-oBatchMode=no", *given], host, QUERY_TIMEOUT)
+    lines = [line.partition(" ") for line in output.splitlines()]
     return {key: value for key, _, value in lines}
+
+
+def _try_ssh(options: Sequence[str], host: str, timeout: float) -> str:
+    """Run ``ssh`` and return its output, which is empty if it cannot start or takes too long."""
+    command = ["ssh", *options, "--", host]
+    try:
+        done = subprocess.run(command, input=b"", capture_output=True, timeout=timeout, check=False)
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    return done.stdout.decode(errors="replace")
