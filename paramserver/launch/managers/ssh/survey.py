@@ -103,19 +103,14 @@ def survey_hosts(
                 except (NotReady, TryAgain) as error:
                     if not waiting and not any(host.is_ready for host in found.values()):
                         raise NotReady(f"no host is ready; {name}: {error}") from None
-                    echo(describe_failure(name, error))
                     if isinstance(error, TryAgain):
+                        echo(f"warning: {name} is unreachable, and joins when it answers: {error}")
                         found[name] = SurveyedHost(name)
+                    else:
+                        echo(f"warning: {name} is left out: {error}")
         finally:
             stop.set()
     return [found[name] for name in names if name in found]
-
-
-def describe_failure(host: str, error: NotReady | TryAgain) -> str:
-    """Return the line that tells the user what is wrong with a host, and what becomes of it."""
-    if isinstance(error, TryAgain):
-        return f"warning: {host} is unreachable, and joins when it answers: {error}"
-    return f"warning: {host} is left out: {error}"
 
 
 def prepare_host(
