@@ -98,13 +98,8 @@ def _create_in_thread(settings: dict[str, str], log: Path, timeout: float) -> An
     The thread makes the timeout possible. It also keeps PySpark from replacing the handler of SIGINT,
     which PySpark does on the main thread.
     """
-
-    def create() -> Any:
-        with translate_spark_errors("cannot start Spark"):
-            return _create(settings, log)
-
     echo(f"starting a Spark application; its log is {log}")
-    created = call_in_daemon_thread("start Spark", create)
+    created = call_in_daemon_thread("start Spark", _create, settings, log)
     waited = 0.0
     while waited < timeout:
         step = min(NOTICE_INTERVAL, timeout - waited)
@@ -115,6 +110,7 @@ def _create_in_thread(settings: dict[str, str], log: Path, timeout: float) -> An
     raise NotReady(f"Spark did not start in {timeout:.0f} s (launch.queue_timeout): see {log}")
 
 
+@translate_spark_errors("cannot start Spark")
 def _create(settings: dict[str, str], log: Path) -> Any:
     from pyspark import SparkConf, SparkContext
     from pyspark.errors import PySparkRuntimeError

@@ -70,14 +70,8 @@ def task_size(settings: Settings, cpus: int, gpus: float) -> TaskSize:
     if cpus <= default.cpus and gpus <= default.gpus:
         return default
     if is_local(settings):
-        value: float
-        if cpus > default.cpus:
-            key = "spark.task.cpus"
-            value = cpus
-        else:
-            key = TASK_GPUS
-            value = gpus
-        raise UserError(f"Spark's local mode has no resource profiles: set {key}={value:g}")
+        setting = f"spark.task.cpus={cpus:g}" if cpus > default.cpus else f"{TASK_GPUS}={gpus:g}"
+        raise UserError(f"Spark's local mode has no resource profiles: set {setting}")
     return TaskSize(max(cpus, default.cpus), gpus)
 
 
