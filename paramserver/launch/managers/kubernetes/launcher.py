@@ -16,6 +16,7 @@ import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -180,7 +181,7 @@ class KubernetesLauncher:
         """Return each peer's status from its pod, and extend the time limits of the peers' Jobs."""
         jobs = {job["metadata"]["name"]: job for job in self._list("jobs")}
         pods = {_slot_of(pod): pod for pod in self._list("pods")}
-        refusals: dict[str, PeerStatus | None] = {}
+        refusal = cache(self._refusal)  # one request per Job, however many peers it has
         statuses = {}
         for peer, (name, index) in self._slots.items():
             if (pod := pods.get((name, index))) is not None:
@@ -189,9 +190,7 @@ class KubernetesLauncher:
                 continue
             status = podless_status(jobs.get(name), index)
             if status.state == "pending":
-                if name not in refusals:
-                    refusals[name] = self._refusal(name)
-                status = refusals[name] or status
+                status = refusal(name) or status
             statuses[peer] = status
         self._extend_deadlines(statuses)
         return statuses
