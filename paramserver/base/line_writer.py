@@ -50,9 +50,5 @@ class LineWriter:
 @contextlib.contextmanager
 def nonblocking_echo() -> Iterator[None]:
     """Route `echo` through a `LineWriter` within this context, so a stalled stderr never blocks."""
-    writer = LineWriter(echo)
-    try:
-        with redirect_echo(writer):
-            yield
-    finally:
-        writer.close()
+    with contextlib.closing(LineWriter(echo)) as writer, redirect_echo(writer):
+        yield
