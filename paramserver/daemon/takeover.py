@@ -222,10 +222,8 @@ class Takeover:
             if report.version[0] != appointment.term:
                 continue
             if report.copy and report.copy.ended and report.copy.term == appointment.term:
-                return (
-                    PollEvent.DRIVER_LOST,
-                    f"{host} does not answer",
-                )  # and nothing is lost with it
+                # This copy has the run's result, so nothing is lost with the host.
+                return PollEvent.DRIVER_LOST, f"{host} does not answer"
             if report.silence < self._patience:
                 is_heard |= report.has_heard
             elif name != LOCALHOST or poll.is_driver_down:
