@@ -68,10 +68,7 @@ def select_device(
         raise DeviceError(_no_device_message(select, failed))
     for info, result in failed:
         on_progress(f"skipping device {info}, which failed its self-test: {result.reason}")
-    if not working:
-        return numpy_device()
-    best, result = working[0]
-    return replace(best, width=result.width)
+    return working[0] if working else numpy_device()
 
 
 def select_cpu(select: str = "auto", target: str | None = None) -> DeviceInfo:
@@ -92,7 +89,7 @@ def best_cpu(target: str | None = None) -> DeviceInfo:
 def working_devices(kind: str, target: str | None = None) -> list[DeviceInfo]:
     """Return the devices of one type that pass their probe, best first. Call `check_drivers` first."""
     working, _ = _probe_all(_matching(devices(target), kind), lambda _: None)
-    return [replace(info, width=result.width) for info, result in working]
+    return working
 
 
 def select_gpus(
@@ -113,7 +110,7 @@ def select_gpus(
         return []
     check_drivers(on_progress)
     working, _ = _probe_all(_matching(devices(target), selector), on_progress)
-    return [info for info, _ in working if info.type == "gpu" and info.kind == working[0][0].kind]
+    return [info for info in working if info.type == "gpu" and info.kind == working[0].kind]
 
 
 def selects_all(select: str) -> bool:
@@ -136,7 +133,7 @@ def select_all(
     """
     best = select_device("auto", target, on_progress)
     working, _ = _probe_all(devices(target), on_progress)
-    ranked = [replace(info, width=result.width) for info, result in working] or [best]
+    ranked = working or [best]
     if best.type == "gpu":
         platforms = {info.name: info.platform for info in reversed(ranked)}
         chosen = [
@@ -167,34 +164,32 @@ def _matching(available: Sequence[DeviceInfo], selector: str) -> list[DeviceInfo
     ]
 
 
-Probed = list[tuple[DeviceInfo, ProbeResult]]
-
-
 def _probe_all(
     candidates: Sequence[DeviceInfo], on_progress: ProgressCallback, since: float | None = None
-) -> tuple[Probed, Probed]:
+) -> tuple[list[DeviceInfo], list[tuple[DeviceInfo, ProbeResult]]]:
     """Probe the candidates one device type at a time, until a type has a working device.
 
     `on_progress` and `since` are passed on to `probe_device`.
 
     Returns:
-        The working devices of that type, best first, and all devices that failed their probe.
+        The working devices of that type with their SIMD widths, best first, and all devices that failed
+        their probe.
     """
-    failed: Probed = []
+    failed: list[tuple[DeviceInfo, ProbeResult]] = []
     for kind in DEVICE_TYPES:
         of_kind = [info for info in candidates if info.type == kind]
         results = [(info, probe_device(info, on_progress, since)) for info in of_kind]
-        failed += [pair for pair in results if not pair[1].ok]
-        working = [pair for pair in results if pair[1].ok]
+        failed += [(info, result) for info, result in results if not result.ok]
+        working = [replace(info, width=result.width) for info, result in results if result.ok]
         if working:
-            return sorted(working, key=lambda pair: _rank(*pair), reverse=True), failed
+            return sorted(working, key=_rank, reverse=True), failed
     return [], failed
 
 
-def _rank(info: DeviceInfo, result: ProbeResult) -> tuple[int, bool, tuple[int, ...], int]:
+def _rank(info: DeviceInfo) -> tuple[int, bool, tuple[int, ...], int]:
     if info.type != "cpu":
         return int(info.dedicated_memory), False, (), -info.index
-    return result.width, info.platform == POCL, parse_version(info.driver), -info.index
+    return info.width, info.platform == POCL, parse_version(info.driver), -info.index
 
 
 def parse_version(driver: str) -> tuple[int, ...]:
