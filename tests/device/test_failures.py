@@ -75,7 +75,7 @@ def test_memory_limit_is_rejected_for_numpy() -> None:
 
 
 def test_failed_launch_leaves_device_usable(opencl: OpenCLEngine) -> None:
-    program = opencl.device.build("__kernel void one(__global float *a) { a[0] = 1; }", {})
+    program = opencl.device.build("__kernel void one(__global float *a) { a[0] = 1; }")
     kernel = Kernel(opencl.device, program, "one", (None,))
     array = opencl.empty((1,))
     too_many = 1 << 20
@@ -90,7 +90,7 @@ def test_build_error_names_the_device(
     opencl: OpenCLEngine, capfd: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(DeviceError, match="compile kernels") as caught:
-        opencl.device.build("__kernel void f( {", {})
+        opencl.device.build("__kernel void f( {")
     assert opencl.info.name in str(caught.value)
     capfd.readouterr()  # compilers also print the error to stderr
 

@@ -22,7 +22,7 @@ __kernel void one_place(__global float *a) { a[0] = get_global_id(0); }
 )
 def test_known_bug_is_reported(name: str, report: str, capfd: pytest.CaptureFixture[str]) -> None:
     device = DeviceContext(select_device())
-    kernel = Kernel(device, device.build(FAULTY, {}), name, (None,))
+    kernel = Kernel(device, device.build(FAULTY), name, (None,))
     kernel((8,), (1,), device.buffer(16))
     device.close()
     assert report in capfd.readouterr().err

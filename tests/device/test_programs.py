@@ -52,7 +52,7 @@ def test_other_threads_run_while_the_first_launch_compiles(with_all_queues: Open
     if device.inline is None:
         pytest.skip("the driver has no device that computes in the calling thread")
     never_cached = f"__kernel void fresh(__global uint *x) {{ x[0] = {secrets.randbits(31)}; }}"
-    kernel = Kernel(device, device.build(never_cached, {}), "fresh", (None,))
+    kernel = Kernel(device, device.build(never_cached), "fresh", (None,))
     launch = threading.Thread(
         target=kernel, args=((1,), (1,), device.buffer(4)), kwargs={"work": 0.0}
     )

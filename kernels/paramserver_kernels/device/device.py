@@ -183,14 +183,14 @@ class DeviceContext:
             self._build_reported = True
             self.on_progress(f"compiling kernels for device {self.info} (first use only)")
 
-    def build(self, text: str, values: Mapping[str, int | str]) -> Any:
-        """Compile the source `text` with the common macros and those in `values` defined."""
+    def build(self, text: str) -> Any:
+        """Compile the source `text` with the common macros defined."""
         shared = {f"ACTIVATION_{entry.name.upper()}": entry.code for entry in ACTIVATIONS.values()}
         build = programs.build_cached if self.info.type == "cpu" else programs.build
         # Putting the target CPU in the source makes it part of every cache key.
         title = f"/* {cache_name(self.info.target, host_isa_level())} */\n"
         constants = {"LANES": str(self.lanes), "LEAKY_RELU_SLOPE": f"{LEAKY_RELU_SLOPE}f"}
-        full_source = title + define({**constants, **shared, **values}) + text
+        full_source = title + define({**constants, **shared}) + text
         with self.translate_errors("compile kernels"), warnings.catch_warnings():
             # Build logs contain harmless remarks; real failures raise. Warnings are also disabled
             # with -w: PoCL 3.0 loses a program's kernels if clang warns, which it does for every
@@ -211,7 +211,7 @@ class DeviceContext:
         PoCL 3.0 (LLVM 14) does not detect AVX-512 on AMD CPUs, although it reports 16 for
         CL_DEVICE_NATIVE_VECTOR_WIDTH_FLOAT. The query kernel is compiled but never run.
         """
-        program = self.build(source("vector_width.cl"), {})
+        program = self.build(source("vector_width.cl"))
         with self.translate_errors("query the vector width"):
             kernel = cl.Kernel(program, "width")
             info = cl.kernel_work_group_info.COMPILE_WORK_GROUP_SIZE

@@ -26,6 +26,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
 import pyopencl as cl
 from pyopencl import enqueue_nd_range_kernel as enqueue
 
@@ -33,6 +34,11 @@ from paramserver_kernels.device.device import DeviceContext, KernelLaunch
 from paramserver_kernels.device.error_translation import translate_error
 from paramserver_kernels.device.native_launch import NativeLaunches
 from paramserver_kernels.errors import KernelError
+
+VIEW = (None, np.uint64)
+"""The types of the two arguments that a kernel's `VIEW` parameter takes: a buffer and an offset."""
+ITEMS = (np.uint64, np.int32)
+"""The types of the last two arguments of many kernels, `items` and `per_thread`."""
 
 
 class Kernel:
@@ -101,6 +107,12 @@ class Kernel:
         # An OpenCL kernel object holds one set of arguments, so each recorded launch has its own
         # object. That object does not keep its buffers alive, so the launch stores `args` too.
         device.recorded.append(KernelLaunch(kernel, grid, group, args, work))
+
+
+def build_kernels(device: DeviceContext, text: str, **types: Sequence[Any]) -> dict[str, Kernel]:
+    """Compile the source `text`, and return the kernels whose argument types are given, by name."""
+    program = device.build(text)
+    return {name: Kernel(device, program, name, types[name]) for name in types}
 
 
 class RecordedLaunches:

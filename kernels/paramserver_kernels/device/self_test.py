@@ -27,7 +27,7 @@ def run_self_test(info: DeviceInfo) -> int:
     from paramserver_kernels.device.kernel import Kernel
 
     device = DeviceContext(info)
-    program = device.build(source("common.cl", "self_test.cl"), {})
+    program = device.build(source("common.cl", "self_test.cl"))
     kernel = Kernel(device, program, "self_test", (None, None, np.int32))
     x = np.linspace(-3, 3, SIZE + 16, dtype=np.float32)
     y = np.zeros_like(x)

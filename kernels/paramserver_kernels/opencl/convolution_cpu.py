@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 
 from paramserver_kernels.device.device import BufferRef, DeviceContext, source
-from paramserver_kernels.device.kernel import Kernel
+from paramserver_kernels.device.kernel import ITEMS, VIEW, build_kernels
 from paramserver_kernels.engine.convolution import Convolution, ConvolutionShape
 from paramserver_kernels.opencl.convolution_layout import (
     ConvolutionKernels,
@@ -24,8 +24,6 @@ POSITIONS_PER_BLOCK = 1200
 CACHED_ELEMENTS = 4096
 """Elements of grad_output per block, sized to stay in a core's cache across all filter taps."""
 
-_BUFFER = (None, np.uint64)
-
 
 class CpuConvolution(ConvolutionKernels):
     """Computes convolutions on a CPU, vectorized over output positions; see convolution.cl."""
@@ -43,19 +41,16 @@ class CpuConvolution(ConvolutionKernels):
 
     def _build(self) -> None:
         ints = (np.int32,)
-        shared = (np.uint64, np.int32)
         types: dict[str, tuple[Any, ...]] = {
-            "pad": (*_BUFFER, None, *ints * 8, *shared),
-            "unpad": (None, *_BUFFER * 2, *ints * 9, *shared),
-            "transpose_weights": (*_BUFFER, None, *ints * 2, *shared),
-            "convolve": (*_BUFFER * 4, None, None, *ints * 8),
-            "convolve_backward_data": (*_BUFFER, None, *_BUFFER * 2, None, None, *ints * 8),
-            "convolve_backward_filter": (*_BUFFER * 4, None, None, *ints * 8),
+            "pad": (*VIEW, None, *ints * 8, *ITEMS),
+            "unpad": (None, *VIEW * 2, *ints * 9, *ITEMS),
+            "transpose_weights": (*VIEW, None, *ints * 2, *ITEMS),
+            "convolve": (*VIEW * 4, None, None, *ints * 8),
+            "convolve_backward_data": (*VIEW, None, *VIEW * 2, None, None, *ints * 8),
+            "convolve_backward_filter": (*VIEW * 4, None, None, *ints * 8),
         }
-        program = self._device.build(source("common.cl", "pad.cl", "convolution.cl"), {})
-        self._kernels = {
-            name: Kernel(self._device, program, name, args) for name, args in types.items()
-        }
+        text = source("common.cl", "pad.cl", "convolution.cl")
+        self._kernels = build_kernels(self._device, text, **types)
 
     def _launch(self, name: str, items: int, work: int, *args: Any) -> None:
         """Launch a kernel over `items` items, each of which processes about `work` elements."""

@@ -1,9 +1,11 @@
 """Direct convolution for AVX-512 CPUs when there are few input or output channels."""
 
+from typing import Any
+
 import numpy as np
 
 from paramserver_kernels.device.device import BufferRef, DeviceContext, source
-from paramserver_kernels.device.kernel import Kernel
+from paramserver_kernels.device.kernel import ITEMS, VIEW, build_kernels
 from paramserver_kernels.engine.convolution import Convolution
 from paramserver_kernels.opencl.convolution_cpu import CpuConvolution
 from paramserver_kernels.opencl.convolution_layout import ScratchBuffer
@@ -16,8 +18,6 @@ must not depend on the number of cores, because it determines the order of the s
 """
 CACHED_ELEMENTS = 96 << 10
 """Approximate elements of grad_output per block, sized to stay in L2 cache across all filter taps."""
-
-_BUFFER = (None, np.uint64)
 
 
 class FewChannelsConvolution(CpuConvolution):
@@ -36,15 +36,13 @@ class FewChannelsConvolution(CpuConvolution):
     def _build(self) -> None:
         super()._build()
         ints = (np.int32,)
-        program = self._device.build(source("common.cl", "convolution_few_channels.cl"), {})
-        self._kernels |= {
-            name: Kernel(self._device, program, name, types)
-            for name, types in (
-                (self.FORWARD_KERNEL, (*_BUFFER * 4, None, None, *ints * 8)),
-                ("backward_filter_few_channels", (*_BUFFER * 2, None, None, None, *ints * 9)),
-                ("reduce_splits", (None, *_BUFFER * 2, *ints * 3, np.uint64, np.int32)),
-            )
+        types: dict[str, tuple[Any, ...]] = {
+            self.FORWARD_KERNEL: (*VIEW * 4, None, None, *ints * 8),
+            "backward_filter_few_channels": (*VIEW * 2, None, None, None, *ints * 9),
+            "reduce_splits": (None, *VIEW * 2, *ints * 3, *ITEMS),
         }
+        text = source("common.cl", "convolution_few_channels.cl")
+        self._kernels |= build_kernels(self._device, text, **types)
 
     def backward_filter(self, call: Convolution[BufferRef]) -> None:
         """Enqueue the gradient with respect to the weights and bias."""

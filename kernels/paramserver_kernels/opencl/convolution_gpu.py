@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 
 from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
-from paramserver_kernels.device.kernel import Kernel
+from paramserver_kernels.device.kernel import VIEW, Kernel
 from paramserver_kernels.engine.convolution import Convolution, ConvolutionShape
 from paramserver_kernels.engine.operation import ITEM_PER_THREAD
 from paramserver_kernels.opencl.convolution_layout import (
@@ -20,8 +20,6 @@ GROUP_TILE = 64
 MAX_SPLITS = 64
 """Maximum number of work-groups that split the weight gradient's sum over the minibatch (split-K)."""
 
-_BUFFER = (None, np.uint64)
-
 
 class GpuConvolution(ConvolutionKernels):
     """Computes convolutions on a GPU as implicit matrix products; see convolution_local.cl."""
@@ -30,17 +28,17 @@ class GpuConvolution(ConvolutionKernels):
         self._layouts = LayoutCache(device, 1)
         self._x = ScratchBuffer(device)
         self._partials = ScratchBuffer(device)
-        types = (*_BUFFER * 4, None, None, *(np.int32,) * 23)
+        types = (*VIEW * 4, None, None, *(np.int32,) * 23)
         texts = [
             define({"PASS": index}) + source("common.cl", "convolution_local.cl")
             for index in range(3)
         ]
         with device.build_lock(texts):
-            programs = [device.build(text, {}) for text in texts]
+            programs = [device.build(text) for text in texts]
             self._passes = [Kernel(device, program, "implicit_gemm", types) for program in programs]
-            reduce_types = (None, *_BUFFER * 2, np.int32, np.int32, np.uint64, np.uint64)
+            reduce_types = (None, *VIEW * 2, np.int32, np.int32, np.uint64, np.uint64)
             self._reduce = Kernel(device, programs[2], "reduce_splits", reduce_types)
-            pad_types = (*_BUFFER, None, *(np.int32,) * 4, np.uint64)
+            pad_types = (*VIEW, None, *(np.int32,) * 4, np.uint64)
             self._pad = Kernel(device, programs[0], "pad", pad_types)
 
     def _padded_input(

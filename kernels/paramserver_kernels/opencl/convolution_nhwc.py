@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 
 from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
-from paramserver_kernels.device.kernel import Kernel
+from paramserver_kernels.device.kernel import ITEMS, VIEW, build_kernels
 from paramserver_kernels.engine.convolution import Convolution, ConvolutionShape
 from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.opencl.convolution_layout import ConvolutionKernels, ScratchBuffer, warm_up
@@ -52,22 +52,17 @@ class NhwcConvolution(ConvolutionKernels):
         self._sums = ScratchBuffer(device)
         self._workspace = ScratchBuffer(device)
         ints = (np.int32,)
-        at = (None, np.uint64)
-        shared = (np.uint64, np.int32)
         types: dict[str, tuple[Any, ...]] = {
-            "pack_weights": (*at, None, *ints * 7, *shared),
-            "pack_runs": (*at, None, None, np.int32, *shared),
+            "pack_weights": (*VIEW, None, *ints * 7, *ITEMS),
+            "pack_runs": (*VIEW, None, None, np.int32, *ITEMS),
             "convolve_nhwc": (None,) * 8,
             "backward_data_nhwc": (None,) * 8,
             "backward_filter_nhwc": (None,) * 6,
-            "reduce_splits": (None, *at * 2, *ints * 5, *shared),
+            "reduce_splits": (None, *VIEW * 2, *ints * 5, *ITEMS),
         }
         text = _source()
         with device.build_lock([text]):
-            program = device.build(text, {})
-            self._kernels = {
-                name: Kernel(device, program, name, args) for name, args in types.items()
-            }
+            self._kernels = build_kernels(device, text, **types)
             warm_up(device, self.forward, self._backward_data_by_rows, self.backward_filter)
 
     def _launch(self, name: str, items: int, *args: Any) -> None:

@@ -63,14 +63,13 @@ class Gemm:
 
     def _compile(self, device: DeviceContext) -> None:
         sources = gemm_sources(device)
+        types = (*(None,) * 5, cltypes.long16)
         # Processes on a host start with different layouts, so they compile them in parallel.
         first = os.getpid() % len(LAYOUTS)
         for layout in (*LAYOUTS[first:], *LAYOUTS[:first]):
             with device.build_lock([sources[layout]]):
-                program = device.build(sources[layout], {})
-                self._kernels[layout] = Kernel(
-                    device, program, "gemm", (*(None,) * 5, cltypes.long16)
-                )
+                program = device.build(sources[layout])
+                self._kernels[layout] = Kernel(device, program, "gemm", types)
                 self._warm_up(device, layout)
 
     def _warm_up(self, device: DeviceContext, layout: GemmLayout) -> None:

@@ -19,7 +19,7 @@ import numpy as np
 from pyopencl import cltypes
 
 from paramserver_kernels.device.device import DeviceContext, define, source
-from paramserver_kernels.device.kernel import Kernel
+from paramserver_kernels.device.kernel import Kernel, build_kernels
 from paramserver_kernels.engine.arrays import GemmLayout
 from paramserver_kernels.engine.operation import ITEM_PER_THREAD
 from paramserver_kernels.opencl.convolution_layout import ScratchBuffer
@@ -106,10 +106,7 @@ class GpuGemm:
         scalars[8:12] = 0, 1, 0, MIN_SLICE
         empty = (*(None,) * 5, scalars, None)
         with device.build_lock([text]):
-            program = device.build(text, {})
-            gemm, add_slices = (
-                Kernel(device, program, one, types) for one in ("gemm", "add_slices")
-            )
+            gemm, add_slices = build_kernels(device, text, gemm=types, add_slices=types).values()
             device.warm_up(lambda: gemm(_GROUP, _GROUP, *empty))
             if tile == TILES[-1]:
                 device.warm_up(lambda: add_slices(*ITEM_PER_THREAD.launch_sizes(1), *empty))

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
-from paramserver_kernels.device.kernel import Kernel
+from paramserver_kernels.device.kernel import ITEMS, VIEW, Kernel
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.operation import Operation, WorkGroup
 
@@ -65,9 +65,8 @@ class Operations:
         with device.build_lock([text, operation.name]):
             program = self._programs.get((operation.source, group))
             if program is None:
-                program = self._programs[operation.source, group] = device.build(text, {})
-            at = (None, np.uint64) * arrays
-            types = (*at, *operation.scalars, np.uint64, np.int32)
+                program = self._programs[operation.source, group] = device.build(text)
+            types = (*VIEW * arrays, *operation.scalars, *ITEMS)
             kernel = Kernel(device, program, operation.name, types)
             dummies = [part for _ in range(arrays) for part in (device.buffer(WARM_UP_BYTES), 0)]
             scalars = [1 for _ in operation.scalars]

@@ -79,7 +79,7 @@ class OptimizerProgram:
         types = (*(None,) * 9, cltypes.ulong8, cltypes.float16)
         self._bytes = 4 * (3 + 2 * self._states)
         with device.build_lock([text]):
-            self._kernel = Kernel(device, device.build(text, {}), "apply_optimizer", types)
+            self._kernel = Kernel(device, device.build(text), "apply_optimizer", types)
             self._warm_up()
 
     def _warm_up(self) -> None:
