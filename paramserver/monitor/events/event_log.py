@@ -32,12 +32,25 @@ PROGRESS_INTERVAL = 1.0
 METRICS_PER_INTERVAL = 32
 
 
-def progress_interval(run: RunDocument) -> float:
-    """Return the least seconds between two records of a run's progress.
+class ProgressThrottle:
+    """Limits how often a run's progress is recorded.
 
     The interval grows with the number of metrics, or a thousand would take gigabytes a day.
     """
-    return PROGRESS_INTERVAL * max(len(run["metrics"]) / METRICS_PER_INTERVAL, 1)
+
+    def __init__(self) -> None:
+        self._time = 0.0
+        self._step = 0
+
+    def admit(self, run: RunDocument, now: float) -> bool:
+        """Return True, and start the next interval, if a record is due at the Unix time ``now``."""
+        interval = PROGRESS_INTERVAL * max(len(run["metrics"]) / METRICS_PER_INTERVAL, 1)
+        is_recent = 0 <= now - self._time < interval  # the clock may jump back
+        if run["phase"] != "train" or run["steps"] == self._step or is_recent:
+            return False
+        self._time = now
+        self._step = run["steps"]
+        return True
 
 
 class EventLog:
@@ -63,8 +76,7 @@ class EventLog:
         self._run: Mapping[str, Any] = {}
         self._pending: list[Mapping[str, Any]] = []
         self._last_time = 0.0
-        self._progress_time = 0.0
-        self._progress_step = 0
+        self._throttle = ProgressThrottle()
 
     def __enter__(self) -> EventLog:
         return self
@@ -87,11 +99,7 @@ class EventLog:
                 age = run["elapsed"] - entry.get("elapsed", 0.0)
                 self._write(entry, min(max(now - age, self._last_time), now))
             self._pending.clear()
-            # The clock may jump back.
-            recent = 0 <= now - self._progress_time < progress_interval(run)
-            if run["phase"] == "train" and run["steps"] != self._progress_step and not recent:
-                self._progress_time = now
-                self._progress_step = run["steps"]
+            if self._throttle.admit(run, now):
                 self._write({"kind": "progress"}, now)
         elif event["kind"] == "end":
             names = ("status", "error", "cause", "stopped_because", "seconds")

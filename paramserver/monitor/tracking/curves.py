@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple, cast
 
-from paramserver.monitor.events.event_log import progress_interval
+from paramserver.monitor.events.event_log import ProgressThrottle
 from paramserver.scheduler import workers_in_use
 from paramserver.training import Event
 
@@ -36,8 +36,7 @@ class Curves:
 
     def __init__(self) -> None:
         self._epoch = 0
-        self._progress_step = 0
-        self._progress_time = 0.0
+        self._throttle = ProgressThrottle()
 
     def points(self, event: Event, now: float) -> Points | None:
         """Return the points of an event that arrived at the Unix time ``now``, if it has any."""
@@ -55,12 +54,7 @@ class Curves:
                 return Points(event["result"].steps, now, _named("test", tested))
         if event["kind"] == "progress":
             run = event["run"]
-            # The clock may jump back.
-            recent = 0 <= now - self._progress_time < progress_interval(run)
-            moved = run["steps"] != self._progress_step
-            if run["phase"] == "train" and run["metrics"] and moved and not recent:
-                self._progress_step = run["steps"]
-                self._progress_time = now
+            if run["metrics"] and self._throttle.admit(run, now):
                 return _recent(run, run["steps"], len(workers_in_use(run)), now)
         return None
 
