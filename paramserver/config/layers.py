@@ -144,16 +144,13 @@ class ConfigLayers:
         if key and isinstance(key[-1], int) and key[:-1] in self._sources:
             key = key[:-1]
         source = self._sources.get(key)
-        if source is None:
-            for length in range(len(key), 0, -1):
-                below = [s for known, s in self._sources.items() if known[:length] == key[:length]]
-                if below:
-                    source = below[-1]
-                    break
-        origin = source.origin if source is not None else name
-        if source is not None and key in self._sources and source.error_prefix != origin:
+        if source is not None and source.error_prefix != source.origin:
             return source.error_prefix
-        return f"{origin}: {dotted(key)}" if key else origin
+        for length in range(len(key), 0, -1):
+            below = [s for known, s in self._sources.items() if known[:length] == key[:length]]
+            if below:
+                return f"{below[-1].origin}: {dotted(key)}"
+        return f"{name}: {dotted(key)}" if key else name
 
     def provenance(self, values: Mapping[str, object]) -> dict[str, str]:
         """Return, by dotted key, the source of every value that was set or appears in ``values``."""
