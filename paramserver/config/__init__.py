@@ -97,7 +97,6 @@ if TYPE_CHECKING:
         ClusterConfig,
         DeviceConfig,
         FilePath,
-        Fraction,
         PeerConfig,
         PositiveInt,
         Seconds,
@@ -121,7 +120,7 @@ if TYPE_CHECKING:
         Sums,
         encoded_size,
     )
-    from paramserver.config.spec.models import FrozenModel, format_spec_error
+    from paramserver.config.spec.models import Fraction, FrozenModel, format_spec_error
     from paramserver.config.spec.rates import (
         MAX_RATE,
         MAX_SAFE_INTEGER,

@@ -39,7 +39,6 @@ from paramserver_kernels.errors import DeviceError
 
 PositiveInt = Annotated[int, Field(gt=0, le=MAX_SAFE_INTEGER)]
 Seconds = Annotated[float, Field(gt=0)]
-Fraction = Annotated[float, Field(ge=0, lt=1)]
 Port = Annotated[int, Field(ge=0, le=65535)]
 Text = Annotated[str, Field(min_length=1)]
 Label = Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")]

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from pydantic import BaseModel, ConfigDict, ValidationError
+from typing import Annotated
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from paramserver.base import did_you_mean
+
+Fraction = Annotated[float, Field(ge=0, lt=1)]
 
 
 class FrozenModel(BaseModel):

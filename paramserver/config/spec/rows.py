@@ -16,7 +16,7 @@ import numpy.typing as npt
 from pydantic import Field, ValidationError, model_validator
 
 from paramserver.base import Floats
-from paramserver.config.spec.models import FrozenModel, format_spec_error
+from paramserver.config.spec.models import Fraction, FrozenModel, format_spec_error
 from paramserver.config.spec.rates import MAX_SAFE_INTEGER, Rate
 from paramserver.errors import BadMessage, UserError
 
@@ -35,7 +35,6 @@ KEY_BYTES = 8
 MAX_PUSH_BYTES = 64 << 20
 """The most bytes of ids and gradients in one push, or in one worker's part of a BSP step."""
 
-_Fraction = Annotated[float, Field(ge=0, lt=1)]
 _Factor = Annotated[float, Field(ge=0, le=1e30)]
 _USED_BY = {
     "beta1": ("adam",),
@@ -85,8 +84,8 @@ class SparseOptimizer(FrozenModel):
     name: SparseOptimizerName = "adagrad"
     learning_rate: Rate = 0.1
     warmup: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
-    beta1: _Fraction = 0.9
-    beta2: _Fraction = 0.999
+    beta1: Fraction = 0.9
+    beta2: Fraction = 0.999
     epsilon: Annotated[float, Field(ge=1e-20, le=1e30)] = 1e-8
     initial_accumulator: _Factor = 0.0
     weight_decay: _Factor = 0.0

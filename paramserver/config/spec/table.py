@@ -16,7 +16,7 @@ from pydantic import BaseModel, BeforeValidator, Field, ValidationError, model_v
 
 from paramserver.base import Consistency
 from paramserver.config.spec.dtypes import PackedArray, packed_layout, packed_size
-from paramserver.config.spec.models import FrozenModel, format_spec_error
+from paramserver.config.spec.models import Fraction, FrozenModel, format_spec_error
 from paramserver.config.spec.rates import (
     MAX_SAFE_INTEGER,
     Momentum,
@@ -45,7 +45,6 @@ from paramserver_kernels.codec import CodecName as CodecName
 from paramserver_kernels.optimizer import OptimizerName, OptimizerSpec
 
 Combine = Literal["update", "mean", "solver", "publish"]
-Fraction = Annotated[float, Field(ge=0, lt=1)]
 Limit = Annotated[float, Field(ge=1e-30, le=1e30)]
 
 MAX_PHASES = 100
