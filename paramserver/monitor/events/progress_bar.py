@@ -184,7 +184,7 @@ class _Content:
         )
         title = Text(INDENT) + self._title()
         has_end = self.run is None or not self.run["follow"]
-        fields = self._bar_fields() if self.run is not None and done else {}
+        fields = self._bar_fields(self.run) if self.run is not None and done else {}
         for omitted in ("step", "time", "percent"):
             if title.cell_len + sum(2 + len(text) for text in fields.values()) + 10 > width:
                 fields.pop(omitted, None)
@@ -208,11 +208,9 @@ class _Content:
             return Text("starting", style="bold")
         return Text(format_activity(run) or format_epoch(run), style="bold")
 
-    def _bar_fields(self) -> dict[str, str]:
+    def _bar_fields(self, run: RunDocument) -> dict[str, str]:
         """Return the fields to the right of the bar, in display order."""
-        assert self.run is not None
-        run = self.run
-        total = self.run["total_examples"]
+        total = run["total_examples"]
         fields = {
             "percent": f"{min(100 * run['examples'] // max(total, 1), 100):3d}%",
             "step": f"step {run['steps']:,}",
