@@ -57,6 +57,15 @@ class _Result(NamedTuple):
     def same_host(self) -> bool:
         return self.back is not None and is_local(self.back.address)
 
+    @property
+    def inbound(self) -> str:
+        """The outcome of the member's attempt to connect back, as the report shows it."""
+        if self.back is None:
+            return "not tested"
+        if self.back.connected:
+            return "ok"
+        return "same host" if self.same_host else "FAILED"
+
 
 async def check_cluster(
     cluster: ClusterConfig, join: str | None, secret: ClusterSecret, output: Callable[[str], None]
@@ -167,20 +176,9 @@ async def _exchanges_large_message(pool: ConnectionPool, address: str) -> bool:
 
 def _report_connections(findings: Findings, results: Sequence[_Result], port: int) -> None:
     rows = [["peer", "address", "from this machine", f"to this machine, port {port}"]]
-    blocked = []
     for result in results:
-        back = "not tested"
-        if result.back is not None:
-            if result.back.connected:
-                back = "ok"
-            elif result.same_host:
-                back = "same host"
-            else:
-                back = "FAILED"
-        if back == "FAILED":
-            blocked.append(result)
         forth = "ok" if result.error is None and not result.loses_large else "FAILED"
-        rows.append([result.member.name, result.member.address, forth, back])
+        rows.append([result.member.name, result.member.address, forth, result.inbound])
     findings.table(rows, "<<<<")
     for member, error, _, refusal, _ in results:
         if refusal is not None:
@@ -199,6 +197,7 @@ def _report_connections(findings: Findings, results: Sequence[_Result], port: in
             "probably drops packets that are as large as the interface's MTU",
             "Lower the MTU on both machines (`ip link set DEVICE mtu 1280`), or let ICMP through.",
         )
+    blocked = [result for result in results if result.inbound == "FAILED"]
     if blocked:
         assert blocked[0].back is not None
         findings.problem(

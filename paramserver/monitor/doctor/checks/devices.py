@@ -81,7 +81,7 @@ async def check_devices(
     to that list, and every failing device is a problem.
     """
     if device is not None:
-        for reason in await _check_device(findings, device, f"--device {device}", records):
+        if reason := await _check_device(findings, device, f"--device {device}", records):
             findings.problem(reason)
         return
     try:
@@ -90,12 +90,12 @@ async def check_devices(
         findings.problem(f"OpenCL device discovery failed: {error}", faulty_driver_hint())
         return
     if devices:
-        tried = [
+        failures = [
             await _check_device(findings, str(info.index), f"device {info}", records)
             for info in devices
         ]
-        some_work = not all(tried)
-        for reason in (reason for reasons in tried for reason in reasons):
+        some_work = not all(failures)
+        for reason in filter(None, failures):
             if some_work and records is None:
                 findings.note(f"skipped: {reason}")
             else:
@@ -106,7 +106,7 @@ async def check_devices(
             findings.note(f"no GPU found; {NO_GPU_HINT}")
     elif pocl_wheel_unavailable() or records is not None:  # a report may be about PyTorch alone
         findings.note(f"no OpenCL device: {no_device_hint()}; falling back to numpy")
-        for reason in await _check_device(findings, "numpy", "numpy", records):
+        if reason := await _check_device(findings, "numpy", "numpy", records):
             findings.problem(reason)
     else:
         findings.problem("no OpenCL device found", no_device_hint())
@@ -141,11 +141,11 @@ async def _report_default_device(findings: Findings) -> None:
 
 async def _check_device(
     findings: Findings, select: str, name: str, records: list[DeviceRecord] | None
-) -> list[str]:
+) -> str:
     """Check one device and report its measurements, including those taken before a failure.
 
     Returns:
-        Error messages if the device failed to run. Incorrect results are not returned but reported as
+        Why the device failed to run, or "". Incorrect results are not returned but reported as
         a problem here, even if other devices work.
     """
     record = DeviceRecord()
@@ -175,7 +175,7 @@ async def _check_device(
         )
     elif not record.failure:
         findings.ok("results match numpy")
-    return [record.failure] if record.failure else []
+    return record.failure
 
 
 def _record_message(findings: Findings, record: DeviceRecord, message: dict[str, Any]) -> None:
