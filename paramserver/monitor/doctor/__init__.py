@@ -7,5 +7,5 @@ The health of a running cluster is assessed by `paramserver.monitor.health` inst
 - `probe_process` runs `device_probe` and `network_probe` in subprocesses with a timeout.
 - `cluster` tests the connections to and from each peer, and `dial_back` is the peers' side of that.
 - `rotation` compares the secrets of a cluster's processes.
-- `measurement` measures the speed of links, with the requests in `messages`.
+- `messages` has the requests of these tests, and of `paramserver.monitor.links`.
 """

@@ -4,6 +4,5 @@ This package only reports problems. The leader in `paramserver.cluster` repairs 
 
 - `monitor` collects each peer's report and distributes the leader's assessment. Start reading there.
 - `assessment` derives the problems from the reports and the cluster map.
-- `slow_link` finds a host whose link slows training down.
 - `row_usage` adds up the sizes of sparse tables.
 """
