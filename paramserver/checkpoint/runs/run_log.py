@@ -91,12 +91,10 @@ class RunLog:
             positions = [at for at in positions if at.segment == self.segment or at in earlier]
         return newest_valid(self.checkpoints, positions)
 
-    def write_file(
-        self, folder: str, path: Path, on_progress: OnProgress = lambda _: None
-    ) -> FileDigest:
+    def write_file(self, folder: str, path: Path) -> FileDigest:
         """Store a local file in a checkpoint's ``folder`` under its own name, and return its digest."""
         digest = digest_of(path)
-        self.checkpoints.directory.write_file(f"{folder}/{path.name}", path, on_progress)
+        self.checkpoints.directory.write_file(f"{folder}/{path.name}", path)
         return digest
 
     def commit(self, position: LogPosition, manifest: Manifest) -> None:
