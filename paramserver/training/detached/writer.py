@@ -294,18 +294,14 @@ class StoredDriver:
             await cancel_and_wait(training)
             if not training.cancelled():
                 training.exception()  # or asyncio logs it if the storage has raised an error too
-        code = result.exit_code if result.status == "failed" else 0
         error = None if training.cancelled() else training.exception()
         if training.cancelled():
             result.status = "stopped"
-            code = 0
-        elif isinstance(error, ParamserverError):
-            if isinstance(error, LockLost):
-                raise error
+        elif isinstance(error, ParamserverError) and not isinstance(error, LockLost):
             result.fail(error)
-            code = error.exit_code
         elif error is not None:
             raise error
+        code = result.exit_code if result.status == "failed" else 0
         # Whatever has failed while the disk was full may succeed on another host.
         cannot_write = result.failed_with(StorageFailed) or self.write_error is not None
         if self.peer is None and result.status == "failed" and cannot_write:
