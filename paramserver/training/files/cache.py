@@ -352,26 +352,19 @@ def _lock(path: Path, kind: int) -> int | None:
     return None
 
 
-def _move(path: Path, target: Path) -> bool:
-    """Rename a directory unless it is in use; return True if it was renamed."""
+def _evict(path: Path) -> bool:
+    """Delete a directory unless it is in use; return True if it was deleted."""
+    # It is renamed first, so that a process that wants it need not wait for the deletion.
+    doomed = path.with_name(TEMPORARY_PREFIX + secrets.token_hex(8))
     try:
         descriptor = _lock(path, fcntl.LOCK_EX)
         if descriptor is None:
             return False
         try:
-            path.rename(target)
+            path.rename(doomed)
         finally:
             os.close(descriptor)
     except OSError:
-        return False
-    return True
-
-
-def _evict(path: Path) -> bool:
-    """Delete a directory unless it is in use; return True if it was deleted."""
-    # It is renamed first, so that a process that wants it need not wait for the deletion.
-    doomed = path.with_name(TEMPORARY_PREFIX + secrets.token_hex(8))
-    if not _move(path, doomed):
         return False
     shutil.rmtree(doomed, ignore_errors=True)
     return True
