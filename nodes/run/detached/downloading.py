@@ -27,6 +27,7 @@ from paramserver.checkpoint import (
     decode_manifest,
     is_ahead,
     newest_manifest,
+    sync_folder,
 )
 from paramserver.errors import (
     BadCheckpoint,
@@ -332,26 +333,16 @@ class Download:
         logs = glob.glob(LOG_FILE.format("[0-9]*"), root_dir=self.directory)
         for path in self.directory.iterdir():
             if path.name in view.files:
-                _sync(path)
+                with path.open("rb") as file:
+                    sync_to_disk(file.fileno())
             elif path.name in marker.created or path.name in logs:  # of an abandoned driver
                 path.unlink()
         write_atomic(self.directory / RESULT_FILE, result.to_json().encode() + b"\n")
-        _sync(self.directory)
+        sync_folder(self.directory)
         marker.final = state
         marker.write(self.directory)
-        _sync(self.directory)
+        sync_folder(self.directory)
         return result
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        sync_to_disk(descriptor)
-    except OSError:
-        if not path.is_dir():  # some network file systems cannot do it for a directory
-            raise
-    finally:
-        os.close(descriptor)
 
 
 def _must_stay(path: Path, parts: Sequence[FilePart]) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -11,11 +12,13 @@ from unittest import mock
 import pytest
 
 from nodes.run.detached.downloading import Download
+from nodes.run.detached.marker import final_state
 from paramserver.checkpoint import BEST_FILE, load_latest
 from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.errors import BadCheckpoint, InvalidDocument, LockLost, StorageFull
 from paramserver.training import CachedInput, SubmitterCopy
 from paramserver.training.detached.stored import part_of
+from tests.harness.checkpoints import act_like_a_fuse_mount
 from tests.harness.stored_runs import StorageHost
 from tests.unit.paramserver.training.test_stored_run import save_checkpoint, take_over
 
@@ -95,6 +98,21 @@ async def test_a_new_host_continues_from_the_copy_and_nothing_travels_twice(worl
     with pytest.raises(LockLost):
         await world.copy.push(spare.client())
     assert (resumed.step, spare.stored.state()) == (5, state)
+
+
+async def test_a_download_is_incomplete_if_the_disk_fails_to_store_its_folder(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await world.submit()
+    await world.download()
+    view = await world.runs.view("run")
+    with Download("run", world.home) as download:
+        assert download.try_lock()
+        download.begin(view.state)
+        act_like_a_fuse_mount(monkeypatch, errno.EIO)
+        with pytest.raises(OSError, match="Input/output error"):
+            download.finish(view, b"", None)
+    assert final_state(world.home, "run") is None
 
 
 async def test_a_damaged_checkpoint_is_never_committed(world: World) -> None:
