@@ -228,8 +228,8 @@ class Supervisor:
         error = peer_error(name, status, output, str(self._job.directory / f"{name}.log"))
         local = not self._bootstrap.remote
         verdict = self._review(name) if self._review is not None else None
+        lasted = now - self._running_since.pop(name, now) >= MIN_UPTIME
         if verdict == "final" or status.final:
-            self._running_since.pop(name, None)
             self.gone = {**self.gone, name: error}
             return
         if status.excused:
@@ -243,7 +243,6 @@ class Supervisor:
         reason = failure_reason(output) if code is not None and code > 0 else None
         what = f"{name} {status.describe_exit()}" + (f" ({reason})" if reason else "")
         # A peer that cannot reach its driver takes long to fail, but has never worked.
-        lasted = now - self._running_since.pop(name, now) >= MIN_UPTIME
         if verdict == "healthy" or (verdict is None and lasted and code != NotReady.exit_code):
             self._crashes[name] = 0
         is_cut_off = code == NotReady.exit_code or (code == TryAgain.exit_code and lasted)

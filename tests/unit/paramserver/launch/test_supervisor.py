@@ -106,6 +106,7 @@ def test_graceful_exit_is_restarted_only_on_a_manager(code: int, tmp_path: Path)
         launcher.statuses["peer-1"] = exited(code)
         supervisor.poll(100.0)
         assert (supervisor.replaced, [*supervisor.gone]) == expected
+        assert not supervisor.is_running("peer-1")
 
 
 def test_refused_restart_is_retried(tmp_path: Path) -> None:
