@@ -92,7 +92,7 @@ class TableVectors:
             create: The new vectors by name, each a linear combination of existing vectors and of
                 earlier entries of ``create``.
             dots: The pairs of vectors whose dot products to compute.
-            drop: The vectors to free.
+            drop: The vectors to free, which cannot be the two predefined ones.
 
         Returns:
             One dot product for each pair in ``dots``.
@@ -105,14 +105,15 @@ class TableVectors:
             Rejected: Another client has opened the vectors, or there are too many vectors.
             RequestFailed: A shard did not respond within the timeout.
         """
+        drop = list(dict.fromkeys(drop))
+        if WEIGHTS in drop or GRADIENT in drop:
+            raise UserError(f"the vectors {WEIGHTS!r} and {GRADIENT!r} cannot be dropped")
         before = dict(self._ids)
         try:
-            combinations = [
-                LinearCombination(
-                    self._register(name), [self._summand(*summand) for summand in summands.items()]
-                )
-                for name, summands in (create or {}).items()
-            ]
+            combinations = []
+            for name, coefficients in (create or {}).items():
+                summands = [self._summand(*summand) for summand in coefficients.items()]
+                combinations.append(LinearCombination(self._register(name), summands))
             pairs = [DotPair(self._id_of(a), self._id_of(b)) for a, b in dots]
             dropped_ids = [self._id_of(name) for name in drop]
             if (
@@ -189,9 +190,10 @@ class TableVectors:
         """Register a new vector's name, and return its ID."""
         if name == WEIGHTS:
             return 0
-        if name in self._ids or not name or PRODUCT in name:
-            reason = "it is in use" if name in self._ids else f"{PRODUCT} denotes a product"
-            raise UserError(f"invalid vector name {name!r}: {reason}")
+        if name in self._ids:
+            raise UserError(f"invalid vector name {name!r}: it is in use")
+        if not name or PRODUCT in name:
+            raise UserError(f"invalid vector name {name!r}: it must not be empty or have {PRODUCT}")
         self._last_id += 1
         self._ids[name] = self._last_id
         return self._last_id

@@ -62,6 +62,11 @@ async def test_vector_operations_on_shards(rng: np.random.Generator) -> None:
             assert (await table.pull() == a + d).all()
             with pytest.raises(UserError, match="no vector 'b'"):
                 await vectors.compute({"e": {"b": 1.0}})
+            with pytest.raises(UserError, match="no vector 'e'"):
+                await vectors.compute({"e": {"e": 1.0}})
+            with pytest.raises(UserError, match="cannot be dropped"):
+                await vectors.compute(drop=["weights"])
+            await vectors.compute({"e": {"c": 1.0}}, drop=["e", "e"])
             assert vectors.names == ["c", "d"]
             with pytest.raises(NonFinite, match="NaN or infinity"):
                 await vectors.compute({"e": {"c": 1e300}})
