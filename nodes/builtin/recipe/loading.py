@@ -161,7 +161,7 @@ def load_recipe(
     base = read_pretrained(weights)
     if base is not None:
         inherited = _inherited_keys(base, preliminary)
-        own_data = document.get("data", {})
+        own_data = dict(document.get("data", {}))
         document["data"] = inherited | own_data
         preliminary = without_model()
         if first_file is not None:
@@ -284,8 +284,8 @@ def _with_defaults(
     merged = dict(document)
     for section, keys in defaults.items():
         own = document.get(section, {})
-        if isinstance(own, dict):  # or else validation reports it
-            merged[section] = keys | own
+        if isinstance(own, Mapping):  # or else validation reports it
+            merged[section] = {**keys, **own}
     return merged
 
 
