@@ -45,6 +45,7 @@
     │   ├── StaleSequence
     │   ├── StepNotOpen
     │   ├── StepGone
+    │   ├── NotStaged
     │   ├── ShadowLost
     │   ├── WrongAttempt
     │   ├── TableExists
