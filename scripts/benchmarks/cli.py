@@ -20,7 +20,6 @@ from paramserver.errors import NotReady, UserError
 from scripts.benchmarks.harness.machine import MAX_CPU_LOAD, cpu_load, cpu_name
 from scripts.benchmarks.harness.records import (
     MIN_ROUNDS,
-    RECORDED_ROUNDS,
     ROOT,
     Recorder,
     measured_commit,
@@ -105,7 +104,7 @@ def bench(
     if repeat and not record:
         raise UserError("--repeat needs --record")
     if record and rounds is None:
-        rounds = RECORDED_ROUNDS
+        rounds = MIN_ROUNDS
     if record and not suites:
         suites = list(published_cases(ROOT))
     if not suites:

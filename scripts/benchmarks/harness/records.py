@@ -19,8 +19,7 @@ ROOT = Path(__file__).parents[3]
 RESULTS = Path("scripts/benchmarks/results")
 """The directory of the result files, relative to the root of a checkout."""
 PLOTS = Path("docs/assets")
-MIN_ROUNDS = 3
-RECORDED_ROUNDS = 5
+MIN_ROUNDS = 5
 GIT_TIMEOUT = 60.0
 
 Table = dict[str, list[str]]

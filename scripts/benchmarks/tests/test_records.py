@@ -35,7 +35,7 @@ def root(tmp_path: Path) -> Path:
 def record(
     root: Path,
     case: str,
-    rounds: int = 3,
+    rounds: int = 5,
     cpu: str = "A",
     commit: str = "0123abcd",
     **metadata: Any,
@@ -73,7 +73,7 @@ def test_committed_plots_are_current() -> None:
     ("push", "message"),
     [
         ({"case": "another"}, "wire push has no result"),
-        ({"case": "push", "rounds": 2}, "wire push has no result of 3 rounds"),
+        ({"case": "push", "rounds": 4}, "wire push has no result of 5 rounds"),
         ({"case": "push", "commit": "4567abcd"}, "several commits or machines"),
         ({"case": "push", "cpu": "B"}, "several commits or machines"),
     ],
@@ -85,9 +85,9 @@ def test_only_a_whole_recording_is_published(
     record(root, **push)
     with pytest.raises(UserError, match=message):
         table(root, "full")
-    record(root, "push", rounds=5)
+    record(root, "push", rounds=7)
     assert "| a push<br>`wire push` | a socket | 1 | 2 | s | 2.00 | 0 % |" in table(root, "full")
-    assert "at least 3 rounds" in table(root, "conditions")
+    assert "at least 5 rounds" in table(root, "conditions")
 
 
 def test_recording_continues_with_the_missing_rows(
@@ -99,7 +99,7 @@ def test_recording_continues_with_the_missing_rows(
     async def run(_: Settings, reporter: Reporter) -> None:
         for case in filter(reporter.selects, cases):
             measured.append(case.name)
-            reporter.add_costs(case, [1.0] * 3, [2.0] * 3)
+            reporter.add_costs(case, [1.0] * 5, [2.0] * 5)
 
     def record_wire() -> None:
         recorder = Recorder(root, "A", 2, "0123abcd")
@@ -142,7 +142,7 @@ def test_recorded_timelines_always_give_the_same_plot(root: Path) -> None:
     assert plots.progress_through_failures(result) == plots.progress_through_failures(result)
 
 
-@pytest.mark.parametrize("option", [{"quick": True}, {"rounds": 2}, {"case": ["pull"]}])
+@pytest.mark.parametrize("option", [{"quick": True}, {"rounds": 4}, {"case": ["pull"]}])
 def test_partial_run_is_not_recorded(option: dict[str, Any]) -> None:
     with pytest.raises(UserError, match=next(iter(option))):
         cli.bench(["wire"], record=True, **option)
