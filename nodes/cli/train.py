@@ -19,10 +19,10 @@ def train(
     seed: Annotated[int | None, typer.Option(help="Seed for initialization and shuffling.")] = None,
     consistency: Annotated[
         str | None,
-        typer.Option(help="bsp (synchronous), ssp (bounded staleness) or asp (asynchronous)."),
+        typer.Option(help="bsp (synchronous), ssp (bounded staleness), or asp or async."),
     ] = None,
     staleness: Annotated[
-        int | None, typer.Option(help="Maximum steps a worker may run ahead in SSP.")
+        int | None, typer.Option(help="Maximum pushes a worker may run ahead in SSP.")
     ] = None,
     epochs: options.Epochs = None,
     batch_size: Annotated[int | None, typer.Option(help="Examples per step.")] = None,

@@ -145,7 +145,8 @@ class Client:
             name: 1 to 200 letters, digits and ``. _ - : /``.
             initial: The initial weights: an array, or nested dicts, lists and tuples of arrays. Pulls
                 return this structure, and gradients must match it; see `paramserver.client.values`.
-            optimizer: Applies pushed gradients. Defaults to plain SGD with learning rate 0.1.
+            optimizer: Applies pushed gradients. Defaults to plain SGD with learning rate 0.1. Omit it
+                if you push deltas; see `TableClient.push_delta`.
             microbatches: If None, each push is applied as it arrives (ASP). Otherwise the table is
                 synchronous (BSP): each update uses the mean gradient of this many
                 `TableClient.push_microbatch` calls.

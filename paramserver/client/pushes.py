@@ -47,6 +47,7 @@ class NumberedPush:
     rows: RowPayload | None
     rules: Callable[[], RoundRules] | None
     sets_rows: bool
+    is_delta: bool
     result: PushResult = field(default_factory=PushResult)
     refusals: dict[int, str] = field(default_factory=dict)
     _tickets: dict[int, int] = field(default_factory=dict)  # of the slices that it was sent to
@@ -110,9 +111,8 @@ class NumberedPush:
         encoded = isinstance(self.values, EncodedGradient)
         if self.rules is not None:
             return JoinRound(*header, slices, self.rules(), ticket, encoded)
-        return Push(
-            *header, self.scale, slices, ticket, self.learning_rate, rows, encoded, self.sets_rows
-        )
+        flags = encoded, self.sets_rows, self.is_delta
+        return Push(*header, self.scale, slices, ticket, self.learning_rate, rows, *flags)
 
     async def _await_round(self, call: GroupCall, rules: Callable[[], RoundRules]) -> None:
         """Poll a primary until it has committed the DiLoCo round that this push has joined."""

@@ -272,6 +272,10 @@ class SyncTable(_SyncHandle[TableClient]):
             self._table.push(on_host, scale=scale, learning_rate=learning_rate)
         )
 
+    def push_delta(self, delta: object) -> PushResult:
+        """Add the change that your own optimizer has made; see `TableClient.push_delta`."""
+        return self._client.call(self._table.push_delta(_to_host(self.name, delta)))
+
     def push_microbatch(
         self, gradient: object, *, step: int, microbatch: int, examples: int = 1
     ) -> PushResult:

@@ -27,7 +27,7 @@ from paramserver.client.values import check_integer, check_number, flatten, unfl
 from paramserver.client.vectors import TableVectors
 from paramserver.client.versions import read_one_step
 from paramserver.client.window import PushWindow
-from paramserver.config import MAX_RATE, Keys, Rows, TableSpec
+from paramserver.config import MAX_RATE, Keys, Rows, TableSpec, optimizer_spec
 from paramserver.errors import (
     DeadlineExceeded,
     NotReady,
@@ -43,6 +43,7 @@ from paramserver.shard.messages import (
     PullReply,
     RoundRules,
 )
+from paramserver_kernels.engine.optimizer import is_plain_sgd
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +51,7 @@ T = TypeVar("T")
 
 
 class TableClient:
-    """A handle to one table: pull its weights, and push gradients or publish versions.
+    """A handle to one table: pull its weights, and push gradients or deltas, or publish versions.
 
     Get one from `Client.create_table` or `Client.open_table`. Weights and gradients have the
     structure and shapes of the value that the table was created with: an array, or nested dicts,
@@ -434,6 +435,44 @@ class TableClient:
         values = flatten(self.name, gradient, self._spec)
         return await self.push_checked(values, scale=scale, learning_rate=learning_rate)
 
+    async def push_delta(self, delta: object) -> PushResult:
+        """Add the change that your own optimizer has made to pulled weights, and wait until done.
+
+        Each slice divides the delta by one plus the number of pushes that it has applied since this
+        handle's previous delta, or at first since its last `pull`. The deltas of N equal workers are
+        thus averaged, and those of a lone worker are added in full. To add up values exactly, use
+        `push` with ``scale=-1`` and ``learning_rate=1``.
+
+        As with `push`, one call applies its delta at most once.
+
+        Args:
+            delta: The new weights minus the pulled ones, with the table's structure and shapes; cast to
+                float32. Must not be modified until the call returns.
+
+        Returns:
+            The push's staleness (in updates) and the number of duplicates, each summed over the slices.
+
+        Raises:
+            UserError: The delta does not match the table's shapes, the table is not asynchronous, or
+                its optimizer is not plain SGD, which is the default. Nothing was sent.
+            NonFinite: The delta or the new weights contain NaN or infinity; see `push`.
+            RequestFailed: The outcome is unknown; calling again may apply the delta twice.
+
+        Example:
+            ```python
+            weights = await table.pull()
+            await table.push_delta(train_for_ten_steps(weights.copy()) - weights)
+            ```
+        """
+        spec = self._spec
+        if spec.consistency == "bsp" or not is_plain_sgd(optimizer_spec(spec.optimizer)):
+            raise UserError(
+                f"table {self.name!r} takes no deltas: create it without optimizer, microbatches "
+                "and versioned"
+            )
+        values = flatten(self.name, delta, spec)
+        return await self.push_checked(values, scale=-1.0, learning_rate=1.0, is_delta=True)
+
     async def push_checked(
         self,
         values: Floats | EncodedGradient,
@@ -442,6 +481,7 @@ class TableClient:
         learning_rate: float | None = None,
         rows: Rows = (),
         sets_rows: bool = False,
+        is_delta: bool = False,
         computed_from: Sequence[int] | None = None,
         timeout: float | None = None,
         slices: Sequence[int] | None = None,
@@ -458,6 +498,7 @@ class TableClient:
             learning_rate: See `push`.
             rows: The finite gradients of the sparse tables, if the table has any.
             sets_rows: True if ``rows`` are new weights, or NaN to delete a row.
+            is_delta: True if ``values`` are a delta, which the shards divide; see `push_delta`.
             computed_from: The version of each slice in the weights that the gradient is based on,
                 for measuring staleness. Defaults to those of the last `pull`.
             timeout: Seconds for which failed requests are retried; defaults to the client's timeout.
@@ -487,6 +528,7 @@ class TableClient:
             payload,
             rules,
             sets_rows,
+            is_delta,
         )
         deadline = Deadline(timeout or self.router.timeout, lambda: window.progressed_at)
         try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from paramserver.base import pluralize
+from paramserver.config import TableRunSpec
 
 MIN_ROUNDS = 12
 """The number of rounds below which a DiLoCo run gets a warning."""
@@ -24,6 +25,14 @@ def microbatches_option(count: int | None = None) -> str:
 def learning_rate_key(*, pretraining: bool) -> str:
     """Return the recipe's key for the learning rate of pretraining, or of the whole model."""
     return "pretrain.learning_rate" if pretraining else "train.learning_rate"
+
+
+def stale_gradient_advice(spec: TableRunSpec) -> str:
+    """Return the end of the message of a run that has diverged; empty unless gradients are stale."""
+    if spec.table.consistency == "bsp" or spec.local_optimizer is not None:
+        return ""
+    remedy = "--consistency bsp" if spec.table.rows else "--set mode=delta"
+    return f"; or avoid stale gradients, in a new run with {remedy}"
 
 
 def most_local_steps(steps: float) -> int | None:

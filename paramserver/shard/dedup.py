@@ -15,7 +15,7 @@ finds 7 in the window, and is acknowledged without a second update. Then w1 send
 it is below the window, and is rejected with `StaleSequence`.
 
 The windows are replicated with the weights; see `DedupLog.apply_entry`. The log also fences evicted
-workers; see `DedupLog.evict`.
+workers (`DedupLog.evict`), and knows when each worker last pushed a delta (`DedupLog.delta_version`).
 
 To bound its memory, the log expires the windows of the least recently active workers. A delayed retry
 from such a worker must not be mistaken for a new push, so pushes are dated by a logical clock (Lamport
@@ -71,6 +71,7 @@ class _Window:
     highest: int = NEVER  # highest applied sequence number
     ticket: int = 0  # highest ticket of its pushes
     seen: dict[int, PushState] = field(default_factory=dict)
+    delta_versions: dict[int, int] = field(default_factory=dict)  # by slice
 
     @property
     def in_flight(self) -> list[int]:
@@ -223,6 +224,16 @@ class DedupLog:
         elif window.highest == NEVER and not window.seen:
             del self._windows[worker]  # its only push failed
 
+    def record_delta(self, worker: PeerId, index: int, version: int) -> None:
+        """Record that a push which the log knows was a delta, and update ``version`` of a slice."""
+        if (window := self._windows.get(worker)) is not None:
+            window.delta_versions[index] = version
+
+    def delta_version(self, worker: PeerId, index: int) -> int:
+        """Return the update count of slice ``index`` after a worker's latest delta, or 0 if unknown."""
+        window = self._windows.get(worker)
+        return window.delta_versions.get(index, 0) if window is not None else 0
+
     # Replication
 
     def apply_entry(self, entry: DedupEntry, index: int) -> None:
@@ -238,7 +249,7 @@ class DedupLog:
         applying it. Had A died before sending the batch, B would have neither the update nor the
         entry, and would apply the retry.
         """
-        name, incarnation, sequence, acknowledged_below, kind, ticket = entry
+        name, incarnation, sequence, acknowledged_below, kind, ticket, delta_version = entry
         worker = PeerId(name, incarnation)
         bit = 1 << index
         if kind is EntryKind.WATERMARK:
@@ -249,6 +260,8 @@ class DedupLog:
             self.evict(worker)
         else:
             self.record(worker, sequence, acknowledged_below, bit, ticket)
+            if delta_version:
+                self.record_delta(worker, index, delta_version)
 
     def entries(self, index: int) -> list[DedupEntry]:
         """Export the entries that another replica of slice ``index`` needs to recognize retries."""
@@ -260,12 +273,14 @@ class DedupLog:
             entries.append(DedupEntry("", 0, kind=EntryKind.WATERMARK, ticket=self._watermark))
         for worker, window in self._windows.items():
             below = window.acknowledged_below
-            if below:  # represents all earlier pushes
-                entries.append(DedupEntry(*worker, below - 1, below, ticket=window.ticket))
+            sequences = [below - 1] if below else []  # it represents all earlier pushes
+            sequences += [
+                number for number, seen in window.seen.items() if seen.applied >> index & 1
+            ]
+            version = window.delta_versions.get(index, 0)
             entries += [
-                DedupEntry(*worker, sequence, below, ticket=window.ticket)
-                for sequence, seen in window.seen.items()
-                if seen.applied >> index & 1
+                DedupEntry(*worker, sequence, below, ticket=window.ticket, delta_version=version)
+                for sequence in sequences
             ]
         return entries
 
@@ -282,8 +297,9 @@ class DedupLog:
                 return
 
     def drop(self, index: int) -> None:
-        """Clear the applied flags of slice ``index``, which this shard no longer holds."""
+        """Forget the pushes to slice ``index``, which this shard no longer holds."""
         for window in self._windows.values():
+            window.delta_versions.pop(index, None)
             for sequence, seen in window.seen.items():
                 window.seen[sequence] = seen._replace(applied=seen.applied & ~(1 << index))
 

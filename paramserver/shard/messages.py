@@ -285,6 +285,8 @@ class Push(RequestMessage[PushReply]):
         encoded: True if the gradient is compressed with the table's codec.
         sets_rows: True if the rows in the body are new weights, not gradients. A row that is all NaN
             then deletes its key. The table must have no dense weights.
+        is_delta: True if the body is the result of a worker's own optimizer steps, which each slice
+            weights as `paramserver.shard.dense.pushes` describes. The table must have no rows.
     """
 
     table: str
@@ -299,6 +301,7 @@ class Push(RequestMessage[PushReply]):
     rows: RowCounts = ()
     encoded: bool = False
     sets_rows: bool = False
+    is_delta: bool = False
 
 
 @message(2013)

@@ -25,6 +25,8 @@ log = logging.getLogger(__name__)
 
 SUBTRACT = OptimizerSpec("sgd")
 """Plain SGD, used at learning rate 1 to subtract pushed values from non-trainable state."""
+AVERAGE = OptimizerSpec("sgd", weight_decay=1.0)
+"""With a scale of -1, this computes ``state - rate * (state - pushed)``, a weighted average."""
 
 
 class TableReplication(Protocol):
@@ -90,6 +92,8 @@ class ShardTable:
         """The optimizers that this table's jobs use; none if updates are averaged."""
         if spec.combine == "update" and spec.size:
             self.optimizers = (self.optimizer, SUBTRACT) if spec.state else (self.optimizer,)
+            if spec.state and not self.has_steps:
+                self.optimizers += (AVERAGE,)
         self.slices: dict[int, Slice] = {}
         self.blocked: dict[int, Slice] = {}
         self.buffers = ArrayPool()

@@ -120,6 +120,7 @@ if TYPE_CHECKING:
         LocalSteps,
         MemberTask,
         MicrobatchInfo,
+        OptimizerStep,
         ReportActivity,
         RowGradient,
         RowReader,

@@ -192,22 +192,35 @@ class Compute(Protocol):
         """Return the metrics summed over examples ``[start, stop)`` of the validation or test split."""
 
 
+class OptimizerStep(NamedTuple):
+    """The hyperparameters of one step of a worker's local optimizer.
+
+    Attributes:
+        rate: The learning rate.
+        momentum: The scheduled momentum, or None for the optimizer's default.
+        number: Counts the optimizer's steps, as Adam's bias correction needs. The optimizer's state
+            must be zeroed before each step whose number is 1, and is kept otherwise.
+    """
+
+    rate: float
+    momentum: float | None
+    number: int
+
+
 class LocalSteps(NamedTuple):
     """Consecutive optimizer steps that a worker takes on its own copy of the weights.
 
     Attributes:
         epoch: Index of the epoch, from 0.
-        batches: Positions of each step's minibatch in the epoch's order. In BSP, some may be empty.
-        rate: The learning rate that the run's schedule gives for the first step.
-        momentum: The scheduled momentum, or None for the optimizer's default.
+        batches: Positions of each step's minibatch in the epoch's order. In BSP, there may be none.
+        optimizer_steps: The hyperparameters of each step.
         add: True if the result is to be added to that of the previous call. Downpour SGD sets it
             when a pull falls between two steps of one push.
     """
 
     epoch: int
     batches: Sequence[Span]
-    rate: float
-    momentum: float | None = None
+    optimizer_steps: Sequence[OptimizerStep]
     add: bool = False
 
 
@@ -222,10 +235,11 @@ class LocalCompute(Protocol):
         """Take one optimizer step per minibatch, and write what `TableRunSpec.mode` asks for.
 
         - "delta": ``out`` receives the old weights minus the new ones, in BSP multiplied by the
-          number of examples. `TableRunSpec.local_optimizer` starts from zero state in each call.
-        - "average": ``out`` receives the new weights. The optimizer starts from zero state too.
-        - "diloco": ``out`` receives the new weights. The optimizer keeps its state between calls.
-        - "downpour": ``out`` receives the sum of the steps' mean gradients. The optimizer is SGD.
+          number of examples.
+        - "average" and "diloco": ``out`` receives the new weights.
+        - "downpour": ``out`` receives the sum of the steps' mean gradients.
+
+        The optimizer is `TableRunSpec.local_optimizer`, or plain SGD in the mode "downpour".
 
         Args:
             weights: The weights to start from. None means that the worker has pulled no new ones:

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.errors import RolledBack
+from paramserver.errors import RolledBack, UserError
 from tests.harness.durable import TIMEOUT, shards
 from tests.harness.process import ROOT, environment
 from tests.harness.shard_thread import shard_thread
@@ -44,6 +44,22 @@ def test_two_processes_train_one_table(tmp_path: Path) -> None:
             for process in processes:
                 process.kill()
                 process.communicate()
+
+
+def test_deltas_are_added_and_averaged() -> None:
+    with shard_thread() as shard, paramserver.connect_sync(shard.address) as client:
+        first = client.create_table("w", {"b": np.zeros(3)})
+        second = client.open_table("w")
+        for table, expected in ((first, 4), (first, 8), (second, 12), (first, 14), (second, 16)):
+            table.pull()
+            table.push_delta({"b": np.full(3, 4.0)})
+            assert table.pull()["b"].tolist() == [expected] * 3
+        adam = client.create_table(
+            "adam", np.zeros(3), optimizer=paramserver.Optimizer(name="adam")
+        )
+        for table in (adam, client.create_table("bsp", np.zeros(3), microbatches=2)):
+            with pytest.raises(UserError, match="takes no deltas"):
+                table.push_delta(np.ones(3))
 
 
 def test_client_notices_the_rollback_after_a_lost_slice(tmp_path: Path) -> None:

@@ -29,11 +29,12 @@ from paramserver.peer.peer import Peer
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan, new_run_name
 from paramserver.training.result import Result
-from paramserver.training.task import Compute, LocalSteps, MicrobatchInfo
+from paramserver.training.task import Compute, MicrobatchInfo
 from paramserver.training.worker.role import WorkerRole
 from paramserver_kernels.factory import open_engine, open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 from tests.harness.computes import worker_role
+from tests.harness.local_steps import local_steps
 
 SECRET = b"a secret of 32 bytes for the tests"
 
@@ -303,7 +304,7 @@ def train_reference(
             else:
                 pieces = piece.split(train.local_steps)
                 rate, momentum, _ = spec.local_optimizer.hyperparameters_at(step)
-                compute.train_locally(weights, LocalSteps(epoch, pieces, rate, momentum), pushed)
+                compute.train_locally(weights, local_steps(epoch, pieces, rate, momentum), pushed)
             leaves.append(pushed * np.float64(len(piece)) if mode == "average" else pushed.copy())
         total = tree_sum(leaves)
         if mode == "average":

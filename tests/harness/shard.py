@@ -139,6 +139,9 @@ class FakeShard:
         scale: float = 1.0,
         slices: list[Slice] | None = None,
         ticket: int = 0,
+        *,
+        is_delta: bool = False,
+        pulled: int = 0,
     ) -> SequencedPush:
         to = self.slices if slices is None else slices
         size = sum(slice_.size for slice_ in to)
@@ -149,8 +152,9 @@ class FakeShard:
             sequence=sequence,
             acknowledged_below=acknowledged_below,
             scale=scale,
-            slices=[PushedSlice(slice_.index, 7, 0) for slice_ in to],
+            slices=[PushedSlice(slice_.index, 7, pulled) for slice_ in to],
             ticket=ticket,
+            is_delta=is_delta,
         )
         return SequencedPush(self.table, message, to, np.full(size, value, np.float32))
 

@@ -14,6 +14,7 @@ SEEDS_PER_TEST = 5
 CI_SEEDS = 10
 SLOW_NETWORK_SEEDS = 0, 3, 14, 55, 61, 67, 70, 78, 180, 231, 271, 503
 """Short runs in which rounds close early, shadows are lost, and workers are interrupted."""
+DELTA_SEEDS = 0, 10
 OVERLAP_PATHS = {
     "pushes of several staged sums",
     "microbatches started ahead",
@@ -124,6 +125,19 @@ def test_seeds_with_a_lone_peer_reach_the_rare_paths() -> None:
 def test_livelock_is_reported_as_the_failure_of_its_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.harness.simulation.loop.MAX_CALLBACKS", 2000)
     assert "livelock" in str(simulate(19).failure)
+
+
+def test_deltas_are_divided_by_the_rule_through_failovers() -> None:
+    results = [simulate(seed, deltas=True) for seed in DELTA_SEEDS]
+    assert [result.failure for result in results] == [None] * len(results)
+    assert any(result.events.get("deltas after a failover") for result in results)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first", range(0, 500, 50))
+def test_invariants_hold_for_many_more_seeds_with_deltas(first: int) -> None:
+    results = (simulate(seed, deltas=True) for seed in range(first, first + 50))
+    assert {result.seed: result.failure for result in results if result.failure} == {}
 
 
 def test_invariants_hold_with_compression_and_diloco() -> None:

@@ -78,6 +78,20 @@ def _describe_target_scale(dataset: Dataset) -> str:
     return f"the loss is on the standardized target: always predicting the mean gives {loss:.2g}"
 
 
+def _describe_method(recipe: Recipe) -> str:
+    """Return the consistency model, and what the workers push how often unless the run is plain BSP."""
+    train = recipe.train
+    method: str = "diloco" if recipe.mode == "diloco" else recipe.consistency
+    if train.compression:
+        method += f" with {train.compression}"
+    if recipe.mode == "diloco" or (recipe.mode, recipe.consistency) == ("gradient", "bsp"):
+        return method
+    pushed = {"delta": "deltas", "average": "weights"}.get(recipe.mode, "gradients")
+    interval = f"{train.local_steps} minibatches" if train.local_steps > 1 else "minibatch"
+    reason = f" (no deltas with {recipe.delta_obstacle})" if recipe.delta_obstacle else ""
+    return f"{method}, pushing {pushed} every {interval}{reason}"
+
+
 class TrainingSession(Session[Plan[RecipeTask]]):
     """A `Session` that trains the built-in model that a recipe describes."""
 
@@ -389,15 +403,12 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         size = pluralize(model.size - model.state, "parameter")
         if tables:
             size += f" and {pluralize(tables, 'sparse table')}"
-        method: str = "diloco" if recipe.mode == "diloco" else recipe.consistency
-        if recipe.train.compression:
-            method += f" with {recipe.train.compression}"
         length = pluralize(epochs, "epoch")
         if task.pretraining.epochs:
             length += f", the first {task.pretraining.epochs} for pretraining"
         if recipe.follow.enabled:
             length = f"following {recipe.data.path}"
-        announce(f"run {self.result.run}: {size}, {method}, {length}")
+        announce(f"run {self.result.run}: {size}, {_describe_method(recipe)}, {length}")
         if checkpoint is None:
             return
         version = checkpoint.manifest.version

@@ -203,7 +203,7 @@ class RecipeTask:
         """Return the recipe's optimizer, with a schedule that includes any pretraining."""
         recipe = self.recipe
         train = recipe.train
-        updates = train.updates_per_epoch(self.dataset.examples)
+        updates = recipe.scheduled_train.updates_per_epoch(self.dataset.examples)
         optimizer = self.pretraining.schedule(train.build_optimizer(), updates)
         if recipe.consistency == "bsp" and recipe.mode == "gradient":
             # Only the shards see a whole step. Otherwise a worker has a whole minibatch, and clips it.
@@ -246,10 +246,10 @@ class RecipeTask:
         """Raise `ConfigurationError` if a step cannot be split into this many microbatches."""
         batch_size = self.recipe.train.batch_size
         if self.model.uses_batch_statistics:
-            if self.recipe.consistency != "bsp" and self.recipe.mode != "diloco":
+            if self.recipe.consistency != "bsp" and self.recipe.mode not in ("delta", "diloco"):
                 raise ConfigurationError(
-                    'model.layers: batch_norm needs consistency = "bsp", because stale updates '
-                    "corrupt its running statistics: use bsp, the mode diloco, or layer_norm"
+                    "model.layers: stale gradients would corrupt the running statistics of "
+                    'batch_norm: use the mode "delta", consistency = "bsp", or layer_norm'
                 )
             if batch_size < 2 * microbatches:
                 raise ConfigurationError(

@@ -77,7 +77,9 @@ def infer_recipe(
             dataset = load(config.model_copy(update=data))
         else:
             data["validation"] = VALIDATION
-    if choose and dataset.schema.ids is not None and recipe.mode != "gradient":
+    # A mode that is only the default gives way to a sparse model.
+    needs_dense = recipe.mode != "gradient" and not {"mode", "train.local_steps"}.isdisjoint(given)
+    if choose and dataset.schema.ids is not None and needs_dense:
         echo(
             f'{config.path}: mode "{recipe.mode}" needs a dense model, which knows only the most '
             'frequent ids and tokens; mode "gradient" trains a sparse one, with weights for all'

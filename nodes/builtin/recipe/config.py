@@ -42,6 +42,8 @@ MAX_BATCH_SIZE = 1 << 20
 DEFAULT_BATCH_SIZE = 128
 MAX_CLASS_WEIGHT = 1e9
 DEFAULT_ROW_SLICES = 4
+DEFAULT_DELTA_STEPS = 10
+"""The default number of local steps in a delta in SSP and ASP."""
 DEFAULT_SOLVER_EPOCHS = 500
 DEFAULT_SOLVER_LOCAL_STEPS = 20
 SolverName = Literal["lbfgs", "cg", "line_gradient_descent"]
@@ -116,8 +118,8 @@ ClassWeights = Annotated[
 class TrainConfig(RunTrainConfig, Hyperparameters):
     """The `train` section of a recipe.
 
-    Schedules count updates applied by the shards, not epochs. In the mode `"diloco"` they count the
-    minibatches of all workers.
+    Schedules count updates applied by the shards, not epochs. In the mode `"diloco"`, and with deltas
+    in SSP and ASP, they count the minibatches of all workers.
 
     Attributes:
         batch_size: In BSP, the global minibatch of one step; in SSP and ASP, one worker's
@@ -129,9 +131,9 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
             for any number of workers, and after failures.
         epochs: The number of passes over the training data. With a `solver` it defaults to 500.
         local_steps: In the modes `"delta"`, `"average"` and `"downpour"`, the number of minibatches
-            between pushes. With a `solver`, the maximum number of passes over each of several
-            minibatches, 20 by default. In the mode `"diloco"`, the steps of the fastest worker between
-            two synchronizations of each weight, 100 by default.
+            between pushes; for deltas in SSP and ASP, 10 by default. With a `solver`, the maximum
+            number of passes over each of several minibatches, 20 by default. In the mode `"diloco"`,
+            the steps of the fastest worker between two synchronizations of each weight, 100 by default.
         compression: Compresses the workers' pushes and pulls, with error feedback: `"bf16"` (2 times),
             `"int8"` (3.9 times), `"int4"` (7.5 times) or `"top_k"`. Results are then not bit-identical.
         top_k_density: The fraction of the elements that `"top_k"` sends, in 4 bytes each.
@@ -148,8 +150,9 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
         optimizer: `"sgd"`, `"momentum"`, `"nesterov"`, `"adagrad"` (Duchi et al. 2011), `"rmsprop"`
             (Tieleman and Hinton 2012), `"adam"` (Kingma and Ba 2015) or `"adamw"` (Loshchilov and
             Hutter 2019). The optimizer runs on the shards, except in the modes `"delta"` and
-            `"average"`. In those modes it runs on the workers and its state is reset after each push,
-            so that the result depends neither on the worker nor on resumes.
+            `"average"`. In those modes it runs on the workers. In BSP, its state is then reset after
+            each push, so that the result depends neither on the worker nor on resumes. In SSP and ASP,
+            each worker keeps its own state, which checkpoints do not include.
         learning_rate: A number, a list of `[update, rate]` pairs, or a mapping with a `kind`:
             `"step"` or `"exponential"` (with `start`, `factor`, `every`), or `"cosine"` (with
             `start`, `end`, `steps`).
@@ -164,7 +167,8 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
             the decay is decoupled, and applied to the weights directly.
         l1: Adds `l1 * sign(weights)` to the gradient.
         reset_every: Zeroes the optimizer's state at this interval of updates, which lets AdaGrad's
-            step size recover. Not available in the modes `"delta"` and `"average"`.
+            step size recover. A worker that pushes deltas counts its own steps. Not available with
+            local steps in BSP, or in the mode `"diloco"`.
         solver: A full-batch method to use instead of `optimizer`: `"lbfgs"`, `"cg"` (nonlinear
             conjugate gradient) or `"line_gradient_descent"`. It minimizes the sum of the losses
             plus the `l2` penalty. Requires BSP and the mode `"gradient"`.
@@ -231,12 +235,16 @@ def _check_mode(value: object) -> object:
     return value
 
 
+def _expand_async(value: object) -> object:
+    return "asp" if isinstance(value, str) and value == "async" else value
+
+
 class _LeadingKeys(Section):
     """The keys of `Recipe` that are listed and saved first; pydantic orders fields by base class."""
 
     name: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")] = "recipe"
     seed: Annotated[int, Field(ge=0, le=2**63 - 1)] = 0
-    consistency: Consistency = "bsp"
+    consistency: Annotated[Consistency, BeforeValidator(_expand_async)] = "bsp"
     staleness: Annotated[int, Field(ge=0, le=1_000_000)] = 4
     model: ModelConfig
     data: DataConfig
@@ -251,14 +259,15 @@ class Recipe(RunSettings, _LeadingKeys):
         seed: The seed of the initial weights, the order of examples and all other training
             randomness.
         consistency: `"bsp"` (bulk synchronous parallel), `"ssp"` (stale synchronous parallel: Ho et
-            al. 2013) or `"asp"` (asynchronous parallel).
-        staleness: In SSP, the number of iterations that a worker may be ahead of the slowest one.
+            al. 2013) or `"asp"` (asynchronous parallel), for which `"async"` is an alias.
+        staleness: In SSP, the number of pushes that a worker may be ahead of the slowest one.
         mode: What workers push. `"gradient"`: each minibatch's gradient. `"delta"`: the change of
             the weights after `train.local_steps` local steps. `"average"`: the weights after those
             steps (local SGD; requires BSP). `"downpour"`: the summed gradients of local plain SGD
             steps (Dean et al. 2012; implies ASP). `"diloco"`: the change of the weights, which the
-            shards merge in rounds (Douillard et al. 2023; implies ASP).
-            Aliases: `"hogwild"` is `"gradient"` with ASP,
+            shards merge in rounds (Douillard et al. 2023; implies ASP). The default is `"gradient"` in
+            BSP. In SSP and ASP it is `"delta"`, unless sparse layers or `train.gradient_chunks` rule
+            that out. Aliases: `"hogwild"` is `"gradient"` with ASP,
             `"iterative_reduce"` is `"average"` with BSP, and `"sandblaster"` is `"gradient"` with
             BSP and `train.solver`, by default L-BFGS.
         model: The architecture, loss and initialization.
@@ -301,7 +310,7 @@ class Recipe(RunSettings, _LeadingKeys):
         if not isinstance(alias, str) or alias not in MODE_ALIASES:
             return values
         mode, consistency = MODE_ALIASES[alias]
-        if values.get("consistency", consistency) != consistency:
+        if _expand_async(values.get("consistency", consistency)) != consistency:
             raise field_error(
                 "consistency",
                 f'mode "{alias}" requires "{consistency}", not "{values["consistency"]}"',
@@ -319,10 +328,27 @@ class Recipe(RunSettings, _LeadingKeys):
             is_tabular = not data.needs_listing and data.kind in TABULAR_FORMATS
             if is_tabular and "sparse" not in data.model_fields_set:
                 self.__dict__["data"] = data.model_copy(update={"sparse": True})
+        if self.consistency != "bsp" and self.delta_obstacle is None:
+            self._set_default("mode", "delta")
+        if self.has_async_deltas:
+            self.__dict__["train"] = self.train.model_copy()  # another recipe may share the section
+            self.train._set_default("local_steps", DEFAULT_DELTA_STEPS)
         for key, broken, text in self._rules():
             if broken:
                 raise field_error(key, text)
         return self
+
+    @property
+    def delta_obstacle(self) -> str | None:
+        """The part of the recipe that works only if workers push gradients, or None."""
+        if self.model.reads_ids:
+            return "sparse layers"
+        return "train.gradient_chunks" if self.train.gradient_chunks != 1 else None
+
+    @property
+    def has_async_deltas(self) -> bool:
+        """True if workers push deltas in SSP or ASP."""
+        return self.mode == "delta" and self.consistency != "bsp"
 
     def _rules(self) -> Iterator[tuple[str, object, str]]:
         """Yield each rule for combining keys as (key at fault, whether the rule is broken, message)."""
@@ -363,8 +389,8 @@ class Recipe(RunSettings, _LeadingKeys):
         if mode == "diloco":
             yield "pretrain.method", pretrain.method, f'{excludes} mode "diloco"'
             yield "train.reset_every", train.reset_every, f'{excludes} mode "diloco"'
-        if mode in ("delta", "average"):
-            text = f'not valid in mode "{mode}", which resets the optimizer after every push'
+        if mode in ("delta", "average") and self.consistency == "bsp":
+            text = f'not valid in mode "{mode}" in BSP, which resets the optimizer after every push'
             yield "train.reset_every", train.reset_every, text
         if mode != "downpour":
             yield "train.pull_every", train.pull_every, f'requires mode "downpour", not "{mode}"'
@@ -377,7 +403,7 @@ class Recipe(RunSettings, _LeadingKeys):
             self.data.kind not in TABULAR_FORMATS,
             f"--follow reads only {formats}",
         )
-        for key, required in (("mode", "gradient"), ("consistency", "bsp")):
+        for key, required in (("consistency", "bsp"), ("mode", "gradient")):
             yield key, getattr(self, key) != required, f'--follow requires "{required}"'
         for key in NOT_WITH_FOLLOW:
             yield key, attrgetter(key)(self), "cannot be combined with --follow"
@@ -386,9 +412,10 @@ class Recipe(RunSettings, _LeadingKeys):
     def scheduled_train(self) -> TrainConfig:
         """The `train` section to use when computing the learning rate schedule.
 
-        In DiLoCo a schedule counts every minibatch, so ``local_steps`` is 1 there.
+        In DiLoCo and with asynchronous deltas, a schedule counts every minibatch, so ``local_steps`` is
+        1 there.
         """
-        update = {"local_steps": 1} if self.mode == "diloco" else {}
+        update = {"local_steps": 1} if self.mode == "diloco" or self.has_async_deltas else {}
         return self.train.model_copy(update=update)
 
     def dump_explicit(self) -> dict[str, Any]:

@@ -94,7 +94,8 @@ def load_recipe(
         data_only: Infer only the label and the task, which needs no pass over the data. A missing
             model is then a placeholder.
         resumed: The recipe of the run that this one restarts. A follow run takes its inferred keys
-            from there, because the files from which they were inferred may have been deleted.
+            from there, because the files from which they were inferred may have been deleted. A run
+            that pushed gradients goes on doing so, unless the recipe names a mode.
 
     Returns:
         The recipe, and the source of each key's value.
@@ -126,6 +127,8 @@ def load_recipe(
     restarts = resumed is not None and resumed.follow.enabled
     if resumed is not None and restarts:
         document = _with_defaults(document, resumed.model_dump(mode="json", include=INFERRED))
+    if resumed is not None and resumed.mode == "gradient":  # the default may be another mode
+        document = {"mode": resumed.mode, **document}
     # An override of one layer, such as `model.layers.1.frozen`, must wait until there are layers.
     sets_layers = "model" in keys.values() or "model.layers" in keys.values()
     late: dict[str, str] = {}

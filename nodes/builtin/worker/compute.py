@@ -287,16 +287,15 @@ class ModelCompute:
         return rows.read(span.start, span.stop, x, y, w)
 
     def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
-        """Take one local optimizer step for each minibatch that is not empty.
+        """Take one local optimizer step for each minibatch.
 
-        If all minibatches are empty, ``out`` is filled with zeros.
+        If there is none, ``out`` is filled with zeros.
         """
-        batches = [span for span in steps.batches if len(span)]
-        if not batches:
+        if not steps.batches:
             return self._empty_result(weights, out)
-        minibatches = self._minibatches(steps.epoch, batches)
+        minibatches = self._minibatches(steps.epoch, steps.batches)
         return self._learner.local_steps(
-            weights, minibatches, steps.rate, out, steps.momentum, add=steps.add
+            weights, minibatches, steps.optimizer_steps, out, add=steps.add
         )
 
     def _empty_result(

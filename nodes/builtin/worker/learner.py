@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -36,7 +36,7 @@ from nodes.builtin.worker.options import (
 from nodes.builtin.worker.targets import Targets
 from nodes.errors import ModelError
 from paramserver.base import Floats
-from paramserver.training import RowGradient, StepResult, Transfers
+from paramserver.training import OptimizerStep, RowGradient, StepResult, Transfers
 from paramserver_kernels.engine.arrays import Array, StagingArray
 from paramserver_kernels.engine.interface import Engine, Replay
 from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
@@ -126,7 +126,6 @@ class Learner:
             if local.mode == "downpour":
                 self._gradient = Parameters(model, engine.empty((model.size,)))
         self._local = local
-        self._earlier_steps = 0  # of the local optimizer, since its state was zeroed
         self._stats = engine.staging((steps, len(model.heads), 2))
         self._streams = np.zeros((steps, 4), np.int32)
         self._sums = reductions.workspace(engine, model.size)
@@ -246,9 +245,8 @@ class Learner:
         self,
         weights: Floats | None,
         minibatches: Iterable[Minibatch],
-        rate: float,
+        optimizer_steps: Sequence[OptimizerStep],
         out: Floats,
-        momentum: float | None = None,
         *,
         add: bool = False,
     ) -> StepResult:
@@ -259,9 +257,8 @@ class Learner:
         Args:
             weights: float32 [size], or None if the worker has pulled no new weights.
             minibatches: Between one and ``local_steps`` minibatches.
-            rate: Learning rate.
+            optimizer_steps: The hyperparameters for each minibatch.
             out: float32 [size]; receives what `LocalTraining.mode` selects.
-            momentum: Momentum, or None for the optimizer's default.
             add: In the mode "downpour", add to the previous call's sum instead of overwriting it.
 
         Returns:
@@ -272,9 +269,6 @@ class Learner:
         assert local is not None
         given = self._host.upload(weights)
         result = self._host.result(out)
-        if local.mode != "diloco" or not self._earlier_steps:
-            self._optimizer.reset()
-            self._earlier_steps = 0
         # Downpour accumulates into `result` during the steps. The other modes write their result only
         # at the end, so until then they use it for each step's gradient, which saves a vector.
         is_downpour = local.mode == "downpour"
@@ -284,14 +278,13 @@ class Learner:
         current = self._trained if is_downpour and weights is None else given
         examples = 0
         steps = 0
-        for minibatch in minibatches:
-            rows = self._local_step(current, gradient, steps, minibatch, rate, momentum)
+        for minibatch, optimizer_step in zip(minibatches, optimizer_steps, strict=True):
+            rows = self._local_step(current, gradient, steps, minibatch, optimizer_step)
             if is_downpour:
                 vectors.affine(engine, gradient.flat, result.flat, scale=1 / rows, accumulate=True)
             examples += rows
             steps += 1
             current = self._trained
-        self._earlier_steps += steps
         if local.mode == "delta":
             factor = examples if local.weighted else 1.0
             vectors.difference(engine, given.flat, current.flat, result.flat, factor=factor)
@@ -427,8 +420,7 @@ class Learner:
         gradient: Parameters,
         step: int,
         minibatch: Minibatch,
-        rate: float,
-        momentum: float | None,
+        optimizer_step: OptimizerStep,
     ) -> int:
         """Enqueue one local step from the weights ``current``, and return its number of examples.
 
@@ -449,14 +441,16 @@ class Learner:
         trainable = None
         if self._pretraining is not None:
             trainable = self._pretraining.trainable_spans(stage)
+        if optimizer_step.number == 1:
+            self._optimizer.reset()
         self._optimizer(
             current.flat,
             self._trained.flat,
             gradient.flat,
             scale=1.0 / rows,
-            rate=rate,
-            step=self._earlier_steps + step + 1,
-            momentum=momentum,
+            rate=optimizer_step.rate,
+            step=optimizer_step.number,
+            momentum=optimizer_step.momentum,
             trainable=trainable,
         )
         return rows

@@ -252,12 +252,12 @@ class TableRunSpec(RunSpec):
         min_examples: The fewest examples in a BSP microbatch, unless the whole step has fewer.
         local_steps: The number of minibatches that one step or push covers.
         local_optimizer: The optimizer that workers apply between pushes; None if they push gradients.
+            Its schedule counts pushes in BSP, and the minibatches of all workers otherwise.
         pull_every: If set (ASP only), workers push the sum of ``local_steps`` gradients and pull only
             every ``pull_every`` minibatches, updating their own weights in between (Downpour SGD,
             Dean et al. 2012).
-        diloco: If set (ASP only), ``local_optimizer`` keeps its state, and
-            the table's optimizer applies the workers' mean change after every ``local_steps`` steps
-            of the fastest worker.
+        diloco: If set (ASP only), the table's optimizer applies the workers' mean change after every
+            ``local_steps`` steps of the fastest worker.
         epochs: The total number of epochs, including pretraining.
         pretraining: The layers that are pretrained, in order, during the first epochs.
         examples: The size of the training set.
@@ -352,6 +352,11 @@ class TableRunSpec(RunSpec):
         if self.local_optimizer is None:
             return "gradient"
         return "average" if self.table.combine == "mean" else "delta"
+
+    @property
+    def has_async_deltas(self) -> bool:
+        """True if workers push deltas in SSP or ASP; see `paramserver.shard.dense.pushes`."""
+        return self.mode == "delta" and self.table.consistency != "bsp"
 
     @property
     def optimizer(self) -> Optimizer:

@@ -250,7 +250,7 @@ class TableSpec(FrozenModel):
             takes no pushes, and each step is a version that a client has published.
         state: The number of trailing elements that are non-trainable state, such as running means.
             The optimizer skips them; the pushed values, times the push's scale, are subtracted
-            instead. "mean" averages them like the weights.
+            instead. "mean" averages them like the weights, and so does a delta in SSP and ASP.
         shapes: The shapes of the arrays that clients see; see `paramserver.config.spec.shapes`.
         dtypes: In a versioned table, the dtype of each array in table order; by default float32.
             ``size`` then counts words of four bytes; see `paramserver.config.spec.dtypes`.

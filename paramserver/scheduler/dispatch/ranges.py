@@ -383,4 +383,7 @@ def _train_range(
     """Return the task that trains on the unreported part of an assignment, starting at `step`."""
     start = work.position
     stop = work.span.stop
-    return TrainRange(work.number, work.epoch, start, stop, stride, step, statistics.fixed_rate)
+    rate = statistics.fixed_rate
+    return TrainRange(
+        work.number, work.epoch, start, stop, stride, step, rate, statistics.minibatches
+    )

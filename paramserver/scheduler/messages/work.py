@@ -62,6 +62,8 @@ class TrainRange:
         batch_size: Examples per push.
         step: The worker's step as counted by the scheduler.
         learning_rate: The rate that an operator has set, or None to follow the schedule.
+        minibatches: The number of minibatches that the run has trained on. The schedule of a worker
+            that pushes deltas goes on from there.
     """
 
     assignment: int
@@ -71,6 +73,7 @@ class TrainRange:
     batch_size: int
     step: int
     learning_rate: float | None = None
+    minibatches: int = 0
 
 
 @message(3005)

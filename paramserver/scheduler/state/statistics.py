@@ -212,6 +212,7 @@ class PushTotals:
         versions: The total staleness of all pushes, measured in updates, and the number of slices that
             the sum covers.
         pushes: Numbers of applied, duplicate and rejected pushes.
+        minibatches: Minibatches in the reported deltas (SSP, ASP), which the schedule counts.
     """
 
     repeated_examples: Count = 0
@@ -220,6 +221,7 @@ class PushTotals:
     pushes: Annotated[list[Count], Field(min_length=3, max_length=3)] = field(
         default_factory=[0, 0, 0].copy
     )
+    minibatches: Count = 0
 
 
 @dataclass(kw_only=True)
@@ -239,7 +241,8 @@ class TableStatistics(Statistics, PushTotals):
     @property
     def learning_rate(self) -> float:
         """The learning rate of the next update."""
-        return self.spec.optimizer.rate_at(self.steps, self.fixed_rate)
+        update = self.minibatches if self.spec.has_async_deltas else self.steps
+        return self.spec.optimizer.rate_at(update, self.fixed_rate)
 
     @property
     def total_examples(self) -> int:

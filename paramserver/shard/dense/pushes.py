@@ -2,6 +2,21 @@
 
 A push is identified by (worker, sequence) and updates the weights on its own. For BSP, see
 `paramserver.shard.dense.steps`.
+
+A push is a gradient or a *delta*, which is the change that a worker's own optimizer has made to the
+weights that it pulled. Workers that start from about the same weights make about the same progress, so
+the sum of N deltas would overshoot N times. A slice therefore divides a delta by one plus the number of
+pushes that it has applied since that worker's previous delta, or at first since its pull.
+
+For example, four equal workers take turns, so each delta is divided by 4, and a round of them is their
+mean. A lone worker's deltas are applied in full. If worker A pushes nine times for each push of B, then
+B's deltas are divided by 10, and eight of A's nine are not divided at all.
+
+Counting from the pull, as staleness-aware SGD does (Zhang et al. 2016), would not do. After a barrier,
+N workers pull the same weights, and their deltas would add up to 1 + 1/2 + ... + 1/N times their mean.
+
+Of a table's non-trainable state, a delta carries the new values, and the slice moves the same fraction
+of the way to them. The result lies between two valid values, so a variance cannot become negative.
 """
 
 from __future__ import annotations
@@ -22,6 +37,27 @@ from paramserver.shard.table import ShardTable, Work
 from paramserver_kernels.engine.magnitude import is_bounded
 from paramserver_kernels.errors import HostOutOfMemory, NotFinite
 from paramserver_kernels.optimizer import OptimizerRunner, Update
+
+
+def _share_of(table: ShardTable, message: Push, slice_: Slice, pulled: int) -> float:
+    """Return the fraction of a push that a slice applies now; its worker pulled update ``pulled``."""
+    if not message.is_delta:
+        return 1.0
+    worker = PeerId(message.worker, message.incarnation)
+    since = table.dedup.delta_version(worker, slice_.index) or pulled
+    return 1 / (1 + max(slice_.n - since, 0))
+
+
+def _log_push(table: ShardTable, message: Push, slices: Iterable[Slice]) -> None:
+    """Record a push that the slices have just published, for their backups and for later deltas."""
+    worker = PeerId(message.worker, message.incarnation)
+    entry = DedupEntry(*worker, message.sequence, message.acknowledged_below, ticket=message.ticket)
+    for slice_ in slices:
+        if message.is_delta and table.holds(slice_):
+            table.dedup.record_delta(worker, slice_.index, slice_.n)
+            entry = entry._replace(delta_version=slice_.n)
+        if table.replication is not None:
+            table.replication.record((slice_,), entry)
 
 
 def apply_directly(
@@ -61,7 +97,8 @@ def apply_directly(
         # For a stateless optimizer, checking the result costs no more than checking the gradient.
         safe = slice_.bounded and bool(state) and is_bounded(gradient)
         weights = current.array
-        update = Update(weights, out, state, gradient, message.scale, rate, step, safe, momentum)
+        scale = message.scale * _share_of(table, message, slice_, message.slices[0].n)
+        update = Update(weights, out, state, gradient, scale, rate, step, safe, momentum)
         bounded = runner.apply((update,))
     except (NotFinite, OutOfMemory, HostOutOfMemory):
         return None
@@ -72,9 +109,7 @@ def apply_directly(
     table.applied += 1
     slice_.publish(out, bounded=bounded)
     table.dedup.record(worker, sequence, below, 1 << slice_.index, message.ticket)
-    if table.replication is not None:
-        entry = DedupEntry(*worker, sequence, below, ticket=message.ticket)
-        table.replication.record((slice_,), entry)
+    _log_push(table, message, (slice_,))
     return staleness
 
 
@@ -114,6 +149,7 @@ class SequencedPush(Work):
         super().__init__(table, slices)
         self.worker = PeerId(message.worker, message.incarnation)
         self._message = message
+        self._pulled = {ref.slice: ref.n for ref in message.slices}
         self.new: list[Slice] = []
         self._gradients: list[Floats] = []
         self._new_mask = 0
@@ -167,18 +203,28 @@ class SequencedPush(Work):
             self._row_update, ops = plan_rows(
                 self.table, gradients, rate, may_refuse=True, sets_rows=self._message.sets_rows
             )
-        self._changes = [
-            Change(s, gradient, scale, None, self.table.buffers.empty(s.size), learning_rate=rate)
-            for s, gradient in zip(self.new, self._gradients, strict=True)
-        ]
+        self._changes = [*map(self._plan_change, self.new, self._gradients)]
         return Job(ops + update_ops(self.table, self._changes))
+
+    def _plan_change(self, slice_: Slice, gradient: Floats) -> Change:
+        """Plan the update of one slice's dense elements, which no other work may precede any more."""
+        message = self._message
+        share = _share_of(self.table, message, slice_, self._pulled[slice_.index])
+        return Change(
+            slice_,
+            gradient,
+            message.scale * share,
+            None,
+            self.table.buffers.empty(slice_.size),
+            learning_rate=message.learning_rate,
+            state_share=share if message.is_delta else None,
+        )
 
     def finish(self, job: Job) -> None:
         """Publish the new weights, and record the push as applied along with its staleness."""
         table = self.table
-        pulled = {ref.slice: ref.n for ref in self._message.slices}
         if not self._message.sets_rows:  # only a gradient can be stale
-            self.staleness = [max(slice_.n - pulled[slice_.index], 0) for slice_ in self.new]
+            self.staleness = [max(slice_.n - self._pulled[slice_.index], 0) for slice_ in self.new]
         for staleness in self.staleness:
             table.staleness.add(staleness)
         table.applied += 1
@@ -186,12 +232,7 @@ class SequencedPush(Work):
             self._row_update.apply()
         for change in self._changes:
             change.slice.publish(change.out, bounded=job.bounded)
-        if table.replication is not None:
-            push = self._message
-            entry = DedupEntry(
-                *self.worker, push.sequence, push.acknowledged_below, ticket=push.ticket
-            )
-            table.replication.record([change.slice for change in self._changes], entry)
+        _log_push(table, self._message, self.new)
         self._end([slice_ for slice_ in self.new if table.holds(slice_)])
 
     def fail(self, error: Exception) -> ParamserverError:

@@ -10,7 +10,7 @@ from paramserver.errors import OutOfMemory
 from paramserver.shard.jobs import Call, CheckBounded, Op, Updates, clamp_op, copy_op, squares_op
 from paramserver.shard.rows.update import RowAssignment, RowGradients, RowSums, RowUpdate
 from paramserver.shard.slice import Slice
-from paramserver.shard.table import SUBTRACT, ShardTable
+from paramserver.shard.table import AVERAGE, SUBTRACT, ShardTable
 from paramserver_kernels.engine.magnitude import BOUND
 from paramserver_kernels.optimizer import BOUND_CHECK_INTERVAL, Update
 
@@ -30,6 +30,8 @@ class Change:
         clip: The gradient clipping factor, which multiplies only the gradient of the trainable weights.
         learning_rate: If given, it replaces the scheduled rate.
         state_scale: If given, it replaces ``scale`` for the table's non-trainable state.
+        state_share: If given, ``gradient`` has new values of that state, and the slice moves this
+            fraction of the way to them.
         new_state: If given, these arrays receive the new optimizer state, and the slice's own stay as
             they are.
     """
@@ -43,6 +45,7 @@ class Change:
     clip: float = 1.0
     learning_rate: float | None = None
     state_scale: float | None = None
+    state_share: float | None = None
     new_state: tuple[Floats, ...] = ()
 
 
@@ -58,6 +61,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
     has_state = table.spec.state != 0
     ops: list[Op] = []
     subtracted: list[Update] = []
+    averaged: list[Update] = []
     updated: list[Update] = []
     zeroed: list[Floats] = []
     measured = False
@@ -91,9 +95,12 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
         )
         weights = table.trainable_size(slice_) if has_state else slice_.size
         if weights < slice_.size:
-            rest = _subrange(update, weights, slice_.size)
-            scale = change.scale if change.state_scale is None else change.state_scale
-            subtracted.append(replace(rest, state=(), scale=scale, rate=1.0, step=1))
+            rest = replace(_subrange(update, weights, slice_.size), state=(), step=1)
+            if change.state_share is not None:
+                averaged.append(replace(rest, scale=-1.0, rate=change.state_share))
+            else:
+                scale = change.scale if change.state_scale is None else change.state_scale
+                subtracted.append(replace(rest, scale=scale, rate=1.0))
             update = _subrange(update, 0, weights)
         phase = optimizer.phase_at(last_n) if optimizer.phases else None
         used = [(0, weights)] if weights else []
@@ -108,7 +115,9 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
             continue
         ops += _skipping_ops(update, used, slice_)
         updated += [_subrange(update, *span) for span in used]
-    # The stateless operation goes first, so that its failure needs no rollback.
+    # The stateless operations go first, so that their failure needs no rollback.
+    if averaged:
+        ops.append(Updates(AVERAGE, measured, averaged))
     if subtracted:
         ops.append(Updates(SUBTRACT, measured, subtracted))
     if updated or zeroed:

@@ -41,6 +41,8 @@ class PushHandlers(ShardHandlers):
         table, slices = self._find(request, message.table, message.slices)
         if message.sets_rows and table.spec.size:
             raise BadMessage(f"table {table.name!r} has dense weights, so its rows cannot be set")
+        if message.is_delta and table.spec.rows:
+            raise BadMessage(f"table {table.name!r} has sparse rows, so it takes no deltas")
         gradient, rows = self._pushed(
             request, table, slices, [message.rows], decoded, sets_rows=message.sets_rows
         )

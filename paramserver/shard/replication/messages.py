@@ -54,6 +54,7 @@ class DedupEntry(NamedTuple):
         acknowledged_below: The worker has received replies to all pushes below this number.
         kind: What the entry records, and so which of the other fields it uses.
         ticket: The push's ticket; see `paramserver.shard.dedup`.
+        delta_version: The slice's update count after the worker's latest delta, or 0 if there is none.
     """
 
     worker: Name
@@ -62,6 +63,7 @@ class DedupEntry(NamedTuple):
     acknowledged_below: Count = 0
     kind: Annotated[EntryKind, Strict(False)] = EntryKind.PUSH
     ticket: Count = 0
+    delta_version: Count = 0
 
 
 class VectorInfo(NamedTuple):

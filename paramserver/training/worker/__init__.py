@@ -6,7 +6,7 @@ The numerical work is not here: a `paramserver.training.task.Compute` does it.
 - `loop` executes the scheduler's assignments in one run. Start reading there.
 - `bsp`, `ranges` (SSP and ASP) and `diloco` are the training loops, and `trainer` is their base class.
 - `overlap` hides the transfers of a BSP step between hosts.
-- `downpour` keeps a worker's own weights between local steps.
+- `local_schedule` plans a worker's local steps, and `downpour` keeps its own weights between them.
 - `reporter` talks to the scheduler. `table`, `shadows`, `prefetch` and `rows` talk to the shards.
 - `compute_thread` calls the `Compute`, and validates what it returns.
 - `speed` and `stopwatch` measure how the worker spends its time.

@@ -30,6 +30,7 @@ from paramserver.training.task import (
     StepResult,
     SummingCompute,
 )
+from paramserver.training.worker.local_schedule import LocalSchedule
 from paramserver.training.worker.reporter import Reporter
 from paramserver.training.worker.rows import RowCall, RowFetcher
 from paramserver_kernels.engine.magnitude import euclidean_norm
@@ -104,6 +105,7 @@ class ComputeThread:
         self._spec = spec
         self.compute = compute
         self._local = compute if isinstance(compute, LocalCompute) else None
+        self._schedule = LocalSchedule(spec)
         self._executor = executor
         self._reporter = reporter
         self._rows = RowFetcher(spec.table, table) if spec.table.rows else None
@@ -247,8 +249,7 @@ class ComputeThread:
             epoch: Index of the epoch, from 0.
             span: Positions in the epoch's order.
             batches: The minibatches of the local steps.
-            update: The number of optimizer updates in ``weights``, which selects the scheduled learning
-                rate.
+            update: The position of the first local step in the run's schedule.
             out: Receives the push, float32 [size].
             fixed_rate: If given, the local steps use it instead of the scheduled learning rate.
             info: The microbatch's position within its BSP step.
@@ -295,16 +296,17 @@ class ComputeThread:
     ) -> StepResult:
         """Take one local step per minibatch; `train` and `LocalSteps` describe the arguments.
 
-        ``update`` is the position of the first step in the run's schedule.
-
         Raises:
             UserError: The `Compute` cannot take the local steps of this run's mode.
         """
         if self._local is None:
             raise UserError(f"this task cannot take the local steps of the mode {self._spec.mode}")
-        rate, momentum, _ = self._spec.optimizer.hyperparameters_at(update, fixed_rate)
-        steps = LocalSteps(epoch, batches, rate, momentum, add)
+        batches = [span for span in batches if len(span)]
+        steps = LocalSteps(
+            epoch, batches, self._schedule.plan(update, len(batches), fixed_rate), add
+        )
         result = await self.run(self._local.train_locally, weights, steps, out)
+        self._schedule.record(steps.optimizer_steps)
         return self._checked(result)
 
     def _checked(self, result: StepResult, info: MicrobatchInfo = FULL_BATCH) -> StepResult:

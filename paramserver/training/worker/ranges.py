@@ -8,6 +8,8 @@ Two orderings keep the guarantees of a loop without overlap:
 - Push n starts after the scheduler acknowledged the report of n - 1. So at most one push is ever
   unreported, which `TableRun.confirm_eviction` relies on, and nothing is
   pushed under an assignment that a report has ended.
+
+A worker that takes local steps does not overlap: it pulls, trains, pushes and reports in turn.
 """
 
 from __future__ import annotations
@@ -162,7 +164,7 @@ class RangeTrainer(Trainer):
             await prefetcher.next(step)
             if self._prefetches and not self._pushing:  # otherwise `train` starts it after the push
                 prefetcher.prefetch(group, step + 1)
-            updates = int(prefetcher.front.versions.min())
+            update = work.minibatches + (span.start - work.start) // size
             call = None
             if self.spec.table.rows:
                 with self.stopwatch.measure("network"):
@@ -173,8 +175,12 @@ class RangeTrainer(Trainer):
             rate = work.learning_rate
             with self.stopwatch.measure("compute"):
                 result, rows = await self.thread.train(
-                    weights, work.epoch, span, batches, updates, out, rate, call=call
+                    weights, work.epoch, span, batches, update, out, rate, call=call
                 )
+            if self.spec.has_async_deltas and result.finite:
+                # The shards average the non-trainable state, so they need its new values.
+                state = slice(self.spec.table.size - self.spec.table.state, None)
+                out[state] = prefetcher.front.weights[state] - out[state]
         result = await self.thread.verified(result, out)
         values: Floats | EncodedGradient = out
         if self.spec.table.compression is not None and result.finite:
@@ -224,6 +230,7 @@ class RangeTrainer(Trainer):
                 return await self.table.push_checked(
                     update.values,
                     scale=1.0 / examples if self.spec.mode == "gradient" else 1.0,
+                    is_delta=self.spec.has_async_deltas,
                     computed_from=update.versions,
                     rows=update.rows,
                     learning_rate=self.spec.shard_rate(fixed_rate),

@@ -255,6 +255,7 @@ def _plan(consistency: Consistency, directory: Path) -> Plan[RecipeTask]:
         {
             "name": f"links-{consistency}",
             "consistency": consistency,
+            "mode": "gradient",
             "model": {"layers": [{"units": 256}, {"units": 2}]},
             "data": {"path": str(file), "test": 0.0, "standardize": False},
             "train": {

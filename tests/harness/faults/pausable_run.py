@@ -69,7 +69,7 @@ class PausableRun:
         self._timeout_args = ("--set", f"cluster.timeout={timeout}")
         self._train = [
             *("train", "digits", "--json", "--consistency", consistency, "--epochs", str(epochs)),
-            *("--set", f"cluster.min_slice_bytes={MIN_SLICE_BYTES}"),
+            *("--set", f"cluster.min_slice_bytes={MIN_SLICE_BYTES}", "--set", "mode=gradient"),
             *("--output", str(self._output), *self._timeout_args, *options),
         ]
         self._processes: dict[str, subprocess.Popen[bytes]] = {}

@@ -57,6 +57,9 @@ def simulate(
     slow_network: Annotated[
         bool, typer.Option("--slow-network", help="Give every run compression or DiLoCo.")
     ] = False,
+    deltas: Annotated[
+        bool, typer.Option("--deltas", help="Let every run push deltas, in SSP or ASP.")
+    ] = False,
     faulty_disk: Annotated[
         bool, typer.Option("--faulty-disk", help="Damage the checkpoints of tables and runs.")
     ] = False,
@@ -104,6 +107,7 @@ def simulate(
         rows=rows,
         storage=storage,
         slow_network=slow_network,
+        deltas=deltas,
         faulty_disk=faulty_disk,
         scripts=scripts,
         lost_state=lost_state,

@@ -212,7 +212,7 @@ class Arithmetic:
             out[:] = self._sum if info.microbatch == subtree.stop - 1 else GARBAGE
 
     def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
-        """Write the sum of the mean gradients for Downpour, and the weights after SGD for DiLoCo."""
+        """Write what the run's mode pushes after plain SGD steps."""
         marked = out.reshape(-1, self._spec.examples)
         if self._spec.mode == "downpour":
             if not steps.add:
@@ -223,8 +223,10 @@ class Arithmetic:
             assert weights is not None
             self._cache.require(steps.batches[0].start)
             out[:] = weights
-            for batch in steps.batches:
-                marked[:, batch.start : batch.stop] -= steps.rate / self._spec.batch_size
+            for batch, step in zip(steps.batches, steps.optimizer_steps, strict=True):
+                marked[:, batch.start : batch.stop] -= step.rate / self._spec.batch_size
+            if self._spec.mode == "delta":
+                out[:] = weights - out
         return _result(sum(map(len, steps.batches)))
 
     def evaluate(

@@ -25,6 +25,7 @@ from tests.harness.simulation.clocks import jumping_clocks
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.controls import Controls
 from tests.harness.simulation.daemons.scenario import TakeoverScenario, run_takeover_scenario
+from tests.harness.simulation.deltas import DeltaChecker, generate_deltas
 from tests.harness.simulation.detached import DetachedScenario, run_detached_scenario
 from tests.harness.simulation.disk_faults import DiskScenario, run_disk_scenario
 from tests.harness.simulation.durability import (
@@ -104,6 +105,7 @@ def simulate(
     rows: bool = False,
     storage: bool = False,
     slow_network: bool = False,
+    deltas: bool = False,
     faulty_disk: bool = False,
     scripts: bool = False,
     lost_state: bool = False,
@@ -119,6 +121,7 @@ def simulate(
     script. With ``lost_state``, the coordinator restarts under a library's table. With ``follow``, the
     run's data arrives file by file. With ``library``, clients publish and pull versions, or with
     ``rows`` they set, delete and scan rows. With ``takeover``, daemons keep a run on its hosts.
+    With ``deltas``, the run's workers push deltas in SSP or ASP.
     """
     if seed % GC_INTERVAL == 0:
         gc.collect()
@@ -142,6 +145,8 @@ def simulate(
         if faulty_disk
         else generate_slow_network(seed)
         if slow_network
+        else generate_deltas(seed)
+        if deltas
         else generate(seed, rows=rows)
     )
     return simulate_scenario(scenario, seed, storage=storage, slow_network=slow_network)
@@ -171,7 +176,7 @@ def simulate_scenario(
     random.seed(seed)  # for the backoff jitter
     names = random.Random(seed)  # for the IDs of drivers, which are part of their files' names
     failure = None
-    ledger = None
+    ledger: Ledger | DeltaChecker | None = None
     events = Counter[str]()
     with (
         tempfile.TemporaryDirectory(dir=TMPFS if TMPFS.is_dir() else None) as directory,
@@ -191,6 +196,9 @@ def simulate_scenario(
             if scenario.spec.diloco is not None:
                 ledger = Ledger(scenario.spec, loop.violations.append, events)
                 observers.enter_context(ledger.installed())
+        if isinstance(scenario, Scenario) and scenario.spec.has_async_deltas:
+            ledger = DeltaChecker(scenario.spec, loop.violations.append, events)
+            observers.enter_context(ledger.installed())
         if isinstance(scenario, ScriptScenario):
             observers.enter_context(simulated_system(loop, Path(directory)))
             if scenario.spares:  # which the policy would recall
@@ -271,7 +279,7 @@ async def _run_scenario(
     loop: SimulatedLoop,
     trace: Trace,
     directory: Path,
-    ledger: Ledger | None,
+    ledger: Ledger | DeltaChecker | None,
     *,
     storage: bool,
 ) -> None:

@@ -44,13 +44,20 @@ class ThrottleHook(importlib.abc.MetaPathFinder):
         def run_and_patch(module: ModuleType) -> None:
             run(module)
             gradient = module.ModelCompute.gradient
+            train_locally = module.ModelCompute.train_locally
 
             def throttled(*arguments: Any) -> Any:
                 result = gradient(*arguments)
                 time.sleep(sleep_seconds())
                 return result
 
+            def throttled_locally(compute: Any, weights: Any, steps: Any, out: Any) -> Any:
+                result = train_locally(compute, weights, steps, out)
+                time.sleep(sum(sleep_seconds() for _ in steps.batches))
+                return result
+
             module.ModelCompute.gradient = throttled
+            module.ModelCompute.train_locally = throttled_locally
 
         spec.loader.exec_module = run_and_patch  # type: ignore[method-assign]
         return spec

@@ -37,7 +37,7 @@ async def test_quarantined_table_fails_the_run(
         return real(runner, updates)
 
     monkeypatch.setattr(OptimizerRunner, "apply", apply)
-    result, _ = await train(recipe_of(consistency=consistency), tmp_path, both=2)
+    result, _ = await train(recipe_of(consistency=consistency, mode="gradient"), tmp_path, both=2)
     assert result.status == "failed"
     assert "no worker can work on this run" in str(result.error)
     assert "is quarantined" in str(result.error)
@@ -47,7 +47,7 @@ async def test_quarantined_table_fails_the_run(
     ("consistency", "mode", "local_steps"),
     [
         ("bsp", "gradient", 1),
-        pytest.param("ssp", "gradient", 1, marks=pytest.mark.long),
+        ("ssp", "gradient", 1),
         ("asp", "delta", 4),
         pytest.param("bsp", "average", 4, marks=pytest.mark.long),
     ],
@@ -60,7 +60,10 @@ async def test_exploding_loss_fails_the_run_and_keeps_the_best_model(
         mode=mode,
         train__local_steps=local_steps,
         train__epochs=40,
-        train__learning_rate=[[0, 0.1], [60 // local_steps, 10_000.0]],
+        train__learning_rate=[
+            [0, 0.1],
+            [60 // local_steps if consistency == "bsp" else 90, 10_000.0],
+        ],
         train__optimizer="sgd",
         data__validation=0.2,
     )
@@ -68,6 +71,7 @@ async def test_exploding_loss_fails_the_run_and_keeps_the_best_model(
     assert (result.status, result.exit_code) == ("failed", 1)
     assert "training diverged: after" in str(result.error)
     assert "lower train.learning_rate" in str(result.error)
+    assert ("--set mode=delta" in str(result.error)) == (consistency == "ssp")
     assert result.validation is not None
     best = result.validation["best"]
     assert f"kept the best model, from epoch {best['epoch']}" in str(result.error)

@@ -9,60 +9,27 @@ import numpy as np
 import pytest
 
 from nodes.builtin.data import permutation
-from nodes.builtin.worker.compute import ModelCompute
-from nodes.builtin.worker.options import LocalTraining
-from paramserver.base.spans import Span
-from paramserver.config.spec.table import optimizer_spec
 from paramserver.scheduler.machine.table.run import TableRun
-from paramserver.training.task import LocalSteps
-from paramserver_kernels.factory import open_engine
 from tests.harness.cluster import plan_of, recipe_of, train
 from tests.harness.computes import Poisoned
 
-TRAIN = {
-    "epochs": 2,
-    "batch_size": 16,
-    "local_steps": 4,
-    "optimizer": "momentum",
-    "learning_rate": [[0, 0.05], [20, 0.01]],
+PRETRAINED = {
+    "model": {"layers": [{"units": 16, "activation": "sigmoid"}] * 2 + [{}]},
+    "pretrain": {"method": "autoencoder", "epochs": 1},
 }
 
 
-@pytest.mark.parametrize("consistency", ["ssp", "asp"])
-async def test_single_worker_delta_mode_matches_local_training(
-    tmp_path: Path, consistency: str
-) -> None:
-    recipe = recipe_of(mode="delta", consistency=consistency, staleness=0, train=TRAIN)
-    result, weights = await train(recipe, tmp_path, shards=2, workers=1, device="auto")
-    assert (result.status, result.examples, result.steps) == ("done", 2876, 46)
-    plan = plan_of(recipe)
-    optimizer = recipe.train.build_optimizer()
-    engine = open_engine("auto")
-    local = LocalTraining(optimizer_spec(optimizer), 4)
-    compute = ModelCompute(
-        engine, plan.task.model, plan.task.dataset, seed=1, max_batch=16, local=local
-    )
-    alone = compute.initial_weights(1)
-    out = np.empty(plan.task.model.size, np.float32)
-    for update in range(46):
-        epoch, step = divmod(update, 23)
-        stops = range(step * 64, min(step * 64 + 64, 1438), 16)
-        pieces = [Span(at, min(at + 16, 1438)) for at in stops]
-        compute.train_locally(alone, LocalSteps(epoch, pieces, optimizer.rate_at(update)), out)
-        alone = alone - out
-    engine.close()
-    np.testing.assert_array_equal(weights, alone)
-
-
-async def test_delta_mode_converges_with_concurrent_workers(tmp_path: Path) -> None:
-    recipe = recipe_of(
-        mode="delta", consistency="asp", train={**TRAIN, "epochs": 4, "learning_rate": 0.02}
-    )
-    result, _ = await train(recipe, tmp_path, both=2)
-    assert (result.status, result.examples) == ("done", 5752)
-    assert result.pushes["applied"] == result.steps
-    assert result.accuracy is not None
-    assert result.accuracy > 0.8
+@pytest.mark.parametrize("sections", [{}, PRETRAINED], ids=["plain", "pretrained"])
+async def test_a_lone_ssp_worker_learns_what_bsp_does(tmp_path: Path, sections: Any) -> None:
+    """Its schedule and its optimizer follow the phases, although an epoch's last push is short."""
+    settings = {"epochs": 2, "batch_size": 64, "learning_rate": [[0, 0.05], [27, 0.01]]}
+    weights = {}
+    for consistency in ("bsp", "ssp"):
+        recipe = recipe_of(consistency=consistency, staleness=0, train=settings, **sections)
+        _, weights[consistency] = await train(
+            recipe, tmp_path / consistency, shards=2, workers=1, device="auto"
+        )
+    np.testing.assert_allclose(weights["ssp"], weights["bsp"], atol=1e-5)
 
 
 @pytest.mark.parametrize(

@@ -151,7 +151,7 @@ async def test_catch_up_of_a_joining_replica() -> None:
     [
         {"consistency": "bsp"},
         pytest.param({"consistency": "ssp"}, marks=pytest.mark.long),
-        {"consistency": "asp"},
+        {"mode": "hogwild"},
         pytest.param({"mode": "delta", "train__local_steps": 2}, marks=pytest.mark.long),
     ],
     ids=str,

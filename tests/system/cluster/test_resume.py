@@ -108,8 +108,8 @@ async def test_resumed_bsp_run_is_bit_identical(tmp_path: Path, changes: dict[st
 @pytest.mark.parametrize(
     "changes",
     [
-        pytest.param({"consistency": "asp"}, id="asp", marks=pytest.mark.long),
-        pytest.param({"consistency": "ssp"}, id="ssp"),
+        pytest.param({"mode": "hogwild"}, id="asp", marks=pytest.mark.long),
+        pytest.param({"consistency": "ssp", "mode": "gradient"}, id="ssp"),
         pytest.param(
             {
                 "consistency": "asp",
@@ -118,7 +118,6 @@ async def test_resumed_bsp_run_is_bit_identical(tmp_path: Path, changes: dict[st
                 "train__batch_size": 32,
             },
             id="asp-delta",
-            marks=pytest.mark.long,
         ),
     ],
 )

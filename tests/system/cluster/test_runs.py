@@ -82,7 +82,7 @@ async def test_worker_joining_mid_run_gets_work(tmp_path: Path) -> None:
 
     wrap = {"peer-0": lambda inner: Wrapped(inner, wait, lambda: None)}
     async with cluster(both=1, wrap=wrap) as running:
-        plan = plan_of(recipe_of(consistency="asp", train__epochs=2, train__batch_size=16))
+        plan = plan_of(recipe_of(mode="hogwild", train__epochs=2, train__batch_size=16))
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
         async with running.another_worker("late", after_start_of=plan.run):
             result, _ = await running.train(plan, spec, tmp_path, on_progress)

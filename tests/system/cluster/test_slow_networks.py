@@ -34,9 +34,14 @@ TRAIN = {"epochs": 6, "batch_size": 16, "optimizer": "adam", "learning_rate": 0.
     ("codec", "settings"),
     [
         ("int8", {"train__microbatches": 3}),
-        ("int4", {"consistency": "asp", "train__beta1": 0.5}),
+        ("int4", {"mode": "hogwild", "train__beta1": 0.5}),
+        ("int4", {"consistency": "asp", "train__local_steps": 4}),
         pytest.param("top_k", {"train__top_k_density": 0.1}, marks=pytest.mark.long),
-        pytest.param("bf16", {"consistency": "ssp", "train__beta1": 0.5}, marks=pytest.mark.long),
+        pytest.param(
+            "bf16",
+            {"consistency": "ssp", "mode": "gradient", "train__beta1": 0.5},
+            marks=pytest.mark.long,
+        ),
         pytest.param("int8", {"mode": "delta", "train__local_steps": 4}, marks=pytest.mark.long),
     ],
 )

@@ -56,7 +56,9 @@ def slowed(lead: int) -> dict[str, Callable[[Compute], Compute]]:
 async def test_ssp_staleness_reaches_but_never_exceeds_the_bound(
     tmp_path: Path, bound: int
 ) -> None:
-    recipe = recipe_of(consistency="ssp", staleness=bound, train__batch_size=16, train__epochs=1)
+    recipe = recipe_of(
+        consistency="ssp", mode="gradient", staleness=bound, train__batch_size=16, train__epochs=1
+    )
     result, _ = await train(recipe, tmp_path, shards=1, workers=2, wrap=slowed(bound + 1))
     assert result.status == "done"
     assert result.examples == 1438
@@ -65,7 +67,7 @@ async def test_ssp_staleness_reaches_but_never_exceeds_the_bound(
 
 
 async def test_asp_staleness_is_unbounded(tmp_path: Path) -> None:
-    recipe = recipe_of(consistency="asp", train__batch_size=16, train__epochs=1)
+    recipe = recipe_of(mode="hogwild", train__batch_size=16, train__epochs=1)
     result, _ = await train(recipe, tmp_path, shards=1, workers=2, wrap=slowed(10))
     assert result.status == "done"
     assert result.examples == 1438
@@ -74,7 +76,9 @@ async def test_asp_staleness_is_unbounded(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("consistency", ["ssp", "asp"])
 async def test_next_pull_overlaps_computation(tmp_path: Path, consistency: str) -> None:
-    recipe = recipe_of(consistency=consistency, train__batch_size=128, train__epochs=1)
+    recipe = recipe_of(
+        consistency=consistency, mode="gradient", train__batch_size=128, train__epochs=1
+    )
     plan = plan_of(recipe)
     pulls = Steps()
     seen: list[bool] = []
@@ -109,7 +113,7 @@ async def test_next_pull_overlaps_computation(tmp_path: Path, consistency: str) 
 async def test_worker_producing_nan_is_evicted_and_the_others_finish(
     tmp_path: Path, consistency: str, reports_nan: bool
 ) -> None:
-    recipe = recipe_of(consistency=consistency, train__epochs=1)
+    recipe = recipe_of(consistency=consistency, mode="gradient", train__epochs=1)
     states: list[dict[str, Any]] = []
     start = StartTogether(3)
 

@@ -44,7 +44,11 @@ async def test_work_is_reassigned_from_a_worker_cut_off_from_a_shard(
 ) -> None:
     wide = [{"units": 64, "activation": "relu"}, {"units": 10}]  # so that both shards hold slices
     recipe = recipe_of(
-        consistency=consistency, model__layers=wide, train__epochs=2, cluster__timeout=1.0
+        consistency=consistency,
+        mode="gradient",
+        model__layers=wide,
+        train__epochs=2,
+        cluster__timeout=1.0,
     )
     plan = plan_of(recipe)
     named: dict[str, str] = {}

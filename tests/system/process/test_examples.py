@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from paramserver_kernels.device.discovery import devices
 from tests.harness.process import ROOT, environment, run
 from tests.harness.shard_thread import shard_thread
 
@@ -34,6 +35,11 @@ def output_of(example: str, tmp_path: Path) -> str:
         )
     assert result.returncode == 0, result.stderr
     return result.stdout
+
+
+@pytest.mark.skipif(not devices(), reason="no OpenCL device")
+def test_opencl_deltas(tmp_path: Path) -> None:
+    assert float(output_of("opencl_deltas.py", tmp_path).removeprefix("largest error ")) < 1e-3
 
 
 def test_custom_solver(tmp_path: Path) -> None:

@@ -8,9 +8,6 @@ import pytest
 
 from tests.harness.process import run
 
-COSINE = 'train.learning_rate={kind="cosine", start=0.0003, steps=235}'
-LOW_RATE = ["--set", COSINE, "--set", "train.warmup=20"]
-"""Stale deltas need a lower learning rate than synchronous averaging does."""
 ADAGRAD = [
     *("--set", "train.optimizer=adagrad"),
     *("--set", "train.learning_rate=0.02"),
@@ -24,8 +21,8 @@ ADAGRAD = [
     [
         ("average", "bsp", []),
         ("delta", "bsp", []),
-        ("delta", "ssp", LOW_RATE),
-        ("delta", "asp", LOW_RATE),
+        ("delta", "ssp", []),
+        ("delta", "asp", []),
         ("downpour", "asp", ADAGRAD),
     ],
 )

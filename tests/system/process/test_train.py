@@ -83,7 +83,7 @@ def test_work_of_a_dead_or_frozen_worker_is_reassigned(
         assert result["repeated_examples"] == 0
         assert result["steps"] == 15 * 45
     else:
-        assert 0 <= result["repeated_examples"] <= 128
+        assert 0 <= result["repeated_examples"] <= 10 * 32  # one delta
     assert wait_for_exit([victim], 30.0) == []
 
 

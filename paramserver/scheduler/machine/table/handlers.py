@@ -300,7 +300,7 @@ def _record_non_finite(run: TableRun, worker: Worker, reason: str, now: float) -
         return
     run.evict(worker.id, f"quarantined: {reason}", now, ban=run.follow is None or is_repeated)
     if error is not None:
-        run.fail(Diverged(error), now)
+        run.fail_diverged(error, now)
 
 
 def _record_steps(

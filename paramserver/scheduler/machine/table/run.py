@@ -15,7 +15,7 @@ from typing import Any
 from paramserver.base import PeerId, report_interval
 from paramserver.config import MAX_TABLE_MICROBATCHES, Phase, TableRunSpec
 from paramserver.errors import Diverged, UserError
-from paramserver.scheduler.advice import learning_rate_key
+from paramserver.scheduler.advice import learning_rate_key, stale_gradient_advice
 from paramserver.scheduler.dispatch.evaluation import Evaluations, Split
 from paramserver.scheduler.dispatch.ranges import EpochQueue, RangeAssigner
 from paramserver.scheduler.dispatch.staleness import StalenessBound
@@ -298,8 +298,11 @@ class TableRun(BaseRun):
         assignment = self.ranges.record(worker, number, position, sums, self.statistics, now)
         if assignment is None:
             return
+        minibatches = math.ceil(sums.examples / self.batch_size)
         if self.spec.diloco is not None:  # a result may cover several local steps
-            self.statistics.steps += math.ceil(sums.examples / self.batch_size) - 1
+            self.statistics.steps += minibatches - 1
+        elif self.spec.has_async_deltas:
+            self.statistics.minibatches += minibatches
         epochs = self.ranges.pop_finished_epochs()
         for epoch_sums in epochs:
             self.statistics.count_epoch(epoch_sums, self.journal, now)
@@ -341,8 +344,12 @@ class TableRun(BaseRun):
             self.statistics, self.journal.epochs, self.spec.untrained_loss, final=final
         )
         if error is not None:
-            self.fail(Diverged(error), now)
+            self.fail_diverged(error, now)
         return error is not None
+
+    def fail_diverged(self, error: str, now: float) -> None:
+        """Fail a run that has diverged, and add a remedy if stale gradients may be the cause."""
+        self.fail(Diverged(error + stale_gradient_advice(self.spec)), now)
 
     def _continue_training(self, now: float) -> None:
         """Enter the training phase, or end training if the run is complete or stopping."""
@@ -457,7 +464,7 @@ class TableRun(BaseRun):
             pretraining = 0 < epochs <= self.spec.pretraining_epochs
             rate = learning_rate_key(pretraining=pretraining)
             error = f"training diverged: {what}: lower {rate}"
-            self.fail(Diverged(error), now)
+            self.fail_diverged(error, now)
         elif evaluation.split == "validation":
             self._record_validation(evaluation.number, total, now)
         else:

@@ -86,6 +86,7 @@ class SavedPushTotals:
     staleness: SavedHistogram
     versions: tuple[Count, Count]
     pushes: Annotated[list[Count], Field(min_length=3, max_length=3)]
+    minibatches: Count = 0
 
 
 @dataclass(kw_only=True)

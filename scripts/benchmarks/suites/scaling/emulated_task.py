@@ -156,7 +156,7 @@ class EmulatedDevice:
         for batch in steps.batches:
             self.step_starts[len(self.step_starts)] = end
             end += len(batch) * self._seconds_per_example
-        np.subtract(weights, steps.rate * len(steps.batches), out=out)
+        np.subtract(weights, sum(step.rate for step in steps.optimizer_steps), out=out)
         time.sleep(max(end - time.monotonic(), 0.0))
         return StepResult(examples, {"loss": float(examples)})
 

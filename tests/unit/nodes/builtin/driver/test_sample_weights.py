@@ -25,9 +25,9 @@ from nodes.builtin.worker.options import LocalTraining
 from nodes.errors import DataError
 from paramserver.base import Span
 from paramserver.errors import UserError
-from paramserver.training import LocalSteps
 from paramserver_kernels.factory import open_engine
 from paramserver_kernels.optimizer import OptimizerSpec
+from tests.harness.local_steps import local_steps
 from tests.unit.nodes.builtin.driver.test_labels import fit, served, task_of, write_rows
 
 
@@ -119,7 +119,7 @@ def test_local_steps_are_weighted(tmp_path: Path, rng: np.random.Generator) -> N
         open_engine("numpy"), task.model, task.dataset, seed=0, max_batch=16, local=local
     )
     weights = task.model.initial_weights(0)
-    steps = LocalSteps(0, [Span(0, 8), Span(8, 16)], 0.0)
+    steps = local_steps(0, [Span(0, 8), Span(8, 16)], 0.0)
     loss = compute.train_locally(weights, steps, np.empty_like(weights)).sums["loss"]
     assert loss == pytest.approx(
         compute.gradient(weights, 0, 0, 16, np.empty_like(weights)).sums["loss"]

@@ -166,6 +166,32 @@ def test_missing_model_is_inferred_from_data(
     assert load({"data": {"source": "iris"}}).model == bare.model
 
 
+@pytest.mark.parametrize(
+    ("sets", "expected"),
+    [
+        ([], ("bsp", "gradient", 1)),
+        (["mode=delta"], ("bsp", "delta", 1)),
+        (["consistency=async"], ("asp", "delta", 10)),
+        (["consistency=ssp", "mode=delta"], ("ssp", "delta", 10)),
+        (["consistency=ssp", "train.local_steps=1"], ("ssp", "delta", 1)),
+        (["consistency=asp", "train.reset_every=5"], ("asp", "delta", 10)),
+        (["consistency=asp", "mode=gradient"], ("asp", "gradient", 1)),
+        (["consistency=async", "mode=hogwild"], ("asp", "gradient", 1)),
+        (["consistency=asp", "train.gradient_chunks=2"], ("asp", "gradient", 1)),
+    ],
+)
+def test_ssp_and_asp_push_deltas_if_they_can(sets: list[str], expected: tuple[object, ...]) -> None:
+    recipe = load("digits", sets=sets)
+    for one in (recipe, *map(Recipe.model_validate, (recipe.dump(), recipe.dump_explicit()))):
+        assert (one.consistency, one.mode, one.train.local_steps) == expected
+
+
+def test_a_restarted_run_goes_on_pushing_gradients() -> None:
+    resumed = load("digits", sets=["mode=hogwild"])
+    recipe = load("digits", sets=["consistency=asp"], resumed=resumed)
+    assert (recipe.mode, recipe.train.local_steps) == ("gradient", 1)
+
+
 def test_unknown_mode_is_rejected() -> None:
     assert error_lines("digits", sets=["mode=sync"]) == [
         "--set mode: must be one of gradient, delta, average, downpour, diloco, hogwild, "
@@ -216,8 +242,8 @@ def test_solver_deerrors_to_full_batch() -> None:
         ),
         (
             ["mode=delta", "train.reset_every=5"],
-            '--set train.reset_every: not valid in mode "delta", which resets the optimizer after '
-            "every push",
+            '--set train.reset_every: not valid in mode "delta" in BSP, which resets the optimizer '
+            "after every push",
         ),
         (
             ["mode=delta", "train.pull_every=5"],

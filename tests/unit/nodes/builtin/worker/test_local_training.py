@@ -20,7 +20,6 @@ from nodes.builtin.worker.options import (
 )
 from nodes.errors import ModelError
 from paramserver.base.spans import Span
-from paramserver.training.task import LocalSteps
 from paramserver_kernels.device.discovery import numpy_device
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
@@ -29,6 +28,7 @@ from paramserver_kernels.optimizer import OptimizerSpec, Update, state_count
 from paramserver_kernels.reference.engine import HostArray, NumpyEngine
 from paramserver_kernels.reference.optimizer import ReferenceOptimizer
 from tests.harness.devices import ENGINES
+from tests.harness.local_steps import fresh_steps, local_steps
 
 RATE = 0.1
 SIZES = (32, 32, 17)
@@ -137,7 +137,7 @@ def test_local_steps_match_the_reference(
         # Twice from the same weights: the optimizer's state starts at zero each time.
         for given in (pulled, None):
             before = engine.waits
-            result = learner.local_steps(given, iter(pairs), RATE, out)
+            result = learner.local_steps(given, iter(pairs), fresh_steps(3, RATE), out)
             assert engine.waits == before + 1
             assert (result.sums["loss"], result.sums["accuracy"], result.examples) == (
                 loss,
@@ -174,15 +174,15 @@ def test_accumulated_gradients_sum_over_local_steps(
         sums.append(mean)
         weights = (weights - RATE * mean).astype(np.float32)
     out = np.empty(model.size, np.float32)
-    result = learner.local_steps(pulled, iter(pairs), RATE, out, add=False)
+    result = learner.local_steps(pulled, iter(pairs), fresh_steps(3, RATE), out, add=False)
     assert (result.examples, result.finite) == (81, True)
     np.testing.assert_allclose(out, sum(sums[:3]), rtol=1e-4, atol=1e-6)
-    learner.local_steps(None, pairs[:1], RATE, out, add=False)
+    learner.local_steps(None, pairs[:1], fresh_steps(1, RATE), out, add=False)
     np.testing.assert_allclose(out, sums[3], rtol=1e-4, atol=1e-6)
-    learner.local_steps(None, pairs[1:], RATE, out, add=True)
+    learner.local_steps(None, pairs[1:], fresh_steps(2, RATE), out, add=True)
     np.testing.assert_allclose(out, sum(sums[3:]), rtol=1e-4, atol=1e-6)
     with pytest.raises(ModelError, match="more minibatches than local_steps \\(3\\)"):
-        learner.local_steps(None, pairs * 2, RATE, out, add=False)
+        learner.local_steps(None, pairs * 2, fresh_steps(6, RATE), out, add=False)
 
 
 @pytest.mark.parametrize(
@@ -221,9 +221,9 @@ def test_local_steps_report_overflow_and_too_many_minibatches(
         NumpyEngine(numpy_device()), model, 32, local=LocalTraining(OptimizerSpec("sgd"), 3)
     )
     with np.errstate(all="ignore"):
-        assert not learner.local_steps(weights, pairs, 1e38, out).finite
+        assert not learner.local_steps(weights, pairs, fresh_steps(3, 1e38), out).finite
     with pytest.raises(ModelError, match="more minibatches than local_steps \\(3\\)"):
-        learner.local_steps(weights, pairs * 2, RATE, out)
+        learner.local_steps(weights, pairs * 2, fresh_steps(6, RATE), out)
 
 
 @pytest.mark.system  # like every test of a whole model on an OpenCL device
@@ -242,7 +242,7 @@ def test_staging_limits_do_not_change_the_result(
         one = ModelCompute(engine, model, digits, seed=1, max_batch=largest, local=local)
         before = engine.waits
         out = np.empty(model.size, np.float32)
-        result = one.train_locally(one.initial_weights(1), LocalSteps(0, pieces, RATE), out)
+        result = one.train_locally(one.initial_weights(1), local_steps(0, pieces, RATE), out)
         assert (result.examples, result.finite) == (1200, True)
         seen.append((result, out.tobytes()))
         waits.append(engine.waits - before)
@@ -264,7 +264,7 @@ def test_weights_passed_with_an_empty_batch_are_used_by_later_calls(
     one.gradient(second, 0, 0, 32, wanted)
     for empty in (
         lambda: one.gradient(second, 0, 7, 7, out),
-        lambda: one.train_locally(second, LocalSteps(0, [Span(7, 7)], RATE), out),
+        lambda: one.train_locally(second, local_steps(0, [Span(7, 7)], RATE), out),
     ):
         one.gradient(first, 0, 0, 32, out)
         assert empty().examples == 0

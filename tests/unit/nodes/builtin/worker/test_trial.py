@@ -23,7 +23,7 @@ from nodes.builtin.worker.compute import ModelCompute
 from nodes.run import with_peers
 from paramserver.base import Span
 from paramserver.config import DeviceConfig, parse_strict
-from paramserver.training import LocalSteps, Result
+from paramserver.training import Result
 from paramserver_kernels.device import probe, selection
 from paramserver_kernels.device.discovery import numpy_device
 from paramserver_kernels.device.probe import ProbeResult
@@ -31,6 +31,7 @@ from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import DeviceError
 from paramserver_kernels.reference.engine import NumpyEngine
+from tests.harness.local_steps import local_steps
 from tests.unit.kernels.test_selection import CPU, GPU, Machine
 
 OTHER_GPU = replace(GPU, index=2, name="Small GPU", dedicated_memory=False)
@@ -230,6 +231,8 @@ def test_a_trial_checks_every_kernel_that_training_uses(sections: dict[str, Any]
     if recipe.mode == "gradient":
         compute.gradient(weights, 0, 0, 8, np.empty_like(weights))
     else:
-        compute.train_locally(weights, LocalSteps(0, [Span(0, 8)] * 2, 0.1), np.empty_like(weights))
+        compute.train_locally(
+            weights, local_steps(0, [Span(0, 8)] * 2, 0.1), np.empty_like(weights)
+        )
     assert trained.used
     assert trained.used <= tried.used

@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 33, "848e93eca335d53bfd7922f721019bce71a1062895cd3c2dad0ad0256fecdf6c"
+STATES = 34, "a9b497bd01e919769a13adaae591cbbdfc3ad30fe053d2fd1c6611cfff7d0498"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 

@@ -1,0 +1,56 @@
+"""Chooses the hyperparameters of a worker's local steps, and when its optimizer is reset. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from paramserver.config import OptimizerPhase, TableRunSpec
+from paramserver.training.task import OptimizerStep
+
+
+class LocalSchedule:
+    """Plans the local optimizer steps of one incarnation of a worker.
+
+    In BSP, the result must not depend on which worker computes a microbatch. The optimizer therefore
+    starts from zero state after each push, and the schedule counts pushes.
+
+    In SSP and ASP, a worker keeps its optimizer's state from one push to the next, and the schedule
+    counts minibatches. A lone worker thus takes the same steps as a BSP run that pushes gradients. The
+    state starts afresh when the worker joins, in each phase of pretraining, and after ``reset_every``
+    of the worker's own steps.
+    """
+
+    def __init__(self, spec: TableRunSpec) -> None:
+        self._optimizer = spec.optimizer
+        self._keeps_state = spec.local_optimizer is not None and spec.table.consistency != "bsp"
+        self._phase: OptimizerPhase | None = None
+        self._taken = 0  # steps since the state was zeroed
+
+    def plan(self, update: int, count: int, fixed_rate: float | None) -> list[OptimizerStep]:
+        """Return the next ``count`` steps. Call `record` once they have been taken.
+
+        Args:
+            update: The position of the first step in the run's schedule.
+            count: The number of steps.
+            fixed_rate: If given, it replaces the scheduled learning rate.
+        """
+        optimizer = self._optimizer
+        if not self._keeps_state:
+            rate, momentum, _ = optimizer.hyperparameters_at(update, fixed_rate)
+            return [OptimizerStep(rate, momentum, number) for number in range(1, count + 1)]
+        phase = optimizer.phase_at(update)
+        if phase is not self._phase:
+            self._phase = phase
+            self._taken = 0
+        steps = []
+        number = self._taken
+        for position in range(update, update + count):
+            rate, momentum, _ = optimizer.hyperparameters_at(position, fixed_rate)
+            number = 1 if number == optimizer.reset_every else number + 1
+            steps.append(OptimizerStep(rate, momentum, number))
+        return steps
+
+    def record(self, steps: Sequence[OptimizerStep]) -> None:
+        """Record that ``steps`` were taken. A call that failed may not even have zeroed the state."""
+        if steps:
+            self._taken = steps[-1].number

@@ -1,0 +1,33 @@
+"""Asynchronous workers train a recipe that was written for one worker."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+
+from tests.harness.cluster import recipe_of, train
+
+LAYERS = [{"units": 32, "activation": "identity"}, {"type": "batch_norm", "activation": "relu"}, {}]
+SCHEDULE = {"kind": "cosine", "start": 0.1, "end": 0.01, "steps": 40}
+
+
+async def test_eight_workers_converge_with_ordinary_momentum(tmp_path: Path) -> None:
+    """If the shards added these deltas in full, the run would diverge or end near chance."""
+    settings = {"epochs": 30, "batch_size": 32, "learning_rate": 0.1, "momentum": 0.9}
+    recipe = recipe_of(consistency="asp", train=settings)
+    result, _ = await train(recipe, tmp_path, shards=2, workers=8)
+    assert (result.status, result.steps) == ("done", 150)
+    assert result.accuracy is not None
+    assert result.accuracy > 0.9
+
+
+async def test_a_lone_worker_learns_what_bsp_does(tmp_path: Path) -> None:
+    """It keeps Adam's moments, follows the schedule, and hands over its running statistics."""
+    settings = {"epochs": 2, "batch_size": 64, "warmup": 5, "learning_rate": SCHEDULE}
+    settings |= {"optimizer": "adam", "epsilon": 1e-2}  # or rounding would steer idle weights
+    weights = {}
+    for consistency in ("bsp", "asp"):
+        recipe = recipe_of(consistency=consistency, model={"layers": LAYERS}, train=settings)
+        _, weights[consistency] = await train(recipe, tmp_path / consistency, shards=1, workers=1)
+    np.testing.assert_allclose(weights["asp"], weights["bsp"], rtol=1e-3, atol=1e-4)

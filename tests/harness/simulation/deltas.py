@@ -1,0 +1,145 @@
+"""Runs that push deltas in SSP and ASP, and a model of how far each delta may move a slice."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from itertools import pairwise
+from random import Random
+from typing import NamedTuple
+from unittest import mock
+
+import numpy as np
+
+from paramserver.base.arrays import Floats
+from paramserver.base.identity import PeerId
+from paramserver.config.spec.run import TableRunSpec
+from paramserver.shard.dense import pushes
+from paramserver.shard.messages import Push
+from paramserver.shard.slice import Slice
+from paramserver.shard.table import ShardTable
+from tests.harness.simulation.arithmetic import INITIAL_WEIGHT
+from tests.harness.simulation.loop import InvariantViolation
+from tests.harness.simulation.scenario import Scenario, generate_dense, with_hosts
+from tests.harness.simulation.slow_network import ROUNDING, SGD
+from tests.harness.simulation.training import RunOutcome
+
+
+def generate_deltas(seed: int) -> Scenario:
+    """Generate an SSP or ASP scenario in which unequal workers push deltas."""
+    rng = Random(f"deltas {seed}")
+    scenario = generate_dense(rng, seed, plain=True)
+    while scenario.spec.table.consistency == "bsp":
+        scenario = generate_dense(rng, seed, plain=True)
+    changes = {
+        "local_optimizer": SGD,
+        "local_steps": rng.choice((1, 2, 3)),
+        "batch_size": scenario.spec.batch_size // 2,
+        "validation_examples": rng.choice((0, 0, 16)),
+    }
+    scenario = replace(
+        scenario,
+        spec=scenario.spec.model_copy(update=changes),
+        speeds=tuple(rng.choice((1, 1, 3)) for _ in scenario.members),
+        controlled=False,  # the model assumes a learning rate of 1
+    )
+    return with_hosts(rng, scenario)
+
+
+class History(NamedTuple):
+    """The pushes that one version of a slice contains.
+
+    Attributes:
+        applied: How often each element's example was applied, float32 [slice size].
+        attempt: The attempt of the run that applied the last push.
+        latest: For each worker of that attempt, the slice's update count after its last push.
+        primary: The replica that applied the last push.
+    """
+
+    applied: Floats
+    attempt: int
+    latest: dict[PeerId, int]
+    primary: Slice
+
+
+class DeltaChecker:
+    """Checks that every delta is divided by the right number, whichever replica applies it.
+
+    The checker knows nothing of replication. It files the `History` of each version of a slice under
+    the bytes of its weights. A promoted backup must therefore go on from weights that a primary has
+    computed, bit for bit, and with the divisors that those weights imply.
+    """
+
+    def __init__(
+        self, spec: TableRunSpec, fail: Callable[[str], None], events: Counter[str]
+    ) -> None:
+        self._spec = spec
+        self._fail = fail
+        self._events = events
+        self._histories: dict[tuple[int, int, bytes], History] = {}  # by slice, update and weights
+        self._before: dict[Slice, Floats] = {}
+
+    @contextlib.contextmanager
+    def installed(self) -> Iterator[None]:
+        """Observe the pushes that primaries apply, for the duration of a ``with`` block."""
+        publish = Slice.publish
+        log_push = pushes._log_push
+
+        def on_publish(slice_: Slice, array: Floats, *, bounded: bool) -> None:
+            self._before[slice_] = slice_.weights.array.copy()
+            publish(slice_, array, bounded=bounded)
+
+        def on_push(table: ShardTable, message: Push, slices: Sequence[Slice]) -> None:
+            if table.name == self._spec.table_name:
+                for slice_ in slices:
+                    self._check(table.attempt, message, slice_)
+            log_push(table, message, slices)
+
+        with (
+            mock.patch.object(Slice, "publish", on_publish),
+            mock.patch.object(pushes, "_log_push", on_push),
+        ):
+            yield
+
+    def _check(self, attempt: int, message: Push, slice_: Slice) -> None:
+        """Check the push that a slice has just applied, and file the new version's history."""
+        old = self._before.pop(slice_)
+        new = slice_.weights.array
+        history: History | None = History(np.zeros_like(old), attempt, {}, slice_)
+        if slice_.n > 1:
+            history = self._histories.get((slice_.index, slice_.n - 1, old.tobytes()))
+        if history is None:
+            self._fail(f"{slice_} had weights that no primary has computed")
+            return
+        worker = PeerId(message.worker, message.incarnation)
+        latest = history.latest if history.attempt == attempt else {}
+        (pulled,) = (one.n for one in message.slices if one.slice == slice_.index)
+        divisor = max(slice_.n - latest.get(worker, pulled), 1)
+        moved = old != new
+        if not np.allclose((old - new)[moved], 1 / (divisor * self._spec.batch_size), 0, ROUNDING):
+            self._fail(f"{slice_} did not divide push {message.sequence} of {worker} by {divisor}")
+        self._events["divided deltas"] += divisor > 1
+        self._events["deltas after a failover"] += (
+            worker in latest and slice_ is not history.primary
+        )
+        history = History(history.applied + moved, attempt, {**latest, worker: slice_.n}, slice_)
+        self._histories[slice_.index, slice_.n, new.tobytes()] = history
+
+    def summed(self, outcome: RunOutcome) -> RunOutcome:
+        """Return the outcome with the weights that it would have if no delta had been divided.
+
+        Raises:
+            InvariantViolation: No primary has computed these weights.
+        """
+        known = {(index, weights): one for (index, _, weights), one in self._histories.items()}
+        parts = []
+        for index, (start, stop) in enumerate(pairwise(outcome.spec.table.bounds)):
+            history = known.get((index, outcome.weights[start:stop].tobytes()))
+            if history is None:
+                raise InvariantViolation(f"no primary has computed the result of slice {index}")
+            parts.append(history.applied)
+        return replace(
+            outcome, weights=INITIAL_WEIGHT - np.concatenate(parts) / self._spec.batch_size
+        )

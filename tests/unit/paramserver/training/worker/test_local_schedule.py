@@ -1,0 +1,47 @@
+"""The hyperparameters of local steps, and when a worker's optimizer starts afresh."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from paramserver.config.spec.run import TableRunSpec
+from paramserver.config.spec.table import Optimizer, TableSpec
+from paramserver.training.worker.local_schedule import LocalSchedule
+
+
+def schedule_of(consistency: Any, **settings: Any) -> LocalSchedule:
+    optimizer = Optimizer(learning_rate=((0, 0.5), (3, 0.25)), **settings)
+    table = TableSpec(size=1, consistency=consistency)
+    return LocalSchedule(TableRunSpec(name="r", table=table, examples=1, local_optimizer=optimizer))
+
+
+def take(schedule: LocalSchedule, update: int, count: int) -> list[tuple[float, int]]:
+    steps = schedule.plan(update, count, None)
+    schedule.record(steps)
+    return [(step.rate, step.number) for step in steps]
+
+
+def test_bsp_has_one_rate_for_a_push_and_resets_the_optimizer() -> None:
+    schedule = schedule_of("bsp")
+    assert take(schedule, 2, 2) == [(0.5, 1), (0.5, 2)]
+    assert take(schedule, 3, 2) == [(0.25, 1), (0.25, 2)]
+
+
+def test_asp_follows_the_schedule_in_each_step_and_keeps_the_optimizer() -> None:
+    schedule = schedule_of("asp")
+    assert take(schedule, 2, 2) == [(0.5, 1), (0.25, 2)]
+    assert take(schedule, 40, 2) == [(0.25, 3), (0.25, 4)]
+    assert [step.rate for step in schedule.plan(0, 2, 0.125)] == [0.125, 0.125]
+
+
+def test_steps_that_have_failed_do_not_count() -> None:
+    schedule = schedule_of("ssp")
+    schedule.plan(0, 2, None)
+    assert take(schedule, 0, 1) == [(0.5, 1)]
+
+
+def test_a_new_phase_and_reset_every_start_the_optimizer_afresh() -> None:
+    schedule = schedule_of("asp", phases=[{"first": 10, "learning_rate": 2.0}], reset_every=3)
+    assert [number for _, number in take(schedule, 0, 5)] == [1, 2, 3, 1, 2]
+    assert take(schedule, 12, 2) == [(2.0, 1), (2.0, 2)]
+    assert take(schedule, 20, 1) == [(2.0, 3)]
