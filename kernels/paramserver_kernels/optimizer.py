@@ -8,6 +8,7 @@ import numpy as np
 from paramserver_kernels.engine.interface import OptimizerBackend
 from paramserver_kernels.engine.magnitude import BOUND_BITS, INFINITY_BITS, is_bounded, is_finite
 from paramserver_kernels.engine.optimizer import (
+    FLUSH_INTERVAL,
     OPTIMIZERS,
     OptimizerName,
     OptimizerSpec,
@@ -180,7 +181,8 @@ class OptimizerRunner:
     def _self_test(self, kernel: "OptimizerKernel") -> bool:
         """Return True if the OpenCL optimizer and its NumPy reference agree bit for bit on test data.
 
-        Both take three steps with the same random weights and gradients.
+        Both take three steps with the same random weights and gradients. The last one flushes tiny
+        state.
         """
         rng = np.random.default_rng(7)
         size = 4096 + 13
@@ -195,7 +197,7 @@ class OptimizerRunner:
         equal = True
         by_kernel = (weights.copy(), *(np.zeros(size, np.float32) for _ in range(count)))
         by_reference = (weights.copy(), *(np.zeros(size, np.float32) for _ in range(count)))
-        for step in (1, 2, 3):
+        for step in (1, 2, FLUSH_INTERVAL):
             gradient = random_values()
             addend = random_values() if step == 2 else None
             updates = [

@@ -6,7 +6,8 @@ import pytest
 from paramserver_kernels import optimizer as optimizers
 from paramserver_kernels.engine.device_info import POCL
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.magnitude import BOUND, float_bits
+from paramserver_kernels.engine.magnitude import BOUND, TINY, float_bits
+from paramserver_kernels.engine.optimizer import FLUSH_INTERVAL
 from paramserver_kernels.errors import KernelError, NotFinite
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.opencl.optimizer import OptimizerKernel
@@ -157,6 +158,67 @@ def test_old_state_is_bit_identical_to_updating_in_place(
     runner.apply([Update(weights, out, tuple(new), gradient, 0.3, RATE, 2, old_state=old)])
     runner.apply([Update(weights, weights, old, gradient, 0.3, RATE, 2)])
     assert [a.tobytes() for a in (out, *new)] == [a.tobytes() for a in (weights, *old)]
+
+
+@pytest.mark.parametrize("name", ["momentum", "nesterov", "rmsprop", "adam", "adamw"])
+@pytest.mark.parametrize("threshold", [0, 1 << 40])
+def test_idle_state_reaches_zero_without_becoming_subnormal(
+    engine: Engine, name: str, threshold: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(optimizers, "REFERENCE_THRESHOLDS", (threshold,) * 3)
+    spec = OptimizerSpec(name, momentum=0.6, beta1=0.6, beta2=0.6, decay=0.6)
+    runner = OptimizerRunner(engine, spec)
+    weights, state = weights_and_state(name, 19)
+    gradient = np.zeros_like(weights)
+    for step in range(1, 200):
+        runner.apply([Update(weights, weights, state, gradient, 1.0, RATE, step)])
+        sizes = np.abs(state)
+        assert (sizes[sizes > 0] >= np.finfo(np.float32).smallest_normal).all()
+    assert not np.any(state)
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS[1:])
+@pytest.mark.parametrize("epsilon", [1e-8, 1e-12, 1e-20])
+@pytest.mark.parametrize("step", [FLUSH_INTERVAL - 1, FLUSH_INTERVAL])
+def test_kernel_and_reference_flush_alike(
+    opencl: OpenCLEngine, name: str, epsilon: float, step: int
+) -> None:
+    if opencl.info.type != "cpu":
+        pytest.skip("non-CPU devices always use the reference")
+    spec = OptimizerSpec(name, momentum=1, beta1=0.5, beta2=0.5, decay=0.5, epsilon=epsilon)
+    edges = [0, 1e-45, 1e-39, 1e-35, np.nextafter(TINY, np.float32(0)), TINY, 2 * TINY, 1, np.nan]
+    values = np.array([*edges, *(-edge for edge in edges)], np.float32)
+    kernel = OptimizerKernel(opencl.device, spec)
+    for shift in range(0, len(values), 2):  # two values at a time are outside the kernel's vectors
+        actual = np.tile(np.roll(values, shift), (1 + state_count(name), 1))
+        expected = actual.copy()
+        gradient = np.full_like(values, -0.0)
+        by_kernel, by_reference = (
+            Update(weights, weights, tuple(state), gradient, 1.0, RATE, step)
+            for weights, *state in (actual, expected)
+        )
+        kernel.apply([by_kernel], opencl.wait)
+        ReferenceOptimizer(spec).apply(by_reference)
+        assert np.isnan(actual[:, np.isnan(np.roll(values, shift))]).all()
+        for arrays in (actual, expected):
+            arrays[np.isnan(arrays)] = np.nan  # their payloads may differ
+        np.testing.assert_array_equal(actual.view(np.uint32), expected.view(np.uint32))
+
+
+@pytest.mark.parametrize("name", ["adagrad", "rmsprop", "adam"])
+@pytest.mark.parametrize("epsilon", [1e-8, 1e-14, 1e-20])
+def test_flushing_does_not_lengthen_steps(engine: Engine, name: str, epsilon: float) -> None:
+    """The squares of these gradients are tiny, but their roots can be far above epsilon."""
+    spec = OptimizerSpec(name, epsilon=epsilon)
+    runner = OptimizerRunner(engine, spec)
+    gradient = np.logspace(-16, -12, 19, dtype=np.float32)
+    weights = np.zeros_like(gradient)
+    state = tuple(np.zeros_like(gradient) for _ in range(state_count(name)))
+    steps = 3 * FLUSH_INTERVAL
+    for step in range(1, steps + 1):
+        runner.apply([Update(weights, weights, state, gradient, SCALE, RATE, step)])
+    exact = textbook_update(spec, np.zeros_like(gradient), [gradient] * steps)
+    np.testing.assert_allclose(weights, exact, rtol=1e-4)
 
 
 def test_bound_is_checked_on_first_step(engine: Engine) -> None:

@@ -42,6 +42,10 @@ DEFINE_OPTIMIZER(16, float16)
 #define MAGNITUDE_16(x) (as_uint16(x) & 0x7fffffff)
 #define LARGER(a, b) ((a) > (b) ? (a) : (b))
 
+/* As `flush_tiny` in engine/magnitude.py: the result is +0, and NaN is kept. */
+#define FLUSH_1(x, threshold) (MAGNITUDE_1(x) < as_uint(threshold) ? 0.0f : (x))
+#define FLUSH_16(x, threshold) (MAGNITUDE_16(x) < as_uint(threshold) ? (float16)0 : (x))
+
 /* A work-item updates `per_thread` elements. Unused state arguments are never accessed. If
  * `max_magnitudes` is not NULL, each work-item writes the bits of the largest |x| it stored there.
  * If `addend` is not NULL, it is added to the gradient. If `old_one` and `old_two` are not NULL,
@@ -70,7 +74,7 @@ void apply_optimizer(
   const float beta1 = constants.s3, beta2 = constants.s4;
   const float one_minus_beta1 = constants.s5, one_minus_beta2 = constants.s6;
   const float correction = constants.s7, epsilon = constants.s8, decay = constants.s9;
-  const float l1 = constants.sa;
+  const float l1 = constants.sa, flush_first = constants.sb, flush_second = constants.sc;
   const ulong start = get_global_id(0) * per_thread;
   if (start >= size) return;
   const ulong end = min(start + per_thread, size);
@@ -88,10 +92,12 @@ void apply_optimizer(
     STORE16(out + x, result);
     max_lanes = LARGER(max_lanes, MAGNITUDE_16(result));
     if (STATES > 0) {
+      first = FLUSH_16(first, flush_first);
       STORE16(state_one + x, first);
       max_lanes = LARGER(max_lanes, MAGNITUDE_16(first));
     }
     if (STATES > 1) {
+      second = FLUSH_16(second, flush_second);
       STORE16(state_two + x, second);
       max_lanes = LARGER(max_lanes, MAGNITUDE_16(second));
     }
@@ -109,10 +115,12 @@ void apply_optimizer(
     out[x] = result;
     max_bits = LARGER(max_bits, MAGNITUDE_1(result));
     if (STATES > 0) {
+      first = FLUSH_1(first, flush_first);
       state_one[x] = first;
       max_bits = LARGER(max_bits, MAGNITUDE_1(first));
     }
     if (STATES > 1) {
+      second = FLUSH_1(second, flush_second);
       state_two[x] = second;
       max_bits = LARGER(max_bits, MAGNITUDE_1(second));
     }

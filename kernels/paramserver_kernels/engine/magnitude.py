@@ -1,4 +1,4 @@
-"""Fast checks that float32 arrays are finite, or small enough to rule out overflow."""
+"""Fast checks that float32 arrays are finite or far from overflow, and a guard against underflow."""
 
 import math
 
@@ -9,6 +9,8 @@ BOUND = 2.0**36
 
 A few arithmetic operations on bounded values cannot overflow float32.
 """
+TINY = np.float32(2.0**-100)
+"""The magnitude below which `flush_tiny` zeroes a value. Subnormal numbers begin at 2^-126."""
 
 
 def float_bits(value: float) -> int:
@@ -44,6 +46,16 @@ def is_bounded(values: np.ndarray) -> bool:
 def is_finite(values: np.ndarray) -> bool:
     """Return True if a 1-D float32 array contains neither NaN nor infinity."""
     return is_bounded(values) or bool(np.isfinite(values).all())
+
+
+def flush_tiny(values: np.ndarray, threshold: np.float32 = TINY) -> np.ndarray:
+    """Set the float32 values whose magnitude is below `threshold` to +0 in place, and return them.
+
+    NaN is kept.
+    """
+    bits = values.view(np.uint32)
+    bits *= ~(np.abs(values) < threshold)  # several times faster than assigning through a mask
+    return values
 
 
 def euclidean_norm(values: np.ndarray) -> float:

@@ -7,11 +7,21 @@ from typing import NamedTuple
 
 import numpy as np
 
+from paramserver_kernels.engine.magnitude import TINY
 from paramserver_kernels.engine.optimizer_names import OPTIMIZERS as OPTIMIZERS
 from paramserver_kernels.engine.optimizer_names import OptimizerName as OptimizerName
 from paramserver_kernels.errors import KernelError
 
 _STATE_COUNTS: dict[str, int] = dict(zip(OPTIMIZERS, (0, 1, 1, 1, 1, 2, 2), strict=True))
+
+FLUSH_INTERVAL = 16
+"""Each step whose number is a multiple of this ends by flushing tiny state to zero.
+
+The moment of a weight that gets no gradient decays until it is subnormal, and then stays so, because
+0.9 times a few units in the last place rounds to the same number. Many processors are several times
+slower on such values. A flush costs NumPy as much as four multiplications, and need not be frequent:
+a moment that halves in each step still takes 26 steps from `TINY` to a subnormal number.
+"""
 
 
 @dataclass(frozen=True)
@@ -58,7 +68,8 @@ class Update:
         gradient: The gradient; not modified.
         scale: Multiplier applied to the gradient, e.g. 1 / batch size.
         rate: Learning rate.
-        step: 1-based step number since the state was reset, for Adam's bias correction.
+        step: 1-based step number since the state was reset, for Adam's bias correction and for
+            `FLUSH_INTERVAL`.
         bounded: True if weights, state, gradient and addend are known to be below `magnitude.BOUND`.
         momentum: Overrides the optimizer's momentum for this step; below 1.
         addend: Added to the gradient before scaling, in the same pass; not modified. The result is
@@ -85,6 +96,8 @@ class Coefficients(NamedTuple):
 
     `beta1` also holds the momentum or RMSprop's decay, `decay_factor` is AdamW's
     1 - rate * weight_decay, and `correction` is Adam's bias correction for the second moment.
+    After the step, the elements of the first and the second state array become zero if their
+    magnitude is below `flush_first` and `flush_second`. Both are 0 in a step without a flush.
     """
 
     scale: np.float32
@@ -98,6 +111,8 @@ class Coefficients(NamedTuple):
     epsilon: np.float32
     decay: np.float32
     l1: np.float32
+    flush_first: np.float32
+    flush_second: np.float32
 
 
 def coefficients(
@@ -124,8 +139,22 @@ def coefficients(
     decay_factor = 1 - rate * spec.weight_decay
     betas = beta1, beta2, 1 - beta1, 1 - beta2
     constants = spec.epsilon, spec.weight_decay, spec.l1
-    values = scale, step_size, decay_factor, *betas, correction, *constants
-    return Coefficients(*np.array(values, np.float32))  # one conversion is faster than eleven
+    thresholds = _flush_thresholds(spec) if step % FLUSH_INTERVAL == 0 else (0.0, 0.0)
+    values = scale, step_size, decay_factor, *betas, correction, *constants, *thresholds
+    return Coefficients(*np.array(values, np.float32))  # one conversion is faster than many
+
+
+def _flush_thresholds(spec: OptimizerSpec) -> tuple[float, float]:
+    """Return the magnitudes below which the first and the second state array are flushed.
+
+    A step is divided by the root of the squared gradients plus epsilon. So the squares may be flushed
+    only if their root is as small as a rounding error of epsilon, which lowers their threshold for an
+    epsilon below 2^-27. For example, gradients of 1e-16 leave Adam with moments of 1e-16 and 1e-32.
+    With an epsilon of 1e-20, flushing only the second one would make a step 10,000 times too long.
+    """
+    moments = float(TINY)
+    squares = min(moments, (min(spec.epsilon, 1.0) * 2.0**-23) ** 2)
+    return squares if spec.name in ("adagrad", "rmsprop") else moments, squares
 
 
 def is_plain_sgd(spec: OptimizerSpec) -> bool:
@@ -160,6 +189,7 @@ class CoefficientCache:
             or scale != self._scale
             or momentum != self._momentum
             or (self._depends_on_step and step != self._step)
+            or (step % FLUSH_INTERVAL == 0) != (self._step % FLUSH_INTERVAL == 0)
         ):
             self._scale = scale
             self._rate = rate

@@ -17,8 +17,8 @@ All results are bit-identical on every device that rounds to nearest, for three 
 
 - Nothing is divided in floating point.
 - An integer times a scale is exact, so a fused multiply-add changes nothing.
-- A sum below `TINY` becomes zero, and a denormal summand is too small to change a larger sum. So it
-  does not matter whether a device flushes denormals to zero.
+- A sum below `magnitude.TINY` becomes zero, and a denormal summand is too small to change a larger
+  sum. So it does not matter whether a device flushes denormals to zero.
 
 Payloads are sent and received by the host, so unlike other operations these work on host arrays.
 """
@@ -31,13 +31,12 @@ from typing import Literal, NamedTuple, Protocol
 
 import numpy as np
 
-from paramserver_kernels.engine.magnitude import is_finite
+from paramserver_kernels.engine.magnitude import flush_tiny, is_finite
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError, MalformedPayload, NotFinite
 
 CodecName = Literal["bf16", "int8", "int4", "top_k"]
 
-TINY = np.float32(2.0**-100)
 TOP_K_BLOCK = 4096
 """Top-k selects within blocks of at most this length, as SparseLoCo does."""
 PIECE = 1 << 15
@@ -240,12 +239,6 @@ def _pieces(length: int, block: int) -> Iterator[tuple[slice, slice]]:
         yield slice(first, stop), slice(first * block, min(stop * block, length))
 
 
-def _flush_tiny(values: np.ndarray) -> np.ndarray:
-    bits = values.view(np.uint32)
-    bits *= ~(np.abs(values) < TINY)
-    return values
-
-
 def _from_bfloat16(halves: np.ndarray) -> np.ndarray:
     bits = halves.astype(np.uint32)
     bits <<= 16
@@ -352,7 +345,7 @@ def encode_reference(
             np.subtract(values[span], base[span], out=total)
         else:
             np.add(values[span], 0 if residual is None else residual[span], out=total)
-        if not is_finite(_flush_tiny(total)):
+        if not is_finite(flush_tiny(total)):
             raise NotFinite("the values contain NaN or infinity")
         pack(padded.reshape(-1, block), payload, rows, layout)
         if residual is not None:
@@ -378,7 +371,7 @@ def decode_reference(
         if base is None:
             out[span] = decoded
         else:
-            _flush_tiny(np.add(base[span], decoded, out=out[span]))
+            flush_tiny(np.add(base[span], decoded, out=out[span]))
 
 
 def decode_top_k_reference(
@@ -398,7 +391,7 @@ def decode_top_k_reference(
     values = (words[at < length] & 0xFFFF0000).view(np.float32)
     at = at[at < length]
     out[:] = 0 if base is None else base
-    out[at] = values if base is None else _flush_tiny(base[at] + values)
+    out[at] = values if base is None else flush_tiny(base[at] + values)
 
 
 _SCALARS = (np.uint64, np.int32, np.int32)

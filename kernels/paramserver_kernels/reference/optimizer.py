@@ -11,6 +11,7 @@ from contextvars import copy_context
 import numpy as np
 from numpy import multiply, subtract
 
+from paramserver_kernels.engine.magnitude import flush_tiny
 from paramserver_kernels.engine.optimizer import (
     CoefficientCache,
     Coefficients,
@@ -200,3 +201,6 @@ class ReferenceOptimizer:
             t *= c.l1
             g += t
         subtract(w, self._step(c, g, t, *state), out)
+        if c.flush_first or c.flush_second:
+            for array, threshold in zip(state, (c.flush_first, c.flush_second), strict=False):
+                flush_tiny(array, threshold)

@@ -14,6 +14,7 @@ import xxhash
 from paramserver.base import Floats
 from paramserver.config import TableSpec
 from paramserver.shard.replication.messages import OuterStep
+from paramserver_kernels.engine.magnitude import flush_tiny
 
 CHUNK_SIZE = 1 << 15
 """Elements processed at a time, so that the temporary arrays stay in the cache."""
@@ -81,6 +82,7 @@ def apply_outer_step(
                 velocity = np.multiply(old[1][chunk], decay, out=new[1][chunk])
                 velocity += change * share
                 change += velocity * momentum
+                flush_tiny(velocity)  # that of an idle weight would stay subnormal, which is slow
             change *= rate
             np.subtract(old[0][chunk], change, out=new[0][chunk])
         rest = slice(trainable, None)

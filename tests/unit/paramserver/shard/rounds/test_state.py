@@ -35,6 +35,13 @@ def test_whole_step_is_nesterov_and_state_takes_the_mean(rng: np.random.Generato
     np.testing.assert_allclose(new, [weights, velocity], atol=1e-5)
 
 
+def test_momentum_of_an_idle_weight_decays_to_zero() -> None:
+    arrays = np.ones((2, 3), np.float32)
+    for _ in range(700):
+        arrays = stepped(OuterStep(1.0, 1.0, 0.7, 0.9), np.zeros(3, np.float32), 3, arrays)
+    assert not arrays[1].any()
+
+
 def test_late_push_keeps_a_variance_positive_and_constants_exact() -> None:
     shard = FakeShard(optimizer=NESTEROV, state=3)
     constants = [np.finfo(np.float32).min, np.float32(0.485)]
