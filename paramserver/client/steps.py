@@ -51,11 +51,14 @@ class Overlapped:
     pass, and begins the next forward pass while the new weights are still arriving.
 
     Attributes:
+        chunk_size: The most elements of adjacent slices that may share a request, or 0 if the links
+            do not limit them.
         staged: For each slice that was sent ahead, the task that returns its token, or 0 if it failed.
         on_weights: Called with a slice's index once it has the next step's weights, and with None if
             weights that were announced in this way may be overwritten.
     """
 
+    chunk_size: int = 0
     staged: dict[int, asyncio.Task[int]] = field(default_factory=dict)
     on_weights: Callable[[int | None], None] = lambda _: None
 
@@ -286,9 +289,14 @@ class StepPush:
         expensive. Adjacent slices therefore share a request if they have the same primary, and if their
         weights come back from the same replica. Staged and compressed sums need a request per slice,
         because a shard stores them slice by slice.
+
+        A reply leaves only when the whole request of every worker has arrived. On a slow link, large
+        requests would thus make all gradients travel first, and all weights after them, with idle links
+        in between. `Overlapped.chunk_size` keeps them so small that the two overlap.
         """
         entry = self._router.entry
-        most = BATCH_BYTES // (ITEMSIZE * entry.spec.bounds[1])
+        elements = BATCH_BYTES // ITEMSIZE
+        most = min(remote.overlapped.chunk_size or elements, elements) // entry.spec.bounds[1]
         if entry.spec.slice_multiple == 1 or self._encoded:
             most = 1
         batches: list[list[int]] = []

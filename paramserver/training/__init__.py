@@ -9,6 +9,7 @@ checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
 - `driver` submits a run, follows it, and saves its checkpoints and its model.
 - `worker` pulls weights, computes and pushes, in each consistency model.
 - `member` is the worker of a script, which has its own weights and only adds gradients.
+- `pacing` fits the transfers of both kinds of worker to the slowest link.
 - `files` is the service that moves files between machines, and the cache that keeps them there.
 - `blobs` delivers the training data from the driver to the workers.
 - `copies` keeps the checkpoints on a second machine while a run trains on a single host.

@@ -324,7 +324,9 @@ class BspSteps:
             ranges = [(span.start, span.stop) for span in item.ranges.get(worker.id, ())]
             if ranges:
                 windows.append(AssignedWindow(item.window, ranges))
-        return StepPlan(worker.plan, self.number, windows, report_interval(len(workers.active)))
+        interval = report_interval(len(workers.active))
+        link = workers.slowest_link(workers.in_use) if workers.links else None
+        return StepPlan(worker.plan, self.number, windows, interval, link)
 
     # Reassigning
 

@@ -347,12 +347,7 @@ class WorkerGroup:
 
     def update_link(self, workers: Workers) -> None:
         """Set `link` from the latest measurements of the hosts that share the steps."""
-        hosts = {worker.host for worker in self.usable(workers)}
-        links = [workers.links[host] for host in hosts if host in workers.links]
-        self.link = None
-        if links and len(hosts) > 1:
-            byte = max(link.byte for link in links)
-            self.link = LinkSpeed(byte, max(link.round_trip for link in links))
+        self.link = workers.slowest_link(self.usable(workers))
 
 
 def _host_ranks(members: list[PeerId], workers: Workers) -> list[int]:

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from paramserver.config import Window
 from paramserver.rpc import RequestMessage, message
+from paramserver.scheduler.messages.speeds import LinkSpeed
 
 
 @message(3001)
@@ -34,12 +35,14 @@ class StepPlan:
         first: The first step that the scheduler has not closed.
         windows: The windows in which the worker has microbatches, in order.
         report_interval: Seconds between the worker's reports while it trains.
+        link: The slowest link between the hosts of the workers in use, if it has been measured.
     """
 
     revision: int
     first: int
     windows: list[AssignedWindow]
     report_interval: float
+    link: LinkSpeed | None = None
 
 
 @message(3003)

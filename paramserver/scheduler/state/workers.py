@@ -140,6 +140,14 @@ class Workers:
         hosts = {self.hosts[name] for name in self.spares if name in self.hosts}
         return hosts - {worker.host for worker in self.in_use}
 
+    def slowest_link(self, among: Iterable[Worker]) -> LinkSpeed | None:
+        """Return the worst figures of these workers' links, or None if unknown or on a single host."""
+        hosts = {worker.host for worker in among}
+        links = [self.links[host] for host in hosts if host in self.links]
+        if not links or len(hosts) < 2:
+            return None
+        return LinkSpeed(max(link.byte for link in links), max(link.round_trip for link in links))
+
     def is_spare(self, worker: Worker) -> bool:
         """Return True if the run has set a worker aside, so that no step should wait for it."""
         return worker.id.name in self.spares

@@ -9,7 +9,6 @@
 - `main_role` and `skipped` find the steps whose work was lost with a main worker.
 - `layout` divides a collective into chunks, and its parts among the workers.
 - `collective` sends one collective's arrays to the shards, and receives their totals.
-- `pacing` fits those transfers to the slowest link.
 - `totals` stores those totals, and limits the chunks that are in flight.
 - `rows` reads and updates the run's sparse tables.
 - `costs` measures the time that a step takes besides its microbatches.

@@ -75,9 +75,9 @@ from paramserver.training.member.layout import (
     reducer_of,
     reducers_by_host,
 )
-from paramserver.training.member.pacing import Pacing, bytes_in_flight
 from paramserver.training.member.session import SchedulerSession
 from paramserver.training.member.totals import TotalWindow, bytes_of
+from paramserver.training.pacing import Pacing, bytes_in_flight
 from paramserver.training.worker.reporter import TRANSIENT_ERRORS
 from paramserver_kernels.codec import Codec
 from paramserver_kernels.engine.magnitude import is_bounded

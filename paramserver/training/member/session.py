@@ -42,7 +42,7 @@ from paramserver.scheduler.messages import (
 from paramserver.training.context import PeerContext
 from paramserver.training.member.costs import StepCosts
 from paramserver.training.member.join_status import JoinStatus
-from paramserver.training.member.pacing import CompressionSwitch
+from paramserver.training.pacing import CompressionSwitch
 from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
 from paramserver.training.worker.speed import SpeedMeter
 

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from paramserver.scheduler.machine.run import BaseRun
+from paramserver.shard.messages import PushSums
 from tests.harness.simulation.lab import BOTH, MBIT, WORKER, Lab, endless, simulate
 from tests.harness.simulation.network import Uplink
 
@@ -18,7 +19,7 @@ def _steady_latency(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.harness.simulation.network.MAX_LATENCY", 0.0005)
 
 
-async def start(lab: Lab, mbit: list[int], directory: Path) -> list[Uplink]:
+async def start(lab: Lab, mbit: list[int], directory: Path, **table_keys: object) -> list[Uplink]:
     links = [lab.connect((0.0, rate * MBIT), index) for index, rate in enumerate(mbit)]
     await lab.start()
     for member in lab.members:
@@ -26,7 +27,7 @@ async def start(lab: Lab, mbit: list[int], directory: Path) -> list[Uplink]:
         member.process.min_work = 0.19
     shards = sum(member.shard for member in lab.members)
     spec = endless("bsp")
-    table = spec.table.model_copy(update={"microbatches": len(mbit)})
+    table = spec.table.model_copy(update={"microbatches": len(mbit), **table_keys})
     await lab.train(spec.model_copy(update={"table": table, "min_shards": shards}), directory)
     await asyncio.sleep(10.0)
     return links
@@ -52,6 +53,21 @@ def test_links_that_slow_down_and_recover_are_noticed(tmp_path: Path, mbit: list
             assert_rates(lab.run, rates)
 
     simulate([BOTH] * 4, scenario)
+
+
+@pytest.mark.parametrize(("mbit", "is_shared"), [(20, False), (1000, True)])
+def test_slices_share_a_request_only_on_fast_links(
+    tmp_path: Path, mbit: int, is_shared: bool
+) -> None:
+    async def scenario(lab: Lab) -> None:
+        await start(lab, [mbit] * 3, tmp_path, min_slice_bytes=None, slice_multiple=12)
+        requests: list[object] = []
+        lab.fabric.request_hooks.append(requests.append)
+        await asyncio.sleep(3.0)
+        most = max(len(one.slices) for one in requests if isinstance(one, PushSums))
+        assert (most > 1) == is_shared
+
+    simulate([BOTH] * 3, scenario)
 
 
 @pytest.mark.parametrize("hosts", [2, pytest.param(4, marks=pytest.mark.long)])

@@ -20,6 +20,7 @@ from paramserver.config import ITEMSIZE, Window
 from paramserver.errors import NonFinite, StepNotOpen
 from paramserver.scheduler.messages import Calibrate, StepPlan, StepProgress
 from paramserver.shard import Shard, SliceCodec
+from paramserver.training.pacing import Pacing, bytes_in_flight
 from paramserver.training.worker.bsp.burst import Bursts
 from paramserver.training.worker.bsp.gradients import (
     GradientNotFinite,
@@ -179,7 +180,7 @@ class BspTrainer(Trainer):
                 self._gradients.drop_ahead()
                 return await self._pull(step)
             started = self._now()
-            overlapped = Overlapped() if self.table.crosses_hosts else None
+            overlapped = Overlapped(self._chunk_size()) if self.table.crosses_hosts else None
             sums = await self._gradients.compute(share, overlapped)
             if self._machine.ranges(step) == share.ranges:
                 await self._push(share.window, step, sums, overlapped)
@@ -197,6 +198,11 @@ class BspTrainer(Trainer):
             if overlapped is not None:
                 await cancel_and_wait(*overlapped.staged.values())
         return StepEvent.READY
+
+    def _chunk_size(self) -> int:
+        """Return the most elements in a request that suit the slowest link, or 0 if it is unknown."""
+        hosts = {group.member.host for group in self.table.router.groups()}
+        return Pacing(len(hosts), bytes_in_flight(self._machine.plan.link) // ITEMSIZE).chunk_size
 
     async def _pull(self, step: int) -> StepEvent:
         """Pull the weights of a step, or learn that the step is already committed."""

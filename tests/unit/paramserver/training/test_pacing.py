@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from paramserver.scheduler.messages import LinkSpeed, Speed
-from paramserver.training.member import pacing
+from paramserver.training import pacing
 from paramserver.training.member.layout import layout_of
-from paramserver.training.member.pacing import CompressionSwitch, Pacing, bytes_in_flight
+from paramserver.training.pacing import CompressionSwitch, Pacing, bytes_in_flight
 
 
 @pytest.mark.parametrize("hosts", [2, 4, 8])

@@ -1,4 +1,8 @@
-"""Fits a collective's traffic to the slowest link between the run's hosts."""
+"""Fits the traffic of a step to the slowest link between the run's hosts.
+
+A script's workers take the size of their chunks and their window from here. A built-in model's slices
+are fixed, so its BSP workers only limit how many of them share a request.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,6 @@ from typing import NamedTuple
 from paramserver.operating_system import idle_seconds
 from paramserver.scheduler.messages import LinkSpeed, Speed
 from paramserver.shard import lossless_seconds_per_byte
-from paramserver.training.member.totals import WINDOW_SIZE
 
 QUEUE_SECONDS = 0.1
 """A host keeps a round trip's worth of bytes in flight, and this many seconds' worth more.
@@ -16,6 +19,8 @@ QUEUE_SECONDS = 0.1
 With less, a link would run dry whenever a process is late. With much more, the queues of the switches
 overflow, and TCP's acknowledgments wait in them too.
 """
+MAX_BYTES_IN_FLIGHT = 64 << 20
+"""The most bytes in flight on any link, which is as much as a script's buffer for totals holds."""
 ROUNDS = 2
 """The least chunks in flight for each host. Totals of one round return while the next round leaves."""
 MIN_CHUNK_SIZE = 1 << 12
@@ -41,7 +46,7 @@ def bytes_in_flight(link: LinkSpeed | None) -> int:
     if link is None or not link.byte:
         return 0
     size = (QUEUE_SECONDS + link.round_trip) / link.byte
-    return 1 << round(math.log2(min(max(size, 1), 4 * WINDOW_SIZE)))
+    return 1 << round(math.log2(min(max(size, 1), MAX_BYTES_IN_FLIGHT)))
 
 
 class Pacing(NamedTuple):
