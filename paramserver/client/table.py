@@ -443,7 +443,8 @@ class TableClient:
         thus averaged, and those of a lone worker are added in full. To add up values exactly, use
         `push` with ``scale=-1`` and ``learning_rate=1``.
 
-        As with `push`, one call applies its delta at most once.
+        Only trainable weights belong in the table: deltas can overshoot, and so make a running variance
+        negative. As with `push`, one call applies its delta at most once.
 
         Args:
             delta: The new weights minus the pulled ones, with the table's structure and shapes; cast to

@@ -40,6 +40,18 @@ def most_local_steps(steps: float) -> int | None:
     return max((count for count in LOCAL_STEPS if count * ENOUGH_ROUNDS <= steps), default=None)
 
 
+def check_pushes(steps: int, local_steps: int, workers: int) -> list[str]:
+    """Return a warning if a validated epoch of ``steps`` minibatches has fewer deltas than workers."""
+    pushes = math.ceil(steps / local_steps)
+    if pushes >= workers or local_steps == 1:
+        return []
+    return [
+        f"only {pushes} of {workers} workers can train between two validations, because an epoch has "
+        f"{pluralize(steps, 'step')}: use fewer workers, or --set "
+        f"train.local_steps={max(steps // workers, 1)}"
+    ]
+
+
 def check_rounds(steps: int, local_steps: int, workers: int, validations: int) -> list[str]:
     """Return a warning if a DiLoCo run is too short for its outer optimizer.
 

@@ -49,7 +49,7 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.operating_system import allowed_cores
-from paramserver.scheduler import check_rounds
+from paramserver.scheduler import check_pushes, check_rounds
 from paramserver.training import EventStream, Plan
 from paramserver_kernels.device.selection import select_device, select_gpus
 
@@ -379,19 +379,27 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         else:
             warnings = check_data(dataset, dataset.examples if solves else recipe.train.batch_size)
             warnings += check_schedule(recipe.scheduled_train, dataset.examples)
-        if recipe.mode == "diloco" and checkpoint is None:  # else the local steps cannot change
-            train = recipe.train
-            launched = self._launched
-            steps = train.epochs * -(-dataset.examples // train.batch_size)
-            workers = len(launched.peers.workers) if launched else recipe.cluster.min_workers
-            validations = train.epochs if len(dataset.validation) else 0
-            warnings += check_rounds(steps, train.local_steps, workers, validations)
+        if checkpoint is None:  # else the local steps cannot change
+            warnings += self._check_local_steps(recipe, dataset)
         if solves:
             solver_warnings = check_solver(recipe, task.model, dataset)
             # A stored recipe has every key, even those that a solver ignores.
             if checkpoint is None:
                 warnings += solver_warnings
         return warnings
+
+    def _check_local_steps(self, recipe: Recipe, dataset: Dataset) -> list[str]:
+        """Return a warning if the run is too short for its local steps on this many workers."""
+        train = recipe.train
+        launched = self._launched
+        steps = -(-dataset.examples // train.batch_size)
+        workers = len(launched.peers.workers) if launched else recipe.cluster.min_workers
+        validations = train.epochs if len(dataset.validation) else 0
+        if recipe.mode == "diloco":
+            return check_rounds(train.epochs * steps, train.local_steps, workers, validations)
+        if recipe.has_async_deltas and validations:
+            return check_pushes(steps, train.local_steps, workers)
+        return []
 
     def _announce_run(self, task: RecipeTask) -> None:
         """Print the model's size, the training method, the run's length and where it resumes."""

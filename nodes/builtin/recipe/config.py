@@ -156,7 +156,8 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
         learning_rate: A number, a list of `[update, rate]` pairs, or a mapping with a `kind`:
             `"step"` or `"exponential"` (with `start`, `factor`, `every`), or `"cosine"` (with
             `start`, `end`, `steps`).
-        warmup: The number of updates over which the learning rate ramps up linearly.
+        warmup: The number of updates over which the learning rate ramps up linearly. A worker that
+            pushes deltas in SSP or ASP counts its own minibatches.
         momentum: For `"momentum"` and `"nesterov"`: a number, or a list of `[update, momentum]`
             pairs.
         beta1: Adam's decay rate for the first moment.

@@ -306,7 +306,7 @@ class ComputeThread:
             epoch, batches, self._schedule.plan(update, len(batches), fixed_rate), add
         )
         result = await self.run(self._local.train_locally, weights, steps, out)
-        self._schedule.record(steps.optimizer_steps)
+        self._schedule.record(len(batches))
         return self._checked(result)
 
     def _checked(self, result: StepResult, info: MicrobatchInfo = FULL_BATCH) -> StepResult:

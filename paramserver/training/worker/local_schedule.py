@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from paramserver.config import OptimizerPhase, TableRunSpec
 from paramserver.training.task import OptimizerStep
 
@@ -18,13 +16,19 @@ class LocalSchedule:
     counts minibatches. A lone worker thus takes the same steps as a BSP run that pushes gradients. The
     state starts afresh when the worker joins, in each phase of pretraining, and after ``reset_every``
     of the worker's own steps.
+
+    A worker that pushes deltas counts the warm-up in its own steps too. The deltas of N workers are
+    averaged, so after 50 minibatches on each of them the model has advanced by only 50 steps. Counting
+    all their minibatches would end the warm-up N times too early. For example, the bundled ``lenet``
+    then overflowed with two of ten seeds on four workers.
     """
 
     def __init__(self, spec: TableRunSpec) -> None:
         self._optimizer = spec.optimizer
         self._keeps_state = spec.local_optimizer is not None and spec.table.consistency != "bsp"
+        self._warms_up_alone = spec.has_async_deltas
         self._phase: OptimizerPhase | None = None
-        self._taken = 0  # steps since the state was zeroed
+        self._taken = 0  # steps in this phase
 
     def plan(self, update: int, count: int, fixed_rate: float | None) -> list[OptimizerStep]:
         """Return the next ``count`` steps. Call `record` once they have been taken.
@@ -43,14 +47,14 @@ class LocalSchedule:
             self._phase = phase
             self._taken = 0
         steps = []
-        number = self._taken
-        for position in range(update, update + count):
-            rate, momentum, _ = optimizer.hyperparameters_at(position, fixed_rate)
-            number = 1 if number == optimizer.reset_every else number + 1
-            steps.append(OptimizerStep(rate, momentum, number))
+        for offset in range(count):
+            taken = self._taken + offset
+            warmed = taken if self._warms_up_alone else None
+            rate, momentum, _ = optimizer.hyperparameters_at(update + offset, fixed_rate, warmed)
+            since_reset = taken if optimizer.reset_every is None else taken % optimizer.reset_every
+            steps.append(OptimizerStep(rate, momentum, 1 + since_reset))
         return steps
 
-    def record(self, steps: Sequence[OptimizerStep]) -> None:
-        """Record that ``steps`` were taken. A call that failed may not even have zeroed the state."""
-        if steps:
-            self._taken = steps[-1].number
+    def record(self, count: int) -> None:
+        """Record that ``count`` steps were taken. A call that failed may not have zeroed the state."""
+        self._taken += count

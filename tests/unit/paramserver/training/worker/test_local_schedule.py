@@ -17,7 +17,7 @@ def schedule_of(consistency: Any, **settings: Any) -> LocalSchedule:
 
 def take(schedule: LocalSchedule, update: int, count: int) -> list[tuple[float, int]]:
     steps = schedule.plan(update, count, None)
-    schedule.record(steps)
+    schedule.record(count)
     return [(step.rate, step.number) for step in steps]
 
 
@@ -32,6 +32,12 @@ def test_asp_follows_the_schedule_in_each_step_and_keeps_the_optimizer() -> None
     assert take(schedule, 2, 2) == [(0.5, 1), (0.25, 2)]
     assert take(schedule, 40, 2) == [(0.25, 3), (0.25, 4)]
     assert [step.rate for step in schedule.plan(0, 2, 0.125)] == [0.125, 0.125]
+
+
+def test_each_worker_warms_up_in_its_own_steps() -> None:
+    schedule = schedule_of("asp", warmup=4)
+    assert take(schedule, 0, 2) == [(0.125, 1), (0.25, 2)]
+    assert take(schedule, 40, 3) == [(0.1875, 3), (0.25, 4), (0.25, 5)]
 
 
 def test_steps_that_have_failed_do_not_count() -> None:
