@@ -404,7 +404,10 @@ class TableClient:
             lambda call: call.request(Initialize(self.name, call.group.refs), [call.part(values)]),
             None if timeout is None else Deadline(timeout),
         )
-        return sum(reply.initialized for reply in replies)
+        initialized = sum(reply.initialized for reply in replies)
+        if initialized:  # this handle knows the first version without a pull
+            self._pulled = [0] * self.router.entry.slices
+        return initialized
 
     async def push(
         self, gradient: object, *, scale: float = 1.0, learning_rate: float | None = None
@@ -440,8 +443,9 @@ class TableClient:
 
         Each slice divides the delta by one plus the number of pushes that it has applied since this
         handle's previous delta, or at first since its last `pull`. The deltas of N equal workers are
-        thus averaged, and those of a lone worker are added in full. To add up values exactly, use
-        `push` with ``scale=-1`` and ``learning_rate=1``.
+        thus averaged, and those of a lone worker are added in full. Each worker therefore needs its own
+        handle, also if the workers are threads or tasks. To add up values exactly, use `push` with
+        ``scale=-1`` and ``learning_rate=1``.
 
         Only trainable weights belong in the table: deltas can overshoot, and so make a running variance
         negative. As with `push`, one call applies its delta at most once.
@@ -454,8 +458,9 @@ class TableClient:
             The push's staleness (in updates) and the number of duplicates, each summed over the slices.
 
         Raises:
-            UserError: The delta does not match the table's shapes, the table is not asynchronous, or
-                its optimizer is not plain SGD, which is the default. Nothing was sent.
+            UserError: The delta does not match the table's shapes, this handle has neither pulled nor
+                created the table, or the table is not asynchronous with plain SGD, which is the
+                default. Nothing was sent.
             NonFinite: The delta or the new weights contain NaN or infinity; see `push`.
             RequestFailed: The outcome is unknown; calling again may apply the delta twice.
 
@@ -471,6 +476,8 @@ class TableClient:
                 f"table {self.name!r} takes no deltas: create it without optimizer, microbatches "
                 "and versioned"
             )
+        if self._pulled is None:
+            raise UserError(f"pull table {self.name!r} with this handle before pushing a delta")
         values = flatten(self.name, delta, spec)
         return await self.push_checked(values, scale=-1.0, learning_rate=1.0, is_delta=True)
 

@@ -31,7 +31,9 @@ def stale_gradient_advice(spec: TableRunSpec) -> str:
     """Return the end of the message of a run that has diverged; empty unless gradients are stale."""
     if spec.table.consistency == "bsp" or spec.local_optimizer is not None:
         return ""
-    remedy = "--consistency bsp" if spec.table.rows else "--set mode=delta"
+    remedy = "--consistency bsp"
+    if not spec.table.rows:
+        remedy += f", or with --consistency {spec.table.consistency} --set mode=delta"
     return f"; or avoid stale gradients, in a new run with {remedy}"
 
 

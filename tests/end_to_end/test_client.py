@@ -50,6 +50,9 @@ def test_deltas_are_added_and_averaged() -> None:
     with shard_thread() as shard, paramserver.connect_sync(shard.address) as client:
         first = client.create_table("w", {"b": np.zeros(3)})
         second = client.open_table("w")
+        with pytest.raises(UserError, match="pull table 'w' with this handle"):
+            second.push_delta({"b": np.ones(3)})
+        first.push_delta({"b": np.zeros(3)})
         for table, expected in ((first, 4), (first, 8), (second, 12), (first, 14), (second, 16)):
             table.pull()
             table.push_delta({"b": np.full(3, 4.0)})

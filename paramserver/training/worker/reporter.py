@@ -259,7 +259,7 @@ class Reporter:
             progress = transferred()
             if transferring:
                 watchdog.record_progress()
-            stall = watchdog.check(asyncio.get_running_loop().time(), self.spec.timeout)
+            stall = watchdog.check(asyncio.get_running_loop().time(), self.spec.compute_timeout)
             try:
                 await self._request(
                     Heartbeat(self.spec.name, *self.me, self.activity, transferring, stall)

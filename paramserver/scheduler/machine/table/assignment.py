@@ -9,9 +9,10 @@ calibrated now and then: it computes a microbatch only to measure its speed, so 
 once it is fast enough.
 
 A slow device or a large task is not a fault. The task timeout is `STRAGGLER_FACTOR` times the
-longest recent task of any worker, and at least the run's timeout. A worker that keeps no other
-worker waiting, such as the only worker, is never a straggler. Nor is a slow link a fault: while
-heartbeats report that a transfer makes progress, the task timeout starts over.
+longest recent task of any worker, and at least the run's timeout. An asynchronous delta gets that
+timeout for each of its minibatches. A worker that keeps no other worker waiting, such as the only
+worker, is never a straggler. Nor is a slow link a fault: while heartbeats report that a transfer makes
+progress, the task timeout starts over.
 """
 
 from __future__ import annotations
@@ -35,7 +36,14 @@ MAX_CALIBRATION_INTERVAL = 60.0
 
 
 def assign_tasks(run: TableRun, idle: Iterable[PeerId], now: float) -> None:
-    """Assign a task to each of the `idle` workers for which one is available."""
+    """Assign a task to each of the `idle` workers for which one is available.
+
+    Deltas go first to the workers that have trained the most. If an epoch has fewer deltas than there
+    are workers, the same workers then get them in every epoch. If all workers took turns, the shards
+    would divide each delta by their number, although few of them ever train at the same time.
+    """
+    if run.spec.has_async_deltas:
+        idle = sorted(idle, key=lambda peer: -run.workers.active[peer].examples)
     for peer in idle:
         worker = run.workers.active[peer]
         if (task := _next_task(run, worker, now)) is None:
@@ -202,7 +210,8 @@ def _task_timeout(run: TableRun) -> float:
     """Return the seconds that a task may take before its worker counts as a straggler."""
     seconds = run.workers.task_seconds
     slowest = max((seconds.get(peer.name, 0.0) for peer in run.workers.eligible()), default=0.0)
-    return max(run.spec.timeout, STRAGGLER_FACTOR * slowest)
+    least = run.spec.compute_timeout if run.phase is Phase.TRAIN else run.spec.timeout
+    return max(least, STRAGGLER_FACTOR * slowest)
 
 
 def _evicts_stragglers(run: TableRun) -> bool:
