@@ -293,6 +293,20 @@ ensure_redis() {
     { apt-get -qq update >/dev/null 2>&1 && apt_unpack "$venv/redis" "${packages[@]}"; }
 }
 
+# Install MXNet into .venvs/mxnet, where scripts/benchmarks/suites/wire.py finds it, or fail. Its last
+# release needs a NumPy below 1.24, which has no wheels for a Python above 3.11.
+ensure_mxnet() {
+  local venv=$root/.venvs/mxnet python_version=3.11 python output
+  [[ ! -e $venv/.installed || ! -x $venv/bin/python ]] || return 0
+  python=$(selected_python 'ensurepip, ssl, venv') || return 1
+  log "installing MXNet into $venv"
+  output=$({ "$python" -I -m venv --clear "$venv" &&
+    pip_install --only-binary :all: mxnet==1.9.1 numpy==1.23.5 &&
+    "$venv/bin/python" -I -c 'import mxnet'; } 2>&1) && touch "$venv/.installed" && return
+  tail -n 5 <<<"$output" >&2
+  return 1
+}
+
 # Make the compilers for GPUs available to tests/harness/gpu_compilers, or fail. Installing Intel's
 # would register an OpenCL driver for the whole system, so it is only unpacked into .venv, with the
 # libraries that this system lacks. NVIDIA's ptxas is not free software, and is used if it is on PATH.

@@ -17,10 +17,12 @@ from collections.abc import Sequence
 PR_SET_PDEATHSIG = 1  # from Linux's prctl.h
 
 
-def pinned_command(cores: tuple[int, ...], module: str, *arguments: str) -> list[str]:
+def pinned_command(
+    cores: tuple[int, ...], module: str, *arguments: str, python: str = sys.executable
+) -> list[str]:
     """Return a command that runs ``python -m module`` on ``cores`` and dies with this process."""
     numbers = ",".join(str(core) for core in cores)
-    return [sys.executable, "-m", __name__, str(os.getpid()), numbers, module, *arguments]
+    return [python, "-m", __name__, str(os.getpid()), numbers, module, *arguments]
 
 
 def pin_process(parent: int, cores: Sequence[int]) -> None:

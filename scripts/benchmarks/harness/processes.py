@@ -7,6 +7,7 @@ import contextlib
 import json
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Any
 
@@ -110,6 +111,7 @@ async def spawn(
     ours: bool,
     cores: tuple[int, ...] | None = None,
     prefix: Sequence[str] = (),
+    python: Path | None = None,
     **options: Any,
 ) -> AsyncIterator[BenchProcess]:
     """Start a benchmark child process, which stops when the context or this process exits.
@@ -122,6 +124,8 @@ async def spawn(
             which gets an environment without tuning variables.
         cores: CPU cores to pin the child to; by default, all of ``settings.cores``.
         prefix: A command that runs Python, such as ``nsenter``.
+        python: The interpreter of a baseline that has an environment of its own. That lacks our
+            packages, so it runs the module ``suite`` itself, with the role and the settings.
         **options: JSON values that are added to the child's settings.
 
     Yields:
@@ -130,12 +134,15 @@ async def spawn(
     cores = settings.cores if cores is None else cores
     threads = len(set(cores))
     message = {"device": settings.device, "quick": settings.quick, "threads": threads, **options}
+    arguments = name, json.dumps(message)
+    command = pinned_command(cores, "scripts.benchmarks.harness.child", suite, *arguments)
+    if python is not None:
+        module = f"scripts.benchmarks.suites.{suite}"
+        command = pinned_command(cores, module, *arguments, python=str(python))
     with TemporaryFile() as errors:
         process = await asyncio.create_subprocess_exec(
             *prefix,
-            *pinned_command(
-                cores, "scripts.benchmarks.harness.child", suite, name, json.dumps(message)
-            ),
+            *command,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=errors,

@@ -27,6 +27,7 @@ from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.jobs import set_options
 
 TIMEOUT = 10.0
+LEARNING_RATE = 1e-3
 
 
 def secret_of(channel: ParentChannel) -> bytes:
@@ -58,7 +59,7 @@ async def create(client: Client, name: str, size: int, *, bsp: bool) -> TableCli
     return await client.create_table(
         name,
         np.zeros(size, np.float32),
-        optimizer=Optimizer(name="sgd", learning_rate=((0, 1e-3),)),
+        optimizer=Optimizer(name="sgd", learning_rate=((0, LEARNING_RATE),)),
         microbatches=2 if bsp else None,
         exist_ok=True,
     )
