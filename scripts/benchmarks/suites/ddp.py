@@ -17,6 +17,7 @@ import os
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import psutil
@@ -141,17 +142,28 @@ class Rank:
 
     def train(self) -> list[tuple[int, float]]:
         """Train for the recipe's epochs; return the step and the validation loss after each."""
+        return [(epoch["steps"], epoch["loss"]) for epoch in self.epochs()]
+
+    def epochs(self) -> Iterator[dict[str, Any]]:
+        """Train the recipe's epochs one by one.
+
+        Yields:
+            The ``steps`` and the ``seconds`` of training so far, and the validation's ``loss`` and
+            ``accuracy``.
+        """
         steps = 0
-        curve = []
+        seconds = 0.0
         schedule = self._recipe.train.build_optimizer()
         for epoch in range(self._recipe.train.epochs):
+            self._torch.distributed.barrier()
+            start = time.perf_counter()
             for x, y in self._minibatches(epoch):
                 for group in self._optimizer.param_groups:
                     group["lr"] = schedule.rate_at(steps)
                 self._step(x, y)
                 steps += 1
-            curve.append((steps, self._validate()))
-        return curve
+            seconds += time.perf_counter() - start
+            yield {"steps": steps, "seconds": seconds, **self._validate()}
 
     def time(self, count: int) -> float:
         """Return the slowest rank's mean seconds for ``count`` steps, so that all decide alike.
@@ -177,17 +189,17 @@ class Rank:
 
     def _step(self, x: Any, y: Any) -> None:
         self._optimizer.zero_grad()
-        self._loss(self._network, x, y).backward()
+        self._torch.nn.functional.cross_entropy(self._logits(self._network, x, y), y).backward()
         if (norm := self._recipe.train.clip_norm) is not None:
             self._torch.nn.utils.clip_grad_norm_(self._module.parameters(), norm, foreach=True)
         self._optimizer.step()
 
-    def _validate(self) -> float:
-        """Return the validation loss; in local SGD, that of the ranks' mean weights."""
+    def _validate(self) -> dict[str, float]:
+        """Return the validation loss and accuracy; in local SGD, those of the ranks' mean weights."""
         torch = self._torch
         module = self._module
         rows = len(self._dataset.validation)
-        total = torch.zeros((), dtype=torch.float64)
+        total = torch.zeros(2, dtype=torch.float64)
         with torch.no_grad():
             if self._is_local:
                 module = copy.deepcopy(module)
@@ -196,15 +208,18 @@ class Rank:
             for start in range(0, rows, VALIDATION_BATCH)[self._rank :: self._ranks]:
                 x, y = self._dataset.buffers(min(VALIDATION_BATCH, rows - start))
                 self._dataset.validation.read(start, start + len(x), x, y)
-                total += self._loss(module, *self._tensors(x, y)) * len(x)
+                inputs, labels = self._tensors(x, y)
+                logits = self._logits(module, inputs, labels)
+                total[0] += torch.nn.functional.cross_entropy(logits, labels) * len(x)
+                total[1] += (logits.argmax(1) == labels).double().mean() * len(x)
         torch.distributed.all_reduce(total)
-        return float(total) / rows
+        return {"loss": float(total[0]) / rows, "accuracy": float(total[1]) / rows}
 
     def _tensors(self, x: Any, y: Any) -> tuple[Any, Any]:
         return self._torch.from_numpy(x), self._torch.from_numpy(y).long().reshape(-1)
 
-    def _loss(self, network: Any, x: Any, y: Any) -> Any:
-        return self._torch.nn.functional.cross_entropy(network(x).reshape(len(y), -1), y)
+    def _logits(self, network: Any, x: Any, y: Any) -> Any:
+        return network(x).reshape(len(y), -1)
 
 
 def fused_optimizer(torch: Any, parameters: list[Any], train: TrainConfig) -> Any:
@@ -234,9 +249,17 @@ class TunedRank:
         self._quick = quick
 
     async def prepare(
-        self, recipe: str, options: list[str], buckets: Sequence[float | None] = (None,)
+        self,
+        recipe: str,
+        options: list[str],
+        buckets: Sequence[float | None] = (None,),
+        *,
+        by_epoch: bool = False,
     ) -> Prepared:
-        """Build a recipe's model; select the fastest layout, execution mode and bucket size."""
+        """Build a recipe's model; select the fastest layout, execution mode and bucket size.
+
+        With ``by_epoch``, the rounds are the epochs of a run that starts from the initial weights.
+        """
         task = load_task(recipe, options)
         self._batch_size = task.recipe.train.batch_size
         self._seconds = math.inf
@@ -247,20 +270,28 @@ class TunedRank:
         # The compiler chooses its own layouts, and its one graph yields all gradients at once.
         variants += [(LAYOUTS[0], True, None)] * self._library.compiled
         for layout, compiled, bucket in variants:
-            rank = Rank(self._library, task, layout=layout, compiled=compiled, bucket=bucket)
+            build = partial(
+                Rank, self._library, task, layout=layout, compiled=compiled, bucket=bucket
+            )
+            rank = build()
             rank.time(WARMUP_STEPS)
             if (seconds := rank.time(self._steps_in(TRIAL_SECONDS, rank.time(1)))) < self._seconds:
                 self._rank = rank
+                build_fastest = build
                 self._seconds = seconds
                 variant = "compiled" if compiled else f"{layout}, eager"
                 variant += f", buckets of {bucket:g} MB" if bucket else ""
+        self._epochs = build_fastest().epochs() if by_epoch else None
         return Prepared(variant=variant)
 
     async def measure(self) -> dict[str, float]:
         """Train for one round, and return the seconds per example of the global minibatch.
 
-        Between hosts, the result also has the ``megabytes`` sent per host and step.
+        Between hosts, the result also has the ``megabytes`` sent per host and step. A round
+        that is an epoch returns what `Rank.epochs` yields instead.
         """
+        if self._epochs is not None:
+            return next(self._epochs)
         self._rank.time(1)
         steps = self._steps_in(ROUND_SECONDS, self._seconds)
         before = self._sent()

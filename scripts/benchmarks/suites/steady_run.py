@@ -75,6 +75,19 @@ def slope(events: Sequence[Event], key: str, per: str) -> float:
     return statistics.linear_regression([e[per] for e in events], [e[key] for e in events]).slope
 
 
+def seconds_per_example_in_turns(events: Sequence[Event], workers: int) -> float:
+    """Return the time per example from the progress of asynchronous workers that push in turn.
+
+    A push is a step, and its examples count only when it arrives. If two workers push at almost the
+    same time, one line through all steps would take the second one for work done in no time. So each
+    line goes through the pushes of one worker, between which the others have done whole pushes, too.
+    """
+    turns = ([e for e in events if e["step"] % workers == turn] for turn in range(workers))
+    # The window of a smoke test may be too short for that.
+    lines = [turn for turn in turns if len(turn) > 1] or [events]
+    return statistics.fmean(slope(line, "time", "examples") for line in lines)
+
+
 def seconds_per_example(events: Sequence[Event], periods: Periods) -> float | None:
     """Return the training time per example after the warm-up; None until the window is complete."""
     steady = steady_progress(events, periods)

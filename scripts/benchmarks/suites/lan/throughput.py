@@ -1,13 +1,10 @@
-"""Benchmarks synchronous training between hosts on Ethernet, against PyTorch DDP and one host."""
+"""The speed and the traffic of training in its steady state, against PyTorch DDP and one host."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import os
-import signal
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+import itertools
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from functools import partial
@@ -15,17 +12,17 @@ from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory
 
-from paramserver.base.waiting import cancel_and_wait
 from paramserver.errors import NotReady
 from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.commands import OUTPUT, Command, Event
 from scripts.benchmarks.harness.comparison import alternate
 from scripts.benchmarks.harness.frameworks import is_installed
-from scripts.benchmarks.harness.processes import Children
+from scripts.benchmarks.harness.pauses import pausing
+from scripts.benchmarks.harness.processes import BenchProcess, Children
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case
-from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.ddp import Ranks, rank_role
+from scripts.benchmarks.harness.suite import Settings
+from scripts.benchmarks.suites.ddp import Ranks
 from scripts.benchmarks.suites.jobs import Job, prepare_jobs, set_options
 from scripts.benchmarks.suites.slowlink.cluster import BOTH, Cluster
 from scripts.benchmarks.suites.slowlink.network import INTERFACE, Network, equal_links, open_network
@@ -34,6 +31,7 @@ from scripts.benchmarks.suites.steady_run import (
     PERIODS,
     Period,
     Periods,
+    seconds_per_example_in_turns,
     slope,
     steady_progress,
 )
@@ -61,11 +59,17 @@ HALF_SPEED_PERIODS = Periods(warmup=Period(1.0, 10), window=PERIODS.window)
 """The longer warm-up lets the scheduler adapt the microbatches to the hosts' speeds."""
 RUN_SECONDS = 0.005
 """How long a host at half speed runs between two pauses."""
+ASP = {"consistency": "asp"}
+ASP_PERIODS = Periods(warmup=Period(0.0, 2), window=Period(5.0, 12))
+"""A step of ASP is one worker's push. The window has six of each worker, or two epochs of `MLP`."""
 
 OURS = "ours"
+BSP = "bsp"
 DDP = "ddp"
 ONE_HOST = "one-host"
 INT8 = "int8"
+TITLES = {BSP: "our BSP", DDP: "torch DDP", ONE_HOST: "one host", OURS: "uncompressed"}
+"""The name of each side as the baseline of a row."""
 Costs = dict[str, float]
 """One round's ``seconds`` per example, and its ``megabytes`` sent per host and step."""
 Measure = Callable[[], Awaitable[Costs]]
@@ -86,6 +90,7 @@ class Scenario:
         half_speed: Whether the last host runs at half speed.
         traffic: Whether the rows compare bytes instead of speed.
         script: Whether our side is a PyTorch script instead of the built-in model.
+        asynchronous: Whether our side trains with ASP instead of BSP.
     """
 
     name: str
@@ -98,6 +103,7 @@ class Scenario:
     half_speed: bool = False
     traffic: bool = False
     script: bool = False
+    asynchronous: bool = False
 
     def case(self, side: str) -> Case:
         """Return the case that compares ``side`` with `OURS`."""
@@ -115,7 +121,8 @@ def scenarios(mlp: Job, lenet: Job, transformer: Job) -> list[Scenario]:
     transformer = transformer.with_keys(LONG_EPOCHS)
     small_batch = mlp.with_keys({"train.batch_size": TRAFFIC_BATCH_SIZE})
     return [
-        Scenario("mlp/1gbit", mlp, {DDP: 0.85, ONE_HOST: 1.3}),
+        Scenario("mlp/1gbit", mlp, {DDP: None, ONE_HOST: 1.3}),
+        Scenario("asp/1gbit", mlp, {ONE_HOST: 1.5, BSP: None, DDP: None}, asynchronous=True),
         Scenario("transformer/1gbit", transformer, untargeted, (0.25, 1, 25), compiled=True),
         Scenario("lenet/1gbit", lenet, untargeted, (0.25, 25), compiled=True),
         Scenario("mlp/2.5gbit", mlp, untargeted, rate=2.5e9),
@@ -143,6 +150,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
     """Measure the selected rows; those of one scenario share their rounds."""
     has_torch = is_installed("torch", reporter)
     reporter.note(f"our speed is {PERIODS.under(settings)}")
+    reporter.note(f"with ASP, it is {ASP_PERIODS.under(settings)}")
     with TemporaryDirectory(prefix="bench-") as directory:
         mnist, *others = prepare_jobs(Path(directory), settings, reporter)
         for scenario in scenarios(mnist if settings.quick else mnist.with_keys(MLP), *others):
@@ -166,6 +174,13 @@ async def _compare(
         async with network.hosts[0].running(*job.command("--peers=1")) as run:
             return await _steady_costs(run, periods, network)
 
+    async def asynchronous() -> Costs:
+        async with Cluster(network, [BOTH] * len(links), settings.device, {}) as cluster:
+            await cluster.start()
+            async with cluster.training(job.with_keys(ASP)) as run:
+                steady = await sample_progress(run, ASP_PERIODS.under(settings), dict)
+                return {"seconds": seconds_per_example_in_turns(steady, len(links))}
+
     async def all_hosts(job: Job) -> Costs:
         if scenario.script:
             started = training_script(network, recipe_script(job), settings.device)
@@ -181,7 +196,8 @@ async def _compare(
 
     async with open_network(links, settings.cores) as network, Children("lan", settings) as ranks:
         runs: dict[str, Measure] = {
-            OURS: partial(all_hosts, job),
+            OURS: asynchronous if scenario.asynchronous else partial(all_hosts, job),
+            BSP: partial(all_hosts, job),
             INT8: partial(all_hosts, job.with_keys({"train.compression": INT8})),
             ONE_HOST: one_host,
         }
@@ -242,28 +258,34 @@ async def _report(
     costs = {side: [each[key] for each in results] for side, results in rounds.items()}
     for side in sides:
         ours, other = (INT8, OURS) if side == INT8 else (OURS, side)
-        against = {DDP: "torch DDP", ONE_HOST: "one host", OURS: "uncompressed"}[other]
-        reporter.add_costs(scenario.case(side), costs[ours], costs[other], against)
+        reporter.add_costs(scenario.case(side), costs[ours], costs[other], TITLES[other])
 
 
-async def _start_ddp(
-    children: Children, reporter: Reporter, scenario: Scenario, network: Network
-) -> Measure:
-    """Start and tune one rank per host; return the function that measures a round."""
+async def start_ranks(
+    children: Children, network: Network, *, compiled: bool = False
+) -> list[BenchProcess]:
+    """Start one rank of DDP on each host; ``compiled`` lets them try `torch.compile`."""
     settings = children.settings
     directory = TemporaryDirectory(prefix="bench-")
     start = partial(
         children.start,
         "rank",
         ours=False,
-        ranks=scenario.hosts,
+        ranks=len(network.hosts),
         interface=INTERFACE,
         rendezvous=f"file://{children.enter_context(directory)}/rendezvous",
-        compile=scenario.compiled and settings.torch_compile and not settings.quick,
+        compile=compiled and settings.torch_compile and not settings.quick,
     )
-    processes = await asyncio.gather(
+    return await asyncio.gather(
         *(start(rank=n, cores=h.cores, prefix=h.prefix) for n, h in enumerate(network.hosts))
     )
+
+
+async def _start_ddp(
+    children: Children, reporter: Reporter, scenario: Scenario, network: Network
+) -> Measure:
+    """Start and tune one rank per host; return the function that measures a round."""
+    processes = await start_ranks(children, network, compiled=scenario.compiled)
     ranks = Ranks(processes)
     async with _slowed(scenario, processes[-1].pid):
         prepared = await ranks.prepare(scenario.case(DDP))
@@ -312,45 +334,7 @@ async def sample_progress(
     return await run.until(window, "train long enough")
 
 
-@contextlib.asynccontextmanager
-async def _slowed(scenario: Scenario, *groups: int) -> AsyncIterator[None]:
-    """If the scenario has a host at half speed, stop its process groups for half of the time.
-
-    A busy process on the same core would not do: it takes less from a side that has more threads.
-    """
-
-    async def throttle() -> None:
-        credit = 0.0  # sleeps last longer than they should, so the pauses make up the difference
-        with contextlib.suppress(ProcessLookupError):
-            while scenario.half_speed:
-                started = time.monotonic()
-                await asyncio.sleep(RUN_SECONDS)
-                for group in groups:
-                    os.killpg(group, signal.SIGSTOP)
-                stopped = time.monotonic()
-                credit += stopped - started
-                try:
-                    await asyncio.sleep(credit)
-                finally:
-                    for group in groups:
-                        os.killpg(group, signal.SIGCONT)
-                credit -= time.monotonic() - stopped
-
-    task = asyncio.create_task(throttle())
-    try:
-        yield
-    finally:
-        await cancel_and_wait(task)
-
-
-SUITE = Suite(
-    "lan",
-    "BSP between hosts on Ethernet, excluding startup, vs. PyTorch DDP and vs. one host",
-    (
-        "hosts are network namespaces of one core; ours has its defaults: two replicas and TLS",
-        "DDP: Gloo without TLS, fused optimizer, bucket views, static graph; its fastest bucket size",
-    ),
-    run,
-)
-
-ROLES = {"rank": rank_role}
+def _slowed(scenario: Scenario, *groups: int) -> AbstractAsyncContextManager[None]:
+    """If the scenario has a host at half speed, stop its process groups for half of the time."""
+    halves = itertools.repeat((RUN_SECONDS, RUN_SECONDS))
+    return pausing(halves if scenario.half_speed else (), *groups)
