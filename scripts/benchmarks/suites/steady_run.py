@@ -84,7 +84,7 @@ def seconds_per_example_in_turns(events: Sequence[Event], workers: int) -> float
     """
     turns = ([e for e in events if e["step"] % workers == turn] for turn in range(workers))
     # The window of a smoke test may be too short for that.
-    lines = [turn for turn in turns if len(turn) > 1] or [events]
+    lines = [turn for turn in turns if len(turn) > 1] or [list(events)]
     return statistics.fmean(slope(line, "time", "examples") for line in lines)
 
 

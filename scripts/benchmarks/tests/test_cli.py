@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from scripts.benchmarks import cli
+from scripts.benchmarks.suites import wire
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -160,6 +161,27 @@ def test_lan_counts_the_traffic_of_a_ring_all_reduce() -> None:
     model_megabytes = 4 * 669_706 / 1e6
     assert ddp["other"] == pytest.approx(2 * 2 / 3 * model_megabytes, rel=0.1)
     assert int8["other"] == ddp["ours"] > 0
+
+
+@pytest.mark.integration
+@pytest.mark.long
+@pytest.mark.usefixtures("_namespaces")
+def test_lan_compares_asp_with_ddp() -> None:
+    pytest.importorskip("torch")
+    cases = "--case=asp/1gbit/ddp", "--case=accuracy/100mbit/ddp"
+    speed, accuracy, _ = parse_rows(bench("lan", "--quick", "--json", *cases))
+    assert (speed["unit"], accuracy["unit"]) == ("examples/s", "s")
+    assert speed["against"] == accuracy["against"] == "torch DDP"
+    assert accuracy["ratio"] > 0
+
+
+@pytest.mark.long
+def test_ps_lite_computes_the_same_update_or_is_skipped_by_name() -> None:
+    result = bench("wire", "--quick", "--json", "--case=ps-lite/1KiB")
+    if (wire.MXNET / ".installed").exists():
+        assert parse_rows(result)[0]["against"] == "MXNet"
+    else:
+        assert "MXNet is not installed, so ps-lite/1KiB is skipped" in result.stderr
 
 
 @pytest.mark.integration
