@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import math
+from functools import partial
 from pathlib import Path
 
 import numpy as np
+import pytest
 
+from paramserver.base.arrays import Floats
+from paramserver.training.task import Compute, LocalSteps, StepResult
 from tests.harness.cluster import recipe_of, train
+from tests.harness.computes import Wrapped
 
 LAYERS = [{"units": 32, "activation": "identity"}, {"type": "batch_norm", "activation": "relu"}, {}]
 SCHEDULE = {"kind": "cosine", "start": 0.1, "end": 0.01, "steps": 40}
@@ -31,3 +37,34 @@ async def test_a_lone_worker_learns_what_bsp_does(tmp_path: Path) -> None:
         recipe = recipe_of(consistency=consistency, model={"layers": LAYERS}, train=settings)
         _, weights[consistency] = await train(recipe, tmp_path / consistency, shards=1, workers=1)
     np.testing.assert_allclose(weights["asp"], weights["bsp"], rtol=1e-3, atol=1e-4)
+
+
+class Unlucky(Wrapped):
+    """A `Compute` whose third call of local steps diverges. It records each call's first step."""
+
+    def __init__(self, inner: Compute, loss: float, numbers: list[int]) -> None:
+        super().__init__(inner, lambda: None, lambda: None)
+        self._loss = loss
+        self._numbers = numbers
+
+    def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
+        result = super().train_locally(weights, steps, out)
+        self._numbers.append(steps.optimizer_steps[0].number)
+        if len(self._numbers) != 3:
+            return result
+        out[:] = self._loss
+        return StepResult(result.examples, {"loss": self._loss}, math.isfinite(self._loss))
+
+
+@pytest.mark.parametrize("loss", [1e9, math.nan])
+async def test_a_delta_that_diverges_by_chance_is_trained_again(
+    tmp_path: Path, loss: float
+) -> None:
+    numbers: list[int] = []
+    wrap = {"worker-1": partial(Unlucky, loss=loss, numbers=numbers)}
+    recipe = recipe_of(consistency="asp")
+    result, _ = await train(recipe, tmp_path, shards=1, workers=1, wrap=dict(wrap))
+    assert (result.status, result.examples, result.repeated_examples) == ("done", 2 * 1438, 0)
+    assert numbers == [1, 11, 21, 1, 4, 14, 24]
+    assert result.accuracy is not None
+    assert result.accuracy > 0.8

@@ -105,7 +105,8 @@ class ComputeThread:
         self._spec = spec
         self.compute = compute
         self._local = compute if isinstance(compute, LocalCompute) else None
-        self._schedule = LocalSchedule(spec)
+        self.schedule = LocalSchedule(spec)
+        """Plans the steps of the worker's own optimizer."""
         self._executor = executor
         self._reporter = reporter
         self._rows = RowFetcher(spec.table, table) if spec.table.rows else None
@@ -303,10 +304,10 @@ class ComputeThread:
             raise UserError(f"this task cannot take the local steps of the mode {self._spec.mode}")
         batches = [span for span in batches if len(span)]
         steps = LocalSteps(
-            epoch, batches, self._schedule.plan(update, len(batches), fixed_rate), add
+            epoch, batches, self.schedule.plan(update, len(batches), fixed_rate), add
         )
         result = await self.run(self._local.train_locally, weights, steps, out)
-        self._schedule.record(len(batches))
+        self.schedule.record(len(batches))
         return self._checked(result)
 
     def _checked(self, result: StepResult, info: MicrobatchInfo = FULL_BATCH) -> StepResult:

@@ -20,7 +20,7 @@ class LocalSchedule:
     A worker that pushes deltas counts the warm-up in its own steps too. The deltas of N workers are
     averaged, so after 50 minibatches on each of them the model has advanced by only 50 steps. Counting
     all their minibatches would end the warm-up N times too early. For example, the bundled ``lenet``
-    then overflowed with two of ten seeds on four workers.
+    then diverged with four of six seeds on eight workers.
     """
 
     def __init__(self, spec: TableRunSpec) -> None:
@@ -45,7 +45,7 @@ class LocalSchedule:
         phase = optimizer.phase_at(update)
         if phase is not self._phase:
             self._phase = phase
-            self._taken = 0
+            self.restart()
         steps = []
         for offset in range(count):
             taken = self._taken + offset
@@ -54,6 +54,10 @@ class LocalSchedule:
             since_reset = taken if optimizer.reset_every is None else taken % optimizer.reset_every
             steps.append(OptimizerStep(rate, momentum, 1 + since_reset))
         return steps
+
+    def restart(self) -> None:
+        """Let the next step start the optimizer and its warm-up afresh."""
+        self._taken = 0
 
     def record(self, count: int) -> None:
         """Record that ``count`` steps were taken. A call that failed may not have zeroed the state."""

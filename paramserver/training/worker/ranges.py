@@ -15,6 +15,7 @@ A worker that takes local steps does not overlap: it pulls, trains, pushes and r
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -23,12 +24,15 @@ from paramserver.base import Floats, Span, aligned, cancel_and_wait
 from paramserver.client import PushResult
 from paramserver.config import Rows
 from paramserver.errors import DeadlineExceeded, NonFinite
+from paramserver.scheduler import exploded
 from paramserver.scheduler.messages import Ack, RangeDone, TrainRange
 from paramserver.shard import EncodedGradient
 from paramserver.training.task import StepResult
 from paramserver.training.worker.compute_thread import SparseExamples
 from paramserver.training.worker.downpour import Downpour
 from paramserver.training.worker.trainer import Trainer
+
+log = logging.getLogger(__name__)
 
 
 class Minibatch(NamedTuple):
@@ -40,6 +44,9 @@ class Minibatch(NamedTuple):
     work: TrainRange
     span: Span
     step: int
+
+    def __str__(self) -> str:
+        return f"positions {self.span.start} to {self.span.stop} of epoch {self.work.epoch}"
 
 
 class PreparedPush(NamedTuple):
@@ -110,9 +117,7 @@ class RangeTrainer(Trainer):
                 await self._report(current, queue)
             while True:
                 update = await computing
-                span = current.span
-                where = f"positions {span.start} to {span.stop} of epoch {current.work.epoch}"
-                if not self.thread.check_finite(update.result, where):
+                if not self.thread.check_finite(update.result, str(current)):
                     return
                 if ahead := self._overlaps and bool(queue) and not self._leaving:
                     computing = asyncio.create_task(self._compute(queue[0], group))
@@ -145,16 +150,60 @@ class RangeTrainer(Trainer):
         return not (isinstance(reply, Ack) and reply.revoked)
 
     async def _compute(self, minibatch: Minibatch, group: asyncio.TaskGroup) -> PreparedPush:
-        """Wait for the weights that a minibatch needs, and compute the update to push for it.
-
-        The update is written to a buffer that no push in flight is reading.
-        """
-        work, span, step = minibatch
-        prefetcher = self.prefetcher
-        index = step % 2 if self._overlaps else 0
+        """Compute the update to push for a minibatch, in a buffer that no push in flight is reading."""
+        index = minibatch.step % 2 if self._overlaps else 0
         if index not in self._buffers:
             self._buffers[index] = aligned(self.spec.table.size)
         out = self._buffers[index]
+        rows: Rows = ()
+        if self.spec.has_async_deltas:
+            result = await self._train_delta(minibatch, out, group)
+        else:
+            result, rows = await self._train(minibatch, out, group)
+        values: Floats | EncodedGradient = out
+        if self.spec.table.compression is not None and result.finite:
+            with self.stopwatch.measure("network"):
+                values = await self.thread.run(self.table.encode, out)
+        return PreparedPush(result, values, self.prefetcher.front.versions.tolist(), rows)
+
+    async def _train_delta(
+        self, minibatch: Minibatch, out: Floats, group: asyncio.TaskGroup
+    ) -> StepResult:
+        """Write a delta to ``out``, and take its local steps a second time if they diverge.
+
+        With a high learning rate, any optimizer has a small chance to diverge. N workers take that
+        chance N times, and a single such delta would ruin the weights for all of them. For example,
+        the bundled ``lenet`` with seed 2 diverged for 1 of 24 orders of its examples on one worker, and
+        in 3 of 14 runs on four. So the worker discards such a delta, and starts over from newly pulled
+        weights with a fresh optimizer. If that diverges too, the cause is not chance, and the result
+        goes on to the run's usual checks.
+        """
+        result, _ = await self._train(minibatch, out, group)
+        if self._has_diverged(result, minibatch.work.epoch):
+            log.warning(
+                "local training on %s diverged: repeating it with a fresh optimizer", minibatch
+            )
+            self.thread.schedule.restart()
+            result, _ = await self._train(minibatch, out, group)
+        if result.finite:  # the shards average the non-trainable state, so they need its new values
+            state = slice(self.spec.table.size - self.spec.table.state, None)
+            out[state] = self.prefetcher.front.weights[state] - out[state]
+        return result
+
+    def _has_diverged(self, result: StepResult, epoch: int) -> bool:
+        """Return True if local steps have given NaN or infinity, or an exploded loss."""
+        is_pretraining = self.spec.pretraining_layer_at(epoch) is not None  # with another loss
+        loss = result.sums.get("loss", 0.0) / max(result.examples, 1)
+        return not result.finite or (
+            not is_pretraining and exploded(loss, self.spec.untrained_loss)
+        )
+
+    async def _train(
+        self, minibatch: Minibatch, out: Floats, group: asyncio.TaskGroup
+    ) -> tuple[StepResult, Rows]:
+        """Wait for the weights that a minibatch needs, and write its gradient or delta to ``out``."""
+        work, span, step = minibatch
+        prefetcher = self.prefetcher
         size = max(work.batch_size // self.spec.local_steps, 1)
         batches = [Span(at, min(at + size, span.stop)) for at in range(span.start, span.stop, size)]
         rows: Rows = ()
@@ -177,16 +226,7 @@ class RangeTrainer(Trainer):
                 result, rows = await self.thread.train(
                     weights, work.epoch, span, batches, update, out, rate, call=call
                 )
-            if self.spec.has_async_deltas and result.finite:
-                # The shards average the non-trainable state, so they need its new values.
-                state = slice(self.spec.table.size - self.spec.table.state, None)
-                out[state] = prefetcher.front.weights[state] - out[state]
-        result = await self.thread.verified(result, out)
-        values: Floats | EncodedGradient = out
-        if self.spec.table.compression is not None and result.finite:
-            with self.stopwatch.measure("network"):
-                values = await self.thread.run(self.table.encode, out)
-        return PreparedPush(result, values, prefetcher.front.versions.tolist(), rows)
+        return await self.thread.verified(result, out), rows
 
     async def _train_locally(self, *arguments: Any) -> StepResult:
         with self.stopwatch.measure("compute"):
