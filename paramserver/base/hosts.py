@@ -18,6 +18,10 @@ from paramserver.operating_system import bind_to_interface, bindable_interfaces
 
 HAPPY_EYEBALLS_DELAY = 0.25
 """Seconds before a host's next address is tried in parallel (RFC 8305)."""
+LOOKUP_PATIENCE = 0.1
+"""Seconds after which a DNS lookup gives way to the previous answer for its name."""
+MAX_ANSWERS = 1024
+"""The number of DNS answers that are remembered."""
 DISCARD_PORT = 9
 ELSEWHERE = {socket.AF_INET: "198.51.100.1", socket.AF_INET6: "ff0e::db8:0:1"}
 """A stand-in for the address of another machine, by address family.
@@ -36,6 +40,8 @@ class Address(NamedTuple):
 
 _lookups: dict[tuple[str, int], Future[Sequence[Address]]] = {}
 """The DNS lookups in progress, by host and port."""
+_answers: dict[tuple[str, int], Sequence[Address]] = {}
+"""The last answer for each host and port, oldest first."""
 _lock = threading.Lock()
 
 
@@ -114,18 +120,38 @@ async def resolve_host(host: str, port: int = 0) -> Sequence[Address]:
     A lookup cannot be canceled and is slow if no name server responds. Each name therefore gets its
     own thread instead of one from the event loop's small pool, and delays only its own callers.
 
+    A slow lookup must not make a live host seem dead. For example, if the first of two name servers is
+    down, each lookup takes 5 s, which is longer than most attempts to connect. So an answer is kept
+    even if its caller has given up, and is used whenever a later lookup outlasts `LOOKUP_PATIENCE`.
+
     Raises:
         OSError: The host is unknown.
     """
     with contextlib.suppress(socket.gaierror):
         return _getaddrinfo(host, port, socket.AI_NUMERICHOST)  # an IP address needs no DNS
     with _lock:
+        previous = _answers.get((host, port))
         lookup = _lookups.get((host, port))
         if lookup is None:
-            lookup = call_in_daemon_thread(f"resolve {host}", _getaddrinfo, host, port)
+            lookup = call_in_daemon_thread(f"resolve {host}", _look_up, host, port)
             _lookups[host, port] = lookup
             lookup.add_done_callback(lambda _: _lookups.pop((host, port)))
-    return await asyncio.wrap_future(lookup)
+    if previous is None:
+        return await asyncio.wrap_future(lookup)
+    with contextlib.suppress(TimeoutError):
+        return await asyncio.wait_for(asyncio.wrap_future(lookup), LOOKUP_PATIENCE)
+    return previous
+
+
+def _look_up(host: str, port: int) -> Sequence[Address]:
+    """Ask the name servers, and remember their answer. Blocks."""
+    addresses = _getaddrinfo(host, port)
+    with _lock:
+        _answers.pop((host, port), None)
+        _answers[host, port] = addresses
+        if len(_answers) > MAX_ANSWERS:
+            del _answers[next(iter(_answers))]
+    return addresses
 
 
 def _getaddrinfo(host: str, port: int, flags: int = 0) -> Sequence[Address]:

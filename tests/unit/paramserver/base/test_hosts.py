@@ -14,7 +14,7 @@ from paramserver.base.hosts import connect_to, resolve_host
 
 HERE = "127.0.0.1"
 FULL = "127.0.0.2"
-NAMES = {"two": [FULL, HERE], "one": [HERE]}
+NAMES = {"two": [FULL, HERE], "one": [HERE], "slow": [HERE]}
 
 
 class Resolver:
@@ -30,7 +30,7 @@ class Resolver:
         if flags & socket.AI_NUMERICHOST:
             raise socket.gaierror(socket.EAI_NONAME, "no number")
         self.asked.append(host)
-        if host == "silent":
+        if host in ("silent", "slow"):
             self.answers.wait(10)
         if host not in NAMES:
             raise socket.gaierror(socket.EAI_NONAME, "no such host")
@@ -41,6 +41,7 @@ class Resolver:
 def resolver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Resolver]:
     found = Resolver()
     monkeypatch.setattr(socket, "getaddrinfo", found.getaddrinfo)
+    monkeypatch.setattr("paramserver.base.hosts._answers", {})
     yield found
     found.answers.set()
 
@@ -60,6 +61,16 @@ async def test_hung_lookup_does_not_block_other_names(resolver: Resolver) -> Non
     resolver.answers.set()
     found = await asyncio.gather(*silent, return_exceptions=True)
     assert {type(one) for one in found} == {socket.gaierror}
+
+
+async def test_slow_lookup_gives_way_to_the_previous_answer(resolver: Resolver) -> None:
+    with pytest.raises(TimeoutError):
+        await connect_to("slow", 1, timeout=0.01)
+    resolver.answers.set()
+    await resolve_host("slow", 1)
+    resolver.answers.clear()
+    async with asyncio.timeout(5):
+        assert [one.name for one in await resolve_host("slow", 1)] == [(HERE, 1)]
 
 
 @pytest.fixture
