@@ -46,9 +46,16 @@ ERRORS: dict[int, type[StoreError]] = {
     -112: SessionExpired,
 }
 UNKNOWN_CODES = set(range(-128, 0)) - response_error_xref.keys()
+NEWER_ERRORS = {
+    -122: "RequestTimeout",
+    -123: "ReconfigDisabled",
+    -124: "SessionClosedRequireSaslAuth",
+    -127: "ThrottledOp",
+}
+"""The names that ZooKeeper has for error codes which aiozk lacks."""
 for _code in UNKNOWN_CODES:
     # aiozk prints unknown error codes; defining a subclass registers the code.
-    type(f"Error{-_code}", (ResponseError,), {"error_code": _code})
+    type(NEWER_ERRORS.get(_code, f"Error{-_code}"), (ResponseError,), {"error_code": _code})
 DECODE_ERRORS = (struct.error, ValueError, KeyError, TypeError)
 """Exceptions that aiozk raises for a malformed record."""
 
@@ -143,8 +150,9 @@ class ZooKeeperConnection:
         """Map an error code to an exception. An unexpected code also closes the connection."""
         kind = ERRORS.get(code)
         if kind is None:
-            self.end(f"error {code}")
-            return ConnectionLost(f"ZooKeeper at {self.host} failed at {path}: error {code}")
+            name = response_error_xref[code].__name__ if code in response_error_xref else code
+            self.end(f"error {name}")
+            return ConnectionLost(f"ZooKeeper at {self.host} failed at {path}: error {name}")
         if kind is Forbidden:
             text = (
                 f"ZooKeeper at {self.host} denied access to {path}: set the credentials that "
