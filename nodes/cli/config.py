@@ -11,14 +11,14 @@ import typer
 from nodes.builtin import bundled_recipe_text, bundled_recipes, load_recipe
 from paramserver.base import did_you_mean, echo, format_columns
 from paramserver.cli import ConfigFile, Json, Sets, load_peer, print_result
-from paramserver.config import LoadedConfig, list_values
+from paramserver.config import LoadedConfig, PeerConfig, list_values, read_document
 from paramserver.errors import UserError
 
 RecipeArgument = Annotated[
     str | None,
     typer.Argument(
         metavar="RECIPE|FILE",
-        help="Recipe name or file. Default: this machine's peer configuration.",
+        help="Recipe, or peer configuration file. Default: this machine's peer configuration.",
     ),
 ]
 
@@ -39,9 +39,14 @@ def show(
 
 
 def _load(recipe: str | None, config: Path | None, sets: list[str] | None) -> LoadedConfig[Any]:
-    """Load the recipe, or the peer configuration if ``recipe`` is None."""
+    """Load a recipe, or a peer's configuration if ``recipe`` is None or has only such sections."""
     if recipe is None:
         return load_peer(config, sets, {})
+    path = Path(recipe)
+    if config is None and path.suffix in (".toml", ".json") and path.is_file():
+        sections = read_document(path).keys()
+        if sections and sections <= PeerConfig.model_fields.keys():
+            return load_peer(path, sets, {})
     return load_recipe(recipe, sets=sets or (), peer_file=config)
 
 

@@ -202,7 +202,7 @@ def test_systemd_unit_is_valid(tmp_path: Path) -> None:
     (unit,) = re.findall(r"```ini\n(\[Unit\].*?)```", text, re.DOTALL)
     (peer,) = re.findall(r"```toml\n(\[cluster\]\nname.*?)```", text, re.DOTALL)
     (tmp_path / "peer.toml").write_text(peer + 'secret_file = "secret"\n')
-    checked = run("paramserver", "config", "check", "--config", "peer.toml", cwd=tmp_path)
+    checked = run("paramserver", "config", "check", "peer.toml", cwd=tmp_path)
     assert (checked.returncode, checked.stderr) == (0, "valid\n")
     assert "/paramserver %i --config /etc/paramserver/cluster.toml --name %l-%i\n" in unit
     if shutil.which("systemd-analyze") is None:
