@@ -28,12 +28,17 @@ from paramserver.base.exports import lazy_exports
 if TYPE_CHECKING:
     from paramserver.client.checkpoints import request_checkpoint
     from paramserver.client.connect import open_client
-    from paramserver.client.operator import Operator, list_members
+    from paramserver.client.operator import Operator
     from paramserver.client.results import PulledTable, PushResult
     from paramserver.client.retry import SCHEDULER_UNAVAILABLE, Deadline, RetryState, retry_until
     from paramserver.client.routing import GroupCall, Router, find_table
     from paramserver.client.rows import RowCursor
-    from paramserver.client.run_config import cluster_flags, list_runs, read_run_config
+    from paramserver.client.run_config import (
+        cluster_flags,
+        list_members,
+        list_runs,
+        read_run_config,
+    )
     from paramserver.client.steps import (
         MAX_ORDERING_DELAY,
         Overlapped,

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -25,15 +26,18 @@ from paramserver.cluster import ClusterMap, RemoteMap, TableEntry, last_change
 from paramserver.cluster.messages import AwaitRestore, CreateTable, DropTable, TablesChanged
 from paramserver.config import (
     DEFAULT_ROW_SLICES,
+    ClusterConfig,
     ClusterSecret,
     Keyring,
     Optimizer,
+    PeerConfig,
     SparseOptimizer,
     SparseOptimizerName,
     TableSpec,
     TlsConfig,
     check_table_name,
     is_peer_address,
+    load,
     parse_table_spec,
     read_default_secret,
 )
@@ -397,19 +401,26 @@ class Client:
 
 @contextlib.asynccontextmanager
 async def connect(
-    address: str,
+    address: str | None = None,
     *,
-    cluster: str = "local",
+    zookeeper: str | None = None,
+    config: str | Path | None = None,
+    cluster: str | None = None,
     secret_file: str | Path | None = None,
     credential_file: str | Path | None = None,
     tls: Mapping[str, str | Path] | None = None,
     timeout: float = 10.0,
 ) -> AsyncIterator[Client]:
-    """Connect to a cluster through any of its peers.
+    """Connect to a cluster through any of its peers or through ZooKeeper.
 
     Args:
         address: A peer's ``host:port``, or several separated by commas.
-        cluster: The cluster's name (``cluster.name``).
+        zookeeper: Instead of ``address``, the cluster's ensemble, as ``host:port,host:port/path``. The
+            client then finds the cluster even if all peers that it knew have been replaced.
+        config: The peers' configuration file. With it or with ``zookeeper``, that file and the
+            environment supply the ensemble, the cluster's name, its secret and its certificates, unless
+            other arguments do.
+        cluster: The cluster's name (``cluster.name``); by default "local".
         secret_file: The file with the cluster's secret, or "" for none. If the cluster is not on
             loopback, it defaults to the file that ``paramserver start`` wrote, if it is in the home
             directory.
@@ -425,6 +436,7 @@ async def connect(
     Raises:
         UserError: The address, secret file, credential file, certificates or timeout is invalid.
         Unreachable: No peer responds at ``address``.
+        NotReady: ZooKeeper is unreachable, or knows no peer of this cluster.
         AuthenticationFailed: The cluster has a different name, secret or certificate authority.
         PermissionDenied: The cluster does not accept the credential, which may have expired.
 
@@ -436,31 +448,74 @@ async def connect(
             await table.push(gradient)
         ```
     """
-    addresses = [peer.strip() for peer in str(address).split(",")]
-    certificates = _tls_config(tls or {})
-    secret: ClusterSecret | Path
-    if credential_file is not None:
-        if secret_file:
-            raise UserError("pass either secret_file or credential_file, not both")
-        secret = check_path("credential_file", credential_file)
-    elif secret_file is None and not certificates.enabled:
-        secret = read_default_secret(cluster, addresses)
-    else:
-        secret = Keyring(check_path("secret_file", secret_file)) if secret_file else b""
-    for peer in addresses:
-        if not is_peer_address(peer):
-            raise UserError(
-                f"invalid address {peer!r:.80}: write host:port, such as 127.0.0.1:7000"
-            )
     timeout = to_scalar(timeout)
     if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_TIMEOUT:
         raise UserError(
             f"timeout must be a positive number of seconds up to {MAX_TIMEOUT:,}, not {timeout!r:.50}"
         )
+    if credential_file is not None and secret_file:
+        raise UserError("pass either secret_file or credential_file, not both")
+    if address is not None and zookeeper is not None:
+        raise UserError("pass either an address or zookeeper=, not both")
+    certificates = _tls_config(tls or {})
+    discover = None
+    if zookeeper is not None or config is not None:
+        settings = _load_cluster(config, zookeeper, cluster)
+        cluster = settings.name
+        certificates = settings.tls if tls is None else certificates
+        if secret_file is None:
+            secret_file = (
+                "" if settings.insecure and not settings.secret_file else settings.secret_file
+            )
+        if address is None and settings.zookeeper.address is not None:
+            discover = partial(_discover_peers, settings)
+    cluster = "local" if cluster is None else cluster
+    addresses = await discover() if discover is not None else _split_addresses(address)
+    secret: ClusterSecret | Path
+    if credential_file is not None:
+        secret = check_path("credential_file", credential_file)
+    elif secret_file is None and not certificates.enabled:
+        secret = read_default_secret(cluster, addresses)
+    else:
+        secret = Keyring(check_path("secret_file", secret_file)) if secret_file else b""
     async with open_client(
-        Client, addresses, cluster=cluster, secret=secret, tls=certificates, timeout=timeout
+        Client,
+        addresses,
+        cluster=cluster,
+        secret=secret,
+        tls=certificates,
+        timeout=timeout,
+        discover=discover,
     ) as client:
         yield client
+
+
+def _split_addresses(address: str | None) -> list[str]:
+    """Return the peers in the argument ``address`` of `connect`, or raise `UserError`."""
+    addresses = [peer.strip() for peer in str(address).split(",")]
+    for peer in addresses:
+        if not is_peer_address(peer):
+            raise UserError(
+                f"invalid address {peer!r:.80}: write host:port, such as 127.0.0.1:7000, or pass "
+                "zookeeper="
+            )
+    return addresses
+
+
+def _load_cluster(
+    config: str | Path | None, zookeeper: str | None, name: str | None
+) -> ClusterConfig:
+    """Return the peers' settings, from a file, the environment and the arguments of `connect`."""
+    file = None if config is None else check_path("config", config)
+    flags = {"cluster.zookeeper.address": zookeeper, "cluster.name": name}
+    return load(PeerConfig, peer_file=file, flags=flags).config.cluster
+
+
+async def _discover_peers(cluster: ClusterConfig) -> list[str]:
+    """Return the addresses of the members that a cluster's ZooKeeper knows."""
+    from paramserver.client.run_config import list_members  # slow to import
+
+    return [member.address for member in await list_members(cluster, None, b"")]
 
 
 def _tls_config(files: Mapping[str, str | Path]) -> TlsConfig:
@@ -482,6 +537,7 @@ async def open_client(
     secret: ClusterSecret | Path,
     timeout: float,
     tls: TlsConfig | None = None,
+    discover: Callable[[], Awaitable[Sequence[str]]] | None = None,
 ) -> AsyncIterator[AnyClient]:
     """Like `connect`, but for any `Client` subclass, and with already validated arguments.
 
@@ -492,6 +548,7 @@ async def open_client(
         secret: The cluster's secret, which is empty if it has none, or the path of a credential file.
         timeout: Seconds that a call may go without progress.
         tls: The site's certificates, if the cluster uses them.
+        discover: See `RemoteMap`.
     """
     me = new_identity(None)
     identity = Identity(cluster, me.name, me.incarnation, "client")
@@ -500,7 +557,7 @@ async def open_client(
         pool = ConnectionPool(CredentialNetwork(identity, secret, tls, idle_timeout=idle_timeout))
     else:
         pool = ConnectionPool(TcpNetwork(identity, secret, tls, idle_timeout=idle_timeout))
-    maps = RemoteMap(pool, addresses)
+    maps = RemoteMap(pool, addresses, discover)
     try:
         await maps.refresh(timeout)
         yield client_class(cluster, pool, maps, me, timeout)

@@ -10,10 +10,8 @@ from typing import TypeVar
 from paramserver.base import POLL_INTERVAL, PROBE_TIMEOUT, pluralize
 from paramserver.client.connect import Client
 from paramserver.client.retry import SCHEDULER_UNAVAILABLE, retry_until
-from paramserver.client.run_config import observe
 from paramserver.cluster import MemberInfo
 from paramserver.cluster.messages import DrainPeer, DrainStatus, GetHealth, GetHealthReply
-from paramserver.config import ClusterConfig, ClusterSecret
 from paramserver.errors import NotReady, ParamserverError, RequestFailed, UserError
 from paramserver.rpc import RequestMessage
 from paramserver.scheduler import RunDocument
@@ -279,24 +277,3 @@ def _run_ended_error(run: str) -> NotReady:
     return NotReady(
         f"run {run} has ended or lost its driver: its last checkpoint is in the run's directory"
     )
-
-
-async def list_members(
-    cluster: ClusterConfig, join: str | None, secret: ClusterSecret
-) -> list[MemberInfo]:
-    """Return a cluster's members, as its coordinator knows them.
-
-    Args:
-        cluster: The cluster's configuration.
-        join: The address of the embedded coordinator; if None, the configured ZooKeeper is used.
-        secret: The cluster's secret.
-
-    Raises:
-        NotReady: The cluster has no members, or the coordinator is unreachable.
-        AuthenticationFailed: The coordinator rejects the credentials.
-    """
-    async with observe(cluster, join, secret) as coordinator:
-        members = await coordinator.members.read()
-    if not members:
-        raise NotReady(f"cluster {cluster.name} has no peers")
-    return members

@@ -1,4 +1,4 @@
-"""Reads the configuration of a run from its cluster's coordinator."""
+"""Reads a cluster's members, and the configuration of its runs, from its coordinator."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.base import new_identity, run_loop
-from paramserver.cluster import Coordinator, connect_observer, is_name
+from paramserver.cluster import Coordinator, MemberInfo, connect_observer, is_name
 from paramserver.config import (
     ClusterConfig,
     ClusterSecret,
@@ -18,7 +18,7 @@ from paramserver.config import (
     merge_flags,
     read_secret,
 )
-from paramserver.errors import UserError
+from paramserver.errors import NotReady, UserError
 from paramserver.rpc import Identity, TcpNetwork
 
 
@@ -84,10 +84,31 @@ def cluster_flags(
     return {key: str(value) for key, value in given.items() if value is not None}
 
 
+async def list_members(
+    cluster: ClusterConfig, join: str | None, secret: ClusterSecret
+) -> list[MemberInfo]:
+    """Return a cluster's members, as its coordinator knows them.
+
+    Args:
+        cluster: The cluster's configuration.
+        join: The address of the embedded coordinator; if None, the configured ZooKeeper is used.
+        secret: The cluster's secret.
+
+    Raises:
+        NotReady: The cluster has no members, or the coordinator is unreachable.
+        AuthenticationFailed: The coordinator rejects the credentials.
+    """
+    async with observe(cluster, join, secret) as coordinator:
+        members = await coordinator.members.read()
+    if not members:
+        raise NotReady(f"cluster {cluster.name} has no peers")
+    return members
+
+
 async def list_runs(cluster: ClusterConfig, join: str | None, secret: ClusterSecret) -> list[str]:
     """Return the names of a cluster's runs.
 
-    The arguments and errors are those of `paramserver.client.operator.list_members`.
+    The arguments and errors are those of `list_members`.
     """
     async with observe(cluster, join, secret) as coordinator:
         return await _names(coordinator)

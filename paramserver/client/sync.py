@@ -566,21 +566,28 @@ def _to_host(table: str, value: object, *, exact: bool = False) -> object:
 
 
 def connect_sync(
-    address: str,
+    address: str | None = None,
     *,
-    cluster: str = "local",
+    zookeeper: str | None = None,
+    config: str | Path | None = None,
+    cluster: str | None = None,
     secret_file: str | Path | None = None,
     credential_file: str | Path | None = None,
     tls: Mapping[str, str | Path] | None = None,
     timeout: float = 10.0,
 ) -> SyncClient:
-    """Connect to a cluster through any of its peers, with blocking calls.
+    """Connect to a cluster through any of its peers or through ZooKeeper, with blocking calls.
 
     Ctrl-C interrupts a call immediately; an interrupted push may or may not have been applied.
 
     Args:
         address: A peer's ``host:port``, or several separated by commas.
-        cluster: The cluster's name (``cluster.name``).
+        zookeeper: Instead of ``address``, the cluster's ensemble, as ``host:port,host:port/path``. The
+            client then finds the cluster even if all peers that it knew have been replaced.
+        config: The peers' configuration file. With it or with ``zookeeper``, that file and the
+            environment supply the ensemble, the cluster's name, its secret and its certificates, unless
+            other arguments do.
+        cluster: The cluster's name (``cluster.name``); by default "local".
         secret_file: The file with the cluster's secret, or "" for none. If the cluster is not on
             loopback, it defaults to the file that ``paramserver start`` wrote, if it is in the home
             directory.
@@ -596,6 +603,7 @@ def connect_sync(
     Raises:
         UserError: The address, secret file, credential file, certificates or timeout is invalid.
         Unreachable: No peer responds at ``address``.
+        NotReady: ZooKeeper is unreachable, or knows no peer of this cluster.
         AuthenticationFailed: The cluster has a different name, secret or certificate authority.
         PermissionDenied: The cluster does not accept the credential, which may have expired.
 
@@ -609,6 +617,8 @@ def connect_sync(
     """
     connection = connect(
         address,
+        zookeeper=zookeeper,
+        config=config,
         cluster=cluster,
         secret_file=secret_file,
         credential_file=credential_file,

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Coroutine, Sequence
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from typing import Any, Protocol, TypeVar
 
 from paramserver.base import (
@@ -25,7 +26,14 @@ from paramserver.cluster.history import is_foreign
 from paramserver.cluster.map import ClusterMap, removed_members
 from paramserver.cluster.map_entries import Member
 from paramserver.cluster.messages import GetMap
-from paramserver.errors import ClientClosed, NotReady, ParamserverError, RequestFailed, WrongCluster
+from paramserver.errors import (
+    ClientClosed,
+    NotReady,
+    ParamserverError,
+    RequestFailed,
+    Unreachable,
+    WrongCluster,
+)
 from paramserver.rpc import ConnectionPool, RequestMessage
 
 log = logging.getLogger(__name__)
@@ -151,10 +159,20 @@ class RemoteMap:
     Args:
         pool: Connections to peers.
         addresses: Seed addresses, tried before the members of the cached map.
+        discover: Returns the peers' current addresses, as from ZooKeeper. They replace the seeds
+            when no known peer answers, so the client outlasts all peers that it has ever seen.
     """
 
-    def __init__(self, pool: ConnectionPool, addresses: Sequence[str]) -> None:
+    def __init__(
+        self,
+        pool: ConnectionPool,
+        addresses: Sequence[str],
+        discover: Callable[[], Awaitable[Sequence[str]]] | None = None,
+    ) -> None:
         self._pool = pool
+        self._discover = discover
+        self._discovery: asyncio.Task[None] | None = None
+        self._discovered_at = -math.inf
         self._addresses = tuple(addresses)
         self._view = MapView()
         self._poll_task: asyncio.Task[None] | None = None
@@ -176,8 +194,7 @@ class RemoteMap:
     async def close(self) -> None:
         """Stop polling for maps and reject further calls."""
         self._closed = True
-        if self._poll_task is not None:
-            await cancel_and_wait(self._poll_task)
+        await cancel_and_wait(*filter(None, (self._poll_task, self._discovery)))
 
     async def request(self, message: RequestMessage[A], timeout: float) -> A:
         """Send a request that any peer can serve, and return the first reply.
@@ -299,4 +316,38 @@ class RemoteMap:
     async def _try_peers(self, call: Callable[[str], Coroutine[Any, Any, T]]) -> T:
         members = (member.address for member in self.view.map.members)
         known = dict.fromkeys((*self._addresses, *members))
-        return await hedged_request(map(call, known), HEDGE_DELAY)
+
+        async def try_new_peers() -> T:
+            await self._update_seeds()
+            new = [address for address in self._addresses if address not in known]
+            if not new:
+                raise Unreachable(f"no peer answers at {', '.join(known)}, and there is no other")
+            return await hedged_request(map(call, new), HEDGE_DELAY)
+
+        def requests() -> Iterator[Coroutine[Any, Any, T]]:
+            yield from map(call, known)
+            if self._discover is not None:
+                yield try_new_peers()
+
+        return await hedged_request(requests(), HEDGE_DELAY)
+
+    async def _update_seeds(self) -> None:
+        """Discover the peers, at most once in `MAX_RETRY_DELAY`, and wait briefly for the result.
+
+        All callers share one task, which outlives them, so that a slow ZooKeeper delays no retry.
+        """
+        loop = asyncio.get_running_loop()
+
+        async def discover() -> None:
+            assert self._discover is not None
+            try:
+                self._addresses = tuple(await self._discover())
+            except ParamserverError as error:
+                log.debug("cannot discover the peers: %s", error)
+            self._discovered_at = loop.time()
+
+        is_running = self._discovery is not None and not self._discovery.done()
+        if not (is_running or self._closed) and loop.time() > self._discovered_at + MAX_RETRY_DELAY:
+            self._discovery = loop.create_task(discover(), name="discover the peers")
+        if self._discovery is not None:
+            await asyncio.wait({self._discovery}, timeout=MAX_RETRY_DELAY)
