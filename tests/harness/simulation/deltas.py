@@ -140,6 +140,5 @@ class DeltaChecker:
             if history is None:
                 raise InvariantViolation(f"no primary has computed the result of slice {index}")
             parts.append(history.applied)
-        return replace(
-            outcome, weights=INITIAL_WEIGHT - np.concatenate(parts) / self._spec.batch_size
-        )
+        weights = INITIAL_WEIGHT - np.concatenate(parts) / self._spec.batch_size
+        return replace(outcome, weights=weights.astype(np.float32))
