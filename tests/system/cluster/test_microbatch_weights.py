@@ -50,7 +50,7 @@ async def test_result_is_bit_identical_across_workers_and_a_resume(tmp_path: Pat
 
 async def test_run_without_bsp_fails_with_the_reason(tmp_path: Path) -> None:
     result, _ = await train(
-        recipe_of(consistency="asp"), tmp_path, shards=1, workers=1, wrap={"worker-1": Weighted}
+        recipe_of(mode="hogwild"), tmp_path, shards=1, workers=1, wrap={"worker-1": Weighted}
     )
     assert result.status == "failed"
     assert "weight requires BSP" in str(result.error)
