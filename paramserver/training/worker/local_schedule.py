@@ -19,8 +19,7 @@ class LocalSchedule:
 
     A worker that pushes deltas counts the warm-up in its own steps too. The deltas of N workers are
     averaged, so after 50 minibatches on each of them the model has advanced by only 50 steps. Counting
-    all their minibatches would end the warm-up N times too early. For example, the bundled ``lenet``
-    then diverged with four of six seeds on eight workers.
+    all their minibatches would end the warm-up N times too early.
     """
 
     def __init__(self, spec: TableRunSpec) -> None:

@@ -172,11 +172,9 @@ class RangeTrainer(Trainer):
         """Write a delta to ``out``, and take its local steps a second time if they diverge.
 
         With a high learning rate, any optimizer has a small chance to diverge. N workers take that
-        chance N times, and a single such delta would ruin the weights for all of them. For example,
-        the bundled ``lenet`` with seed 2 diverged for 1 of 24 orders of its examples on one worker, and
-        in 3 of 14 runs on four. So the worker discards such a delta, and starts over from newly pulled
-        weights with a fresh optimizer. If that diverges too, the cause is not chance, and the result
-        goes on to the run's usual checks.
+        chance N times, and a single such delta would ruin the weights for all of them. So the worker
+        discards such a delta, and starts over from newly pulled weights with a fresh optimizer. If that
+        diverges too, the cause is not chance, and the result goes on to the run's usual checks.
         """
         result, _ = await self._train(minibatch, out, group)
         if self._has_diverged(result, minibatch.work.epoch):
