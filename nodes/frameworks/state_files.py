@@ -9,8 +9,8 @@ from pathlib import Path
 
 from paramserver.base import Notifier
 from paramserver.errors import BadMessage, BlobUnavailable, StorageFailed
-from paramserver.training import Pending
-from paramserver.training.files.messages import UNHASHED, BlobRange, Chunks, split_blob
+from paramserver.files import Pending
+from paramserver.files.messages import UNHASHED, BlobRange, Chunks, split_blob
 
 STATE_STORE = "state"
 """The store of the states in the file service. The path of a scope is a state's name.

@@ -36,6 +36,7 @@ from paramserver.daemon.messages import Appointment, DriverEndpoint
 from paramserver.daemon.peers import run_peers
 from paramserver.daemon.service import Daemon
 from paramserver.errors import AddressInUse, NotReady, ParamserverError, Unsupported
+from paramserver.files import Cache, CachedBlobs, run_variables
 from paramserver.launch import (
     CACHED_FOLDER,
     LOOPBACK,
@@ -55,7 +56,7 @@ from paramserver.rpc import (
     Request,
     TcpNetwork,
 )
-from paramserver.training import Cache, CachedBlobs, RunState, run_variables
+from paramserver.training import RunState
 
 RECEIVE_BYTES = 256 << 20
 """The memory for the bodies of requests."""

@@ -11,14 +11,9 @@ from typing import Any
 from paramserver.base import MIN_RETRY_DELAY, MIN_TRANSFER_RATE
 from paramserver.checkpoint import Directory
 from paramserver.errors import StorageFailed
+from paramserver.files import CachedBlobs, FileServer
 from paramserver.rpc import Request, Response, await_response
-from paramserver.training import (
-    CachedBlobs,
-    FileServer,
-    PinnedStorage,
-    StoredCopy,
-    StoredRunService,
-)
+from paramserver.training import PinnedStorage, StoredCopy, StoredRunService
 from paramserver.training.copies.messages import CopyProgress
 from paramserver.training.detached.messages import ReadStates, StoredStates, SubmitRun
 

@@ -47,8 +47,9 @@ from paramserver.daemon.messages import (
 )
 from paramserver.daemon.readers import Readers
 from paramserver.errors import InvalidDocument, NotReady, ParamserverError, StorageFailed
+from paramserver.files import CachedBlobs
 from paramserver.rpc import ConnectionPool, Request, Response, collect_handlers, handles
-from paramserver.training import CachedBlobs, StoredCopy, StoredRun, StoredRuns, term_of
+from paramserver.training import StoredCopy, StoredRun, StoredRuns, term_of
 from paramserver.training.detached.messages import ReadStates
 
 log = logging.getLogger(__name__)

@@ -66,6 +66,7 @@ from paramserver.errors import (
     Unavailable,
     Unsupported,
 )
+from paramserver.files import FileServer
 from paramserver.monitor import (
     DialBackService,
     HealthMonitor,
@@ -102,7 +103,7 @@ from paramserver.rpc import (
 )
 from paramserver.scheduler import SchedulerHost
 from paramserver.shard import Reducer, RowMemory, SliceStore
-from paramserver.training import BlobRelay, FileServer, Role
+from paramserver.training import BlobRelay, Role
 from paramserver.training.blobs.messages import RELAY_STORE
 from paramserver_kernels.engine.interface import OptimizerBackend
 

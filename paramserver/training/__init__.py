@@ -10,11 +10,9 @@ checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
 - `worker` pulls weights, computes and pushes, in each consistency model.
 - `member` is the worker of a script, which has its own weights and only adds gradients.
 - `pacing` fits the transfers of both kinds of worker to the slowest link.
-- `files` is the service that moves files between machines, and the cache that keeps them there.
 - `blobs` delivers the training data from the driver to the workers.
 - `copies` keeps the checkpoints on a second machine while a run trains on a single host.
 - `detached` keeps a run going after the process that submitted it has exited.
-- `transfer` repeats the requests of a transfer for as long as it makes progress.
 - `context` lists the parts of a peer that a driver or a worker may use.
 - `events` and `result` describe a run's progress and its outcome, whose file `result_file` names.
 """
@@ -88,18 +86,6 @@ if TYPE_CHECKING:
         with_validation,
     )
     from paramserver.training.feed import Feed, FollowCompute, NewFile, Verdict
-    from paramserver.training.files.cache import (
-        NESTED_SIZE_FILE,
-        TEMPORARY_PREFIX,
-        Cache,
-        CachedBlobs,
-        Reservation,
-        private_cache,
-        run_variables,
-    )
-    from paramserver.training.files.client import FileClient, RoutedRequest
-    from paramserver.training.files.directory import PARTIAL_PREFIX, BlobDirectory, replacing
-    from paramserver.training.files.server import FileServer, FileStore
     from paramserver.training.member.collective import MemberCollective
     from paramserver.training.member.interface import (
         SavedState,
@@ -131,7 +117,6 @@ if TYPE_CHECKING:
         Task,
         Transfers,
     )
-    from paramserver.training.transfer import MAX_REQUESTS, OnProgress, Pending, RangedTransfer
     from paramserver.training.worker.role import WorkerRole
 else:
     __getattr__ = lazy_exports(__name__)

@@ -19,8 +19,8 @@ from paramserver.client import Router
 from paramserver.cluster import LocalMap, MapView
 from paramserver.config import PeerConfig, RunSpec, WorkerScope
 from paramserver.errors import ParamserverError
+from paramserver.files import FileServer
 from paramserver.rpc import ConnectionPool, Handler, RequestMessage
-from paramserver.training.files.server import FileServer
 
 log = logging.getLogger(__name__)
 

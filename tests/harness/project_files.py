@@ -22,7 +22,7 @@ from nodes.frameworks.settings import ProjectConfig, ScriptConfig
 from nodes.frameworks.worker.link import DriverConnection
 from paramserver.config import ClusterConfig
 from paramserver.errors import Fenced
-from paramserver.training import Cache, FileServer
+from paramserver.files import Cache, FileServer
 
 
 def write(directory: Path, files: dict[str, str]) -> None:

@@ -12,7 +12,8 @@ from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.config import ClusterConfig
 from paramserver.daemon.readers import Readers
 from paramserver.errors import NotReady
-from paramserver.training import CachedBlobs, StoredCopy, StoredRuns
+from paramserver.files import CachedBlobs
+from paramserver.training import StoredCopy, StoredRuns
 
 
 class StorageHost:

@@ -23,7 +23,7 @@ from nodes.errors import DataError
 from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.errors import NotReady, UserError
-from paramserver.training.files.cache import Cache
+from paramserver.files.cache import Cache
 from tests.harness.minio import BUCKET, Minio
 
 

@@ -21,9 +21,9 @@ from nodes.frameworks.state_files import STATE_STORE
 from nodes.frameworks.worker.link import DriverLink
 from nodes.frameworks.worker.states import WorkerFiles, WorkerStore
 from paramserver.errors import BlobUnavailable, ParamserverError, TryAgain, WrongAttempt
+from paramserver.files.messages import BlobRange, ReadBlobs, WriteBlobs, split_body
 from paramserver.rpc import collect_handlers
 from paramserver.training import SavedState, StateKey
-from paramserver.training.files.messages import BlobRange, ReadBlobs, WriteBlobs, split_body
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.loop import Process, SimulatedLoop
 from tests.harness.simulation.network import Fabric
@@ -161,7 +161,7 @@ class Lab:
 def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Lab:
     caplog.set_level(logging.ERROR)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    monkeypatch.setattr("paramserver.training.files.messages.CHUNK_SIZE", RANGE_BYTES)
+    monkeypatch.setattr("paramserver.files.messages.CHUNK_SIZE", RANGE_BYTES)
     return Lab(tmp_path)
 
 
@@ -258,7 +258,7 @@ def test_a_checkpoint_gives_way_to_a_join(lab: Lab) -> None:
 
 def test_slow_progress_is_no_failure(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     """A single range takes longer than every timeout, on each of three hops."""
-    monkeypatch.setattr("paramserver.training.files.messages.CHUNK_SIZE", len(CONTENT))
+    monkeypatch.setattr("paramserver.files.messages.CHUNK_SIZE", len(CONTENT))
     lab.fabric.bandwidth = len(CONTENT) / (2 * RECOVERY_TIMEOUT)
 
     async def test() -> None:
@@ -296,7 +296,7 @@ def test_lost_replies_and_damaged_ranges_are_repeated(
         assert (len(checked), len(lost), lab.sent()[0]) == (6, 4, 0)
 
     for end in ("client", "server"):
-        monkeypatch.setattr(f"paramserver.training.files.{end}.split_body", damage_every_other_time)
+        monkeypatch.setattr(f"paramserver.files.{end}.split_body", damage_every_other_time)
     lab.fabric.on_reply = lose_once
     lab.run(test)
 

@@ -20,10 +20,11 @@ from nodes.builtin.worker.backend import RecipeBackend
 from nodes.run import Peers, driver_config, flatten
 from paramserver.base import new_identity, record_echo, suppress_echo
 from paramserver.errors import ConfigurationError
+from paramserver.files import private_cache
 from paramserver.launch import LOOPBACK
 from paramserver.monitor import RunPage
 from paramserver.peer import Peer
-from paramserver.training import Driver, EventStream, Plan, WorkerRole, private_cache
+from paramserver.training import Driver, EventStream, Plan, WorkerRole
 from paramserver_kernels.factory import open_optimizer_device
 
 

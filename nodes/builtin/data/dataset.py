@@ -18,7 +18,7 @@ from nodes.builtin.data.config import Task
 from nodes.builtin.data.encoded import IdBatch, Labels
 from nodes.builtin.data.schema import Schema
 from paramserver.base import Floats, pluralize
-from paramserver.training import Cache
+from paramserver.files import Cache
 
 PIXEL_SCALE = 1.0 / 255.0
 MAX_CACHED_EPOCH_ORDERS = 3

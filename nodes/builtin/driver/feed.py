@@ -58,7 +58,8 @@ from paramserver.base import content_hash, echo, suppress_echo
 from paramserver.checkpoint import MODEL_INFO_FILE, Checkpoint, VersionReader
 from paramserver.cluster.messages import ProblemKind
 from paramserver.errors import ParamserverError, StorageFailed, UserError
-from paramserver.training import Cache, NewFile, Verdict
+from paramserver.files import Cache
+from paramserver.training import NewFile, Verdict
 from paramserver.training.blobs.messages import MAX_BLOB_SIZE
 
 SCORES = ("roc_auc", "mse", "mae")

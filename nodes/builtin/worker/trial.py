@@ -30,7 +30,7 @@ from nodes.builtin.worker.compute import ModelCompute
 from nodes.builtin.worker.sparse_compute import SparseModelCompute
 from paramserver.base import Floats, aligned
 from paramserver.config import DeviceConfig, Ids, parse_strict
-from paramserver.training import Cache
+from paramserver.files import Cache
 from paramserver_kernels import verify
 from paramserver_kernels.device import probe
 from paramserver_kernels.device.selection import best_cpu, select_device, working_devices

@@ -37,9 +37,10 @@ from nodes.frameworks.state_files import StateFile, storing_state
 from paramserver.base import LONG_POLL_FRACTION, POLL_INTERVAL, Notifier, cancel_and_wait
 from paramserver.checkpoint import STATE_FILE, Checkpoint
 from paramserver.errors import BadMessage, BlobUnavailable, StorageFailed, WrongAttempt
+from paramserver.files import FileStore, Pending
+from paramserver.files.messages import BlobRange, Chunks
 from paramserver.rpc import Request, Response, handles
-from paramserver.training import FileStore, Pending, StateKey
-from paramserver.training.files.messages import BlobRange, Chunks
+from paramserver.training import StateKey
 
 PREFIX = ".states-"
 

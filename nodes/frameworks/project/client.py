@@ -19,9 +19,9 @@ from nodes.frameworks.project.messages import (
 from nodes.frameworks.project.store import BlobStore
 from paramserver.base import content_hash
 from paramserver.errors import BadMessage
+from paramserver.files import FileClient
+from paramserver.files.messages import whole_blobs, write_request
 from paramserver.rpc import RequestMessage
-from paramserver.training import FileClient
-from paramserver.training.files.messages import whole_blobs, write_request
 
 A = TypeVar("A")
 

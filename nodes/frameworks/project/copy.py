@@ -31,8 +31,8 @@ from nodes.frameworks.project.snapshot import ByteProgress, ProjectSnapshot
 from nodes.frameworks.project.store import BlobStore, leads_through_link
 from paramserver.base import content_hash, join_first
 from paramserver.errors import BlobUnavailable, TryAgain
+from paramserver.files import NESTED_SIZE_FILE, PARTIAL_PREFIX, TEMPORARY_PREFIX, Cache
 from paramserver.operating_system import files_being_written
-from paramserver.training import NESTED_SIZE_FILE, PARTIAL_PREFIX, TEMPORARY_PREFIX, Cache
 
 FILES = "files"
 """The directory of a working copy that stands for ``/`` on the driver's machine."""

@@ -19,7 +19,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 from paramserver.base import content_hash
 from paramserver.config import parse_strict
 from paramserver.errors import BadMessage, InvalidDocument
-from paramserver.training.files.messages import BlobDigest
+from paramserver.files.messages import BlobDigest
 
 BLOB_BYTES = 4 << 20
 """The size of the blobs into which a file is cut. A file that grows keeps its earlier blobs."""

@@ -9,8 +9,8 @@ from pydantic import Field
 from nodes.frameworks.messages import Name
 from nodes.frameworks.project.manifest import MAX_DOCUMENT_BYTES
 from paramserver.base import content_hash
+from paramserver.files.messages import BlobDigest
 from paramserver.rpc import Count, RequestMessage, message
-from paramserver.training.files.messages import BlobDigest
 
 PROJECT_STORE = "project"
 """The store of a project in the file service. A writer's path is its `MainWorkerTerm.key`."""

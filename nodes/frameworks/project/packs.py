@@ -19,7 +19,7 @@ from pathlib import Path
 from nodes.frameworks.project.manifest import BLOB_BYTES, FileVersion, Pack, blob_sizes
 from nodes.frameworks.project.store import BlobStore
 from paramserver.base import content_hash
-from paramserver.training.files.messages import BlobRange
+from paramserver.files.messages import BlobRange
 
 PACK_BYTES = 256 << 10
 """The mean size of a pack of small blobs. A larger blob has a pack to itself."""

@@ -33,7 +33,8 @@ from nodes.frameworks.project.store import BlobStore
 from nodes.frameworks.project.stored import LISTING
 from paramserver.base import gather_or_cancel, write_atomic
 from paramserver.errors import BlobUnavailable, StorageFailed, UserError
-from paramserver.training import MAX_REQUESTS, RETURNED_PREFIX, Cache
+from paramserver.files import MAX_REQUESTS, Cache
+from paramserver.training import RETURNED_PREFIX
 from paramserver.training.detached.messages import FilePart
 
 MANIFEST_FILE = "project.json"

@@ -11,7 +11,8 @@ from pathlib import Path
 
 from nodes.frameworks.project.manifest import MAX_FILES, fold_path, is_within
 from paramserver.errors import UserError
-from paramserver.training import EVENTS_FILE, LOCK_FILE, PARTIAL_PREFIX, RESULT_FILE
+from paramserver.files import PARTIAL_PREFIX
+from paramserver.training import EVENTS_FILE, LOCK_FILE, RESULT_FILE
 
 GIT_TIMEOUT = 60.0
 ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")

@@ -38,9 +38,9 @@ from nodes.frameworks.project.snapshot import ProjectSnapshot
 from nodes.frameworks.project.store import BlobStore
 from paramserver.base import LONG_POLL_FRACTION, PauseAwareClock, echo, join_first
 from paramserver.errors import BadMessage, BlobUnavailable, Fenced, NotReady, StorageFailed
+from paramserver.files import FileStore
+from paramserver.files.messages import BlobRange, Chunks, verify_blob
 from paramserver.rpc import Request, Response, collect_handlers, handles
-from paramserver.training import FileStore
-from paramserver.training.files.messages import BlobRange, Chunks, verify_blob
 
 CHECK_INTERVAL = 0.05
 NOTICE_INTERVAL = 10.0

@@ -33,7 +33,8 @@ from nodes.frameworks.project.store import BlobStore
 from nodes.frameworks.settings import ScriptConfig
 from paramserver.base import POLL_INTERVAL, content_hash, draw_status, echo, format_bytes
 from paramserver.errors import BadMessage, UserError
-from paramserver.training import RUNS, Cache, CachedBlobs
+from paramserver.files import Cache, CachedBlobs
+from paramserver.training import RUNS
 
 MAX_OMITTED = 1000
 TIMESTAMP_TICK = 0.02

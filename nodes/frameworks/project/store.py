@@ -12,8 +12,8 @@ from typing import BinaryIO
 
 from nodes.frameworks.project.manifest import BLOB_BYTES, FileVersion, Stamp, blob_spans
 from paramserver.base import content_hash
+from paramserver.files import BlobDirectory, replacing
 from paramserver.operating_system import sync_to_disk
-from paramserver.training import BlobDirectory, replacing
 
 
 def leads_through_link(path: str) -> bool:

@@ -23,7 +23,8 @@ from nodes.frameworks.project.snapshot import ProjectSnapshot
 from nodes.frameworks.project.store import BlobStore
 from nodes.run import DATA_PREFIX, InputFiles, StoredInputs
 from paramserver.errors import BlobUnavailable
-from paramserver.training import RETURNED_PREFIX, Cache, CachedInput
+from paramserver.files import Cache
+from paramserver.training import RETURNED_PREFIX, CachedInput
 from paramserver.training.detached.messages import FilePart
 
 MANIFEST_INPUT = "project.json"

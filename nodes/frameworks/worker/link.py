@@ -17,9 +17,9 @@ from paramserver.errors import (
     TryAgain,
     Unsupported,
 )
+from paramserver.files import FileClient, RangedTransfer, RoutedRequest
 from paramserver.peer import Peer
 from paramserver.rpc import ConnectionPool, RequestMessage
-from paramserver.training import FileClient, RangedTransfer, RoutedRequest
 
 A = TypeVar("A")
 

@@ -32,7 +32,8 @@ from nodes.frameworks.state import copy_location
 from nodes.frameworks.worker.parent import baseline_file
 from paramserver.base import cancel_and_wait, echo, format_bytes
 from paramserver.errors import Fenced, NotReady, TryAgain
-from paramserver.training import Cache, ScriptMember
+from paramserver.files import Cache
+from paramserver.training import ScriptMember
 
 T = TypeVar("T")
 

@@ -11,8 +11,8 @@ from nodes.frameworks.messages import StateHolder
 from nodes.frameworks.worker.link import DriverLink
 from paramserver.base import MAX_FAILED_TRANSFERS, cancel_and_wait
 from paramserver.errors import ParamserverError, Rejected, RequestFailed
-from paramserver.training import RoutedRequest
-from paramserver.training.files.messages import BlobReply
+from paramserver.files import RoutedRequest
+from paramserver.files.messages import BlobReply
 
 log = logging.getLogger(__name__)
 

@@ -40,18 +40,16 @@ from paramserver.base import (
 )
 from paramserver.config import ScriptRunSpec
 from paramserver.errors import BlobUnavailable, ParamserverError, Rejected, StorageFailed, TryAgain
-from paramserver.training import (
+from paramserver.files import (
     FileClient,
     FileStore,
     OnProgress,
     Pending,
     RangedTransfer,
     RoutedRequest,
-    SavedState,
-    StateKey,
-    link,
 )
-from paramserver.training.files.messages import BlobRange, BlobReply
+from paramserver.files.messages import BlobRange, BlobReply
+from paramserver.training import SavedState, StateKey, link
 
 log = logging.getLogger(__name__)
 

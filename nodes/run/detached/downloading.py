@@ -38,13 +38,13 @@ from paramserver.errors import (
     StorageFailed,
     UserError,
 )
+from paramserver.files import MAX_REQUESTS
 from paramserver.monitor import Tracker
 from paramserver.operating_system import sync_to_disk
 from paramserver.training import (
     EVENTS_FILE,
     LOG_FILE,
     MANIFEST_FILE,
-    MAX_REQUESTS,
     RESULT_FILE,
     Result,
     RunDirectory,

@@ -12,15 +12,8 @@ from functools import partial
 from paramserver.base import POLL_INTERVAL, PROBE_TIMEOUT
 from paramserver.config import TableRunSpec
 from paramserver.errors import BlobUnavailable, ParamserverError, TryAgain, Unsupported
-from paramserver.rpc import ConnectionPool, is_local
-from paramserver.training.blobs.messages import (
-    DRIVER_STORE,
-    MAX_BLOB_SIZE,
-    RELAY_STORE,
-    SIZE_PREFIX,
-)
-from paramserver.training.files.client import FileClient, RoutedRequest
-from paramserver.training.files.messages import (
+from paramserver.files import FileClient, RangedTransfer, RoutedRequest
+from paramserver.files.messages import (
     BlobRange,
     BlobReply,
     Chunks,
@@ -28,7 +21,13 @@ from paramserver.training.files.messages import (
     split_blob,
     verify_blob,
 )
-from paramserver.training.transfer import RangedTransfer
+from paramserver.rpc import ConnectionPool, is_local
+from paramserver.training.blobs.messages import (
+    DRIVER_STORE,
+    MAX_BLOB_SIZE,
+    RELAY_STORE,
+    SIZE_PREFIX,
+)
 
 log = logging.getLogger(__name__)
 

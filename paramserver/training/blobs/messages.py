@@ -12,8 +12,8 @@ from typing import Annotated
 from pydantic import Field
 
 from paramserver.errors import BadMessage
+from paramserver.files.messages import CHUNK_SIZE, BlobRange, BlobReply
 from paramserver.rpc import RequestMessage, message
-from paramserver.training.files.messages import CHUNK_SIZE, BlobRange, BlobReply
 
 DRIVER_STORE = "data"
 RELAY_STORE = "relay"

@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from paramserver.base import Notifier
 from paramserver.cluster import MapView
 from paramserver.errors import BadMessage, BlobUnavailable, NotReady, UnknownTable
+from paramserver.files import FileStore, Pending
+from paramserver.files.messages import BlobRange, BlobReply, Chunks
 from paramserver.rpc import Request, Response, collect_handlers, handles
 from paramserver.training.blobs.messages import (
     MAX_PENDING_CHUNKS,
@@ -22,9 +24,6 @@ from paramserver.training.blobs.messages import (
     WantedChunks,
     only_chunk,
 )
-from paramserver.training.files.messages import BlobRange, BlobReply, Chunks
-from paramserver.training.files.server import FileStore
-from paramserver.training.transfer import Pending
 
 MAX_CACHED_CHUNKS = 64
 """The number of recent chunks that the relay keeps.

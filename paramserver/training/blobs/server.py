@@ -16,6 +16,8 @@ from typing import NamedTuple
 from paramserver.base import LONG_POLL_FRACTION, MAX_FAILED_TRANSFERS, MIN_RETRY_DELAY, Backoff
 from paramserver.config import TableRunSpec
 from paramserver.errors import BlobUnavailable, NotReady, ParamserverError, Unsupported
+from paramserver.files import FileServer, FileStore, Pending
+from paramserver.files.messages import BlobRange, write_request
 from paramserver.rpc import ConnectionPool
 from paramserver.training.blobs.messages import (
     DRIVER_STORE,
@@ -27,9 +29,6 @@ from paramserver.training.blobs.messages import (
     RefuseChunk,
     only_chunk,
 )
-from paramserver.training.files.messages import BlobRange, write_request
-from paramserver.training.files.server import FileServer, FileStore
-from paramserver.training.transfer import Pending
 
 log = logging.getLogger(__name__)
 

@@ -24,11 +24,10 @@ from paramserver.checkpoint import (
 from paramserver.cluster import MemberInfo
 from paramserver.config import RunSpec, is_tunneled
 from paramserver.errors import BlobUnavailable, NotReady, ParamserverError, RequestFailed, TryAgain
+from paramserver.files import FileClient, OnProgress, Pending, RangedTransfer, Route, RoutedRequest
+from paramserver.files.messages import BlobRange, split_blob
 from paramserver.training.context import PeerContext
 from paramserver.training.copies.messages import COPIES_STORE, CommitCopy, DeleteCopy
-from paramserver.training.files.client import FileClient, Route, RoutedRequest
-from paramserver.training.files.messages import BlobRange, split_blob
-from paramserver.training.transfer import OnProgress, Pending, RangedTransfer
 
 
 async def send_checkpoint(

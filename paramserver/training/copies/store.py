@@ -12,11 +12,11 @@ from pathlib import Path
 from paramserver.base import POLL_INTERVAL, SerialExecutor
 from paramserver.checkpoint import Retention, RunLog, decode_manifest, open_log, stage_range
 from paramserver.errors import StorageFailed
+from paramserver.files import FileServer, FileStore
+from paramserver.files.messages import Chunks
 from paramserver.rpc import Handler, Request, Response, collect_handlers, handles
 from paramserver.training.copies.messages import COPIES_STORE, CommitCopy, CopyProgress, DeleteCopy
 from paramserver.training.events import EVENTS_FILE
-from paramserver.training.files.messages import Chunks
-from paramserver.training.files.server import FileServer, FileStore
 from paramserver_kernels.device.cache import user_directory
 from paramserver_kernels.errors import NoWritableDirectory
 

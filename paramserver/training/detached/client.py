@@ -41,6 +41,8 @@ from paramserver.errors import (
     UserError,
     VersionMismatch,
 )
+from paramserver.files import FileClient, OnProgress, RangedTransfer, RoutedRequest
+from paramserver.files.messages import BlobRange, Chunks, split_blob, whole_blobs
 from paramserver.rpc import ConnectionPool, Identity, RequestMessage, TcpNetwork
 from paramserver.training.copies.sender import send_checkpoint
 from paramserver.training.detached.messages import (
@@ -60,9 +62,6 @@ from paramserver.training.detached.stored import (
     verify,
 )
 from paramserver.training.detached.submission import InputFile, InputParts, KeepPart
-from paramserver.training.files.client import FileClient, RoutedRequest
-from paramserver.training.files.messages import BlobRange, Chunks, split_blob, whole_blobs
-from paramserver.training.transfer import OnProgress, RangedTransfer
 
 A = TypeVar("A")
 

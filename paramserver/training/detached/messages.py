@@ -7,8 +7,8 @@ from typing import Annotated, NamedTuple
 from pydantic import Field
 
 from paramserver.checkpoint.messages import RunName
+from paramserver.files.messages import MAX_BODY_SIZE, BlobDigest
 from paramserver.rpc import RequestMessage, message
-from paramserver.training.files.messages import MAX_BODY_SIZE, BlobDigest
 
 RUNS_STORE = "runs"
 """The store of the file service that has the stored runs.

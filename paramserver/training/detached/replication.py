@@ -41,6 +41,8 @@ from paramserver.errors import (
     ParamserverError,
     StorageFailed,
 )
+from paramserver.files import MAX_REQUESTS, CachedBlobs
+from paramserver.files.messages import BlobRange
 from paramserver.training.copies.store import STAGING, CopyReceiver
 from paramserver.training.detached.client import ShowProgress, StoredRuns, show_nothing
 from paramserver.training.detached.messages import FilePart
@@ -56,9 +58,6 @@ from paramserver.training.detached.stored import (
 from paramserver.training.detached.submission import InputFile
 from paramserver.training.detached.writer import STALL_TIMEOUT
 from paramserver.training.events import EVENTS_FILE
-from paramserver.training.files.cache import CachedBlobs
-from paramserver.training.files.messages import BlobRange
-from paramserver.training.transfer import MAX_REQUESTS
 
 T = TypeVar("T")
 

@@ -18,6 +18,8 @@ from paramserver.errors import (
     TryAgain,
     UserError,
 )
+from paramserver.files import CachedBlobs, FileServer, FileStore
+from paramserver.files.messages import BlobRange, Chunks
 from paramserver.rpc import Handler, Request, Response, collect_handlers, handles
 from paramserver.training.detached.messages import (
     RUNS_STORE,
@@ -34,9 +36,6 @@ from paramserver.training.detached.stored import (
     recent_states,
     verify,
 )
-from paramserver.training.files.cache import CachedBlobs
-from paramserver.training.files.messages import BlobRange, Chunks
-from paramserver.training.files.server import FileServer, FileStore
 
 
 @dataclass(eq=False, repr=False)

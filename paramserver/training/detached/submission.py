@@ -13,9 +13,9 @@ from threading import Lock
 from typing import Any, BinaryIO
 
 from paramserver.errors import UserError
+from paramserver.files import MAX_REQUESTS, OnProgress
 from paramserver.training.detached.messages import MAX_PART_BYTES, FilePart
 from paramserver.training.detached.stored import PART_BYTES, Submission, part_of
-from paramserver.training.transfer import MAX_REQUESTS, OnProgress
 
 InputFile = Callable[[], bytes] | Path
 """A path, or a blocking function that returns the same content each time."""

@@ -18,7 +18,7 @@ import psutil
 from numpy.lib import format as npy
 
 from paramserver.errors import NotReady
-from paramserver.training.files.cache import DIRECTORY_VARIABLE, SIZE_VARIABLE
+from paramserver.files.cache import DIRECTORY_VARIABLE, SIZE_VARIABLE
 from scripts.benchmarks.harness.commands import running
 from scripts.benchmarks.harness.comparison import Contender, compare
 from scripts.benchmarks.harness.reporter import Reporter

@@ -13,9 +13,9 @@ from paramserver.base.identity import Consistency
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import BlobUnavailable, TryAgain
+from paramserver.files.messages import CHUNK_SIZE, BlobRange, ReadBlobs, WriteBlobs
 from paramserver.training.blobs.client import BlobClient
 from paramserver.training.blobs.server import BlobServer
-from paramserver.training.files.messages import CHUNK_SIZE, BlobRange, ReadBlobs, WriteBlobs
 from tests.harness.simulation.blobs import SimulatedData
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.invariants import check_final_state

@@ -11,8 +11,8 @@ import pytest
 from nodes.frameworks.state_files import StateFile
 from nodes.frameworks.worker.states import WorkerStore
 from paramserver.base import PATIENCE
+from paramserver.files.messages import BlobRange, Chunks
 from paramserver.training import SavedState, ScriptMember
-from paramserver.training.files.messages import BlobRange, Chunks
 from tests.harness.simulation.runner import simulate_scenario
 from tests.harness.simulation.scripts.run import ScriptRun
 from tests.harness.simulation.scripts.scenario import SHARD, WORKER, ScriptScenario
@@ -29,7 +29,7 @@ SCENARIO = ScriptScenario(
     in_place=False,
     uses_main=False,
     joins=((2.5, "peer-3"),),
-    limits=(("paramserver.training.files.messages.CHUNK_SIZE", 1),),
+    limits=(("paramserver.files.messages.CHUNK_SIZE", 1),),
 )
 
 

@@ -29,7 +29,7 @@ from nodes.builtin.data.tabular.training import verbatim_columns
 from nodes.errors import DataError
 from nodes.run import ProgressMeter
 from paramserver.base import Doubles, pluralize
-from paramserver.training import Cache
+from paramserver.files import Cache
 
 SAMPLE_ROWS = 50_000
 TOP_VALUES = 5

@@ -18,8 +18,8 @@ from nodes.builtin.data.blocks.manifest import HASH_PATTERN, BlockInfo, DatasetM
 from nodes.errors import DataError
 from paramserver.base import content_hash
 from paramserver.checkpoint import view_tensors
+from paramserver.files import Cache, Reservation
 from paramserver.operating_system import read_ahead
-from paramserver.training import Cache, Reservation
 from paramserver_kernels.device.cache import write_atomic
 
 MANIFEST_FILE = "manifest.json"

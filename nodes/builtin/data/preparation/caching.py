@@ -19,7 +19,7 @@ from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.dataset import Dataset
 from nodes.errors import DataError
 from paramserver.base import content_hash, echo, record_echo, suppress_echo
-from paramserver.training import Cache
+from paramserver.files import Cache
 
 MAX_HASHED_BYTES = 16 << 20
 """Files up to this size are identified by their content instead of their modification time.

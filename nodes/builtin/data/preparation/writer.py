@@ -36,8 +36,8 @@ from nodes.errors import DataError
 from nodes.run import ProgressMeter
 from paramserver.base import Doubles, content_hash
 from paramserver.checkpoint import Tensors, encode_tensors
+from paramserver.files import Cache, Reservation
 from paramserver.operating_system import allowed_cores
-from paramserver.training import Cache, Reservation
 from paramserver_kernels.device.cache import write_atomic
 
 BLOCK_BYTES = 4 << 20

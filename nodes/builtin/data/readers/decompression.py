@@ -5,7 +5,7 @@ from __future__ import annotations
 import mmap
 from typing import IO
 
-from paramserver.training import Cache
+from paramserver.files import Cache
 
 MAX_COMPRESSION_RATIO = 100
 MIN_SIZE_LIMIT = 64 << 20

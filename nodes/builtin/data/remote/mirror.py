@@ -22,8 +22,8 @@ from nodes.run import REDRAW_INTERVAL, ProgressMeter
 from paramserver.base import LOG_FOLDERS, content_hash, find_tables, replace_in_echo, table_refusal
 from paramserver.checkpoint import Bucket, ObjectInfo, ObjectUrl, parse_location
 from paramserver.errors import UserError
+from paramserver.files import NESTED_SIZE_FILE, Cache
 from paramserver.operating_system import sync_to_disk
-from paramserver.training import NESTED_SIZE_FILE, Cache
 
 MAX_DOWNLOADS = 8
 _WILDCARD = re.compile(r"[*?\[]")

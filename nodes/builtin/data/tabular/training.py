@@ -59,7 +59,7 @@ from nodes.builtin.data.tabular.split_column import ColumnSplitter, SplitColumn
 from nodes.errors import DataError
 from nodes.run import FIT_SAMPLE_STREAM, ProgressMeter, random_words
 from paramserver.base import Doubles, Floats, echo
-from paramserver.training import Cache
+from paramserver.files import Cache
 
 SAMPLE_ROWS = 200_000
 """The most rows from which types are inferred, and to which the pipeline is fitted."""

@@ -25,7 +25,7 @@ from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.text.shakespeare import find_shakespeare
 from nodes.errors import DataError
 from nodes.run import ProgressMeter
-from paramserver.training import Cache
+from paramserver.files import Cache
 
 DEFAULT_CONTEXT_LENGTH = 64
 """The default of `data.context_length`, in characters."""

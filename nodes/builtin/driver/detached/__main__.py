@@ -9,9 +9,10 @@ from nodes.builtin.driver.detached.successor import RecipeSuccessor
 from nodes.run import run_driver
 from paramserver.base import echo, new_identity
 from paramserver.checkpoint import open_storage
+from paramserver.files import Cache
 from paramserver.launch import BootstrapInfo, DriverJob
 from paramserver.peer import Peer
-from paramserver.training import LOG_FILE, Cache, RunWriter, StoredRun
+from paramserver.training import LOG_FILE, RunWriter, StoredRun
 
 
 async def _drive(document: bytes, info: BootstrapInfo) -> None:

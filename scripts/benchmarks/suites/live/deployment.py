@@ -18,7 +18,7 @@ from pyarrow import parquet
 from paramserver.checkpoint.runs.versions import VersionReader
 from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.errors import ParamserverError
-from paramserver.training.files.cache import DIRECTORY_VARIABLE
+from paramserver.files.cache import DIRECTORY_VARIABLE
 from scripts.benchmarks.harness.commands import POLL_INTERVAL, RUN_TIMEOUT, Command, running
 from scripts.benchmarks.harness.suite import Settings
 

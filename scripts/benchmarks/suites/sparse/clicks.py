@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from paramserver.errors import NotReady
-from paramserver.training.files.cache import DIRECTORY_VARIABLE
+from paramserver.files.cache import DIRECTORY_VARIABLE
 from scripts.benchmarks.harness.commands import running
 from scripts.benchmarks.harness.comparison import alternate
 from scripts.benchmarks.harness.frameworks import is_installed

@@ -7,8 +7,8 @@ from itertools import permutations
 from typing import TYPE_CHECKING, Any
 
 from paramserver.errors import Evicted
+from paramserver.files import messages as files
 from paramserver.shard.reducer.messages import ReduceChunk
-from paramserver.training.files import messages as files
 from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.loop import Process
 from tests.harness.simulation.scripts.deposition import Deposition

@@ -22,10 +22,10 @@ from paramserver.errors import (
     SlicesLost,
     UserError,
 )
+from paramserver.files.messages import ReadBlobs, WriteBlobs
 from paramserver.rpc.wire.messages import Failure
 from paramserver.scheduler.messages import Place
 from paramserver.shard.reducer.messages import ChunkRef, ChunkTotal, ReduceChunk
-from paramserver.training.files.messages import ReadBlobs, WriteBlobs
 from tests.harness.simulation.loop import InvariantViolation, Process
 from tests.harness.simulation.scripts.scenario import EXAMPLES, STEPS_PER_EPOCH
 from tests.harness.simulation.scripts.script import LATEST_FILE, STEP_FILE, State, expected_weights

@@ -68,7 +68,7 @@ def simulated_system(loop: SimulatedLoop, directory: Path) -> Iterator[None]:
         "nodes.frameworks.project.snapshot.wait_for_tick": _ignore,
         "nodes.frameworks.project.outputs.time": SimpleNamespace(thread_time=loop.time),
         "nodes.frameworks.task.export_model": export_model,
-        "paramserver.training.files.cache.MIN_FREE_BYTES": 0,
+        "paramserver.files.cache.MIN_FREE_BYTES": 0,
         "nodes.run.driver.session.nonblocking_echo": contextlib.nullcontext,
         # The simulated links are fast. These figures make the chunks change between collectives.
         "paramserver.training.member.collective.bytes_in_flight": lambda _: loop.random.choice(

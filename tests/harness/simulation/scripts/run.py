@@ -10,13 +10,13 @@ from typing import Any
 
 from paramserver.base.wording import echo, redirect_echo
 from paramserver.errors import ParamserverError, UserError
+from paramserver.files.cache import private_cache
 from paramserver.monitor.events.progress import ProgressDisplay
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.machine.script.run import ScriptRun as SchedulerState
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.shard.reducer.messages import ReduceChunk
 from paramserver.training.events import Event
-from paramserver.training.files.cache import private_cache
 from paramserver.training.member.member import ScriptMember
 from paramserver.training.result import Result
 from tests.harness.simulation.cluster import Cluster, Member

@@ -11,8 +11,8 @@ from nodes.frameworks.messages import CommitState, RegisterState
 from nodes.frameworks.project.messages import ReturnFiles
 from nodes.frameworks.settings import ScriptConfig
 from paramserver.config.spec.rows import RowsSpec, SparseOptimizer
+from paramserver.files.messages import WriteBlobs
 from paramserver.scheduler.messages import Place
-from paramserver.training.files.messages import WriteBlobs
 from paramserver_kernels.codec import CodecName
 from tests.harness.simulation.faults import KINDS, TERMINATE, Fault
 from tests.harness.simulation.scenario import RECOVERY_TIMEOUT
@@ -35,7 +35,7 @@ ALWAYS: tuple[Place, ...] = (*MID_EPOCH, "epoch_start")
 Route = Literal["step", "epoch_start", "second_preview", "falls_behind"]
 ROUTES: tuple[Route, ...] = ("step", "step", "step", *get_args(Route))
 LIMITS = (
-    ("paramserver.training.files.messages.CHUNK_SIZE", 32),
+    ("paramserver.files.messages.CHUNK_SIZE", 32),
     ("nodes.frameworks.worker.cluster_group.WAKE_SIZE", 8),
     ("paramserver.training.member.layout.CHUNK_OVERHEAD", 10),
     ("paramserver.training.member.layout.MIN_SPREAD_BYTES", 200),

@@ -27,9 +27,9 @@ from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import echo
 from paramserver.config.sections import PeerConfig
 from paramserver.errors import ParamserverError
+from paramserver.files.cache import private_cache
 from paramserver.peer.peer import Peer
 from paramserver.rpc.wire.handshake import Identity
-from paramserver.training.files.cache import private_cache
 from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.cluster import StatusStub
 from tests.harness.simulation.scripts.scenario import RUN, SCRIPT

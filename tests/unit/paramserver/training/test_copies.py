@@ -15,15 +15,16 @@ from xxhash import xxh3_64_intdigest
 from paramserver.checkpoint import RunLog, load_latest, open_log
 from paramserver.cluster import MemberInfo
 from paramserver.config import ScriptRunSpec
+from paramserver.files import FileServer
+from paramserver.files.messages import WriteBlobs
 from paramserver.scheduler.machine import safeguard
 from paramserver.scheduler.machine.handlers import add_worker, dispatch_shared
 from paramserver.scheduler.machine.report import build_directive
 from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import CheckpointDone, SetSafeguard
-from paramserver.training import CopyStore, DriverSite, FileServer, Plan
+from paramserver.training import CopyStore, DriverSite, Plan
 from paramserver.training.copies import keeper
-from paramserver.training.files.messages import WriteBlobs
 from tests.harness.checkpoints import SPEC, prepare
 from tests.harness.runs import A, B, report, start_run
 
@@ -32,7 +33,7 @@ from tests.harness.runs import A, B, report, start_run
 def _small_and_quick(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(keeper, "POLL_INTERVAL", 0.001)
-    monkeypatch.setattr("paramserver.training.files.messages.CHUNK_SIZE", 3000)
+    monkeypatch.setattr("paramserver.files.messages.CHUNK_SIZE", 3000)
 
 
 class World:

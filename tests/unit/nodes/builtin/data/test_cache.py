@@ -17,7 +17,7 @@ from nodes.errors import DataError
 from nodes.run import progress_bar as progress
 from paramserver.base.wording import echo
 from paramserver.errors import ConfigurationError, NotReady
-from paramserver.training.files.cache import Cache
+from paramserver.files.cache import Cache
 
 
 class Source:

@@ -22,7 +22,7 @@ from nodes.builtin.recipe.loading import load_recipe
 from nodes.run import check_fixed_keys
 from paramserver.base import record_echo
 from paramserver.errors import BadCheckpoint, StorageFailed, UserError
-from paramserver.training import Cache, private_cache
+from paramserver.files import Cache, private_cache
 from tests.harness.command import error_line, run_in_process
 from tests.harness.follow_files import OPTIONS, clicks, deliver
 

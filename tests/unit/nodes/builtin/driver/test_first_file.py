@@ -21,7 +21,7 @@ from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.driver.feed import FileFeed
 from nodes.builtin.recipe.loading import load_recipe
 from paramserver.errors import UserError
-from paramserver.training import private_cache
+from paramserver.files import private_cache
 from tests.harness.follow_files import clicks, deliver
 from tests.unit.nodes.builtin.driver.test_feed import drain, recipe_for, start
 

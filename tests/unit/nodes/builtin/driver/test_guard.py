@@ -21,7 +21,7 @@ from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.recipe.loading import load_recipe
 from paramserver.checkpoint import Version
 from paramserver.errors import UserError
-from paramserver.training import private_cache
+from paramserver.files import private_cache
 from tests.harness.follow_files import clicks, deliver
 
 BINARY = Schema("classification", (1,), 2)

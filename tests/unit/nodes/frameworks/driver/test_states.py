@@ -11,8 +11,8 @@ from nodes.frameworks.driver.states import StateService, choose_holders
 from nodes.frameworks.messages import ScriptSetup, StateHolder
 from nodes.frameworks.worker.states import WorkerFiles
 from paramserver.errors import BadMessage
+from paramserver.files import Cache
 from paramserver.rpc.wire.registry import decode, encode
-from paramserver.training import Cache
 
 
 @pytest.fixture(autouse=True)

@@ -8,7 +8,7 @@ import pytest
 
 from nodes.frameworks.project.manifest import BLOB_BYTES, LOG_BLOB_BYTES
 from nodes.frameworks.project.outputs import Baseline, Outputs
-from paramserver.training.files.messages import WriteBlobs
+from paramserver.files.messages import WriteBlobs
 from tests.harness.project_files import Run, read, sweep, write
 
 

@@ -18,7 +18,7 @@ from nodes.frameworks.project.sources import SnapshotSources
 from nodes.frameworks.project.store import BlobStore
 from nodes.frameworks.settings import ScriptConfig
 from paramserver.errors import UserError
-from paramserver.training import Cache
+from paramserver.files import Cache
 
 
 def create(*paths: str, text: str = "x") -> None:

@@ -28,15 +28,8 @@ from paramserver.base import content_hash
 from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.config import parse_strict
 from paramserver.errors import UserError
-from paramserver.training import (
-    Cache,
-    CachedBlobs,
-    Claim,
-    Result,
-    RunWriter,
-    StoredCopy,
-    StoredRun,
-)
+from paramserver.files import Cache, CachedBlobs
+from paramserver.training import Claim, Result, RunWriter, StoredCopy, StoredRun
 from paramserver.training.detached.messages import FilePart
 from tests.harness.stored_runs import StorageHost
 

@@ -20,7 +20,7 @@ from nodes.frameworks.project.outputs import Outputs
 from nodes.frameworks.project.sharing import fetch_shared_files
 from paramserver.base import content_hash
 from paramserver.errors import BadMessage, Fenced, StorageFailed
-from paramserver.training.files.messages import ReadBlobs, WriteBlobs
+from paramserver.files.messages import ReadBlobs, WriteBlobs
 from tests.harness.project_files import Run, read, sweep, write
 
 

@@ -1,6 +1,6 @@
 """Moves files in ranges, with several requests in flight, and retries while there is progress.
 
-`paramserver.training.files.client` supplies the requests.
+`paramserver.files.client` supplies the requests.
 """
 
 from __future__ import annotations

@@ -9,12 +9,8 @@ import pytest
 
 from paramserver.base.files import content_hash
 from paramserver.errors import BadMessage, BlobUnavailable, TryAgain, Unsupported
-from paramserver.rpc.inprocess import LoopbackChannel
-from paramserver.rpc.receive_budget import ReceiveBudget
-from paramserver.rpc.wire.handshake import Identity
-from paramserver.rpc.wire.registry import RequestMessage, decode, encode
-from paramserver.training.files.client import FileClient, RoutedRequest
-from paramserver.training.files.messages import (
+from paramserver.files.client import FileClient, RoutedRequest
+from paramserver.files.messages import (
     CHUNK_SIZE,
     BlobRange,
     BlobReply,
@@ -22,8 +18,12 @@ from paramserver.training.files.messages import (
     ReadBlobs,
     whole_blobs,
 )
-from paramserver.training.files.server import FileServer, FileStore
-from paramserver.training.transfer import RangedTransfer
+from paramserver.files.server import FileServer, FileStore
+from paramserver.files.transfer import RangedTransfer
+from paramserver.rpc.inprocess import LoopbackChannel
+from paramserver.rpc.receive_budget import ReceiveBudget
+from paramserver.rpc.wire.handshake import Identity
+from paramserver.rpc.wire.registry import RequestMessage, decode, encode
 
 
 class Remote(FileStore):

@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Generic, TypeVar
 
-from paramserver.rpc import ConnectionPool, RequestMessage
-from paramserver.training.files.messages import (
+from paramserver.files.messages import (
     MAX_BODY_SIZE,
     BlobRange,
     BlobReply,
@@ -23,7 +22,8 @@ from paramserver.training.files.messages import (
     whole_blobs,
     write_request,
 )
-from paramserver.training.transfer import OnProgress, Pending, RangedTransfer
+from paramserver.files.transfer import OnProgress, Pending, RangedTransfer
+from paramserver.rpc import ConnectionPool, RequestMessage
 
 A = TypeVar("A")
 

@@ -38,7 +38,7 @@ from pydantic import ByteSize, TypeAdapter, ValidationError
 
 from paramserver.base import content_hash
 from paramserver.errors import ConfigurationError, NotReady
-from paramserver.training.files.directory import BlobDirectory
+from paramserver.files.directory import BlobDirectory
 from paramserver_kernels.device.cache import user_directory, write_atomic
 
 DIRECTORY_VARIABLE = "PARAMSERVER_CACHE_DIR"

@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from xxhash import xxh3_64_intdigest
 
 from paramserver.errors import BlobUnavailable, Unsupported
-from paramserver.rpc import Request, Response, collect_handlers, handles
-from paramserver.training.files.messages import (
+from paramserver.files.messages import (
     BlobRange,
     BlobReply,
     Chunks,
@@ -18,7 +17,8 @@ from paramserver.training.files.messages import (
     body_size,
     split_body,
 )
-from paramserver.training.transfer import Pending
+from paramserver.files.transfer import Pending
+from paramserver.rpc import Request, Response, collect_handlers, handles
 
 
 class FileStore:

@@ -42,7 +42,7 @@ Chunks = Sequence[tuple[BlobRange, memoryview]]
 """Ranges, each with its content."""
 
 
-@message(5100)
+@message(9000)
 class BlobReply:
     """The reply to any request in this module.
 
@@ -58,7 +58,7 @@ class BlobReply:
     missing: Annotated[list[BlobDigest], Field(max_length=MAX_BATCH_BLOBS)] = []  # noqa: RUF012
 
 
-@message(5101)
+@message(9001)
 class ReadBlobs(RequestMessage[BlobReply]):
     """Read ranges of blobs. The reply's body is their concatenation."""
 
@@ -72,7 +72,7 @@ class ReadBlobs(RequestMessage[BlobReply]):
         return self.is_urgent
 
 
-@message(5102)
+@message(9002)
 class WriteBlobs(RequestMessage[BlobReply]):
     """Write ranges of blobs. The body is their concatenation, and ``checksum`` is its XXH3 hash."""
 
@@ -81,7 +81,7 @@ class WriteBlobs(RequestMessage[BlobReply]):
     checksum: int
 
 
-@message(5103)
+@message(9003)
 class FindMissingBlobs(RequestMessage[BlobReply]):
     """Ask which of some blobs need to be written. Each of the ``ranges`` is a whole blob."""
 
