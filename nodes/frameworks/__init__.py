@@ -1,13 +1,13 @@
 """Trains a user's PyTorch or JAX script on several workers.
 
-Every worker executes the whole script, with its own optimizer, and the shards add the gradients. The
-protocol for that is in `paramserver.training.member`.
+Every worker executes the whole script, with its own optimizer, and the shards add the gradients.
 
 - `loop` has the loops over epochs, steps and microbatches that a script uses. Start reading there.
 - `torch` and `jax` adapt those loops to each framework. Only these two subpackages import a framework,
   and `adapters`, which drives the loops from libraries that have their own, such as Lightning.
 - `data` draws and splits the batches, and `state` saves and restores what a script has changed.
 - `group` is the interface between a script's loop and the other workers.
+- `member` is a worker's side of the protocol that adds the gradients.
 - `worker` executes the script in a worker's process, and connects it to a peer.
 - `driver` starts the workers, shows the main worker's output, and keeps the state files.
 - `project` sends the user's files to the workers, and returns what the main worker writes.
@@ -34,6 +34,16 @@ if TYPE_CHECKING:
     from nodes.frameworks.check.session import CheckSession
     from nodes.frameworks.command import ScriptCommand
     from nodes.frameworks.driver.session import ScriptSession
+    from nodes.frameworks.member.collective import MemberCollective
+    from nodes.frameworks.member.interface import (
+        SavedState,
+        StateKey,
+        StateStore,
+        StepSummary,
+        Total,
+    )
+    from nodes.frameworks.member.member import ScriptMember
+    from nodes.frameworks.member.role import ScriptRole
     from nodes.frameworks.project.receiver import FileReceiver
     from nodes.frameworks.settings import check_same_script, load_script_config, script_hash
     from nodes.frameworks.task import export_script_model

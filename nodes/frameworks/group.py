@@ -17,6 +17,8 @@ from pathlib import Path
 from typing import Any, NoReturn, Protocol
 
 from nodes.frameworks.description import Description
+from nodes.frameworks.member.interface import StepSummary as StepSummary
+from nodes.frameworks.member.interface import Total as Total
 from nodes.frameworks.memory import MemoryLimits
 from paramserver.base import Span
 from paramserver.errors import TryAgain
@@ -25,8 +27,6 @@ from paramserver.scheduler.messages import Place as Place
 from paramserver.scheduler.messages import Readiness as Readiness
 from paramserver.shard import Elements
 from paramserver.shard.reducer.messages import FloatType, Weighting
-from paramserver.training import StepSummary as StepSummary
-from paramserver.training import Total as Total
 
 
 class SaveState(Protocol):

@@ -9,11 +9,11 @@ from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field
 
+from nodes.frameworks.member.interface import StateKey
 from paramserver.base import Stall
 from paramserver.errors import ModelTooLarge
 from paramserver.rpc import Count, RequestMessage, message
 from paramserver.scheduler.messages import Outcome, Rejection
-from paramserver.training import StateKey
 
 MAX_LINES = 1000
 MAX_LINE_CHARS = 1 << 16

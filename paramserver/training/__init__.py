@@ -8,8 +8,7 @@ checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
 - `feed` adds the protocols of a follow run, whose data arrives file by file.
 - `driver` submits a run, follows it, and saves its checkpoints and its model.
 - `worker` pulls weights, computes and pushes, in each consistency model.
-- `member` is the worker of a script, which has its own weights and only adds gradients.
-- `pacing` fits the transfers of both kinds of worker to the slowest link.
+- `pacing` fits the transfers of a worker, also those of a script's worker, to the slowest link.
 - `blobs` delivers the training data from the driver to the workers.
 - `copies` keeps the checkpoints on a second machine while a run trains on a single host.
 - `detached` keeps a run going after the process that submitted it has exited.
@@ -23,7 +22,7 @@ from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
     from paramserver.training.blobs.relay import BlobRelay
-    from paramserver.training.context import PeerContext, Role, run_router
+    from paramserver.training.context import PeerContext, Role, run_router, wait_for_primaries
     from paramserver.training.copies.keeper import CopyCheckpoint, DriverSite
     from paramserver.training.copies.store import CopyStore
     from paramserver.training.detached.client import (
@@ -86,16 +85,7 @@ if TYPE_CHECKING:
         with_validation,
     )
     from paramserver.training.feed import Feed, FollowCompute, NewFile, Verdict
-    from paramserver.training.member.collective import MemberCollective
-    from paramserver.training.member.interface import (
-        SavedState,
-        StateKey,
-        StateStore,
-        StepSummary,
-        Total,
-    )
-    from paramserver.training.member.member import ScriptMember
-    from paramserver.training.member.role import ScriptRole
+    from paramserver.training.pacing import CompressionSwitch, Pacing, bytes_in_flight
     from paramserver.training.result import Result
     from paramserver.training.result_file import RESULT_FILE
     from paramserver.training.task import (
@@ -117,6 +107,8 @@ if TYPE_CHECKING:
         Task,
         Transfers,
     )
+    from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
     from paramserver.training.worker.role import WorkerRole
+    from paramserver.training.worker.speed import SpeedMeter
 else:
     __getattr__ = lazy_exports(__name__)

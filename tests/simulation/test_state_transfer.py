@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 import pytest
 
+from nodes.frameworks import SavedState, StateKey
 from nodes.frameworks.driver.states import StateService
 from nodes.frameworks.messages import CommitState, RegisterState, ScriptSetup
 from nodes.frameworks.state_files import STATE_STORE
@@ -23,7 +24,6 @@ from nodes.frameworks.worker.states import WorkerFiles, WorkerStore
 from paramserver.errors import BlobUnavailable, ParamserverError, TryAgain, WrongAttempt
 from paramserver.files.messages import BlobRange, ReadBlobs, WriteBlobs, split_body
 from paramserver.rpc import collect_handlers
-from paramserver.training import SavedState, StateKey
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.loop import Process, SimulatedLoop
 from tests.harness.simulation.network import Fabric

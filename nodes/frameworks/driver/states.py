@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, Self
 
 import paramserver.training
+from nodes.frameworks.member.interface import StateKey
 from nodes.frameworks.messages import (
     MAX_HOLDERS,
     CommitState,
@@ -40,7 +41,6 @@ from paramserver.errors import BadMessage, BlobUnavailable, StorageFailed, Wrong
 from paramserver.files import FileStore, Pending
 from paramserver.files.messages import BlobRange, Chunks
 from paramserver.rpc import Request, Response, handles
-from paramserver.training import StateKey
 
 PREFIX = ".states-"
 

@@ -1,7 +1,7 @@
 """A worker that executes the user's script: its process, its peer and its `Group`.
 
 The script keeps the main thread, and the peer runs in a background thread. Nothing here depends on a
-framework. Adding the workers' gradients is the job of `paramserver.training.member`.
+framework. Adding the workers' gradients is the job of `nodes.frameworks.member`.
 
 - `process` executes the script, and handles signals, forks and the exit. Start reading there.
 - `cluster_group` passes the script's calls to the member on the peer's thread.

@@ -21,6 +21,9 @@ from typing import NoReturn, TypeVar
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Cursor, Joining, Place, SaveState
+from nodes.frameworks.member.collective import MemberCollective
+from nodes.frameworks.member.interface import StepSummary, Total
+from nodes.frameworks.member.member import ScriptMember
 from nodes.frameworks.messages import SETUP
 from nodes.frameworks.project.messages import Stage
 from nodes.frameworks.worker.erasures import Erasures
@@ -33,7 +36,6 @@ from paramserver.config import Keys, RowBlock, Rows
 from paramserver.errors import NotReady, RunEnded, TryAgain, UserError
 from paramserver.shard import Elements
 from paramserver.shard.reducer.messages import FloatType, Weighting
-from paramserver.training import MemberCollective, ScriptMember, StepSummary, Total
 
 T = TypeVar("T")
 

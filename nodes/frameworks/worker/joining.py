@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from nodes.frameworks.group import Cursor, Readiness
-from paramserver.training import ScriptMember
+from nodes.frameworks.member.member import ScriptMember
 
 
 class ClusterJoining:

@@ -17,6 +17,8 @@ from dataclasses import replace
 from functools import partial
 
 from nodes.frameworks.description import Description
+from nodes.frameworks.member.member import ScriptMember
+from nodes.frameworks.member.role import ScriptRole
 from nodes.frameworks.memory import MemoryLimits
 from nodes.frameworks.messages import MAX_LINES, SETUP, ReportScript, ScriptDirective, ScriptEnd
 from nodes.frameworks.project.client import ProjectClient
@@ -33,7 +35,7 @@ from paramserver.config import SCRIPT_TASK, WorkerScope
 from paramserver.errors import Banned, ParamserverError, RunEnded, TryAgain
 from paramserver.launch import watch_lifeline
 from paramserver.peer import Peer
-from paramserver.training import CopyStore, ScriptMember, ScriptRole
+from paramserver.training import CopyStore
 
 log = logging.getLogger(__name__)
 

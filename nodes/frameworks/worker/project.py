@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from nodes.frameworks.command import ScriptCommand
+from nodes.frameworks.member.member import ScriptMember
 from nodes.frameworks.messages import ScriptEnd
 from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.project.copy import (
@@ -33,7 +34,6 @@ from nodes.frameworks.worker.parent import baseline_file
 from paramserver.base import cancel_and_wait, echo, format_bytes
 from paramserver.errors import Fenced, NotReady, TryAgain
 from paramserver.files import Cache
-from paramserver.training import ScriptMember
 
 T = TypeVar("T")
 

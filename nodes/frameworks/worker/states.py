@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from nodes.frameworks.member.interface import SavedState, StateKey
 from nodes.frameworks.messages import (
     CommitState,
     FindState,
@@ -49,7 +50,7 @@ from paramserver.files import (
     RoutedRequest,
 )
 from paramserver.files.messages import BlobRange, BlobReply
-from paramserver.training import SavedState, StateKey, link
+from paramserver.training import link
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from paramserver_kernels.errors import NotFinite
 class LocalRows:
     """Holds all rows of a table in this process, and updates them as a shard would.
 
-    The methods are those of `paramserver.training.member.rows.MemberRows`, for the current step.
+    The methods are those of `nodes.frameworks.member.rows.MemberRows`, for the current step.
     """
 
     def __init__(self, spec: TableSpec) -> None:

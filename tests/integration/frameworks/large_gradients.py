@@ -6,7 +6,7 @@ from typing import Any
 import torch
 
 import paramserver.torch
-from paramserver.training.member import layout, totals
+from nodes.frameworks.member import layout, totals
 from tests.harness.gate import gate
 
 

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from nodes.frameworks.member.member import ScriptMember
+from nodes.frameworks.member.session import SchedulerSession
 from paramserver.base.identity import PeerId
 from paramserver.errors import ParamserverError
 from paramserver.scheduler.machine.run import BaseRun
-from paramserver.training.member.member import ScriptMember
-from paramserver.training.member.session import SchedulerSession
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.scripts.run import ScriptRun
 from tests.harness.simulation.training import RunOutcome, SimulatedRun

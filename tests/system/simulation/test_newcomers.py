@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.training.member.member import ScriptMember
+from nodes.frameworks.member.member import ScriptMember
 from tests.harness.simulation.scripts.run import ScriptRun
 from tests.system.simulation.test_scripts import attempts_of, kinds, lose_main, messages, train
 

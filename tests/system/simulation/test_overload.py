@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from nodes.frameworks.member.member import ScriptMember
 from paramserver.config.spec.table import Consistency
 from paramserver.errors import TryAgain
-from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.arithmetic import ArithmeticBackend
 from tests.harness.simulation.lab import BOTH, RUN, TABLE, Lab, simulate
 from tests.harness.simulation.overload import starve

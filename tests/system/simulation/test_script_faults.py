@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
+from nodes.frameworks.member.member import ScriptMember
 from nodes.frameworks.messages import RegisterState
 from nodes.frameworks.project import sharing
 from nodes.frameworks.project.messages import ReturnFiles
-from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.runner import simulate_scenario
 from tests.harness.simulation.scripts.run import ScriptRun
 from tests.harness.simulation.scripts.scenario import (

@@ -7,12 +7,12 @@ from typing import Any, get_args
 
 import pytest
 
+from nodes.frameworks.member.member import ScriptMember
 from nodes.frameworks.worker import peer as worker_peer
 from nodes.frameworks.worker.process import _Process
 from paramserver.checkpoint import load_latest
 from paramserver.rpc import ConnectionPool
 from paramserver.scheduler.messages import AwaitPlan
-from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.scripts.invariants import ScriptInvariants
 from tests.harness.simulation.scripts.run import ScriptRun
 from tests.harness.simulation.scripts.scenario import HangPlace

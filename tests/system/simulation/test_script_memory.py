@@ -9,9 +9,9 @@ from unittest import mock
 
 import pytest
 
+from nodes.frameworks.member.member import ScriptMember
 from nodes.frameworks.memory import Shortage
 from nodes.frameworks.messages import SizeLimit
-from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.scripts import scenario
 from tests.harness.simulation.scripts.run import ScriptRun
 from tests.harness.simulation.scripts.worker import current_worker

@@ -13,11 +13,11 @@ from unittest import mock
 
 import pytest
 
+from nodes.frameworks.member.member import ScriptMember
 from nodes.frameworks.messages import ScriptEnd
 from paramserver.errors import NotReady
 from paramserver.rpc import ConnectionPool
 from paramserver.scheduler.messages import PlanState, Speed
-from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.runner import simulate_scenario
 from tests.harness.simulation.scripts.launcher import LaunchedWorker
 from tests.harness.simulation.scripts.run import ScriptRun

@@ -8,11 +8,11 @@ from unittest import mock
 
 import pytest
 
+from nodes.frameworks import SavedState, ScriptMember
 from nodes.frameworks.state_files import StateFile
 from nodes.frameworks.worker.states import WorkerStore
 from paramserver.base import PATIENCE
 from paramserver.files.messages import BlobRange, Chunks
-from paramserver.training import SavedState, ScriptMember
 from tests.harness.simulation.runner import simulate_scenario
 from tests.harness.simulation.scripts.run import ScriptRun
 from tests.harness.simulation.scripts.scenario import SHARD, WORKER, ScriptScenario

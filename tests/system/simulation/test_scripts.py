@@ -11,11 +11,11 @@ from unittest import mock
 
 import pytest
 
+from nodes.frameworks.member.member import ScriptMember
 from paramserver.errors import RunEnded
 from paramserver.rpc import Response
 from paramserver.scheduler.messages import Directive, SetWorkerEnabled
 from paramserver.scheduler.serving.service import SchedulerService
-from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.faults import TERMINATE, Fault, inject
 from tests.harness.simulation.runner import simulate, simulate_scenario
 from tests.harness.simulation.scripts.run import ScriptRun
@@ -77,8 +77,8 @@ def messages(run: ScriptRun) -> str:
 
 
 ONLY_LARGE = (
-    ("paramserver.training.member.layout.CHUNK_OVERHEAD", 1),
-    ("paramserver.training.member.totals.WINDOW_SIZE", 15),
+    ("nodes.frameworks.member.layout.CHUNK_OVERHEAD", 1),
+    ("nodes.frameworks.member.totals.WINDOW_SIZE", 15),
 )
 
 

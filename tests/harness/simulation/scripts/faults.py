@@ -6,10 +6,10 @@ import asyncio
 from itertools import permutations
 from typing import TYPE_CHECKING, Any
 
+from nodes.frameworks.member.member import ScriptMember
 from paramserver.errors import Evicted
 from paramserver.files import messages as files
 from paramserver.shard.reducer.messages import ReduceChunk
-from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.loop import Process
 from tests.harness.simulation.scripts.deposition import Deposition
 from tests.harness.simulation.scripts.scenario import MAIN, OTHERS, HangPlace

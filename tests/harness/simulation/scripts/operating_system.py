@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from paramserver.training.member.layout import layout_of
+from nodes.frameworks.member.layout import layout_of
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.scripts.script import export_model
 from tests.harness.simulation.scripts.threads import allocate_waiter
@@ -71,7 +71,7 @@ def simulated_system(loop: SimulatedLoop, directory: Path) -> Iterator[None]:
         "paramserver.files.cache.MIN_FREE_BYTES": 0,
         "nodes.run.driver.session.nonblocking_echo": contextlib.nullcontext,
         # The simulated links are fast. These figures make the chunks change between collectives.
-        "paramserver.training.member.collective.bytes_in_flight": lambda _: loop.random.choice(
+        "nodes.frameworks.member.collective.bytes_in_flight": lambda _: loop.random.choice(
             (0, 0, 256, 1024)
         ),
         "paramserver.launch.supervisor.time": SimpleNamespace(monotonic=loop.time),

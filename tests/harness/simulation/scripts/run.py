@@ -8,6 +8,7 @@ from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any
 
+from nodes.frameworks.member.member import ScriptMember
 from paramserver.base.wording import echo, redirect_echo
 from paramserver.errors import ParamserverError, UserError
 from paramserver.files.cache import private_cache
@@ -17,7 +18,6 @@ from paramserver.scheduler.machine.script.run import ScriptRun as SchedulerState
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.shard.reducer.messages import ReduceChunk
 from paramserver.training.events import Event
-from paramserver.training.member.member import ScriptMember
 from paramserver.training.result import Result
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.faults import Fault, inject

@@ -37,16 +37,16 @@ ROUTES: tuple[Route, ...] = ("step", "step", "step", *get_args(Route))
 LIMITS = (
     ("paramserver.files.messages.CHUNK_SIZE", 32),
     ("nodes.frameworks.worker.cluster_group.WAKE_SIZE", 8),
-    ("paramserver.training.member.layout.CHUNK_OVERHEAD", 10),
-    ("paramserver.training.member.layout.MIN_SPREAD_BYTES", 200),
+    ("nodes.frameworks.member.layout.CHUNK_OVERHEAD", 10),
+    ("nodes.frameworks.member.layout.MIN_SPREAD_BYTES", 200),
     ("paramserver.shard.reducer.service.MAX_INLINE_SIZE", 20),
-    ("paramserver.training.member.collective.GATHER_ROOM", 150),
+    ("nodes.frameworks.member.collective.GATHER_ROOM", 150),
     ("paramserver.training.pacing.MIN_CHUNK_SIZE", 16),
     ("paramserver.training.pacing.MAX_OPEN_CHUNKS", 3),
     ("paramserver.training.pacing.ROUNDS", 1),
 )
 """Small limits. With the last two, a worker that gets no replies would not reach every chunk."""
-SMALL_WINDOW = ("paramserver.training.member.totals.WINDOW_SIZE", 200)
+SMALL_WINDOW = ("nodes.frameworks.member.totals.WINDOW_SIZE", 200)
 """The limit with which the collectives of mixed types, and the compressed ones, are large."""
 
 

@@ -28,6 +28,8 @@ import numpy as np
 
 from nodes.errors import NotAdmitted
 from nodes.frameworks.loop.main_worker import fetch_together
+from nodes.frameworks.member.interface import StepSummary, Total
+from nodes.frameworks.member.member import ScriptMember
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.config.spec.reduction import children
@@ -35,8 +37,6 @@ from paramserver.config.spec.rows import RowBlock, keys_of
 from paramserver.scheduler.messages import Cursor, Place, Readiness
 from paramserver.shard import STORAGE_TYPES, Elements, round_into, widen
 from paramserver.shard.reducer.messages import FloatType, Weighting
-from paramserver.training.member.interface import StepSummary, Total
-from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.scripts.scenario import EXAMPLES, MID_EPOCH, STEPS_PER_EPOCH
 from tests.harness.simulation.scripts.threads import sleep, wait_for
 from tests.harness.simulation.scripts.worker import WorkerProcess

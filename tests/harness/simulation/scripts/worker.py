@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.description import ScriptIdentity
+from nodes.frameworks.member.member import ScriptMember
 from nodes.frameworks.messages import ScriptEnd
 from nodes.frameworks.worker.cluster_group import ClusterGroup
 from nodes.frameworks.worker.identity import UserCode
@@ -30,7 +31,6 @@ from paramserver.errors import ParamserverError
 from paramserver.files.cache import private_cache
 from paramserver.peer.peer import Peer
 from paramserver.rpc.wire.handshake import Identity
-from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.cluster import StatusStub
 from tests.harness.simulation.scripts.scenario import RUN, SCRIPT
 from tests.harness.simulation.scripts.threads import Killed, SimulatedThread, sleep, wait_for

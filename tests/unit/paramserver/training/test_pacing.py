@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from nodes.frameworks.member.layout import layout_of
 from paramserver.scheduler.messages import LinkSpeed, Speed
 from paramserver.training import pacing
-from paramserver.training.member.layout import layout_of
 from paramserver.training.pacing import CompressionSwitch, Pacing, bytes_in_flight
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from nodes.frameworks.member.session import pop_records
 from paramserver.config import METRIC_LIMIT, ScriptRunSpec
 from paramserver.rpc.wire.registry import decode, encode
 from paramserver.scheduler.machine.report import describe
@@ -15,7 +16,6 @@ from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.messages import MemberProgress, ResumeRun, RunStatus, ScriptRecord
 from paramserver.scheduler.state.journal import MAX_METRIC_WARNINGS, Journal
 from paramserver.scheduler.state.records import MAX_POINTS, MetricSums
-from paramserver.training.member.session import pop_records
 from tests.harness.runs import A, apply_event, report
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from nodes.frameworks.member.session import SchedulerSession
+from nodes.frameworks.member.skipped import SkippedCode
 from paramserver.base import PeerId
 from paramserver.scheduler.messages import MemberPlan, RoleNote
-from paramserver.training.member.session import SchedulerSession
-from paramserver.training.member.skipped import SkippedCode
 
 
 class MainRole:

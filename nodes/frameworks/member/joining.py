@@ -12,11 +12,11 @@ import logging
 from pathlib import Path
 from typing import NamedTuple
 
+from nodes.frameworks.member.interface import SavedState, StateKey, StateStore
+from nodes.frameworks.member.session import SchedulerSession
 from paramserver.base import cancel_and_wait
 from paramserver.errors import ParamserverError, StorageFailed, TryAgain, UserError
 from paramserver.scheduler.messages import Cursor, MemberPlan, Preview, Readiness
-from paramserver.training.member.interface import SavedState, StateKey, StateStore
-from paramserver.training.member.session import SchedulerSession
 
 log = logging.getLogger(__name__)
 

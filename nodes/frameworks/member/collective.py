@@ -33,6 +33,17 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 import xxhash
 
+from nodes.frameworks.member.interface import Total
+from nodes.frameworks.member.layout import (
+    Deal,
+    first_subtree,
+    layout_of,
+    parts_of,
+    reducer_of,
+    reducers_by_host,
+)
+from nodes.frameworks.member.session import SchedulerSession
+from nodes.frameworks.member.totals import TotalWindow, bytes_of
 from paramserver.base import Backoff, Floats, PauseAwareClock, PeerId, Span, pluralize
 from paramserver.cluster import Member
 from paramserver.config import ScriptRunSpec
@@ -66,19 +77,7 @@ from paramserver.shard.reducer.messages import (
     frame,
     unframe,
 )
-from paramserver.training.member.interface import Total
-from paramserver.training.member.layout import (
-    Deal,
-    first_subtree,
-    layout_of,
-    parts_of,
-    reducer_of,
-    reducers_by_host,
-)
-from paramserver.training.member.session import SchedulerSession
-from paramserver.training.member.totals import TotalWindow, bytes_of
-from paramserver.training.pacing import Pacing, bytes_in_flight
-from paramserver.training.worker.reporter import TRANSIENT_ERRORS
+from paramserver.training import TRANSIENT_ERRORS, Pacing, bytes_in_flight
 from paramserver_kernels.codec import Codec
 from paramserver_kernels.engine.magnitude import is_bounded
 

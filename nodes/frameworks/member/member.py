@@ -12,6 +12,20 @@ from typing import NamedTuple
 
 import numpy as np
 
+from nodes.frameworks.member.collective import END_LABEL, CollectiveCall, MemberCollective
+from nodes.frameworks.member.interface import (
+    SavedState,
+    StateKey,
+    StateStore,
+    StepSummary,
+    Total,
+)
+from nodes.frameworks.member.joining import JoinProtocol, Start
+from nodes.frameworks.member.layout import deal, merged_shares, parts_of
+from nodes.frameworks.member.main_role import MainRole
+from nodes.frameworks.member.rows import MemberRows
+from nodes.frameworks.member.session import SchedulerSession
+from nodes.frameworks.member.totals import buffer_size
 from paramserver.base import Floats, PeerId, aligned
 from paramserver.config import MAX_RATE
 from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
@@ -26,20 +40,6 @@ from paramserver.scheduler.messages import (
     ScriptRecord,
 )
 from paramserver.shard.reducer.messages import MAX_PARTS, FloatType
-from paramserver.training.member.collective import END_LABEL, CollectiveCall, MemberCollective
-from paramserver.training.member.interface import (
-    SavedState,
-    StateKey,
-    StateStore,
-    StepSummary,
-    Total,
-)
-from paramserver.training.member.joining import JoinProtocol, Start
-from paramserver.training.member.layout import deal, merged_shares, parts_of
-from paramserver.training.member.main_role import MainRole
-from paramserver.training.member.rows import MemberRows
-from paramserver.training.member.session import SchedulerSession
-from paramserver.training.member.totals import buffer_size
 
 log = logging.getLogger(__name__)
 

@@ -8,6 +8,11 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
+from nodes.frameworks.member.interface import StateStore
+from nodes.frameworks.member.join_status import JoinStatus
+from nodes.frameworks.member.joining import JoinProtocol
+from nodes.frameworks.member.member import ScriptMember
+from nodes.frameworks.member.session import SchedulerSession
 from paramserver.base import (
     POLL_INTERVAL,
     Backoff,
@@ -18,13 +23,7 @@ from paramserver.base import (
 from paramserver.cluster import RunEntry
 from paramserver.config import SCRIPT_TASK, ScriptRunSpec, WorkerScope
 from paramserver.errors import RunEnded, TryAgain
-from paramserver.training.context import PeerContext, wait_for_primaries
-from paramserver.training.member.interface import StateStore
-from paramserver.training.member.join_status import JoinStatus
-from paramserver.training.member.joining import JoinProtocol
-from paramserver.training.member.member import ScriptMember
-from paramserver.training.member.session import SchedulerSession
-from paramserver.training.worker.reporter import Reporter
+from paramserver.training import PeerContext, Reporter, wait_for_primaries
 
 log = logging.getLogger(__name__)
 

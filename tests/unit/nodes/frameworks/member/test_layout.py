@@ -8,10 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.cluster import Member
-from paramserver.shard import STORAGE_TYPES
-from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE, FloatType
-from paramserver.training.member.layout import (
+from nodes.frameworks.member.layout import (
     deal,
     first_subtree,
     layout_of,
@@ -20,6 +17,9 @@ from paramserver.training.member.layout import (
     reducer_of,
     reducers_by_host,
 )
+from paramserver.cluster import Member
+from paramserver.shard import STORAGE_TYPES
+from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE, FloatType
 
 SIZES = st.sampled_from([0, 1, 1000, MAX_CHUNK_SIZE, 3_000_001])
 

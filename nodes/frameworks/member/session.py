@@ -9,6 +9,8 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
+from nodes.frameworks.member.costs import StepCosts
+from nodes.frameworks.member.join_status import JoinStatus
 from paramserver.base import (
     MIN_REPORT_INTERVAL,
     MIN_RETRY_DELAY,
@@ -39,12 +41,14 @@ from paramserver.scheduler.messages import (
     ScriptRecord,
     Speed,
 )
-from paramserver.training.context import PeerContext
-from paramserver.training.member.costs import StepCosts
-from paramserver.training.member.join_status import JoinStatus
-from paramserver.training.pacing import CompressionSwitch
-from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
-from paramserver.training.worker.speed import SpeedMeter
+from paramserver.training import (
+    MAX_ERROR_CHARS,
+    TRANSIENT_ERRORS,
+    CompressionSwitch,
+    PeerContext,
+    Reporter,
+    SpeedMeter,
+)
 
 log = logging.getLogger(__name__)
 

@@ -18,10 +18,10 @@ import heapq
 
 import numpy as np
 
+from nodes.frameworks.member.layout import ChunkLayout
 from paramserver.base import Floats, aligned
 from paramserver.rpc import Buffer
 from paramserver.shard import STORAGE_TYPES, Elements
-from paramserver.training.member.layout import ChunkLayout
 
 WINDOW_SIZE = 1 << 24
 """The most elements of a collective that a worker has in flight (64 MiB of float32)."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from nodes.frameworks.member.skipped import SkippedCode
 from paramserver.base import PeerId
 from paramserver.scheduler.gaps import MAX_GAPS, Gap, describe_gaps, merge_gaps
-from paramserver.training.member.skipped import SkippedCode
 
 
 @pytest.mark.parametrize(

@@ -16,14 +16,13 @@ from typing import TypeVar
 
 import numpy as np
 
+from nodes.frameworks.member.session import SchedulerSession
 from paramserver.base import Backoff, Floats, Span
 from paramserver.client import PartialSum, RowCursor, StepPush, TableClient
 from paramserver.config import Keys, RowBlock, Rows
 from paramserver.errors import TryAgain
 from paramserver.shard.messages import SliceVersion
-from paramserver.training.context import run_router
-from paramserver.training.member.session import SchedulerSession
-from paramserver.training.worker.reporter import TRANSIENT_ERRORS
+from paramserver.training import TRANSIENT_ERRORS, run_router
 
 T = TypeVar("T")
 
