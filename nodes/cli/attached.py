@@ -24,7 +24,8 @@ from paramserver.base import announce, echo, run_loop
 from paramserver.cli import Signals
 from paramserver.errors import ParamserverError
 from paramserver.monitor import ProgressLines, ProgressMode, open_progress
-from paramserver.training import RUNS, Result, RunState
+from paramserver.remote import RunState
+from paramserver.training import RUNS, Result
 
 BACKLOG_BYTES = 64 << 10
 """How much of a run's earlier output ``runs attach`` shows."""

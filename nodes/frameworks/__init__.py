@@ -34,16 +34,6 @@ if TYPE_CHECKING:
     from nodes.frameworks.check.session import CheckSession
     from nodes.frameworks.command import ScriptCommand
     from nodes.frameworks.driver.session import ScriptSession
-    from nodes.frameworks.member.collective import MemberCollective
-    from nodes.frameworks.member.interface import (
-        SavedState,
-        StateKey,
-        StateStore,
-        StepSummary,
-        Total,
-    )
-    from nodes.frameworks.member.member import ScriptMember
-    from nodes.frameworks.member.role import ScriptRole
     from nodes.frameworks.project.receiver import FileReceiver
     from nodes.frameworks.settings import check_same_script, load_script_config, script_hash
     from nodes.frameworks.task import export_script_model

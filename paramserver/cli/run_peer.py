@@ -26,17 +26,12 @@ from paramserver.config import (
     tunneled_host,
 )
 from paramserver.errors import NotReady
-from paramserver.launch import (
-    LOOPBACK,
-    BootstrapInfo,
-    read_bootstrap_info,
-    run_driver_process,
-    watch_lifeline,
-)
+from paramserver.launch import LOOPBACK, BootstrapInfo, read_bootstrap_info, watch_lifeline
 from paramserver.monitor import log_cluster_events, page_url
 from paramserver.peer import Peer, watch_coordinator, watch_driver
+from paramserver.remote import DriverHost, run_driver_process
 from paramserver.rpc import is_local
-from paramserver.training import CopyStore, DriverHost, Role
+from paramserver.training import CopyStore, Role
 from paramserver_kernels.device.cache import user_directory
 from paramserver_kernels.errors import NoWritableDirectory
 from paramserver_kernels.factory import open_optimizer_device

@@ -5,7 +5,7 @@ Start reading at `launcher`, which defines the interface, and then read `supervi
 
     launcher        the `Launcher` interface, and the descriptions of a job and of a peer's status
     supervisor      polls a launcher, restarts peers, and reports queues and errors
-    managers/       one launcher each for this machine, Ray, Spark, Slurm and Kubernetes; SSH logins
+    managers/       one launcher each for this machine, Ray, Spark, Slurm and Kubernetes
     templates       builds the commands of the peers on an SSH host
     bootstrap       the address and the secret that a new peer needs to join
     children        starts and stops a child process
@@ -14,7 +14,6 @@ Start reading at `launcher`, which defines the interface, and then read `supervi
     logs            finds progress and error messages in a peer's output
     foreground      runs one worker per device as if they were a single process
     local_runs      lets the user's other commands find a run on this machine
-    driver_process  runs the driver of a detached run as a child of a shard or of a daemon
 """
 
 from typing import TYPE_CHECKING
@@ -34,13 +33,6 @@ if TYPE_CHECKING:
         partition_cores,
         stop_children,
     )
-    from paramserver.launch.driver_process import (
-        MIN_START_TIMEOUT,
-        DriverJob,
-        HostedJob,
-        run_driver_process,
-        run_hosted_driver,
-    )
     from paramserver.launch.foreground import run_together
     from paramserver.launch.launcher import (
         LOCALHOST,
@@ -53,30 +45,11 @@ if TYPE_CHECKING:
         SurveyedHost,
         describe_exit,
     )
-    from paramserver.launch.lifeline import (
-        die_with_launcher,
-        read_bootstrap_info,
-        watch_lifeline,
-    )
+    from paramserver.launch.lifeline import die_with_launcher, read_bootstrap_info, watch_lifeline
     from paramserver.launch.local_runs import LocalRun, find_local_run, register_local_run
     from paramserver.launch.logs import report_startup_progress
     from paramserver.launch.managers import create_launcher
     from paramserver.launch.managers.local import LOOPBACK
-    from paramserver.launch.managers.ssh.connection import AgentConnection, log_in
-    from paramserver.launch.managers.ssh.daemonize import (
-        CACHED_FOLDER,
-        RunAction,
-        announce_port,
-        is_watched,
-    )
-    from paramserver.launch.managers.ssh.failures import last_line
-    from paramserver.launch.managers.ssh.project.discovery import ProjectDependencies
-    from paramserver.launch.managers.ssh.requirements import find_packages
-    from paramserver.launch.managers.ssh.survey import (
-        describe_host,
-        prepare_host,
-        survey_hosts,
-    )
     from paramserver.launch.supervisor import Supervisor, Verdict
     from paramserver.launch.templates import HostPlan, PeerSpec, PeerTemplates
 else:

@@ -11,7 +11,6 @@ checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
 - `pacing` fits the transfers of a worker, also those of a script's worker, to the slowest link.
 - `blobs` delivers the training data from the driver to the workers.
 - `copies` keeps the checkpoints on a second machine while a run trains on a single host.
-- `detached` keeps a run going after the process that submitted it has exited.
 - `context` lists the parts of a peer that a driver or a worker may use.
 - `events` and `result` describe a run's progress and its outcome, whose file `result_file` names.
 """
@@ -24,42 +23,8 @@ if TYPE_CHECKING:
     from paramserver.training.blobs.relay import BlobRelay
     from paramserver.training.context import PeerContext, Role, run_router, wait_for_primaries
     from paramserver.training.copies.keeper import CopyCheckpoint, DriverSite
-    from paramserver.training.copies.store import CopyStore
-    from paramserver.training.detached.client import (
-        ClusterRuns,
-        RunUnreachable,
-        RunView,
-        StoredRuns,
-        connect_stored_runs,
-    )
-    from paramserver.training.detached.host import DriverHost, state_for_driver
-    from paramserver.training.detached.replication import (
-        SUBMISSION_KEY,
-        PinnedStorage,
-        StoredCopy,
-        SubmitterCopy,
-        is_log,
-        term_of,
-    )
-    from paramserver.training.detached.service import StoredRunService
-    from paramserver.training.detached.stored import (
-        CHECKPOINT_PREFIX,
-        MANIFEST_FILE,
-        RETURNED_PREFIX,
-        Claim,
-        RunState,
-        StoredRun,
-        Submission,
-        already_training,
-        parse,
-    )
-    from paramserver.training.detached.submission import CachedInput
-    from paramserver.training.detached.writer import (
-        LOG_FILE,
-        PROGRESS_FILE,
-        RunWriter,
-        StoredDriver,
-    )
+    from paramserver.training.copies.sender import send_checkpoint
+    from paramserver.training.copies.store import STAGING, CopyReceiver, CopyStore
     from paramserver.training.driver.base import BaseDriver, StateListener
     from paramserver.training.driver.best_model import link, read_validation, set_aside
     from paramserver.training.driver.diagnosis import missing_peers
@@ -71,7 +36,7 @@ if TYPE_CHECKING:
         require_unlocked,
     )
     from paramserver.training.driver.driver import Driver
-    from paramserver.training.driver.ownership import discard, read_submitted, withdraw
+    from paramserver.training.driver.ownership import discard, is_member, read_submitted, withdraw
     from paramserver.training.driver.plan import BasePlan, Plan, Resume, ScriptPlan, new_run_name
     from paramserver.training.driver.restarts import drive
     from paramserver.training.driver.rollback import roll_back

@@ -10,10 +10,10 @@ from unittest import mock
 
 from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.config import ClusterConfig
-from paramserver.daemon.readers import Readers
 from paramserver.errors import NotReady
 from paramserver.files import CachedBlobs
-from paramserver.training import StoredCopy, StoredRuns
+from paramserver.remote import StoredCopy, StoredRuns
+from paramserver.remote.daemon.readers import Readers
 
 
 class StorageHost:

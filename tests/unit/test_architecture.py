@@ -66,8 +66,8 @@ SANS_IO = (
     "paramserver.scheduler.replicated.replicated_run",
     "paramserver.training.worker.bsp.machine",
     "paramserver.checkpoint.manifest",
-    "paramserver.daemon.lifecycle",
-    "paramserver.daemon.takeover",
+    "paramserver.remote.daemon.lifecycle",
+    "paramserver.remote.daemon.takeover",
     "paramserver.monitor.health.assessment",
     "paramserver.monitor.health.row_usage",
     "nodes.builtin.solvers.conjugate_gradient",
@@ -111,7 +111,7 @@ UNNEEDED_BY_SCRIPTS = {
     *("aiohttp", "aiozk", "cryptography", "duckdb", "ml_dtypes", "pyarrow", "pyopencl", "rich"),
     *("nodes.builtin.data", "nodes.builtin.models", "nodes.builtin.recipe"),
     *("paramserver.checkpoint.service", "paramserver.cluster.leader.service"),
-    *("paramserver.launch.managers.ssh", "paramserver.monitor.doctor.checks.devices"),
+    *("paramserver.remote.ssh", "paramserver.monitor.doctor.checks.devices"),
     *("paramserver.shard.replication.replicator", "paramserver.shard.service"),
 }
 """Modules that are slow to import, and that a script's driver and workers must start without."""

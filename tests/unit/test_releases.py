@@ -36,6 +36,7 @@ from paramserver.cluster.coordination.node_data import NodeReader
 from paramserver.cluster.map import ClusterMap
 from paramserver.config import TableRunSpec, read_credential
 from paramserver.errors import BadCheckpoint, InvalidDocument, UserError
+from paramserver.remote.detached.stored import Claim, StoredRun, open_runs
 from paramserver.scheduler.dispatch.ranges import EpochQueue
 from paramserver.scheduler.machine.saved import SavedTotals
 from paramserver.scheduler.machine.script.saved import SavedScriptTotals
@@ -43,7 +44,6 @@ from paramserver.scheduler.machine.table import saved
 from paramserver.scheduler.state.early_stopping import ValidationHistory
 from paramserver.scheduler.state.follow import FollowState
 from paramserver.scheduler.state.statistics import PushTotals, ScriptTotals, Totals
-from paramserver.training.detached.stored import Claim, StoredRun, open_runs
 from paramserver.training.driver.rollback import request_rollback
 from tests.harness.checkpoints import forged
 from tests.harness.releases import DIRECTORY, RELEASES, assert_expected, copy_case

@@ -34,7 +34,7 @@ from paramserver.client import Operator
 from paramserver.cluster import Records, read_map
 from paramserver.config import MAX_RATE
 from paramserver.errors import InvalidDocument, ParamserverError, UserError
-from paramserver.training import ClusterRuns, RunState
+from paramserver.remote import ClusterRuns, RunState
 
 SETTINGS = "train.batch_size=N, train.learning_rate=RATE or workers.NAME.enabled=true|false"
 REASON = "`paramserver runs stop`"

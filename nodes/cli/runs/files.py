@@ -42,7 +42,8 @@ from paramserver.cli import (
 from paramserver.config import ScriptRunSpec
 from paramserver.errors import NotReady, TryAgain, UserError
 from paramserver.monitor import ProgressMode
-from paramserver.training import ClusterRuns, Result, RunState
+from paramserver.remote import ClusterRuns, RunState
+from paramserver.training import Result
 
 Directory = Annotated[
     Path | None,

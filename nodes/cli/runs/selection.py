@@ -39,10 +39,10 @@ from paramserver.cli import (
 from paramserver.client import Operator
 from paramserver.cluster import is_name
 from paramserver.config import RunSpec
-from paramserver.daemon import DaemonRole
 from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver.launch import find_local_run
-from paramserver.training import RUNS, ClusterRuns, RunState, connect_stored_runs, read_submitted
+from paramserver.remote import ClusterRuns, DaemonRole, RunState, connect_stored_runs
+from paramserver.training import RUNS, read_submitted
 
 T = TypeVar("T")
 C = TypeVar("C")

@@ -62,9 +62,10 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.launch import BootstrapInfo, Supervisor, Verdict
+from paramserver.remote import RunState
 from paramserver.rpc import collect_handlers
 from paramserver.scheduler import RunDocument
-from paramserver.training import EVENTS_FILE, RUNS, EventStream, Resume, RunState, ScriptPlan
+from paramserver.training import EVENTS_FILE, RUNS, EventStream, Resume, ScriptPlan
 
 if TYPE_CHECKING:
     from nodes.frameworks.project.stored import StoredProject

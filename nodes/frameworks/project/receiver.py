@@ -34,8 +34,8 @@ from nodes.frameworks.project.stored import LISTING
 from paramserver.base import gather_or_cancel, write_atomic
 from paramserver.errors import BlobUnavailable, StorageFailed, UserError
 from paramserver.files import MAX_REQUESTS, Cache
-from paramserver.training import RETURNED_PREFIX
-from paramserver.training.detached.messages import FilePart
+from paramserver.remote import RETURNED_PREFIX
+from paramserver.remote.detached.messages import FilePart
 
 MANIFEST_FILE = "project.json"
 STATE_FILE = "received.json"

@@ -204,7 +204,7 @@ def _libraries(config: ScriptConfig, script: Path) -> dict[str, str]:
     """Return the directory of each local package that SSH hosts need, and its entry of ``sys.path``."""
     if config.launch.on != "ssh" or config.works_in_place:
         return {}
-    from paramserver.launch import ProjectDependencies  # slow to import
+    from paramserver.remote import ProjectDependencies
 
     libraries = ProjectDependencies(config.launch.ssh, script).libraries
     return {str(one.directory): str(one.search_path) for one in libraries.values()}

@@ -24,8 +24,8 @@ from nodes.frameworks.project.store import BlobStore
 from nodes.run import DATA_PREFIX, InputFiles, StoredInputs
 from paramserver.errors import BlobUnavailable
 from paramserver.files import Cache
-from paramserver.training import RETURNED_PREFIX, CachedInput
-from paramserver.training.detached.messages import FilePart
+from paramserver.remote import RETURNED_PREFIX, CachedInput
+from paramserver.remote.detached.messages import FilePart
 
 MANIFEST_INPUT = "project.json"
 LISTING = f"{RETURNED_PREFIX}listing"

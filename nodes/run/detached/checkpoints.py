@@ -29,7 +29,7 @@ from paramserver.checkpoint import (
     open_log,
 )
 from paramserver.errors import BadCheckpoint
-from paramserver.training import RunState, StoredRuns
+from paramserver.remote import RunState, StoredRuns
 
 STAGING_DIR = ".checkpoint.part"
 """The folder of a checkpoint in transit. An interrupted download continues with its files."""

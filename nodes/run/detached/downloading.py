@@ -41,19 +41,9 @@ from paramserver.errors import (
 from paramserver.files import MAX_REQUESTS
 from paramserver.monitor import Tracker
 from paramserver.operating_system import sync_to_disk
-from paramserver.training import (
-    EVENTS_FILE,
-    LOG_FILE,
-    MANIFEST_FILE,
-    RESULT_FILE,
-    Result,
-    RunDirectory,
-    RunState,
-    RunView,
-    SubmitterCopy,
-    is_log,
-)
-from paramserver.training.detached.messages import FilePart
+from paramserver.remote import LOG_FILE, MANIFEST_FILE, RunState, RunView, SubmitterCopy, is_log
+from paramserver.remote.detached.messages import FilePart
+from paramserver.training import EVENTS_FILE, RESULT_FILE, Result, RunDirectory
 
 MAX_QUEUED_POINTS = 300_000
 """The most data points that may be queued for a tracker.

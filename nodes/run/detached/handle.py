@@ -9,8 +9,8 @@ from typing import Protocol
 
 from nodes.run.options import join_options
 from paramserver.cli import ClusterTarget
-from paramserver.training import ClusterRuns, StoredRuns, SubmitterCopy
-from paramserver.training.detached.messages import FilePart
+from paramserver.remote import ClusterRuns, StoredRuns, SubmitterCopy
+from paramserver.remote.detached.messages import FilePart
 
 
 class ProjectWriter(Protocol):

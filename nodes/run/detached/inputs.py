@@ -14,14 +14,8 @@ from nodes.run.settings import RunSettings
 from paramserver.checkpoint import Checkpoint, ObjectUrl, decode_manifest, encode_manifest
 from paramserver.errors import BadCheckpoint, BlobUnavailable
 from paramserver.launch import PeerTemplates
-from paramserver.training import (
-    CHECKPOINT_PREFIX,
-    EVENTS_FILE,
-    MANIFEST_FILE,
-    RunWriter,
-    Submission,
-    parse,
-)
+from paramserver.remote import CHECKPOINT_PREFIX, MANIFEST_FILE, RunWriter, Submission, parse
+from paramserver.training import EVENTS_FILE
 
 DATA_PREFIX = "data/"
 """The prefix of the submitted files that hold a recipe's dataset, or a script's project."""

@@ -16,7 +16,7 @@ from pydantic import BaseModel, Field
 from nodes.run.detached.origin import RunOrigin
 from nodes.run.settings import CheckpointConfig, TrackingConfig
 from paramserver.base import open_file, write_atomic
-from paramserver.training import RunState
+from paramserver.remote import RunState
 
 MARKER_FILE = ".detached.json"
 

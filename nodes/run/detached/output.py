@@ -23,7 +23,8 @@ from pathlib import Path
 
 from paramserver.base import echo, escape_controls, format_bytes
 from paramserver.monitor import ProgressDisplay, ProgressLines
-from paramserver.training import LOG_FILE, PROGRESS_FILE, Event, RunView
+from paramserver.remote import LOG_FILE, PROGRESS_FILE, RunView
+from paramserver.training import Event
 
 KINDS = ("stdout", "stderr", "progress")
 REMOTE_PREFIX = "remote: "

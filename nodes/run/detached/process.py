@@ -1,6 +1,6 @@
 """The main function of a driver's process, whose command-line arguments are ``JOB --lifeline FD``.
 
-`paramserver.launch.driver_process` starts that process.
+`paramserver.remote.driver_process` starts that process.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from nodes.run.driver.peers import Daemons
 from paramserver.base import POLL_INTERVAL, echo, in_background, new_identity, run_loop
 from paramserver.checkpoint import Manifest, attempt_and_step, open_directory
 from paramserver.cli import start_logging
-from paramserver.daemon.messages import DriverEndpoint, DriverRegistered, RegisterDriver
 from paramserver.errors import NotReady, ParamserverError, StorageFailed
-from paramserver.launch import BootstrapInfo, HostedJob, die_with_launcher, read_bootstrap_info
+from paramserver.launch import BootstrapInfo, die_with_launcher, read_bootstrap_info
 from paramserver.operating_system import volunteer_for_oom_killer
+from paramserver.remote import HostedJob, RunWriter, StoredRun
+from paramserver.remote.daemon.messages import DriverEndpoint, DriverRegistered, RegisterDriver
 from paramserver.rpc import ConnectionPool, Identity, TcpNetwork
-from paramserver.training import RunWriter, StoredRun
 
 
 def run_driver(drive: Callable[[bytes, BootstrapInfo], Awaitable[None]]) -> None:

@@ -15,7 +15,8 @@ from nodes.run.settings import CheckpointConfig
 from paramserver.base import mute_announcements, replace_in_echo
 from paramserver.config import RunSpec
 from paramserver.errors import BlobUnavailable, InvalidDocument, ParamserverError, UserError
-from paramserver.training import Result, RunDirectory, RunState, RunWriter, StoredDriver
+from paramserver.remote import RunState, RunWriter, StoredDriver
+from paramserver.training import Result, RunDirectory
 
 if TYPE_CHECKING:
     from nodes.run.driver.launched import LaunchedPeers

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from paramserver.training import RunState
+    from paramserver.remote import RunState
 
 
 class WatchState(Enum):

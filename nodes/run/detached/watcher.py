@@ -28,14 +28,8 @@ from paramserver.errors import (
     ParamserverError,
     UserError,
 )
-from paramserver.training import (
-    RESULT_FILE,
-    RETURNED_PREFIX,
-    Result,
-    RunState,
-    RunUnreachable,
-    RunView,
-)
+from paramserver.remote import RETURNED_PREFIX, RunState, RunUnreachable, RunView
+from paramserver.training import RESULT_FILE, Result
 
 POLL_INTERVAL = 0.4
 CHECK_INTERVAL = 0.05

@@ -13,7 +13,6 @@ from nodes.run.driver.peers import Daemons, Peers, daemon_cluster, workers_per_g
 from nodes.run.settings import RunSettings
 from nodes.run.variables import announce_variables, check_variables, sent_variables
 from paramserver.base import echo, join_first, name_on_destination, reachable_address
-from paramserver.daemon import DaemonLauncher, LocalDriverLauncher
 from paramserver.errors import UserError
 from paramserver.launch import (
     LOCALHOST,
@@ -25,9 +24,8 @@ from paramserver.launch import (
     PeerSpec,
     PeerTemplates,
     SurveyedHost,
-    find_packages,
-    survey_hosts,
 )
+from paramserver.remote import DaemonLauncher, LocalDriverLauncher, find_packages, survey_hosts
 
 PlanPeers = Callable[[RunSettings], Peers]
 """Returns the peers for given settings. It is `plan_peers` with its other arguments bound."""

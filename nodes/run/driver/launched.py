@@ -20,17 +20,17 @@ from paramserver.config import (
     is_loopback,
     read_secret,
 )
-from paramserver.daemon.messages import DriverEndpoint
 from paramserver.errors import UserError
 from paramserver.launch import BootstrapInfo, Supervisor, Verdict, register_local_run
 from paramserver.monitor import RunPage
 from paramserver.peer import Peer
+from paramserver.remote.daemon.messages import DriverEndpoint
 from paramserver.scheduler import RunDocument
 from paramserver.training import BaseDriver, BasePlan, Result
 
 if TYPE_CHECKING:
-    from paramserver.daemon import DaemonLauncher
     from paramserver.launch import PeerSpec, SurveyedHost
+    from paramserver.remote import DaemonLauncher
 
 
 def driver_config(settings: RunSettings, host: str, *, shared: bool = False) -> PeerConfig:

@@ -40,8 +40,8 @@ from paramserver.peer import raise_open_file_limit
 from paramserver_kernels.device.selection import select_all, select_gpus, selects_all
 
 if TYPE_CHECKING:
-    from paramserver.daemon.messages import DriverEndpoint
     from paramserver.launch import SurveyedHost
+    from paramserver.remote.daemon.messages import DriverEndpoint
     from paramserver.training import CopyCheckpoint
 
 PEERS_PER_CORE = 16

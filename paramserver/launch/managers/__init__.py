@@ -4,7 +4,7 @@ A launcher only starts, observes and stops peers. The decision to restart a peer
 `paramserver.launch.supervisor`. Start reading at `local`, which is the simplest launcher. The
 subpackages `ray`, `spark`, `slurm` and `kubernetes` contain the others. `create_launcher`
 imports a launcher only when a run selects it, because most launchers need an optional dependency.
-`ssh` only prepares hosts, whose launcher is in `paramserver.daemon`.
+The launcher for SSH hosts is in `paramserver.remote.daemon`.
 """
 
 from __future__ import annotations

@@ -118,7 +118,7 @@ KIND_RANGES = {
     "paramserver.training": range(5000, 6000),
     "paramserver.monitor": range(6000, 7000),
     "nodes.frameworks": range(7000, 8000),
-    "paramserver.daemon": range(8000, 9000),
+    "paramserver.remote": range(8000, 9000),
     "paramserver.files": range(9000, 10000),
 }
 """The message kinds of each package. A package needs a range before it can define a message."""

@@ -15,7 +15,7 @@ the specification with (B, 2). When A wakes up, it sees tenure 2 in the cluster 
 `LockLost`. Suppose that A was about to withdraw the run, and had read the specification just before it
 froze. Its compare-and-set then fails, because B has changed the version.
 
-The files of a detached run are fenced by the same tenures; see `paramserver.training.detached.stored`.
+The files of a detached run are fenced by the same tenures; see `paramserver.remote.detached.stored`.
 """
 
 from __future__ import annotations

@@ -22,8 +22,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from paramserver.launch.managers.ssh.cache import MARKER
-from paramserver.launch.managers.ssh.wheel import PACKAGES, own_wheel
+from paramserver.remote.ssh.cache import MARKER
+from paramserver.remote.ssh.wheel import PACKAGES, own_wheel
 from tests.harness.machines import add_firewall
 from tests.harness.managers.machine import Machine, execute
 from tests.harness.managers.sandbox import Sandbox, open_sandbox, wait_for

@@ -31,10 +31,10 @@ from paramserver.cluster.coordination import node_data
 from paramserver.cluster.map import ClusterMap
 from paramserver.config import CREDENTIAL_FORMAT, ClientCredential, ScriptRunSpec, TableRunSpec
 from paramserver.errors import ParamserverError
+from paramserver.remote.detached import stored
 from paramserver.rpc.wire import registry
 from paramserver.rpc.wire.frames import FRAME_VERSION, OLDEST_CLIENT_PROTOCOL, PROTOCOL
 from paramserver.training import Result, SolverOutcome
-from paramserver.training.detached import stored
 from paramserver.training.driver import rollback
 from tests.harness.messages import message_classes
 from tests.harness.releases.lists import ANY_DEFAULT, Entries, Sections

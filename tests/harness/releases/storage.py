@@ -17,7 +17,7 @@ from paramserver import Optimizer, SyncClient, connect_sync
 from paramserver.checkpoint import open_directory
 from paramserver.client.run_config import observe
 from paramserver.config import ClusterConfig
-from paramserver.training.detached.stored import recent_states
+from paramserver.remote.detached.stored import recent_states
 from tests.harness.durable import TIMEOUT, Shards, shards
 from tests.harness.process import THROTTLED_ENV, Hold, Running, children_of, wait_for_exit
 from tests.harness.releases import Results

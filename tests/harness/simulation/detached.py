@@ -19,11 +19,11 @@ from paramserver.checkpoint.storage.directory import Content
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.errors import BadCheckpoint, ParamserverError
 from paramserver.peer.peer import Peer
+from paramserver.remote.detached.client import ClusterRuns, StoredRuns
+from paramserver.remote.detached.host import DriverHost
+from paramserver.remote.detached.stored import RunState, StoredRun, open_runs
+from paramserver.remote.detached.writer import RunWriter, StoredDriver
 from paramserver.scheduler.run_document import RunDocument
-from paramserver.training.detached.client import ClusterRuns, StoredRuns
-from paramserver.training.detached.host import DriverHost
-from paramserver.training.detached.stored import RunState, StoredRun, open_runs
-from paramserver.training.detached.writer import RunWriter, StoredDriver
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.restarts import drive

@@ -54,8 +54,8 @@ from paramserver.errors import (
     TryAgain,
     UserError,
 )
+from paramserver.remote.detached.stored import StoredRun, part_of
 from paramserver.scheduler.messages import ResumeRun
-from paramserver.training.detached.stored import StoredRun, part_of
 from paramserver.training.driver.driver import Driver
 from paramserver.training.result import Result
 from tests.harness.simulation.arithmetic import row_history

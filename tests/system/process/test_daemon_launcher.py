@@ -14,12 +14,6 @@ import pytest
 
 from paramserver.base import cancel_and_wait
 from paramserver.config import ClusterConfig, LaunchConfig
-from paramserver.daemon import DaemonSettings, Relays, launcher
-from paramserver.daemon.__main__ import DaemonProcess
-from paramserver.daemon.job import DaemonJob, PeersJob
-from paramserver.daemon.messages import Appointment
-from paramserver.daemon.peer_messages import DesiredPeers, ProcessSpec, SyncPeers
-from paramserver.daemon.peers import run_peers
 from paramserver.errors import NotReady
 from paramserver.launch import (
     BootstrapInfo,
@@ -31,9 +25,15 @@ from paramserver.launch import (
     SurveyedHost,
     supervisor,
 )
+from paramserver.remote import DaemonSettings, Relays, RunState
+from paramserver.remote.daemon import launcher
+from paramserver.remote.daemon.__main__ import DaemonProcess
+from paramserver.remote.daemon.job import DaemonJob, PeersJob
+from paramserver.remote.daemon.messages import Appointment
+from paramserver.remote.daemon.peer_messages import DesiredPeers, ProcessSpec, SyncPeers
+from paramserver.remote.daemon.peers import run_peers
+from paramserver.remote.detached.stored import part_of
 from paramserver.rpc import Request, Response
-from paramserver.training import RunState
-from paramserver.training.detached.stored import part_of
 from tests.harness.cluster import until
 from tests.harness.wire import ME, SECRET, serving
 

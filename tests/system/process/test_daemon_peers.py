@@ -12,12 +12,12 @@ from nodes.builtin.driver.session import TrainingSession
 from nodes.run import plan_peers, plan_templates
 from nodes.run.driver.peers import Daemons
 from paramserver.base import cancel_and_wait
-from paramserver.daemon import launcher
-from paramserver.daemon.job import PeersJob
-from paramserver.daemon.messages import DriverEndpoint
-from paramserver.daemon.peers import run_peers
 from paramserver.launch import LOOPBACK, BootstrapInfo, SurveyedHost
 from paramserver.monitor import ProgressDisplay
+from paramserver.remote.daemon import launcher
+from paramserver.remote.daemon.job import PeersJob
+from paramserver.remote.daemon.messages import DriverEndpoint
+from paramserver.remote.daemon.peers import run_peers
 from paramserver.training import Event, Result
 from tests.harness.cluster import recipe_of, until
 from tests.harness.process import THROTTLED_ENV

@@ -29,8 +29,8 @@ from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.checkpoint.storage.identity import init_storage, open_storage
 from paramserver.config.secrets import create_secret_file
 from paramserver.config.sections import ClusterConfig
-from paramserver.training.detached.client import connect_stored_runs
-from paramserver.training.detached.stored import RunState, StoredRun
+from paramserver.remote.detached.client import connect_stored_runs
+from paramserver.remote.detached.stored import RunState, StoredRun
 from tests.harness.file_damage import flip, read_all
 from tests.harness.machines import NEAR_ADDRESS, two_machines
 from tests.harness.process import (

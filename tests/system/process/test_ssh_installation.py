@@ -11,9 +11,10 @@ import pytest
 
 from paramserver.config import SshConfig
 from paramserver.errors import NotReady
-from paramserver.launch import Packages, find_packages
-from paramserver.launch.managers.ssh.connection import log_in
-from paramserver.launch.managers.ssh.wheel import own_wheel, pack
+from paramserver.launch import Packages
+from paramserver.remote import find_packages
+from paramserver.remote.ssh.connection import log_in
+from paramserver.remote.ssh.wheel import own_wheel, pack
 
 DAEMON = b"""
 import sys
@@ -54,9 +55,9 @@ def test_declared_project_is_installed_once_and_then_needs_none_of_its_files(
     tool: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("paramserver.launch.managers.ssh.connection.PIECE_BYTES", 16)
+    monkeypatch.setattr("paramserver.remote.ssh.connection.PIECE_BYTES", 16)
     wheel = replace(own_wheel(), files={**own_wheel().files, "paramserver/__init__.py": DAEMON})
-    monkeypatch.setattr("paramserver.launch.managers.ssh.connection.own_wheel", lambda: wheel)
+    monkeypatch.setattr("paramserver.remote.ssh.connection.own_wheel", lambda: wheel)
     for name in ("HOME", "PATH", "XDG_CACHE_HOME", "XDG_STATE_HOME"):
         monkeypatch.setenv(name, str(tmp_path / "home"))
     Path("home").mkdir()

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from paramserver.errors import NotReady
-from paramserver.training.detached.client import ClusterRuns
-from paramserver.training.detached.host import MAX_FAILURES
-from paramserver.training.detached.stored import Claim, RunState, open_runs, part_of
+from paramserver.remote.detached.client import ClusterRuns
+from paramserver.remote.detached.host import MAX_FAILURES
+from paramserver.remote.detached.stored import Claim, RunState, open_runs, part_of
 from tests.harness.simulation.cluster import Member
 from tests.harness.simulation.detached import RUN_TIMEOUT, DetachedCluster, DetachedScenario
 from tests.harness.simulation.durability import virtual_wall_clock
@@ -159,5 +159,5 @@ def test_a_client_says_once_that_it_waits_for_the_storage(
 
 def test_a_model_of_many_parts_is_downloaded_intact(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("submission", "writer"):
-        monkeypatch.setattr(f"paramserver.training.detached.{module}.PART_BYTES", 50)
+        monkeypatch.setattr(f"paramserver.remote.detached.{module}.PART_BYTES", 50)
     assert simulate(0, detached=True).failure is None

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.daemon import lifecycle
-from paramserver.training import StoredRun
-from paramserver.training.detached.host import MAX_FAILURES
+from paramserver.remote import StoredRun
+from paramserver.remote.daemon import lifecycle
+from paramserver.remote.detached.host import MAX_FAILURES
 from tests.harness.simulation.daemons.scenario import Story, TakeoverScenario
 from tests.harness.simulation.daemons.world import RUN, World
 from tests.harness.simulation.loop import SimulatedLoop

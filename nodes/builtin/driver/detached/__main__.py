@@ -10,9 +10,9 @@ from nodes.run import run_driver
 from paramserver.base import echo, new_identity
 from paramserver.checkpoint import open_storage
 from paramserver.files import Cache
-from paramserver.launch import BootstrapInfo, DriverJob
+from paramserver.launch import BootstrapInfo
 from paramserver.peer import Peer
-from paramserver.training import LOG_FILE, RunWriter, StoredRun
+from paramserver.remote import LOG_FILE, DriverJob, RunWriter, StoredRun
 
 
 async def _drive(document: bytes, info: BootstrapInfo) -> None:

@@ -27,13 +27,8 @@ from paramserver.config import read_secret
 from paramserver.errors import (
     UserError,
 )
-from paramserver.training import (
-    CachedInput,
-    ClusterRuns,
-    Plan,
-    already_training,
-    connect_stored_runs,
-)
+from paramserver.remote import CachedInput, ClusterRuns, already_training, connect_stored_runs
+from paramserver.training import Plan
 
 DRIVER_MODULE = "nodes.builtin.driver.detached.successor"
 MANIFEST_INPUT = "manifest.json"

@@ -1,4 +1,4 @@
-"""The user's side of a run that lives on its SSH hosts; `paramserver.daemon` is their side.
+"""The user's side of a run that lives on its SSH hosts; `paramserver.remote.daemon` is their side.
 
 submitting  decides where the driver runs, and hands the run to that host. Start reading there.
 record      what the user's machine remembers of the run

@@ -29,12 +29,21 @@ from paramserver.base import (
 from paramserver.checkpoint import open_directory
 from paramserver.cli import ClusterTarget
 from paramserver.config import split_address
-from paramserver.daemon import TUNNEL_TIMEOUT, DaemonLogin, DriverSpec, Failover, Membership, Relays
-from paramserver.daemon.messages import Appointment, DriverEndpoint
 from paramserver.errors import NotReady, ParamserverError, TryAgain, UserError
 from paramserver.launch import LOCALHOST, LOOPBACK, register_local_run
+from paramserver.remote import (
+    SUBMISSION_KEY,
+    TUNNEL_TIMEOUT,
+    DaemonLogin,
+    DriverSpec,
+    Failover,
+    Membership,
+    Relays,
+    StoredRuns,
+    SubmitterCopy,
+)
+from paramserver.remote.daemon.messages import Appointment, DriverEndpoint
 from paramserver.rpc import ConnectionPool, Identity, Routes, TcpNetwork, relay_connections
-from paramserver.training import SUBMISSION_KEY, StoredRuns, SubmitterCopy
 
 CHECK_INTERVAL = 0.05
 """Seconds between checks while waiting for an SSH login, which runs on another thread."""

@@ -15,7 +15,7 @@ from contextvars import copy_context
 from nodes.run.detached.ssh.record import RunRecord, SshRunInfo
 from paramserver.base import echo, join_first
 from paramserver.errors import NotReady, TryAgain, UserError
-from paramserver.launch import RunAction, log_in
+from paramserver.remote import RunAction, log_in
 
 
 async def stop_by_signal(info: SshRunInfo, timeout: float) -> list[str]:

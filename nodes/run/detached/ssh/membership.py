@@ -15,7 +15,8 @@ from nodes.run.detached.ssh.record import RunRecord
 from paramserver.base import POLL_INTERVAL, echo, in_background
 from paramserver.config import split_address
 from paramserver.errors import DirectoryInUse, NotReady, TryAgain, UserError
-from paramserver.launch import LOCALHOST, SurveyedHost, survey_hosts
+from paramserver.launch import LOCALHOST, SurveyedHost
+from paramserver.remote import survey_hosts
 from paramserver.training import RunDirectory
 
 PATIENCE = 10

@@ -22,10 +22,10 @@ from paramserver import __version__
 from paramserver.base import StoredFormat, echo, write_atomic
 from paramserver.checkpoint import sync_folder
 from paramserver.config import ClusterConfig, SshConfig
-from paramserver.daemon import DaemonSettings
-from paramserver.daemon.messages import Appointment
 from paramserver.errors import InvalidDocument, UnsupportedFormat, VersionMismatch
 from paramserver.launch import Packages, PeerTemplates, SurveyedHost
+from paramserver.remote import DaemonSettings
+from paramserver.remote.daemon.messages import Appointment
 from paramserver.rpc import PROTOCOL
 from paramserver_kernels.device.cache import user_directory
 from paramserver_kernels.errors import NoWritableDirectory

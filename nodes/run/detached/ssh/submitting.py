@@ -25,9 +25,9 @@ from paramserver import __version__
 from paramserver.base import POLL_INTERVAL, echo
 from paramserver.checkpoint import ObjectUrl
 from paramserver.config import is_loopback
-from paramserver.daemon import DaemonSettings, choose_port
 from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver.launch import LOCALHOST, SurveyedHost
+from paramserver.remote import DaemonSettings, choose_port
 from paramserver.rpc import PROTOCOL
 
 

@@ -14,9 +14,10 @@ from unittest.mock import patch
 
 from nodes.run.detached import watcher
 from paramserver.checkpoint import MODEL_FILE
-from paramserver.daemon.lifecycle import SUBMISSION_TIMEOUT
 from paramserver.launch import LOCALHOST
-from paramserver.training import EVENTS_FILE, term_of
+from paramserver.remote import term_of
+from paramserver.remote.daemon.lifecycle import SUBMISSION_TIMEOUT
+from paramserver.training import EVENTS_FILE
 from tests.harness.simulation.daemons.world import (
     CLUSTER,
     MAX_UNEXPLAINED_SECONDS,

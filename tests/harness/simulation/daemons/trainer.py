@@ -15,7 +15,8 @@ from paramserver.checkpoint.messages import SliceFile, StoredSlice
 from paramserver.checkpoint.runs.saved import folder_name
 from paramserver.config import TableSpec
 from paramserver.errors import BadCheckpoint, StorageFailed
-from paramserver.training import EVENTS_FILE, Result, RunWriter, StoredDriver
+from paramserver.remote import RunWriter, StoredDriver
+from paramserver.training import EVENTS_FILE, Result
 from tests.harness.simulation.loop import InvariantViolation
 
 STEP_SECONDS = 0.7

@@ -26,15 +26,6 @@ from paramserver.base import cancel_and_wait, gather_or_cancel
 from paramserver.checkpoint import attempt_and_step, decode_manifest
 from paramserver.checkpoint.storage.directory import Content
 from paramserver.config import ClusterConfig
-from paramserver.daemon import Failover, Membership
-from paramserver.daemon.messages import (
-    Appointment,
-    CurrentDuties,
-    DaemonReport,
-    DriverEndpoint,
-    RegisterDriver,
-)
-from paramserver.daemon.service import Daemon
 from paramserver.errors import (
     BlobUnavailable,
     NotReady,
@@ -43,9 +34,10 @@ from paramserver.errors import (
     StorageFull,
 )
 from paramserver.launch import LOCALHOST
-from paramserver.rpc import ConnectionPool, Identity, ReceiveBudget
-from paramserver.training import (
+from paramserver.remote import (
     MANIFEST_FILE,
+    Failover,
+    Membership,
     RunState,
     RunView,
     RunWriter,
@@ -54,6 +46,15 @@ from paramserver.training import (
     SubmitterCopy,
     term_of,
 )
+from paramserver.remote.daemon.messages import (
+    Appointment,
+    CurrentDuties,
+    DaemonReport,
+    DriverEndpoint,
+    RegisterDriver,
+)
+from paramserver.remote.daemon.service import Daemon
+from paramserver.rpc import ConnectionPool, Identity, ReceiveBudget
 from tests.harness.simulation.daemons.trainer import STEP_SECONDS, STEPS_PER_CHECKPOINT, Trainer
 from tests.harness.simulation.durability import MemoryDirectory
 from tests.harness.simulation.loop import Process

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from paramserver.config import SshConfig
-from paramserver.launch import find_packages
+from paramserver.remote import find_packages
 from tests.harness import follow_files
 from tests.harness.managers.contract import (
     COMMON,

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.launch.managers.ssh.options import ssh_options
+from paramserver.remote.ssh.options import ssh_options
 
 pytestmark = pytest.mark.integration
 

@@ -29,8 +29,9 @@ from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.config import parse_strict
 from paramserver.errors import UserError
 from paramserver.files import Cache, CachedBlobs
-from paramserver.training import Claim, Result, RunWriter, StoredCopy, StoredRun
-from paramserver.training.detached.messages import FilePart
+from paramserver.remote import Claim, RunWriter, StoredCopy, StoredRun
+from paramserver.remote.detached.messages import FilePart
+from paramserver.training import Result
 from tests.harness.stored_runs import StorageHost
 
 SSH = {"launch.on": "ssh", "launch.ssh.hosts": ["box"]}

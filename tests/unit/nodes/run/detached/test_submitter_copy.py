@@ -16,11 +16,11 @@ from nodes.run.detached.marker import final_state
 from paramserver.checkpoint import BEST_FILE, load_latest
 from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.errors import BadCheckpoint, InvalidDocument, LockLost, StorageFull
-from paramserver.training import CachedInput, SubmitterCopy
-from paramserver.training.detached.stored import part_of
+from paramserver.remote import CachedInput, SubmitterCopy
+from paramserver.remote.detached.stored import part_of
 from tests.harness.checkpoints import act_like_a_fuse_mount
 from tests.harness.stored_runs import StorageHost
-from tests.unit.paramserver.training.test_stored_run import save_checkpoint, take_over
+from tests.unit.paramserver.remote.test_stored_run import save_checkpoint, take_over
 
 SIZE = 1 << 20
 

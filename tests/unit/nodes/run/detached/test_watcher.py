@@ -30,7 +30,7 @@ from paramserver.training.driver.directory import RunDirectory
 from paramserver.training.events import EVENTS_FILE
 from paramserver.training.result import Result
 from tests.harness.stored_runs import StorageHost
-from tests.unit.paramserver.training.test_stored_run import SUBMISSION, save_checkpoint, take_over
+from tests.unit.paramserver.remote.test_stored_run import SUBMISSION, save_checkpoint, take_over
 
 
 class Hosts(StorageHost):

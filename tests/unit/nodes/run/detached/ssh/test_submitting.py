@@ -16,13 +16,13 @@ from nodes.run.detached.ssh.record import FORMAT, RECORD_FILE, SshRunInfo
 from nodes.run.driver.hosts import Survey
 from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.config import ClusterConfig, ScriptRunSpec, SshConfig
-from paramserver.daemon import DaemonSettings
 from paramserver.errors import NotReady, UserError
 from paramserver.launch import Packages, PeerTemplates, SurveyedHost
+from paramserver.remote import DaemonSettings, StoredRun
 from paramserver.rpc import PROTOCOL
-from paramserver.training import RunDirectory, StoredRun
+from paramserver.training import RunDirectory
 from tests.harness.command import run_in_process
-from tests.unit.paramserver.training.test_stored_run import SUBMISSION
+from tests.unit.paramserver.remote.test_stored_run import SUBMISSION
 
 HOSTS = {
     "localhost": SurveyedHost("localhost", is_ready=True),
