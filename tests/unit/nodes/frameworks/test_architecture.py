@@ -20,6 +20,8 @@ FORBIDDEN_NAMES = re.compile(
     r"settrace|setprofile|monitoring|f_trace|f_lasti|getsource\w*|__code__|__closure__"
     r"|co_(code|names|varnames|consts)|\w+Backward\d*|AccumulateGrad|_saved_(self|other|total)\w*"
 )
+SAME_CLASS = ("self", "other", "previous", "cls", "super()")
+"""The names by which a method refers to its own class, or to an instance of it."""
 ALSO_IN_LIBRARIES = {"_buffers", "_metrics", "_models", "_optimizers", "_version"}
 """The private names of libraries that one of our classes happens to have too."""
 
@@ -80,7 +82,7 @@ def test_no_class_uses_the_private_names_of_another() -> None:
                 ):
                     ours.add(name)
                 case ast.Attribute(owner, name) if re.match("_[^_]", name):
-                    if ast.unparse(owner) not in ("self", "other", "cls", "super()"):
+                    if ast.unparse(owner).removeprefix("self._") not in SAME_CLASS:
                         uses.append((module, name, ast.unparse(node)))
     ours -= ALSO_IN_LIBRARIES
     assert [(module, use) for module, name, use in uses if name in ours] == []
