@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from paramserver.remote.daemon.lifecycle import DaemonRole
     from paramserver.remote.daemon.local_driver import LocalDriverLauncher
     from paramserver.remote.daemon.login import DaemonLogin, choose_port
+    from paramserver.remote.daemon.terms import MIN_VOTERS, voters
     from paramserver.remote.detached.client import (
         ClusterRuns,
         RunUnreachable,

@@ -68,6 +68,7 @@ SANS_IO = (
     "paramserver.checkpoint.manifest",
     "paramserver.remote.daemon.lifecycle",
     "paramserver.remote.daemon.takeover",
+    "paramserver.remote.daemon.terms",
     "paramserver.monitor.health.assessment",
     "paramserver.monitor.health.row_usage",
     "nodes.builtin.solvers.conjugate_gradient",

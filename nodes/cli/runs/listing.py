@@ -106,8 +106,8 @@ def list_runs(
             lines.append(indent(quote_remote(f"waiting for {row['waits_for']}"), "    "))
         if row["resume"]:
             lines.append(f"    resume with: {row['resume']}")
-        if row.get("write_error"):
-            lines.append(indent(quote_remote(row["write_error"]), "    "))
+        if problem := row.get("obstacle") or row.get("write_error"):
+            lines.append(indent(quote_remote(problem), "    "))
         if row.get("copied_step") is not None:
             lines.append(
                 f"    at step {row['steps']}; {row['standby']} has a copy of step {row['copied_step']}"

@@ -41,7 +41,14 @@ from paramserver.cluster import is_name
 from paramserver.config import RunSpec
 from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver.launch import find_local_run
-from paramserver.remote import ClusterRuns, DaemonRole, RunState, connect_stored_runs
+from paramserver.remote import (
+    MIN_VOTERS,
+    ClusterRuns,
+    DaemonRole,
+    RunState,
+    connect_stored_runs,
+    voters,
+)
 from paramserver.training import RUNS, read_submitted
 
 T = TypeVar("T")
@@ -184,8 +191,11 @@ async def read_hosted_row(record: RunRecord) -> dict[str, object]:
     """Ask the hosts of a run over SSH for its state, and return its row for ``runs list``."""
     if not record.read().is_compatible:
         return {"status": f"needs paramserver {record.read().release}"}
+    obstacle = None
     with contextlib.suppress(ParamserverError, TimeoutError):
         async with SshRun.connect(record) as run, asyncio.timeout(LISTING_TIMEOUT):
+            reports = await run.find_driver()
+            obstacle = next((one.obstacle for one in reports.values() if one.obstacle), None)
             await run.wait_for_driver_host()
             report = await run.failover.report()
             state = await run.runs.state(run.name) if report is not None else None
@@ -200,8 +210,21 @@ async def read_hosted_row(record: RunRecord) -> dict[str, object]:
                         row["status"] = "failing"
                     elif report.role is not DaemonRole.DRIVING:  # it has rebooted
                         row["status"] = "interrupted"
+                        row["obstacle"] = (
+                            obstacle or report.write_error or _default_obstacle(record)
+                        )
                 return row
-    return {"status": "unreachable"}
+    return {"status": "unreachable", "obstacle": obstacle}
+
+
+def _default_obstacle(record: RunRecord) -> str:
+    """Say why a run has no driver, if none of its hosts does."""
+    appointment = record.read().appointment
+    assert appointment is not None
+    lost = f"{appointment.host} no longer drives it"
+    if voters(appointment):
+        return f"{lost}, and no majority of the hosts has taken over"
+    return f"{lost}, and only {MIN_VOTERS} or more hosts can take over by themselves"
 
 
 def _only_own_run(cluster: ClusterOptions, output: Path | None) -> SelectedRun | None:

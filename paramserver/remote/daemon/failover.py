@@ -1,14 +1,16 @@
 """Appoints, in the user's command, the SSH host that runs the driver, and replaces a lost one.
 
-The hosts hold no election. The command that has the lock of the run's directory is the only arbiter;
-its record is the only authority. The invariant is that each term has one host, and that a command
-accepts a reply only from the host of the recorded term. A term is therefore recorded durably before any
-daemon hears of it, and `Failover.locate` reads the record again for each reply.
+The invariant is that each term has one host, and that a command accepts a reply only from the host of
+the recorded term. Only the command that has the lock of the run's directory begins a term. It records
+that durably before any daemon hears of it, and `Failover.locate` reads the record again for each reply.
 
-For example, host A is cut off in term 1. A command records term 2 for host B, and is killed before it
-has told B. The next command repeats that appointment, or begins term 3 if B is gone too, but it never
-gives term 2 to another host. Meanwhile, A may train on and even finish. Nobody reads its result, and
+For example, host A is cut off. A command records a new term for host B, and is killed before it has
+told B. The next command repeats that appointment, or begins another term if B is gone too, but it never
+gives B's term to another host. Meanwhile, A may train on and even finish. Nobody reads its result, and
 as soon as B or a command reaches it, A ends its driver and becomes an ordinary host.
+
+Three or more hosts can also hold an `election` without a command. Every command therefore asks them for
+a later term before it reads the run, and records that term; see `Failover.find_driver`.
 
 The invariant depends on no timeout. `takeover` decides when a new term is worth the steps that it
 repeats; this module polls the daemons for it, and carries out its decisions.
@@ -17,12 +19,16 @@ repeats; this module polls the daemons for it, and carries out its decisions.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
-from paramserver.base import POLL_INTERVAL, Backoff, cancel_and_wait, gather_or_cancel
+from paramserver.base import (
+    MIN_RETRY_DELAY,
+    POLL_INTERVAL,
+    Backoff,
+    cancel_and_wait,
+)
 from paramserver.config import ClusterConfig
 from paramserver.errors import BadCheckpoint, BlobUnavailable, LockLost, NotReady, ParamserverError
 from paramserver.launch import LOCALHOST
@@ -34,17 +40,15 @@ from paramserver.remote.daemon.messages import (
     DaemonReport,
     ListenForDaemons,
 )
+from paramserver.remote.daemon.polling import ask_daemons, report_timeout
 from paramserver.remote.daemon.service import describe_copy
 from paramserver.remote.daemon.takeover import Poll, Takeover, TakeoverState
+from paramserver.remote.daemon.terms import adopt_latest, begin_term, is_majority, next_term, voters
 from paramserver.remote.detached.stored import StoredRun
 from paramserver.rpc import ConnectionPool, RequestMessage
 
 A = TypeVar("A")
 Reports = Mapping[str, DaemonReport]
-
-MAX_REPORT_TIMEOUT = 5.0
-"""The most seconds to wait for a host's report, which delays the news of all others."""
-MAX_EARLIER_TERMS = 16
 
 
 class Membership(NamedTuple):
@@ -53,6 +57,7 @@ class Membership(NamedTuple):
     hosts: tuple[str, ...]
     outbound: tuple[str, ...] = ()
     job: str = ""
+    proposers: tuple[str, ...] = ()
 
 
 @dataclass(eq=False, repr=False)
@@ -64,7 +69,7 @@ class Failover:
     Args:
         daemons: Returns the address of each daemon to which there is a connection now, by host.
         load: Reads the recorded appointment, which another command may have replaced.
-        save: Records an appointment durably.
+        save: Records an appointment durably, unless the record has a later version by now.
         desired: Returns the hosts that the run should have.
         pool: Connections to the daemons.
         cluster: Supplies the timeouts.
@@ -85,17 +90,29 @@ class Failover:
 
     def __post_init__(self) -> None:
         self._patience = self.cluster.recovery_timeout
-        self._timeout = min(self.cluster.timeout, MAX_REPORT_TIMEOUT)
+        self._timeout = report_timeout(self.cluster)
         self._now = asyncio.get_running_loop().time
         self._damaged: CopyInfo | None = None  # this machine's copy, if it could not be sent
         self._warnings: set[str] = set()  # since the run was last healthy
 
     async def locate(self) -> list[str]:
         """Return a list with the address of the driver's host, or raise `NotReady` if there is none."""
-        appointment = self.load()
-        if appointment is None:
-            raise NotReady("the run has not been started")
-        return [self._address(appointment.host)]
+        return [self._address(self._recorded().host)]
+
+    async def find_driver(self) -> Reports:
+        """Record the term of any election that the hosts have held, and return their reports.
+
+        A majority has obeyed each elected host. So the method returns as soon as the hosts that have
+        not answered are no majority, or else once the first login to each of them has failed.
+        """
+        while (appointment := self.load()) is not None and (everyone := voters(appointment)):
+            is_logging_in = any(map(self.is_logging_in, everyone))
+            reports = await self._ask(dict.fromkeys(self.daemons(), Appoint()))
+            self._learn(reports, None)
+            if not is_logging_in or not is_majority(appointment, everyone - reports.keys()):
+                return reports
+            await asyncio.sleep(MIN_RETRY_DELAY)
+        return {}
 
     async def report(self, host: str | None = None) -> DaemonReport | None:
         """Ask the daemon on ``host``, by default the driver's host, for its report.
@@ -152,7 +169,7 @@ class Failover:
             push: Sends that copy to the driver's host; see `StoredCopy.push`.
 
         Raises:
-            LockLost: A daemon knows a later term than the record.
+            LockLost: A daemon knows a later term than the record, and no host has begun it.
             NotReady: The run has stopped, because no host can write.
         """
         takeover = Takeover(self._patience, self._timeout, self._now())
@@ -160,13 +177,16 @@ class Failover:
         sending: list[asyncio.Task[None]] = []
         try:
             while True:
+                was_sending = (
+                    bool(sending) and not sending[0].done()
+                )  # so a report may predate its end
                 poll = await self._poll(copy, reports, takeover.state is TakeoverState.HANDING_OVER)
                 reports = poll.reports
                 takeover.step(poll, self._now())
                 if takeover.state is not TakeoverState.SENDING:
                     await cancel_and_wait(*sending)
                     sending.clear()
-                elif not sending or sending[0].done():
+                elif not was_sending:
                     await asyncio.gather(*sending)  # raises what `_send` did not expect
                     sending = [asyncio.create_task(self._send(poll.local, push))]
                 if takeover.state is TakeoverState.STOPPED:
@@ -196,29 +216,51 @@ class Failover:
                 requests[host] = Appoint(None, hand_over)
         reports = await self._ask(requests)
         local = await asyncio.to_thread(describe_copy, copy)
-        appointment = recorded
+        appointment = self._learn(reports, local)
         for host, report in reports.items():
             if report.version[0] > appointment.term:
                 raise LockLost(f"{host} obeys a command that uses a copy of this run's directory")
-            appointment = appointment.with_checkpoint(report.version[0], report.checkpoint_seconds)
-        for one in filter(None, [local, *(report.copy for report in reports.values())]):
-            appointment = appointment.with_checkpoint(one.term, one.checkpoint_seconds)
-        if appointment != recorded:
-            self.save(appointment)
+        if (
+            appointment.term > self._recorded().term
+        ):  # a removed host was elected, and must be replaced
+            reports.pop(appointment.host, None)
         if local == self._damaged:
             local = None
         return Poll(appointment, reports, local, logging_in, self.is_down(appointment.host))
 
-    def _revise(self) -> Appointment:
-        """Update the saved `Appointment` to the hosts that the user wants, and return it."""
+    def _learn(self, reports: Reports, local: CopyInfo | None) -> Appointment:
+        """Return the appointment with the latest term and the newest checkpoint that anybody knows.
+
+        It is also recorded, unless its term is that of a host that the user has removed.
+        """
+        recorded = self._recorded()
+        appointment = adopt_latest(recorded, reports.values())
+        for report in reports.values():
+            appointment = appointment.with_checkpoint(report.version[0], report.checkpoint_seconds)
+        for one in filter(None, [local, *(report.copy for report in reports.values())]):
+            appointment = appointment.with_checkpoint(one.term, one.checkpoint_seconds)
+        if appointment.term > recorded.term:
+            if appointment.host not in self.desired().hosts:
+                return appointment
+            appointment = appointment._replace(revision=1)  # so that the daemons take this job back
+            self.echo(f"the hosts have elected {appointment.host} to drive the run")
+        if appointment != recorded:
+            self.save(appointment)
+        return appointment
+
+    def _recorded(self) -> Appointment:
         appointment = self.load()
         if appointment is None:
             raise NotReady("the run has not been started")
+        return appointment
+
+    def _revise(self) -> Appointment:
+        """Update the saved `Appointment` to the hosts that the user wants, and return it."""
+        appointment = self._recorded()
         revised = appointment._replace(**self.desired()._asdict())
         if revised != appointment:
-            revised = revised._replace(revision=appointment.revision + 1)
-            self.save(revised)
-        return revised
+            self.save(revised._replace(revision=appointment.revision + 1))
+        return self._recorded()
 
     async def _appoint(self, old: Appointment, takeover: Takeover) -> bool:
         """Record a new term for the chosen successor, and return True if that was done."""
@@ -229,16 +271,11 @@ class Failover:
             self._warn(f"{reason}, and {host} cannot accept the other hosts' connections")
         if reply is None or takeover.has_slept(self._now()):
             return False
-        new = old._replace(
-            term=old.term + 1,
-            revision=0,
-            host=host,
-            address=reply.address,
-            earlier=(*old.earlier, old.address)[-MAX_EARLIER_TERMS:],
-            sends_run=is_sent,
-            checkpoint_seconds=copy.checkpoint_seconds,
-        )
+        new = begin_term(old, next_term(old), host, reply.address)
+        new = new._replace(sends_run=is_sent, checkpoint_seconds=copy.checkpoint_seconds)
         self.save(new)
+        if self._recorded().term != new.term:  # the hosts have just held an election
+            return False
         takeover.record_activity(new.term, self._now())
         if copy.ended:
             self.echo(f"{reason}: the run has ended, and {host} has its result")
@@ -273,13 +310,4 @@ class Failover:
 
     async def _ask(self, requests: Mapping[str, RequestMessage[A]]) -> dict[str, A]:
         """Send each host its request, and return the replies of those that answer in time."""
-        replies: dict[str, A] = {}
-
-        async def ask(host: str) -> None:
-            with contextlib.suppress(ParamserverError):
-                replies[host] = await self.pool.request(
-                    self._address(host), requests[host], timeout=self._timeout
-                )
-
-        await gather_or_cancel(map(ask, requests))
-        return replies
+        return await ask_daemons(self.pool, self.daemons(), requests, self._timeout)

@@ -15,7 +15,7 @@ LINGER = 12.0
 SUBMISSION_TIMEOUT = 120.0
 """Seconds for which a daemon waits for a command that has lost its login while sending the run."""
 MAX_SILENCE = 24 * 3600.0
-"""Seconds for which a daemon waits for a command, when only a command can continue the run."""
+"""Seconds for which a daemon waits for a command or an election to continue the run."""
 
 
 class DaemonRole(StrEnum):
@@ -25,6 +25,8 @@ class DaemonRole(StrEnum):
     """It has no part in a term. After a restart, it may have the run's files on its disk."""
     RECEIVING = auto()
     """It is the driver's host, and waits until the user's command has sent it the run."""
+    CANDIDATE = auto()
+    """It has begun a term of its own, and waits until a majority of the hosts obeys that."""
     DRIVING = auto()
     """It runs one driver after another."""
     FAILING = auto()
@@ -38,7 +40,7 @@ class DaemonRole(StrEnum):
     CUT_OFF = auto()
     """The driver's host is silent, and may still be training."""
     ORPHANED = auto()
-    """The driver's host refuses connections, so its daemon has died."""
+    """The driver's host refuses connections, so its daemon has died, and no election can follow."""
     COPYING_RESULT = auto()
     """The run has ended, and this standby lacks the result."""
     RELEASED = auto()
@@ -48,12 +50,14 @@ class DaemonRole(StrEnum):
 
 
 class DaemonEvent(Enum):
-    """What can happen to a daemon. The first four begin a term."""
+    """What can happen to a daemon. The first five begin a term."""
 
     APPOINTED = auto()
     APPOINTED_WITHOUT_RUN = auto()
+    NOMINATED = auto()
     OTHER_HOST_APPOINTED = auto()
     EARLIER_PROCESS_APPOINTED = auto()
+    ELECTED = auto()
     RUN_RECEIVED = auto()
     WRITE_FAILED = auto()
     WRITE_SUCCEEDED = auto()
@@ -71,6 +75,8 @@ DRIVER_ROLES = (DaemonRole.RECEIVING, DaemonRole.DRIVING, DaemonRole.FAILING, Da
 """The roles of a host that keeps its term going."""
 _WORKING = (DaemonRole.FOLLOWING, DaemonRole.CUT_OFF, DaemonRole.ORPHANED)
 FOLLOWER_ROLES = (*_WORKING, DaemonRole.COPYING_RESULT, DaemonRole.RELEASED)
+ELECTING_ROLES = (*_WORKING, DaemonRole.CANDIDATE)
+"""The roles of a host that may take over."""
 _ANY = tuple(role for role in DaemonRole if role is not DaemonRole.REMOVED)
 
 TRANSITIONS: dict[tuple[DaemonRole, DaemonEvent], DaemonRole] = {
@@ -78,8 +84,10 @@ TRANSITIONS: dict[tuple[DaemonRole, DaemonEvent], DaemonRole] = {
     for roles, event, target in (
         (_ANY, DaemonEvent.APPOINTED, DaemonRole.DRIVING),
         (_ANY, DaemonEvent.APPOINTED_WITHOUT_RUN, DaemonRole.RECEIVING),
+        (_ANY, DaemonEvent.NOMINATED, DaemonRole.CANDIDATE),
         (_ANY, DaemonEvent.OTHER_HOST_APPOINTED, DaemonRole.FOLLOWING),
         (_ANY, DaemonEvent.EARLIER_PROCESS_APPOINTED, DaemonRole.IDLE),
+        ([DaemonRole.CANDIDATE], DaemonEvent.ELECTED, DaemonRole.DRIVING),
         ([DaemonRole.RECEIVING], DaemonEvent.RUN_RECEIVED, DaemonRole.DRIVING),
         ([DaemonRole.DRIVING], DaemonEvent.WRITE_FAILED, DaemonRole.FAILING),
         ([DaemonRole.FAILING], DaemonEvent.WRITE_SUCCEEDED, DaemonRole.DRIVING),
@@ -129,6 +137,7 @@ class Lifecycle:
         self._idle_timeouts = {
             DaemonRole.IDLE: LINGER,
             DaemonRole.RECEIVING: SUBMISSION_TIMEOUT,
+            DaemonRole.CANDIDATE: MAX_SILENCE,
             DaemonRole.RESIGNED: MAX_SILENCE,  # only its memory holds the reason
             DaemonRole.FINISHED: LINGER,
             DaemonRole.CUT_OFF: MAX_SILENCE,

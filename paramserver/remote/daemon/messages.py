@@ -30,20 +30,22 @@ class DriverEndpoint(NamedTuple):
 
 
 class Appointment(NamedTuple):
-    """The decision of the user's command about where a run is driven, and which hosts it has.
+    """The decision about where a run is driven, and which hosts it has.
 
     Attributes:
-        term: Starts at 1, and rises whenever a daemon is chosen to run the driver.
-        revision: Rises whenever ``hosts``, ``outbound`` or ``job`` change within the term.
+        term: Starts at 1, and rises whenever a daemon is chosen to run the driver; see `terms`.
+        revision: Rises whenever the user's command changes ``hosts``, or the three fields after it.
         host: The name of the driver's host.
         address: Where the other daemons reach the daemon of that host.
         hosts: The names of the run's hosts. If ``host`` is not among them, it hands the run over.
         outbound: Those of the hosts to which no other host can connect: the user's machine.
         job: What a daemon needs to start a driver. It is written to disk, so it holds no secret.
+        proposers: All hosts that the run has ever had, in the order in which they came.
         earlier: The ``address`` of each of the last few terms.
         sends_run: True if ``host`` must start from the copy that the user's command sends it.
-        checkpoint_seconds: The `RunState.checkpoint_seconds` of the term's newest checkpoint. Each
-            machine raises this in its own record as it hears of checkpoints, without a new revision.
+        checkpoint_seconds: The `RunState.checkpoint_seconds` of the newest checkpoint. Each machine
+            raises this in its own record as it hears of checkpoints, without a new revision. Only a
+            term of the user's command lowers it.
     """
 
     term: Count
@@ -53,6 +55,7 @@ class Appointment(NamedTuple):
     hosts: tuple[str, ...]
     outbound: tuple[str, ...] = ()
     job: str = ""
+    proposers: tuple[str, ...] = ()
     earlier: tuple[str, ...] = ()
     sends_run: bool = False
     checkpoint_seconds: Seconds = 0.0
@@ -126,11 +129,14 @@ class DaemonReport:
 
     Attributes:
         version: The `Appointment.version` that it obeys.
+        driver_address: The `Appointment.address` of that term.
         role: Its role in that term.
         checkpoint_seconds: Its `Appointment.checkpoint_seconds`.
         copy: What is on its disk.
         silence: The seconds for which it has tried in vain to reach the driver's host.
         has_heard: True if it has ever reached the driver's host of this term.
+        has_resigned: True if it could not write as the driver's host, and has stored nothing since.
+        obstacle: Why it has no driver to work for, and finds no host that may take over.
         has_run: True if ``copy`` is the run's current state, which it then serves.
         has_driver: True while a driver process exists.
         endpoint: How to reach that driver.
@@ -141,11 +147,14 @@ class DaemonReport:
     """
 
     version: tuple[int, int]
+    driver_address: str
     role: Annotated[DaemonRole, Strict(False)]
     checkpoint_seconds: Seconds
     copy: CopyInfo | None
     silence: Seconds
     has_heard: bool
+    has_resigned: bool
+    obstacle: str | None
     has_run: bool = False
     has_driver: bool = False
     endpoint: DriverEndpoint | None = None
@@ -191,6 +200,7 @@ class Duties(NamedTuple):
         ended: True if the run has ended.
         step: The step of the run's newest checkpoint.
         checkpoint_seconds: The run's training time up to that checkpoint.
+        addresses: The name of each voter that listens, with its daemon's address.
     """
 
     endpoint: DriverEndpoint | None = None
@@ -199,6 +209,7 @@ class Duties(NamedTuple):
     ended: bool = False
     step: Count = 0
     checkpoint_seconds: Seconds = 0.0
+    addresses: tuple[tuple[str, str], ...] = ()
 
 
 @message(8006)
@@ -219,6 +230,7 @@ class PollDuties(RequestMessage[CurrentDuties]):
         known: The duties that it knows.
         copy: What is on its disk.
         error: Why it has failed to copy the run.
+        address: Where the other daemons reach it, if it listens.
     """
 
     host: str
@@ -226,3 +238,4 @@ class PollDuties(RequestMessage[CurrentDuties]):
     known: Duties
     copy: CopyInfo | None
     error: str | None
+    address: str | None

@@ -1,8 +1,8 @@
 """One host's daemon for one run. It obeys the highest `Appointment` that it has heard of.
 
 The daemon of the driver's host runs drivers (`driving`). Every other daemon polls it for its duties:
-to run peers for a driver and, as the standby, to copy the run. `failover` explains the terms, and
-`lifecycle` decides the daemon's role. This module only does the I/O of each role.
+to run peers for a driver and, as the standby, to copy the run. `failover` explains the terms,
+`election` how a daemon begins one, and `lifecycle` decides its role. This module does each role's I/O.
 """
 
 from __future__ import annotations
@@ -29,10 +29,12 @@ from paramserver.base import (
 )
 from paramserver.checkpoint import Directory, StorageCalls, attempt_and_step
 from paramserver.config import ClusterConfig
-from paramserver.errors import InvalidDocument, NotReady, ParamserverError, StorageFailed
+from paramserver.errors import InvalidDocument, LockLost, NotReady, ParamserverError, StorageFailed
 from paramserver.files import CachedBlobs
 from paramserver.remote.daemon.driving import DriverRunner, RunDriver
+from paramserver.remote.daemon.election import Election
 from paramserver.remote.daemon.lifecycle import (
+    ELECTING_ROLES,
     FOLLOWER_ROLES,
     LINGER,
     DaemonEvent,
@@ -54,11 +56,13 @@ from paramserver.remote.daemon.messages import (
     RegisterDriver,
 )
 from paramserver.remote.daemon.readers import Readers
+from paramserver.remote.daemon.terms import begin_term, is_elected, next_term, voters
 from paramserver.remote.detached.client import StoredRuns
 from paramserver.remote.detached.messages import ReadStates
 from paramserver.remote.detached.replication import StoredCopy, term_of
 from paramserver.remote.detached.stored import StoredRun
 from paramserver.rpc import ConnectionPool, Request, Response, collect_handlers, handles
+from paramserver.training.copies.messages import CommitCopy
 
 log = logging.getLogger(__name__)
 
@@ -140,6 +144,7 @@ class Daemon:
         self._address: str | None = None
         self._leaving = asyncio.Event()
         self._lifecycle = Lifecycle(cluster.recovery_timeout, self._now())
+        self._election = Election(host, pool, cluster)
         self._has_resigned = False  # in this or an earlier term, and has stored no checkpoint since
         self._copy: CopyInfo | None = None
         self._stop_requested = False
@@ -149,6 +154,7 @@ class Daemon:
         with contextlib.suppress(ValidationError):
             content = storage.read(APPOINTMENT_FILE, MAX_APPOINTMENT_BYTES)
             self.appointment = _APPOINTMENT.validate_json(content or b"")
+        self._stored_appointment = self.appointment
         self.handlers = collect_handlers(self)
         self.handlers.update(dict.fromkeys(self._readers.handlers, self._serve_stored))
 
@@ -210,10 +216,12 @@ class Daemon:
         """
         work = [self._watch_storage()]
         if self._runner is not None:
-            earlier = self._runner.appointment.earlier
-            work += [self._drive(self._runner), self._keep_peers(), *map(self._announce, earlier)]
+            others = sorted({*self._runner.appointment.earlier, *self._election.addresses.values()})
+            work += [self._drive(self._runner), self._keep_peers(), *map(self._announce, others)]
         elif self._lifecycle.role in FOLLOWER_ROLES:
             work += [self._poll(term), self._keep_peers(), self._keep_copy()]
+        if self._lifecycle.role in ELECTING_ROLES:
+            work.append(self._watch_driver(term))
         await self._run_until(
             gather_or_cancel(work), lambda: self._term != term or self._should_exit()
         )
@@ -240,18 +248,20 @@ class Daemon:
         if appointment.version < self._version:
             return
         if known is not None:
-            appointment = appointment.with_checkpoint(known.term, known.checkpoint_seconds)
+            term = appointment.term if is_elected(appointment.term) else known.term
+            appointment = appointment.with_checkpoint(term, known.checkpoint_seconds)
         if appointment.term != self._term:
             self._enter_term(appointment)
         self.appointment = appointment
         if self._runner is not None:
             self._runner.appointment = appointment
         self._changes.notify()
-        if appointment != known:
+        if appointment != self._stored_appointment:
             # A full disk must not keep a deposed driver alive, and no restarted daemon starts one.
             with contextlib.suppress(StorageFailed):
                 content = _APPOINTMENT.dump_json(appointment)
                 await self._calls.run(self._storage.write, APPOINTMENT_FILE, content)
+                self._stored_appointment = appointment
 
     def _enter_term(self, appointment: Appointment) -> None:
         log.info("term %d: the driver's host is %s", appointment.term, appointment.host)
@@ -266,22 +276,22 @@ class Daemon:
             self._runner = DriverRunner(
                 appointment, self._replica, self._cluster, self._run_driver, handle
             )
-            handle(
-                DaemonEvent.APPOINTED_WITHOUT_RUN
-                if appointment.sends_run
-                else DaemonEvent.APPOINTED
-            )
+            if is_elected(appointment.term):
+                handle(DaemonEvent.NOMINATED)
+            elif appointment.sends_run:
+                handle(DaemonEvent.APPOINTED_WITHOUT_RUN)
+            else:
+                handle(DaemonEvent.APPOINTED)
 
     def _on_change(self) -> None:
         self._handle(self._term, DaemonEvent.RUN_RECEIVED)
 
     async def _drive(self, runner: DriverRunner) -> None:
-        """Run drivers from when the run has arrived until this host resigns."""
+        """Run drivers from when this host has the run and is elected, until it resigns."""
         lifecycle = self._lifecycle
-        while lifecycle.role is DaemonRole.RECEIVING:
-            await self._changes.until(
-                lambda: lifecycle.role is not DaemonRole.RECEIVING, POLL_INTERVAL
-            )
+        waiting = (DaemonRole.RECEIVING, DaemonRole.CANDIDATE)
+        while lifecycle.role in waiting:
+            await self._changes.until(lambda: lifecycle.role not in waiting, POLL_INTERVAL)
         await self._run_until(runner.run(), lambda: lifecycle.role is DaemonRole.RESIGNED)
 
     async def _run_until(
@@ -316,7 +326,7 @@ class Daemon:
             await asyncio.sleep(POLL_INTERVAL)
 
     async def _announce(self, address: str) -> None:
-        """Send the current appointment to a former driver's host, retrying until it answers.
+        """Send the current appointment to a host of an earlier term, retrying until it answers.
 
         That host can then rejoin the run even if the user's command is not attached.
         """
@@ -327,6 +337,44 @@ class Daemon:
                 return
             await asyncio.sleep(timeout * LONG_POLL_FRACTION)
 
+    @property
+    def _is_voter(self) -> bool:
+        return self.appointment is not None and self._host in voters(self.appointment)
+
+    @property
+    def _can_elect(self) -> bool:
+        """True if this daemon knows where the other voters are. A restarted one must learn it anew."""
+        return self._is_voter and bool(self._election.addresses)
+
+    async def _watch_driver(self, term: int) -> None:
+        """Poll the other hosts while there is no driver, and take over if `Election` says so."""
+        while self._term == term:
+            if self._is_voter:
+                with contextlib.suppress(ParamserverError):  # the others then miss its vote
+                    await self._own_address()
+            # A host without a copy cannot take over, so it spares the others its polls at each start.
+            lacks_driver = self._silence or (self.endpoint is None and self._copy is not None)
+            if lacks_driver and self._can_elect and self._lifecycle.role in ELECTING_ROLES:
+                await self._poll_voters(term)
+            else:
+                self._election.reset()
+            await asyncio.sleep(POLL_INTERVAL)
+
+    async def _poll_voters(self, term: int) -> None:
+        assert self.appointment is not None
+        is_candidate = self._lifecycle.role is DaemonRole.CANDIDATE
+        # A command knows more copies, so it has the first turn. Both at once would restart the driver.
+        delay = self._cluster.recovery_timeout if self._has_login() and not is_candidate else 0.0
+        learned, is_chosen = await self._election.poll(self.appointment, delay)
+        await self._obey(learned)
+        if not is_chosen or self._term != term or self._address is None:
+            return
+        if is_candidate:
+            self._handle(term, DaemonEvent.ELECTED)
+        else:
+            own = next_term(self.appointment, self._host)
+            await self._obey(begin_term(self.appointment, own, self._host, self._address))
+
     async def _locate(self) -> list[str]:
         assert self.appointment is not None
         return [self._route(self.appointment)]
@@ -336,15 +384,18 @@ class Daemon:
         timeout = self._cluster.timeout
         while self._term == term:
             started = self._now()
-            poll = PollDuties(self._host, self._version, self._duties, self._copy, self._copy_error)
+            poll = PollDuties(
+                self._host, self._version, self._duties, self._copy, self._copy_error, self._address
+            )
             try:
                 (address,) = await self._locate()
                 reply = await self._pool.request(address, poll, timeout=timeout)
             except ParamserverError as error:
                 await asyncio.sleep(POLL_INTERVAL)
                 is_refused = isinstance(error.__cause__, ConnectionRefusedError)
+                is_final = is_refused and not self._can_elect
                 self._handle(
-                    term, DaemonEvent.POLL_REFUSED if is_refused else DaemonEvent.POLL_FAILED
+                    term, DaemonEvent.POLL_REFUSED if is_final else DaemonEvent.POLL_FAILED
                 )
                 if self._term == term:
                     # Any longer time was a pause of this machine.
@@ -360,6 +411,7 @@ class Daemon:
         self._duties = duties
         self._silence = 0.0
         self._has_heard = True
+        self._election.addresses.update(duties.addresses)
         # Only now, because this host may hold the last copy while the driver's host is silent.
         if self._host not in self.appointment.hosts:
             self._leaving.set()
@@ -439,6 +491,9 @@ class Daemon:
         is_receiving = self._lifecycle.role is DaemonRole.RECEIVING
         # Until the run has arrived, the state on this disk is missing or stale.
         is_upload = is_receiving and not isinstance(request.message, ReadStates)
+        if isinstance(request.message, CommitCopy) and not is_receiving:
+            # It would replace the files of a running driver, and delete the log of its checkpoints.
+            raise LockLost(f"{self._host} no longer waits for a copy of the run")
         if not (is_upload or self._has_run):
             await self._read_storage()  # the term may just have begun
             if not self._has_run:
@@ -459,11 +514,14 @@ class Daemon:
         await self._read_storage()
         report = DaemonReport(
             version=self._version,
+            driver_address=self.appointment.address if self.appointment else "",
             role=self._lifecycle.role,
             checkpoint_seconds=self.appointment.checkpoint_seconds if self.appointment else 0.0,
             copy=self._copy,
             silence=self._silence,
             has_heard=self._has_heard,
+            has_resigned=self._has_resigned,
+            obstacle=self._election.obstacle,
             has_run=self._has_run,
         )
         runner = self._runner
@@ -483,10 +541,14 @@ class Daemon:
 
     @handles(ListenForDaemons)
     async def _listen_for_daemons(self, request: Request[ListenForDaemons]) -> Response:
+        return Response(DaemonAddress(await self._own_address()))
+
+    async def _own_address(self) -> str:
+        """Accept the other daemons' connections from now on, and return the address for them."""
         async with self._listening:
             if self._address is None:
                 self._address = await self._listen()
-        return Response(DaemonAddress(self._address))
+        return self._address
 
     @handles(RegisterDriver)
     def _register_driver(self, request: Request[RegisterDriver]) -> Response:
@@ -506,13 +568,20 @@ class Daemon:
             return Response(CurrentDuties(Duties(), self.appointment))
         if runner is None or poll.version[0] != runner.appointment.term:
             raise NotReady(f"{self._host} does not drive the run")
+        addresses = self._election.addresses
+        if poll.address is not None and poll.host in voters(runner.appointment):
+            addresses |= {self._host: runner.appointment.address, poll.host: poll.address}
         runner.standby.record(poll, self._now())
         runner.standby.update(runner.appointment, self._now())
         if poll.host == runner.standby.host and poll.copy != self._copy and poll.error is None:
             self._lifecycle.keep_alive(self._now())  # a file may still be on its slow way there
 
         def current() -> CurrentDuties:
-            duties = Duties(runner.endpoint, stop_requested=self._stop_requested)
+            duties = Duties(
+                runner.endpoint,
+                stop_requested=self._stop_requested,
+                addresses=tuple(addresses.items()),
+            )
             if self._has_run and self._copy is not None:
                 duties = duties._replace(
                     is_standby=runner.standby.host == poll.host,

@@ -1,13 +1,15 @@
 """The state machine that decides whether and where a run's driver moves. It does no I/O.
 
-`failover` polls the daemons, passes their reports to `Takeover.step`, and does what the new state
-asks for. Three rules decide:
+`failover` polls the daemons for the user's command, and `election` does so for a host. Both pass the
+reports to `Takeover.step`, and do what the new state asks for. Four rules decide:
 
 1. **A driver is lost if it cannot make progress**: its host has rebooted, cannot write, or is silent to
    a second machine too. This machine's own failure to reach a host is no evidence, because it may
    just be offline.
 2. **The run continues from its newest copy**, on a host or on this machine.
 3. **No takeover is automatic if that copy is more than `MAX_LAG` behind the newest known checkpoint.**
+4. **A host decides only while it reaches a majority.** Without one it counts as offline, so after an
+   outage of the network, the driver's host has its full time to answer again.
 
 For example, host C was the standby in the first hour of a run, and B has been since. In the eighth
 hour, this machine and C lose the driver's host and B for a minute. C has heard of every checkpoint, so
@@ -22,9 +24,10 @@ from collections.abc import Collection, Iterator, Mapping
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
-from paramserver.base import POLL_INTERVAL
+from paramserver.base import POLL_INTERVAL, join_first
 from paramserver.launch import LOCALHOST
 from paramserver.remote.daemon.lifecycle import DRIVER_ROLES, DaemonRole
+from paramserver.remote.daemon.terms import is_majority, voters
 
 if TYPE_CHECKING:
     from paramserver.remote.daemon.messages import Appointment, CopyInfo, DaemonReport
@@ -34,7 +37,7 @@ MAX_LAG = 5
 
 
 class TakeoverState(Enum):
-    """The states of a command that supervises a run."""
+    """The states of a command that supervises a run, or of a host in its place."""
 
     WATCHING = auto()
     """The driver's host keeps the run going."""
@@ -71,6 +74,7 @@ _POLLING = (
     TakeoverState.HANDING_OVER,
     TakeoverState.WAITING,
     TakeoverState.APPOINTING,
+    TakeoverState.STOPPED,  # a host polls on
 )
 
 TRANSITIONS: dict[tuple[TakeoverState, PollEvent], TakeoverState] = {
@@ -125,6 +129,7 @@ class Takeover:
         patience: ``cluster.recovery_timeout``.
         timeout: The longest time that a poll takes.
         now: The time of the first poll's start.
+        judge: The host that decides, or None for the user's command.
 
     Attributes:
         state: The current state.
@@ -134,11 +139,14 @@ class Takeover:
 
     successor: HostChoice
 
-    def __init__(self, patience: float, timeout: float, now: float) -> None:
+    def __init__(
+        self, patience: float, timeout: float, now: float, judge: str | None = None
+    ) -> None:
         self.state = TakeoverState.WAITING
         self.reason: str | None = None
         self._patience = patience
         self._timeout = timeout
+        self._judge = judge
         self._polled_at = now
         self._was_online = False
         self._heard_at = -math.inf  # when the driver's host last answered this command
@@ -161,7 +169,10 @@ class Takeover:
     def step(self, poll: Poll, now: float) -> None:
         """Move to the state that a poll calls for."""
         is_stale = self.has_slept(now)
-        is_online = any(host != LOCALHOST for host in poll.reports)
+        if self._judge is None:
+            is_online = any(host != LOCALHOST for host in poll.reports)
+        else:
+            is_online = is_majority(poll.appointment, poll.reports)
         if is_stale or is_online != self._was_online or not poll.reports:
             self._missed_since = now
         self._was_online = is_online
@@ -191,13 +202,14 @@ class Takeover:
         if report.role not in DRIVER_ROLES:
             if report.role is DaemonRole.RESIGNED and appointment.term == self._active_term:
                 self._failed_at[host] = appointment.checkpoint_seconds
-            # A host that has rebooted with the run on its disk has the newest copy itself.
-            resumes_itself = report.role is DaemonRole.IDLE and report.has_run
-            if resumes_itself or self._knows_all_copies(poll, now):
+            # A host that has rebooted with the run on its disk has the newest copy itself, unless the
+            # others have elected its successor meanwhile.
+            has_rebooted = report.role is DaemonRole.IDLE and report.has_run
+            if (has_rebooted and not voters(appointment)) or self._knows_all_copies(poll, now):
                 return PollEvent.DRIVER_LOST, problem or f"the run's processes on {host} have ended"
             return PollEvent.DRIVER_SUSPECTED, problem
         self.record_activity(appointment.term, now)
-        if report.role is DaemonRole.RECEIVING:
+        if report.role is DaemonRole.RECEIVING and self._judge is None:
             if poll.local is None:
                 return PollEvent.DRIVER_LOST, "this machine's copy of the run is damaged"
             return PollEvent.DRIVER_LACKS_RUN, None
@@ -230,7 +242,7 @@ class Takeover:
                 is_witnessed = True
         if is_witnessed and not is_heard:
             return PollEvent.DRIVER_LOST, f"{host} does not answer"
-        if now - self._missed_since <= self._patience + 3 * self._timeout:
+        if self._judge or now - self._missed_since <= self._patience + 3 * self._timeout:
             return PollEvent.DRIVER_SUSPECTED, None  # the other hosts may be about to miss it too
         return PollEvent.DRIVER_SUSPECTED, (
             f"this machine cannot reach {host}, which may still be training: if it is gone, "
@@ -244,12 +256,20 @@ class Takeover:
         if not poll.reports or not missing.isdisjoint(poll.logging_in):
             return False
         waited = now - self._missed_since
-        return waited >= (self._patience if missing - {driver} else self._timeout)
+        if self._judge is None:
+            missing.discard(driver)  # the other hosts have measured its silence
+        return waited >= (self._patience if missing else self._timeout)
 
     def _choose_successor(self, poll: Poll) -> tuple[PollEvent, str | None]:
         """Choose where a run whose driver is lost continues, or say why it cannot."""
         appointment = poll.appointment
         host = appointment.host
+        if self._judge is not None and not is_majority(appointment, poll.reports):
+            everyone = voters(appointment)
+            return PollEvent.COPY_AWAITED, (
+                f"{self.reason}, and {self._judge} reaches no majority of the hosts: it misses "
+                + join_first(sorted(everyone - poll.reports.keys()))
+            )
         has_resigned = host in poll.reports and poll.reports[host].role is DaemonRole.RESIGNED
         if has_resigned and _is_being_copied(poll):
             return (
@@ -282,6 +302,9 @@ class Takeover:
         """Yield each way in which a reachable host could continue the run."""
         for host, report in sorted(poll.reports.items()):
             if self._failed_at.get(host, -math.inf) >= poll.appointment.checkpoint_seconds:
+                continue
+            # The hosts must agree on who stands, so they go by the reports, not by what each has seen.
+            if self._judge and (report.has_resigned or host not in voters(poll.appointment)):
                 continue
             if report.copy is not None:
                 yield HostChoice(host, report.copy, is_sent=False)

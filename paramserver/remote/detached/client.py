@@ -130,6 +130,8 @@ class StoredRuns:
         pool: Connections to those addresses.
         cluster: Supplies the timeouts.
         place: Names the storage in messages.
+        search: Finds out whether the runs have moved. It is called before the first request, and after
+            each that has failed. It bounds its own wait.
 
     Attributes:
         received: The number of bytes downloaded so far.
@@ -141,10 +143,12 @@ class StoredRuns:
         pool: ConnectionPool,
         cluster: ClusterConfig,
         place: str = "the cluster's storage",
+        search: Callable[[], Awaitable[object]] | None = None,
     ) -> None:
         self.place = place
         self.received = 0
         self._locate = locate
+        self._search = search
         self._pool = pool
         self._cluster = cluster
         self._address: str | None = None
@@ -359,6 +363,8 @@ class StoredRuns:
             echo(f"waiting up to {remaining:.0f} s for {self.place}: {error}")
 
     async def _next_host(self) -> str:
+        if self._search is not None:
+            await self._search()
         hosts = await self._locate()
         if not hosts:
             raise NotReady("nothing serves it")

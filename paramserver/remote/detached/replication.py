@@ -10,7 +10,7 @@ Each term has its own range of tenures, and a tenure is part of the key of every
 writes. A key thus means the same content on all hosts, and a later term's state outranks an earlier's.
 
 For example, host A is cut off in tenure 1, and trains on to step 90. Host B continues from step 40 in
-tenure 1001. A returns and becomes B's standby. Until A writes a state of tenure 1001, its own state
+a later term. A returns and becomes B's standby. Until A writes a state of that term, its own state
 of step 90 is intact. From then on, nothing refers to its steps 41 to 90, even if A crashes before it
 has deleted them.
 """

@@ -25,6 +25,8 @@ SCENARIOS = [
     TakeoverScenario(("a",), ("reboot", "driver_fails"), "attached", is_submission_slow=True),
     TakeoverScenario(("a", "b"), ("driver_disk_full", "all_disks_full"), "attached"),
     TakeoverScenario(("a", "b", "c"), ("stale_copy", "several_lost"), "attached"),
+    TakeoverScenario(("a", "b", "c"), ("minority", "outage", "lost_candidate"), "split"),
+    TakeoverScenario(("a", "b", "c", "d", "e"), ("election", "removed_winner"), "overnight"),
 ]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import compress
@@ -41,8 +41,9 @@ from paramserver.remote import (
     Relays,
     StoredRuns,
     SubmitterCopy,
+    voters,
 )
-from paramserver.remote.daemon.messages import Appointment, DriverEndpoint
+from paramserver.remote.daemon.messages import Appointment, DaemonReport, DriverEndpoint
 from paramserver.rpc import ConnectionPool, Identity, Routes, TcpNetwork, relay_connections
 
 CHECK_INTERVAL = 0.05
@@ -90,13 +91,15 @@ class SshRun:
             pool=self._control,
             cluster=self._cluster,
             echo=echo,
-            is_logging_in=lambda host: host in self.logins and self.logins[host].is_first,
+            is_logging_in=self._is_logging_in,
             is_down=lambda host: host in self.logins and self.logins[host].is_down,
         )
         patient = self._cluster.model_copy(
             update={"timeout": max(self._cluster.timeout, TUNNEL_TIMEOUT)}
         )
-        self.runs = StoredRuns(self._locate, self._transfers, patient, "the driver's host")
+        self.runs = StoredRuns(
+            self._locate, self._transfers, patient, "the driver's host", self.find_driver
+        )
 
     @classmethod
     @contextlib.asynccontextmanager
@@ -139,9 +142,22 @@ class SshRun:
 
     async def wait_for_logins(self, hosts: Iterable[str]) -> None:
         """Log in to ``hosts``, and wait until each first attempt has succeeded, failed or timed out."""
-        for login in [*map(self.log_in, hosts)]:
-            while login.is_first and not login.has_ended:  # noqa: ASYNC110 (a thread sets these)
-                await asyncio.sleep(CHECK_INTERVAL)
+        names = [self.log_in(host).host.name for host in hosts]
+        while any(map(self._is_logging_in, names)):  # noqa: ASYNC110 (a thread ends each attempt)
+            await asyncio.sleep(CHECK_INTERVAL)
+
+    def _is_logging_in(self, host: str) -> bool:
+        login = self.logins.get(host)
+        return login is not None and login.is_first and not login.has_ended
+
+    async def find_driver(self) -> Mapping[str, DaemonReport]:
+        """Log in to the hosts if they can hold an election; see `Failover.find_driver`."""
+        info = self.record.read()
+        if info.is_closed or info.appointment is None:
+            return {}
+        for host in voters(info.appointment) & info.hosts.keys():
+            self.log_in(host)
+        return await self.failover.find_driver()
 
     async def wait_for_driver_host(self) -> None:
         """Wait for the first attempt to log in to the driver's host.
@@ -166,7 +182,8 @@ class SshRun:
 
     def _save(self, appointment: Appointment) -> None:
         with self.record.editing() as info:
-            info.appointment = appointment
+            if info.appointment is None or appointment.version >= info.appointment.version:
+                info.appointment = appointment
 
     def _membership(self) -> Membership:
         info = self.record.read()
@@ -178,7 +195,7 @@ class SshRun:
             hosts.append(replace(host, is_ready=host.is_ready and is_connected))
         outbound = tuple(host.name for host in hosts if host.address is None)
         job = DriverSpec(hosts=tuple(hosts)).model_dump_json()
-        return Membership(tuple(info.hosts), outbound, job)
+        return Membership(tuple(info.hosts), outbound, job, info.proposers)
 
     async def supervise(self) -> None:
         """Keep the run going, and serve its status page on this machine, until cancelled."""

@@ -54,6 +54,8 @@ async def add_host(run: SshRun, host: SurveyedHost) -> None:
     with run.record.editing() as info:
         info.hosts[host.name] = host
         info.removed.pop(host.name, None)
+        if host.name not in info.proposers:
+            info.proposers += (host.name,)
     if host.name == LOCALHOST:  # its daemon belongs to the attached command
         return
     login = run.log_in(host.name)
@@ -79,6 +81,7 @@ async def remove_host(run: SshRun, host: str) -> None:
     await run.wait_for_logins(
         name for name, one in info.hosts.items() if one.is_ready or name == host
     )
+    await run.find_driver()  # if the hosts have elected this one, it must hand the run over
     login = run.logins[host]
     if len(info.hosts) == 1 and login.address is not None:
         raise UserError(f"{host} is the run's last host: `paramserver runs stop` ends the run")

@@ -44,6 +44,7 @@ class SshRunInfo(BaseModel):
         packages: What the hosts must install.
         status_port: The local port of the status page; 0 for any.
         hosts: The hosts that the run should have.
+        proposers: All hosts that it has ever had; see `Appointment.proposers`. Names are only appended.
         removed: The hosts that the user has removed, and that may still have files of the run.
         caching: The hosts that have deleted the run's files, and still have its data in their caches.
         origin: How the run was submitted, for a copy in another directory.
@@ -61,6 +62,7 @@ class SshRunInfo(BaseModel):
     packages: Packages
     status_port: int
     hosts: dict[str, SurveyedHost]
+    proposers: tuple[str, ...] = ()
     removed: dict[str, SurveyedHost] = {}
     caching: set[str] = set()
     origin: RunOrigin | None = None

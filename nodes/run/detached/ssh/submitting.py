@@ -179,6 +179,7 @@ def _describe(
         packages=survey.packages,
         status_port=settings.status.port,
         hosts={host.name: host for host in survey.hosts},
+        proposers=tuple(host.name for host in survey.hosts),
         origin=session.origin,
         release=__version__,
         protocol=PROTOCOL,

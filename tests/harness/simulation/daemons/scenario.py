@@ -17,6 +17,7 @@ from paramserver.checkpoint import MODEL_FILE
 from paramserver.launch import LOCALHOST
 from paramserver.remote import term_of
 from paramserver.remote.daemon.lifecycle import SUBMISSION_TIMEOUT
+from paramserver.remote.daemon.terms import is_elected
 from paramserver.training import EVENTS_FILE
 from tests.harness.simulation.daemons.world import (
     CLUSTER,
@@ -36,6 +37,8 @@ LAYOUTS = (
     ("a", "b"),
     ("a", "b", "c"),
     ("a", "b", "c", "d"),
+    ("a", "b", "c", "d", "e"),
+    ("a", "b", "c", LOCALHOST),
     ("a", LOCALHOST),
     ("a", "b", LOCALHOST),
 )
@@ -45,10 +48,16 @@ FAULTS = (
     *("power_loss", "cut_off", "hand_over", "full_disk", "driver_disk_full", "slow_copy"),
 )
 MANY_HOST_FAULTS = ("several_lost", "stale_copy")
+UNATTENDED_FAULTS = (
+    *(4 * ("election",)),
+    *(2 * ("unattended_chaos",)),
+    *("minority", "outage", "lost_candidate", "removed_winner"),
+)
+"""The faults that begin without a command. Each run with three or more hosts has one of them."""
 ROOMS = (0, 3000)
 """The room on a full disk: none, or enough for everything but a checkpoint."""
-ENDINGS = ("attached", "overnight", "lost_result", "lost_stop")
-LONG = 3 * CLUSTER.recovery_timeout
+ENDINGS = ("attached", "overnight", "lost_result", "lost_stop", "split")
+LONG = 4 * CLUSTER.recovery_timeout
 """Seconds after which a takeover would have happened."""
 EXIT_TIMEOUT = 30.0
 
@@ -71,9 +80,11 @@ class TakeoverScenario:
             (*FAULTS, "chaos", "cut_off") if len(hosts) > 1 else SINGLE_HOST_FAULTS
         )
         if "c" in hosts:
-            kinds += 2 * MANY_HOST_FAULTS
-        faults = tuple(random.choices(kinds, k=2))
-        return cls(hosts, faults, random.choice(ENDINGS), random.random() < 0.1)
+            faults = [random.choice(UNATTENDED_FAULTS), random.choice(kinds + 2 * MANY_HOST_FAULTS)]
+            random.shuffle(faults)
+        else:
+            faults = random.choices(kinds, k=2)
+        return cls(hosts, tuple(faults), random.choice(ENDINGS), random.random() < 0.1)
 
     def __str__(self) -> str:
         return f"hosts {','.join(self.hosts)}: {', '.join(self.faults)}; ends {self.ending}"
@@ -97,6 +108,12 @@ class Story:
     @property
     def _has_remote_pair(self) -> bool:
         return "b" in self._world.hosts and self._world.driver_host.name != LOCALHOST
+
+    @property
+    def _voters(self) -> list[Host]:
+        """The hosts that can hold an election."""
+        hosts = [host for host in self._world.hosts.values() if host.name != LOCALHOST]
+        return hosts if len(hosts) > 2 else []
 
     @property
     def _is_catching_up(self) -> bool:
@@ -207,7 +224,9 @@ class Story:
         host.power_off()
         host.is_on = True
         step = host.copy[1]
-        first = await self._first_step_after(max(world.steps), CLUSTER.recovery_timeout)
+        # If the others can have elected a successor, the command waits for their reports.
+        seconds = CLUSTER.recovery_timeout * (2 if self._voters else 1)
+        first = await self._first_step_after(max(world.steps), seconds)
         world.check(first > step, "a reboot has lost a checkpoint")
 
     async def driver_fails(self) -> None:
@@ -225,7 +244,7 @@ class Story:
         world.driver_host.power_off()
         step = self._standby.copy[1]
         world.command_dies = self._random.choice((None, "before saving", "after saving"))
-        if self._random.random() < 0.5:
+        if not self._voters and self._random.random() < 0.5:
             world.detach()
             await asyncio.sleep(LONG)
             world.check(max(world.steps) == tenure, "a driver has started without a command")
@@ -358,6 +377,137 @@ class Story:
             world.desired.remove(old.name)
             await self._first_step_after(max(world.steps))
 
+    async def _leave(self) -> bool:
+        """Detach once a remote host has a fresh copy, or return False if the laptop drives."""
+        world = self._world
+        if world.driver_host.name == LOCALHOST:
+            return False
+        await self._until_copied()
+        world.detach()
+        return True
+
+    async def _until_copied(self) -> None:
+        copy = self._world.driver_host.copy
+        await self._until(
+            "a remote copy",
+            lambda: any(one.copy > copy for one in self._others if one.name != LOCALHOST),
+            300.0,
+        )
+
+    def _lose(self, host: Host) -> None:
+        """Make the driver's host useless in one of the ways that call for an election."""
+        how = self._random.choice(("power", "reboot", "daemon", "cut", "disk"))
+        if how == "cut":
+            self._cut(host.name, [*self._world.hosts, LOCALHOST])
+        elif how == "disk":
+            host.room = self._random.choice(ROOMS)
+        elif how == "daemon" and host.program is not None:
+            host.program.kill()
+        else:
+            host.power_off()
+            host.is_on = how == "reboot"
+
+    async def election(self) -> None:
+        """The driver's host is lost without a command, twice if a majority remains. One may return."""
+        world = self._world
+        if not await self._leave():
+            return
+        for _ in range((len(self._voters) - 1) // 2):
+            await self._until_copied()
+            tenure = max(world.steps)
+            step = self._standby.copy[1]
+            self._lose(world.driver_host)
+            is_attended = self._random.random() < 0.4
+            if is_attended:
+                await asyncio.sleep(self._random.uniform(0.5, 3.0) * CLUSTER.recovery_timeout)
+                for host in world.hosts.values():
+                    host.login_seconds = self._random.choice((0.0, 0.0, 3.0, LONG))
+                world.attach(2)
+            first = await self._first_step_after(tenure, 90.0)
+            world.check(first > step, f"step {step} was copied, but the run repeats step {first}")
+            if is_attended:
+                return
+
+    async def removed_winner(self) -> None:
+        """The user removes a host without knowing that it was elected. The run leaves that host."""
+        world = self._world
+        if not await self._leave():
+            return
+        old = world.driver_host
+        old.power_off()
+        await self._first_step_after(max(world.steps), 90.0)
+        await self._until_copied()
+        tenure = max(world.steps)
+        step = self._standby.copy[1]
+        removed = world.driver_host
+        world.desired.remove(removed.name)
+        old.is_on = True
+        world.attach(2)
+        first = await self._first_step_after(tenure)
+        world.check(first > step, f"step {step} was copied, but the run repeats step {first}")
+        world.check(world.driver_host is not removed, "a removed host drives the run")
+
+    async def minority(self) -> None:
+        """The standby is cut off, with as many hosts as are no majority. They appoint nobody."""
+        world = self._world
+        if not await self._leave():
+            return
+        others = [one for one in self._voters if one is not world.driver_host]
+        others.sort(key=lambda host: host.copy, reverse=True)
+        minority = {host.name for host in others[: len(self._voters) // 2]}
+        for name in sorted(minority):
+            self._cut(name, world.hosts.keys() - minority)
+        await self._expect_no_takeover(self._heal)
+
+    async def outage(self) -> None:
+        """The switch fails for a long time, and the link of the driver's host is the last to return."""
+        world = self._world
+        if not await self._leave():
+            return
+        for name in world.hosts:
+            self._cut(name, world.hosts)
+
+        def heal_others() -> None:
+            for direction in sorted(world.fabric.silent):
+                if world.driver_host.name not in direction:
+                    world.fabric.heal(direction)
+            world.loop.call_later(CLUSTER.recovery_timeout / 2, self._heal)
+
+        await self._expect_no_takeover(heal_others)
+
+    async def _expect_no_takeover(self, heal: Callable[[], None]) -> None:
+        world = self._world
+        before = (len(world.votes), len(world.steps))
+        await asyncio.sleep(LONG)
+        heal()
+        await asyncio.sleep(2 * CLUSTER.recovery_timeout)
+        world.check((len(world.votes), len(world.steps)) == before, "a minority has begun a term")
+
+    async def lost_candidate(self) -> None:
+        """A candidate is cut off before its first vote, and returns after the driver has trained on."""
+        world = self._world
+        if not await self._leave():
+            return
+        old = world.driver_host
+        candidates: list[str] = []
+
+        def isolate(name: str) -> None:
+            world.on_candidate = lambda _: None
+            candidates.append(name)
+            self._heal()
+            for other in world.hosts.keys() - {name}:
+                world.fabric.silent.update([(name, other), (other, name)])
+
+        world.on_candidate = isolate
+        self._cut(old.name, world.hosts)
+        await self._until("a candidate", lambda: candidates)
+        await asyncio.sleep(7 * CLUSTER.recovery_timeout)
+        tenure = max(world.steps)
+        step = old.copy[1]
+        self._heal()
+        first = await self._first_step_after(tenure)
+        world.check(first > step, f"a stale candidate has taken the run back to step {first}")
+
     async def slow_copy(self) -> None:
         """One copy takes longer than the driver keeps its files, and the standby still advances."""
         world = self._world
@@ -366,6 +516,13 @@ class Story:
         await asyncio.sleep(2.0)
         before = world.driver_host.copy
         await self._until("a slow copy", lambda: self._standby.copy > before)
+
+    async def unattended_chaos(self) -> None:
+        """Faults overlap for longer, and at first without a command."""
+        if await self._leave():
+            self._lose(self._world.driver_host)
+            await asyncio.sleep(self._random.uniform(0.0, 2.0) * CLUSTER.recovery_timeout)
+            await self.chaos()
 
     async def chaos(self) -> None:
         """Faults overlap. Only the invariants hold, and the run must recover afterward."""
@@ -391,13 +548,32 @@ class Story:
                 world.command_dies = random.choice((None, "before saving", "after saving"))
             await asyncio.sleep(random.choice((0.5, 3.0, 15.0)) * random.uniform(0.5, 1.0))
 
+    async def _finish_twice(self) -> None:
+        """Let a driver that is cut off and its successor both finish, and attach the next morning."""
+        world = self._world
+        old = world.driver_host
+        self._cut(old.name, world.hosts)
+        await self._first_step_after(max(world.steps))
+        world.last_step = max(steps[-1] for steps in world.steps.values() if steps) + 1
+        await self._until("the end", lambda: not any(one.has_daemon for one in self._voters), 300.0)
+        self._heal()
+        for host in self._voters:
+            host.login_seconds = 0.0 if host is old else self._random.uniform(0.0, 6.0)
+        world.attach(2)
+
     async def end(self, ending: str) -> None:
         """End the run, fetch and check its result, and leave."""
         world = self._world
         hosts = world.hosts.values()
-        if ending == "lost_result":  # no real driver gets further than the run's last step
+        if ending in (
+            "lost_result",
+            "split",
+        ):  # no real driver gets further than the run's last step
             await self._until("the run to catch up", lambda: not self._is_catching_up, 300.0)
-        if ending == "lost_stop" and self._others:
+        is_split = ending == "split" and bool(self._voters) and await self._leave()
+        if is_split:
+            await self._finish_twice()
+        elif ending == "lost_stop" and self._others:
             world.driver_host.driver_fault = "hang"
             await asyncio.sleep(1.5)
             world.commands[0].watcher.stop("the user")
@@ -432,6 +608,9 @@ class Story:
         else:
             world.check(steps == [*range(1, world.last_step + 1)], f"the model has steps {steps}")
             world.check(len(world.steps) == drivers, "a run that had ended was trained again")
+        if is_split:
+            tenures = {one.state.tenure for one in world.commands if one.state}
+            world.check(tenures == {max(world.steps)}, "the minority's result was accepted")
         world.detach()
         await self._until("the daemons to exit", lambda: not any(one.has_daemon for one in hosts))
         await asyncio.sleep(CLUSTER.timeout)
@@ -456,3 +635,4 @@ async def run_takeover_scenario(
         await story.settle()
     await story.end(scenario.ending)
     events["takeovers"] += len(world.terms) - 1
+    events["elections"] += sum(map(is_elected, world.terms))

@@ -2,9 +2,11 @@
 
 These invariants hold whatever happens:
 
-- A command accepts the output of only one driver, that of the recorded term.
+- Each term has one host. A command accepts the output of only one driver, that of the recorded term.
+- A host drives a term that no command has begun only after a majority of the hosts has obeyed it.
 - An automatic takeover repeats at most `MAX_LOST_STEPS` before the newest checkpoint of which the
-  user's machine has heard, directly or through a daemon. No host deletes a newer checkpoint.
+  user's machine has heard, directly or through a daemon, or else of which that majority has heard. No
+  host deletes a newer checkpoint.
 - While a command supervises a run, that run stores new checkpoints, or the user is told why not.
 """
 
@@ -14,7 +16,7 @@ import asyncio
 import contextlib
 import itertools
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
@@ -47,6 +49,7 @@ from paramserver.remote import (
     term_of,
 )
 from paramserver.remote.daemon.messages import (
+    Appoint,
     Appointment,
     CurrentDuties,
     DaemonReport,
@@ -54,6 +57,7 @@ from paramserver.remote.daemon.messages import (
     RegisterDriver,
 )
 from paramserver.remote.daemon.service import Daemon
+from paramserver.remote.daemon.terms import is_elected
 from paramserver.rpc import ConnectionPool, Identity, ReceiveBudget
 from tests.harness.simulation.daemons.trainer import STEP_SECONDS, STEPS_PER_CHECKPOINT, Trainer
 from tests.harness.simulation.durability import MemoryDirectory
@@ -91,7 +95,7 @@ class Disk(MemoryDirectory):
 
 
 class TappedPool(ConnectionPool):
-    """Notes in `World.heard` the checkpoints of which a machine hears."""
+    """Notes in the `World` the checkpoints of which a machine hears, and the votes that it gets."""
 
     def __init__(self, network: SimulatedNetwork, world: World, name: str) -> None:
         super().__init__(network)
@@ -101,12 +105,26 @@ class TappedPool(ConnectionPool):
     async def request(self, address: str, message: Any, *rest: Any, **options: Any) -> Any:
         """See `ConnectionPool.request`."""
         world = self._world
-        term = max(world.terms, default=0)
-        step = world.heard[address.partition(":")[0], term]
+        host = address.partition(":")[0]
+        term = world.record.term if world.record is not None else 0
+        step = world.heard[host, term]
+        newest = world.newest_heard[host]
+        appointment = message.appointment if isinstance(message, Appoint) else None
+        if appointment is not None:
+            world.check_owner(appointment.term, appointment.host)
+            if appointment.host == self._name and is_elected(appointment.term):
+                world.on_candidate(self._name)
         reply = await super().request(address, message, *rest, **options)
+        if appointment is not None and (appointment.host, appointment.term) == (
+            self._name,
+            reply.version[0],
+        ):
+            world.votes[appointment.term][host] = newest
         if isinstance(reply, CurrentDuties):
             key = (self._name, message.version[0])
             world.heard[key] = max(world.heard[key], reply.duties.step)
+            if reply.duties.step and world.hosts[self._name].room == math.inf:
+                world.newest_heard[self._name] = reply.duties.step
         elif isinstance(reply, DaemonReport) and self._name == LOCALHOST:
             if reply.copy is not None and reply.copy.term == term:
                 step = max(step, reply.copy.step)
@@ -260,8 +278,8 @@ class Host:
         self, program: Program, state: RunState, appointment: Appointment
     ) -> str | None:
         world = self._world
-        is_appointed = world.terms.get(term_of(state.tenure)) == self.name
-        world.check(is_appointed, f"{self.name} drives in a term that is not recorded for it")
+        world.on_driver(self.name, appointment)
+        world.check(term_of(state.tenure) == appointment.term, "a tenure is not of its term")
         world.check(state.tenure not in world.steps, "two drivers have one tenure")
         world.check(not self.has_driver, f"{self.name} runs two drivers")
         world.steps[state.tenure] = []
@@ -309,14 +327,16 @@ class Command:
             self._daemons,
             lambda: world.record,
             self._save,
-            lambda: Membership(tuple(world.desired), (LOCALHOST,)),
+            lambda: Membership(tuple(world.desired), (LOCALHOST,), "", tuple(world.hosts)),
             self.program.pool,
             CLUSTER,
             self._echo,
             self._logging_in.__contains__,
             lambda host: not world.hosts[host].is_on and world.is_linked(host),
         )
-        self.runs = StoredRuns(self.failover.locate, self.program.pool, CLUSTER)
+        self.runs = StoredRuns(
+            self.failover.locate, self.program.pool, CLUSTER, search=self.failover.find_driver
+        )
         self.copy = SubmitterCopy(world.laptop_disk, RUN, world.new_folder())
 
     def _echo(self, line: str) -> None:
@@ -331,7 +351,7 @@ class Command:
 
     def _save(self, appointment: Appointment) -> None:
         world = self._world
-        if appointment.term not in world.terms and world.command_dies is not None:
+        if world.command_dies is not None and world.record and appointment.term > world.record.term:
             if world.command_dies == "after saving":
                 world.save(appointment)
             world.command_dies = None
@@ -399,7 +419,8 @@ class Command:
             state = await read_state(run, pin)
             if state is not None and state.tenure > 1:
                 # A successor that cannot write serves the state from which it was to continue.
-                host = world.driver_host
+                assert world.record is not None
+                host = world.hosts[world.record.host]
                 is_current = world.terms[term_of(state.tenure)] == host.name
                 world.check(
                     is_current or state == StoredRun(host.disk, RUN).state(),
@@ -423,12 +444,15 @@ class World:
     """The machines of one run, and what has happened on them.
 
     Attributes:
-        terms: The host of each recorded term.
+        terms: The host of each term that a command has recorded, or in which a driver has started.
+        votes: For each term, the hosts that have told its host that they obey, with ``newest_heard``.
         steps: The steps that each tenure has begun.
         last_step: The step after which the run ends, once that is decided.
         command_dies: "before saving" or "after saving", if the command dies at the next takeover.
         downloads: False while the commands leave the copy on ``laptop_disk`` as it is.
         heard: The step of the newest checkpoint that is known, by host or "user", and term.
+        newest_heard: The step that a driver's host has last told each host, if that could store it.
+        on_candidate: Called with a host's name before it tells another of a term that it has begun.
         lines: What the commands have told the user.
     """
 
@@ -449,7 +473,11 @@ class World:
         self.downloads = True
         self.is_submitted = asyncio.Event()
         self.heard: Counter[tuple[str, int]] = Counter()
-        self._least_step = 0
+        self.newest_heard: Counter[str] = Counter()
+        self.votes: defaultdict[int, dict[str, int]] = defaultdict(dict)
+        self.on_candidate: Callable[[str], None] = lambda _: None
+        self._owners: dict[int, str] = {}
+        self._least_steps: Counter[int] = Counter()  # by term
         self.lines: list[str] = []
         self._commands: list[Command] = []
 
@@ -460,7 +488,7 @@ class World:
 
     @property
     def driver_host(self) -> Host:
-        """The host of the recorded term."""
+        """The host of the latest of `terms`."""
         return self.hosts[self.terms[max(self.terms)]]
 
     def attach(self, count: int = 1) -> None:
@@ -473,21 +501,48 @@ class World:
             command.program.kill()
 
     def save(self, appointment: Appointment) -> None:
-        """Replace the record."""
-        if self.record is not None and appointment.term > self.record.term:
-            is_forced = self.record.host not in appointment.hosts
-            known = self.heard["user", self.record.term]
-            self._least_step = 0 if is_forced else max(self._least_step, known - MAX_LOST_STEPS)
-        host = self.terms.setdefault(appointment.term, appointment.host)
-        self.check(host == appointment.host, "a term has two hosts")
+        """Replace the record, unless it has a later version."""
+        old = self.record
+        if old is not None and appointment.version < old.version:
+            return
+        if old is not None and appointment.term > old.term and not is_elected(appointment.term):
+            last = max(term for term in self._owners if term < appointment.term)
+            if {old.host, self._owners[last]}.issubset(
+                appointment.hosts
+            ):  # otherwise, it is forced
+                known = self.heard["user", old.term] - MAX_LOST_STEPS
+                self._least_steps[appointment.term] = max(self._least_steps[old.term], known)
+        self.check_owner(appointment.term, appointment.host)
+        self.terms[appointment.term] = appointment.host
         self.record = appointment
+
+    def check_owner(self, term: int, host: str) -> None:
+        """Check that nobody has given ``term`` to another host."""
+        self.check(self._owners.setdefault(term, host) == host, "a term has two hosts")
+
+    def on_driver(self, host: str, appointment: Appointment) -> None:
+        """Check that a driver may start."""
+        term = appointment.term
+        self.check_owner(term, host)
+        if is_elected(term):
+            votes = self.votes[term]
+            everyone = set(appointment.hosts) - {LOCALHOST}
+            is_elected_by_most = len(everyone) > 2 and 2 * len(everyone & votes.keys()) > len(
+                everyone
+            )
+            self.check(is_elected_by_most, f"{host} drives without a majority")
+            if term not in self._least_steps and set(self.hosts) == set(appointment.hosts):
+                self._least_steps[term] = max(votes.values()) - MAX_LOST_STEPS
+        else:
+            self.check(term in self.terms, f"{host} drives in a term that is not recorded")
+        self.terms[term] = host
 
     def on_step(self, tenure: int, step: int) -> bool:
         """Return True, and count the step, if the run needs it."""
         if self.last_step is not None and step > self.last_step:
             return False
-        if term_of(tenure) == max(self.terms):
-            self.check(step > self._least_step, f"a takeover has gone far back, to step {step}")
+        is_recent = step > self._least_steps[term_of(tenure)]
+        self.check(is_recent, f"a takeover has gone far back, to step {step}")
         self.steps[tenure].append(step)
         return True
 

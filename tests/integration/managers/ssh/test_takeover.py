@@ -1,4 +1,4 @@
-"""The driver's host is lost, and a command resumes the run on the other host.
+"""The driver's host is lost, and a command or a majority of the hosts resumes the run on another.
 
 With ``-rP``, pytest shows the repeated steps. The simulation covers the same protocol in virtual time,
 so most cases are marked `long`.
@@ -7,6 +7,7 @@ so most cases are marked `long`.
 import contextlib
 import itertools
 import re
+from collections.abc import Sequence
 
 import pytest
 
@@ -27,6 +28,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
 RECOVERY_TIMEOUT = 15
 OPTIONS = ("--set", "checkpoint.every=2", "--set", f"cluster.recovery_timeout={RECOVERY_TIMEOUT}")
+ELECTION_OPTIONS = (*OPTIONS, "--set", "cluster.timeout=5")
 
 
 def copied_step(host: Machine) -> int:
@@ -131,6 +133,87 @@ def test_a_driver_whose_disk_fills_moves() -> None:
         lab.finish(command)
         assert "No space left" in command.stderr
         assert steps_of(survivor).count(copied - 1) == 1
+
+
+def wait_for_standby(lab: Lab, followers: Sequence[Machine], step: int) -> None:
+    """Wait until one of these hosts has copied a checkpoint of at least ``step``."""
+    wait_for(lambda: max(map(copied_step, followers)) >= step, lab.processes, START_TIMEOUT)
+
+
+def finish_overnight(lab: Lab, survivors: Sequence[Machine]) -> None:
+    """Assert that the hosts finish the run by themselves, and that the commands then find it."""
+    release(*lab.hosts)
+    wait_for(lambda: not any(one.processes() for one in survivors), lab.processes, START_TIMEOUT)
+    assert " done" in lab.laptop.run("runs")
+    assert "the script has ended" in lab.laptop.run("runs", "logs", "out")
+    steps = [*map(steps_of, lab.hosts)]
+    lab.finish(lab.attach("out"))
+    assert [*map(steps_of, lab.hosts)] == steps
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_a_majority_takes_over_from_a_host_that_reboots(framework: str) -> None:
+    with open_lab(3, framework) as lab:
+        lost, *survivors = lab.hosts
+        lab.detach(*ELECTION_OPTIONS)
+        wait_for_standby(lab, survivors, 10)
+        lost.power_off()
+        lost.power_on()
+        finish_overnight(lab, survivors)
+
+
+@pytest.mark.long
+def test_a_majority_takes_over_from_a_full_disk() -> None:
+    with open_lab(3) as lab:
+        full, *survivors = lab.hosts
+        filler = limit_disk(full)
+        lab.detach(*ELECTION_OPTIONS)
+        wait_for_standby(lab, survivors, 10)
+
+        def has_resigned() -> bool:
+            execute(full.sandbox, f"! cat /dev/zero >> {filler}")
+            return not full.peers()
+
+        wait_for(has_resigned, lab.processes, START_TIMEOUT)
+        finish_overnight(lab, survivors)
+
+
+@pytest.mark.long
+def test_five_hosts_lose_two_drivers_in_turn() -> None:
+    with open_lab(5) as lab:
+        driver, *survivors = lab.hosts
+        lab.detach(*ELECTION_OPTIONS)
+        step = 10
+        for _ in range(2):
+            wait_for_standby(lab, survivors, step)
+            driver.power_off()
+            step = max(steps_of(survivors[0])) + 5
+            wait_for(lambda: any(map(drives, survivors)), lab.processes, START_TIMEOUT)
+            driver = next(filter(drives, survivors))
+            survivors.remove(driver)
+        finish_overnight(lab, [driver, *survivors])
+
+
+def drives(host: Machine) -> bool:
+    """Return True if a driver runs on this host."""
+    return any("nodes.frameworks.driver.successor" in words for words in host.processes().values())
+
+
+@pytest.mark.long
+def test_without_a_majority_the_run_waits_and_says_why() -> None:
+    with open_lab(3) as lab:
+        driver, *followers = lab.hosts
+        lab.detach(*ELECTION_OPTIONS)
+        wait_for_standby(lab, followers, 10)
+        other, standby = sorted(followers, key=copied_step)
+        other.power_off()
+        driver.power_off()
+        driver.power_on()
+        reason = f"{standby.name} reaches no majority"
+        wait_for(lambda: reason in lab.laptop.run("runs"), lab.processes, START_TIMEOUT)
+        assert not drives(standby)
+        release(*lab.hosts)
+        lab.finish(lab.attach("out"))
 
 
 @pytest.mark.long
