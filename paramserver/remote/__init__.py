@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from paramserver.remote.daemon.failover import Failover, Membership
     from paramserver.remote.daemon.job import TUNNEL_TIMEOUT, DaemonSettings, DriverSpec, Relays
     from paramserver.remote.daemon.launcher import DaemonLauncher
-    from paramserver.remote.daemon.lifecycle import DaemonRole
+    from paramserver.remote.daemon.lifecycle import LINGER, DaemonRole
     from paramserver.remote.daemon.local_driver import LocalDriverLauncher
     from paramserver.remote.daemon.login import DaemonLogin, choose_port
-    from paramserver.remote.daemon.terms import MIN_VOTERS, voters
+    from paramserver.remote.daemon.terms import MIN_VOTERS, is_majority, voters
     from paramserver.remote.detached.client import (
         ClusterRuns,
         RunUnreachable,

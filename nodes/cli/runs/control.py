@@ -18,6 +18,7 @@ from nodes.run import (
     Download,
     RunRecord,
     RunWatcher,
+    SshRun,
     read_marker,
     stop_by_signal,
 )
@@ -172,7 +173,10 @@ async def _stop_over_ssh(
     timeout = timeout or STOP_PATIENCE * record.read().daemons.cluster.recovery_timeout
     try:
         async with selected.open() as run, asyncio.timeout(timeout):
-            return await _stop_detached(run)
+            outcome = await _stop_detached(run)
+            assert isinstance(run, SshRun)
+            await run.require_majority()
+            return outcome
     except ParamserverError as error:
         echo(str(error))
     except TimeoutError:

@@ -28,6 +28,7 @@ def add(run: RequiredRun, host: Host, json_: Json = False) -> None:
     except ValueError as error:
         raise UserError(str(error)) from None
     record = _require_record(run)
+    call_with(SshRun.connect(record), SshRun.find_driver)  # which the new host must reach
     with interruptible():
         surveyed = survey_new_host(record, host)
     _change(record, lambda opened: add_host(opened, surveyed), json_=json_)

@@ -106,6 +106,8 @@ def list_runs(
             lines.append(indent(quote_remote(f"waiting for {row['waits_for']}"), "    "))
         if row["resume"]:
             lines.append(f"    resume with: {row['resume']}")
+        if row.get("diagnosis"):
+            lines.append(f"    {row['diagnosis']}")
         if problem := row.get("obstacle") or row.get("write_error"):
             lines.append(indent(quote_remote(problem), "    "))
         if row.get("copied_step") is not None:

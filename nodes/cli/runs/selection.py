@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Annotated, NamedTuple, TypeVar
@@ -49,6 +49,7 @@ from paramserver.remote import (
     connect_stored_runs,
     voters,
 )
+from paramserver.remote.daemon.messages import Appointment, DaemonReport
 from paramserver.training import RUNS, read_submitted
 
 T = TypeVar("T")
@@ -191,11 +192,13 @@ async def read_hosted_row(record: RunRecord) -> dict[str, object]:
     """Ask the hosts of a run over SSH for its state, and return its row for ``runs list``."""
     if not record.read().is_compatible:
         return {"status": f"needs paramserver {record.read().release}"}
-    obstacle = None
-    with contextlib.suppress(ParamserverError, TimeoutError):
+    row: dict[str, object] = {"status": "unreachable"}
+    reports: Mapping[str, DaemonReport] = {}
+    with contextlib.suppress(
+        ParamserverError, OSError
+    ):  # also a timeout, or this machine's full disk
         async with SshRun.connect(record) as run, asyncio.timeout(LISTING_TIMEOUT):
             reports = await run.find_driver()
-            obstacle = next((one.obstacle for one in reports.values() if one.obstacle), None)
             await run.wait_for_driver_host()
             report = await run.failover.report()
             state = await run.runs.state(run.name) if report is not None else None
@@ -210,21 +213,22 @@ async def read_hosted_row(record: RunRecord) -> dict[str, object]:
                         row["status"] = "failing"
                     elif report.role is not DaemonRole.DRIVING:  # it has rebooted
                         row["status"] = "interrupted"
-                        row["obstacle"] = (
-                            obstacle or report.write_error or _default_obstacle(record)
-                        )
-                return row
-    return {"status": "unreachable", "obstacle": obstacle}
-
-
-def _default_obstacle(record: RunRecord) -> str:
-    """Say why a run has no driver, if none of its hosts does."""
     appointment = record.read().appointment
-    assert appointment is not None
-    lost = f"{appointment.host} no longer drives it"
+    if appointment is not None and row["status"] in ("unreachable", "interrupted"):
+        row["obstacle"] = next((one.obstacle for one in reports.values() if one.obstacle), None)
+        row["diagnosis"] = _diagnose(appointment, is_unreachable=row["status"] == "unreachable")
+    return row
+
+
+def _diagnose(appointment: Appointment, *, is_unreachable: bool) -> str:
+    """Say what becomes of a run whose driver's host does not answer, or no longer drives it."""
+    if is_unreachable:
+        loss = f"{appointment.host} does not answer; if it is lost, the run waits for"
+    else:
+        loss = f"{appointment.host} no longer drives the run, which waits for"
     if voters(appointment):
-        return f"{lost}, and no majority of the hosts has taken over"
-    return f"{lost}, and only {MIN_VOTERS} or more hosts can take over by themselves"
+        return f"{loss} a majority of its hosts, or for an attach"
+    return f"{loss} an attach, because only {MIN_VOTERS} or more hosts hold an election"
 
 
 def _only_own_run(cluster: ClusterOptions, output: Path | None) -> SelectedRun | None:

@@ -9,6 +9,7 @@ import os
 import shutil
 import signal
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -141,13 +142,20 @@ class DaemonProcess:
             return "this machine has no record of having submitted the inputs that the hosts hold"
         spec = DriverSpec.model_validate_json(appointment.job)
         own = self._job.host
+        # Only a command updates the job, so after an election it lists the lost host as ready.
+        absent = self._daemon.absent_hosts
+        others = [
+            replace(host, is_ready=False) if host.name in absent else host
+            for host in spec.hosts
+            if host.name != own.name
+        ]
         job = HostedJob(
             module=self._job.settings.module,
             storage=self._storage,
             directory=self._scratch,
             state=state,
             cluster=self._cluster,
-            hosts=(own, *(host for host in spec.hosts if host.name != own.name)),
+            hosts=(own, *others),
             address=self._address,
         )
         daemon = f"{LOOPBACK}:{self._job.port}"

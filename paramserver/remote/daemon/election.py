@@ -39,11 +39,13 @@ class Election:
 
     Attributes:
         addresses: The address of each voter's daemon, as the drivers' hosts have passed it on.
+        able_hosts: The hosts that have answered the latest poll, and can write.
         obstacle: Why the latest poll has found no host that may take over, if one is needed.
     """
 
     def __init__(self, host: str, pool: ConnectionPool, cluster: ClusterConfig) -> None:
         self.addresses: dict[str, str] = {}
+        self.able_hosts: set[str] = set()
         self.obstacle: str | None = None
         self._host = host
         self._pool = pool
@@ -77,6 +79,7 @@ class Election:
             return adopt_latest(appointment, reports.values()), False
         for report in reports.values():
             appointment = appointment.with_checkpoint(appointment.term, report.checkpoint_seconds)
+        self.able_hosts = {host for host, report in reports.items() if not report.has_resigned}
         takeover = self._takeover
         now = self._now()
         takeover.step(Poll(appointment, reports, None, (), is_driver_down=False), now)

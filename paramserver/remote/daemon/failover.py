@@ -28,6 +28,7 @@ from paramserver.base import (
     POLL_INTERVAL,
     Backoff,
     cancel_and_wait,
+    join_first,
 )
 from paramserver.config import ClusterConfig
 from paramserver.errors import BadCheckpoint, BlobUnavailable, LockLost, NotReady, ParamserverError
@@ -109,7 +110,12 @@ class Failover:
             is_logging_in = any(map(self.is_logging_in, everyone))
             reports = await self._ask(dict.fromkeys(self.daemons(), Appoint()))
             self._learn(reports, None)
-            if not is_logging_in or not is_majority(appointment, everyone - reports.keys()):
+            silent = sorted(everyone - reports.keys())
+            if not is_majority(appointment, silent):
+                return reports
+            if not is_logging_in:
+                if reports:  # otherwise this machine is offline, which its logins report
+                    self._warn(f"{join_first(silent)} do not answer, and may have elected a driver")
                 return reports
             await asyncio.sleep(MIN_RETRY_DELAY)
         return {}
@@ -242,7 +248,8 @@ class Failover:
         if appointment.term > recorded.term:
             if appointment.host not in self.desired().hosts:
                 return appointment
-            appointment = appointment._replace(revision=1)  # so that the daemons take this job back
+            # With a new revision, the daemons take the hosts and the job from this record again.
+            appointment = appointment._replace(revision=recorded.revision + 1)
             self.echo(f"the hosts have elected {appointment.host} to drive the run")
         if appointment != recorded:
             self.save(appointment)

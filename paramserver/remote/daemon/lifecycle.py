@@ -33,6 +33,8 @@ class DaemonRole(StrEnum):
     """It runs a driver, whose latest write has failed."""
     RESIGNED = auto()
     """It cannot write, so it has ended its driver. It still serves the run's files."""
+    ANNOUNCING_RESULT = auto()
+    """It has driven the run to its end. A majority does not know that, and might elect a successor."""
     FINISHED = auto()
     """It has driven the run to its end, and serves the result."""
     FOLLOWING = auto()
@@ -63,6 +65,7 @@ class DaemonEvent(Enum):
     WRITE_SUCCEEDED = auto()
     GAVE_UP = auto()
     RESULT_STORED = auto()
+    RESULT_KNOWN = auto()
     DUTIES_RECEIVED = auto()
     RESULT_OFFERED = auto()
     RUN_ENDED = auto()
@@ -71,7 +74,13 @@ class DaemonEvent(Enum):
     PEERS_DRAINED = auto()
 
 
-DRIVER_ROLES = (DaemonRole.RECEIVING, DaemonRole.DRIVING, DaemonRole.FAILING, DaemonRole.FINISHED)
+DRIVER_ROLES = (
+    DaemonRole.RECEIVING,
+    DaemonRole.DRIVING,
+    DaemonRole.FAILING,
+    DaemonRole.ANNOUNCING_RESULT,
+    DaemonRole.FINISHED,
+)
 """The roles of a host that keeps its term going."""
 _WORKING = (DaemonRole.FOLLOWING, DaemonRole.CUT_OFF, DaemonRole.ORPHANED)
 FOLLOWER_ROLES = (*_WORKING, DaemonRole.COPYING_RESULT, DaemonRole.RELEASED)
@@ -99,8 +108,9 @@ TRANSITIONS: dict[tuple[DaemonRole, DaemonEvent], DaemonRole] = {
         (
             [DaemonRole.DRIVING, DaemonRole.FAILING, DaemonRole.RESIGNED],
             DaemonEvent.RESULT_STORED,
-            DaemonRole.FINISHED,
+            DaemonRole.ANNOUNCING_RESULT,
         ),
+        ([DaemonRole.ANNOUNCING_RESULT], DaemonEvent.RESULT_KNOWN, DaemonRole.FINISHED),
         (FOLLOWER_ROLES, DaemonEvent.RESULT_STORED, DaemonRole.RELEASED),
         (FOLLOWER_ROLES, DaemonEvent.DUTIES_RECEIVED, DaemonRole.FOLLOWING),
         (FOLLOWER_ROLES, DaemonEvent.RESULT_OFFERED, DaemonRole.COPYING_RESULT),
@@ -139,6 +149,7 @@ class Lifecycle:
             DaemonRole.RECEIVING: SUBMISSION_TIMEOUT,
             DaemonRole.CANDIDATE: MAX_SILENCE,
             DaemonRole.RESIGNED: MAX_SILENCE,  # only its memory holds the reason
+            DaemonRole.ANNOUNCING_RESULT: MAX_SILENCE,
             DaemonRole.FINISHED: LINGER,
             DaemonRole.CUT_OFF: MAX_SILENCE,
             DaemonRole.ORPHANED: patience,

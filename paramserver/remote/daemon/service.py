@@ -56,7 +56,7 @@ from paramserver.remote.daemon.messages import (
     RegisterDriver,
 )
 from paramserver.remote.daemon.readers import Readers
-from paramserver.remote.daemon.terms import begin_term, is_elected, next_term, voters
+from paramserver.remote.daemon.terms import begin_term, is_elected, is_majority, next_term, voters
 from paramserver.remote.detached.client import StoredRuns
 from paramserver.remote.detached.messages import ReadStates
 from paramserver.remote.detached.replication import StoredCopy, term_of
@@ -107,6 +107,7 @@ class Daemon:
     Attributes:
         handlers: The handlers, which the owner adds to its servers.
         appointment: The highest appointment so far.
+        absent_hosts: If this host was elected, those that were out of reach then, or could not write.
     """
 
     def __init__(
@@ -164,6 +165,8 @@ class Daemon:
         self._duties = Duties()
         self._silence = 0.0
         self._has_heard = False
+        self._know_result = {self._host}
+        self.absent_hosts: set[str] = set()
 
     @property
     def endpoint(self) -> DriverEndpoint | None:
@@ -313,6 +316,8 @@ class Daemon:
             self._copy = None
         if self._has_result:
             self._handle(self._term, DaemonEvent.RESULT_STORED)
+            if not self._can_elect or self._is_majority(self._know_result):
+                self._handle(self._term, DaemonEvent.RESULT_KNOWN)
         self._changes.notify()
 
     async def _watch_storage(self) -> None:
@@ -340,6 +345,9 @@ class Daemon:
     @property
     def _is_voter(self) -> bool:
         return self.appointment is not None and self._host in voters(self.appointment)
+
+    def _is_majority(self, hosts: set[str]) -> bool:
+        return self.appointment is not None and is_majority(self.appointment, hosts)
 
     @property
     def _can_elect(self) -> bool:
@@ -370,6 +378,7 @@ class Daemon:
         if not is_chosen or self._term != term or self._address is None:
             return
         if is_candidate:
+            self.absent_hosts = set(self.appointment.hosts) - self._election.able_hosts
             self._handle(term, DaemonEvent.ELECTED)
         else:
             own = next_term(self.appointment, self._host)
@@ -571,6 +580,8 @@ class Daemon:
         addresses = self._election.addresses
         if poll.address is not None and poll.host in voters(runner.appointment):
             addresses |= {self._host: runner.appointment.address, poll.host: poll.address}
+        if poll.known.ended and poll.host in addresses:
+            self._know_result.add(poll.host)
         runner.standby.record(poll, self._now())
         runner.standby.update(runner.appointment, self._now())
         if poll.host == runner.standby.host and poll.copy != self._copy and poll.error is None:

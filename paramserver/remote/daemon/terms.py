@@ -51,11 +51,12 @@ def next_term(appointment: Appointment, proposer: str | None = None) -> int:
 
 
 def begin_term(old: Appointment, term: int, host: str, address: str) -> Appointment:
-    """Return the appointment of ``host`` for a later term, which keeps all else from ``old``."""
+    """Return the appointment of ``host`` for a later term, which keeps all else from ``old``.
+
+    It keeps the revision too, so that an outdated list of hosts never passes for the current one.
+    """
     earlier = (*old.earlier, old.address)[-MAX_EARLIER_TERMS:]
-    return old._replace(
-        term=term, revision=0, host=host, address=address, earlier=earlier, sends_run=False
-    )
+    return old._replace(term=term, host=host, address=address, earlier=earlier, sends_run=False)
 
 
 def adopt_latest(appointment: Appointment, reports: Iterable[DaemonReport]) -> Appointment:

@@ -26,7 +26,7 @@ SCENARIOS = [
     TakeoverScenario(("a", "b"), ("driver_disk_full", "all_disks_full"), "attached"),
     TakeoverScenario(("a", "b", "c"), ("stale_copy", "several_lost"), "attached"),
     TakeoverScenario(("a", "b", "c"), ("minority", "outage", "lost_candidate"), "split"),
-    TakeoverScenario(("a", "b", "c", "d", "e"), ("election", "removed_winner"), "overnight"),
+    TakeoverScenario(("a", "b", "c", "d", "e"), ("election", "removed_winner"), "unheard"),
 ]
 
 

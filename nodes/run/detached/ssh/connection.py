@@ -23,6 +23,7 @@ from paramserver.base import (
     connect_to,
     echo,
     gather_or_cancel,
+    join_first,
     new_identity,
     replace_in_echo,
 )
@@ -41,6 +42,7 @@ from paramserver.remote import (
     Relays,
     StoredRuns,
     SubmitterCopy,
+    is_majority,
     voters,
 )
 from paramserver.remote.daemon.messages import Appointment, DaemonReport, DriverEndpoint
@@ -158,6 +160,15 @@ class SshRun:
         for host in voters(info.appointment) & info.hosts.keys():
             self.log_in(host)
         return await self.failover.find_driver()
+
+    async def require_majority(self) -> None:
+        """Raise `TryAgain` if the hosts that do not answer could continue the run by themselves."""
+        reports = await self.find_driver()
+        info = self.record.read()
+        if not info.is_closed and info.appointment is not None:
+            silent = sorted(voters(info.appointment) - reports.keys())
+            if is_majority(info.appointment, silent):
+                raise TryAgain(f"{join_first(silent)} may still train run {self.name}")
 
     async def wait_for_driver_host(self) -> None:
         """Wait for the first attempt to log in to the driver's host.

@@ -15,7 +15,7 @@ from contextvars import copy_context
 from nodes.run.detached.ssh.record import RunRecord, SshRunInfo
 from paramserver.base import echo, join_first
 from paramserver.errors import NotReady, TryAgain, UserError
-from paramserver.remote import RunAction, log_in
+from paramserver.remote import LINGER, RunAction, log_in
 
 
 async def stop_by_signal(info: SshRunInfo, timeout: float) -> list[str]:
@@ -34,7 +34,8 @@ async def stop_by_signal(info: SshRunInfo, timeout: float) -> list[str]:
 
 async def require_idle(info: SshRunInfo) -> None:
     """Raise `UserError` if a host has a process of the run, and `TryAgain` if one does not answer."""
-    running = await _ask(info, info.holders, "check")
+    # This command may have started daemons itself, which exit by themselves.
+    running = await _ask(info, info.holders, "check", 2 * LINGER if info.is_compatible else 0.0)
     if any(running.values()):
         raise UserError(f"run {info.daemons.run} has not ended: `paramserver runs stop` ends it")
     _require_answers(info, info.holders - running.keys(), "delete --force")

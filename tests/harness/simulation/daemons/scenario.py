@@ -56,7 +56,7 @@ UNATTENDED_FAULTS = (
 """The faults that begin without a command. Each run with three or more hosts has one of them."""
 ROOMS = (0, 3000)
 """The room on a full disk: none, or enough for everything but a checkpoint."""
-ENDINGS = ("attached", "overnight", "lost_result", "lost_stop", "split")
+ENDINGS = ("attached", "overnight", "lost_result", "lost_stop", "split", "unheard")
 LONG = 4 * CLUSTER.recovery_timeout
 """Seconds after which a takeover would have happened."""
 EXIT_TIMEOUT = 30.0
@@ -555,7 +555,10 @@ class Story:
         self._cut(old.name, world.hosts)
         await self._first_step_after(max(world.steps))
         world.last_step = max(steps[-1] for steps in world.steps.values() if steps) + 1
-        await self._until("the end", lambda: not any(one.has_daemon for one in self._voters), 300.0)
+        await self._until("the end", lambda: not any(one.has_driver for one in self._voters), 300.0)
+        await asyncio.sleep(EXIT_TIMEOUT)
+        old.power_off()  # it would wait a day for the others to hear of its result
+        old.is_on = True
         self._heal()
         for host in self._voters:
             host.login_seconds = 0.0 if host is old else self._random.uniform(0.0, 6.0)
@@ -568,7 +571,8 @@ class Story:
         if ending in (
             "lost_result",
             "split",
-        ):  # no real driver gets further than the run's last step
+            "unheard",
+        ):  # no real driver passes the run's last step
             await self._until("the run to catch up", lambda: not self._is_catching_up, 300.0)
         is_split = ending == "split" and bool(self._voters) and await self._leave()
         if is_split:
@@ -582,6 +586,14 @@ class Story:
         else:
             world.last_step = world.steps[max(world.steps)][-1] + 1
         drivers = len(world.steps)
+        if ending == "unheard" and self._voters and world.driver_host.name != LOCALHOST:
+            world.detach()
+            for name in world.hosts:
+                self._cut(name, world.hosts)
+            await asyncio.sleep(LONG)
+            self._heal()
+            await asyncio.sleep(LONG)
+            world.attach(2)
         if ending in ("overnight", "lost_result") and world.driver_host.name != LOCALHOST:
             world.detach()
             await self._until("the end", lambda: not world.driver_host.has_driver)

@@ -38,7 +38,7 @@ def test_only_three_or_more_hosts_that_accept_connections_vote() -> None:
 def test_only_a_term_and_an_address_are_taken_from_a_report() -> None:
     reports = [report_of(next_term(FIRST, host)) for host in ("c", "b")]
     assert adopt_latest(FIRST, reports) == FIRST._replace(
-        term=next_term(FIRST, "c"), revision=0, host="c", address="x:2", earlier=("a:1",)
+        term=next_term(FIRST, "c"), host="c", address="x:2", earlier=("a:1",)
     )
 
 
