@@ -499,8 +499,8 @@ class CheckpointLog:
             return position in listing.seals or not key.startswith(folder)
 
         self._delete(filter(is_garbage, sizes))
-        spare = independent(intact)
-        return positions[intact.index(spare)] if spare else None
+        fallback = independent(intact)
+        return positions[intact.index(fallback)] if fallback else None
 
     def abandon(self, folders: Iterable[str]) -> None:
         """Delete the files of checkpoints that will never be committed."""

@@ -75,9 +75,9 @@ def retained(checkpoints: Sequence[Summary], keep: Retention) -> list[Summary]:
     """
     kept = [*checkpoints[: keep.checkpoints]]
     if keep.checkpoints > 1:
-        spare = independent(checkpoints)
-        if spare is not None:
-            kept.append(spare)
+        fallback = independent(checkpoints)
+        if fallback is not None:
+            kept.append(fallback)
     versions = [one.version for one in checkpoints if one.version is not None]
     numbers = {one.number for one in versions[: keep.versions] + _by_age(versions, keep.days)}
     return kept + [one for one in checkpoints if one.version and one.version.number in numbers]

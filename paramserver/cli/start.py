@@ -1,4 +1,4 @@
-"""The ``paramserver start`` command: start a shard or a spare peer.
+"""The ``paramserver start`` command: start a shard, or a peer without roles.
 
 The peer modules take half a second to import, so they are imported last: ``--help`` and
 configuration errors appear immediately.
@@ -36,7 +36,7 @@ def start(
         bool, typer.Option("--embedded", help="Host the coordinator instead of joining one.")
     ] = False,
     roles: Annotated[
-        str, typer.Option(help="shard, or none for a spare that can only become leader.")
+        str, typer.Option(help="shard, or none for a peer that can only become leader.")
     ] = "shard",
 ) -> None:
     """Start a shard, which stores part of the weights until Ctrl-C or SIGTERM.
@@ -74,7 +74,7 @@ def start(
             config,
             secret,
             options,
-            me=new_identity(options.name, "shard" if roles == "shard" else "spare"),
+            me=new_identity(options.name, "shard" if roles == "shard" else "candidate"),
             shard=roles == "shard",
             embedded=embedded,
             on_ready=invitation.show if invitation is not None else None,

@@ -188,7 +188,7 @@ class Peer:
         self._listener: Listener | None = None
         self._drain: Drain | None = None
         self.roles = (*(("shard",) if shard else ()), *((role.name,) if role is not None else ()))
-        """The names of this peer's roles; empty for a standby peer."""
+        """The names of this peer's roles; empty if it is a driver, or only a candidate."""
         self._network = network or TcpNetwork(
             self._identity,
             secret,

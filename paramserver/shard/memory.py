@@ -116,8 +116,8 @@ class ArrayPool:
     def empty(self, size: int) -> Floats:
         """Return an uninitialized, aligned array of ``size`` elements, or raise `OutOfMemory`."""
         free = self._free.setdefault((size, self.shared), [])
-        spare = free or self.reserve.get(size)
-        memory = spare.pop() if spare else allocate(size, self.shared)
+        unused = free or self.reserve.get(size)
+        memory = unused.pop() if unused else allocate(size, self.shared)
         if size < MIN_POOLED_SIZE:
             return memory
         return np.asarray(ArrayBase(memory, free, self.capacity))

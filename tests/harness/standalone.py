@@ -22,7 +22,7 @@ DEVICE = {"PARAMSERVER_DEVICE__SELECT": "auto"}
 """Environment for OpenCL peers, whose results are bit-identical for any number of peers."""
 
 COMMANDS = {
-    "spare": ("paramserver", "start", "--roles", "none"),
+    "candidate": ("paramserver", "start", "--roles", "none"),
     "shard": ("paramserver", "start"),
     "worker": ("paramserver", "worker"),
 }

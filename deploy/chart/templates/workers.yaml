@@ -14,7 +14,7 @@ kind: Deployment
 spec:
   replicas: {{ .Values.stopped | ternary 0 $own.replicas }}
   strategy:
-    # No spare GPU is needed for a rollout.
+    # No extra GPU is needed for a rollout.
     rollingUpdate: { maxUnavailable: 1 }
   selector:
     matchLabels:

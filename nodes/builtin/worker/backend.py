@@ -125,7 +125,7 @@ class RecipeBackend:
             local=_local_training(spec),
             pretraining=pretraining,
             class_weights=resolve_class_weights(train.class_weights, dataset),
-            has_spare_core=self._engine.info.compute_units > 1,
+            has_second_core=self._engine.info.compute_units > 1,
             fetch_files=(lambda digest: bytes(blobs.fetch(digest))) if spec.follows else None,
         )
         return compute, fingerprint

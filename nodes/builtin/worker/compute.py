@@ -62,7 +62,7 @@ class ModelCompute:
         local: Settings for local steps, if the run takes them.
         pretraining: The layer-wise pretraining schedule.
         class_weights: float32 [classes]; weights the training and validation losses.
-        has_spare_core: True if another thread may gather examples while the device computes.
+        has_second_core: True if another thread may gather examples while the device computes.
         fetch_files: In a follow run, provides the manifests and blocks for `use_data`.
     """
 
@@ -83,7 +83,7 @@ class ModelCompute:
         local: LocalTraining | None = None,
         pretraining: Pretraining | None = None,
         class_weights: Floats | None = None,
-        has_spare_core: bool = False,
+        has_second_core: bool = False,
         fetch_files: Fetch | None = None,
     ) -> None:
         self._model = model
@@ -92,7 +92,7 @@ class ModelCompute:
         self._dataset = dataset
         self._seed = seed
         self._class_weights = class_weights
-        reads_ahead = has_spare_core and dataset.schema.ids is None
+        reads_ahead = has_second_core and dataset.schema.ids is None
         self._read_ahead = ReadAhead(dataset, seed) if reads_ahead else None
         eval_rows = EVAL_BATCH_SIZE
         if fetch_files is None:  # the sizes of a follow run's later files are unknown
@@ -115,10 +115,10 @@ class ModelCompute:
             class_weights=class_weights,
             sample_weighted=dataset.manifest.weighted,
         )
-        spare_vectors = self._learner.spare_vectors
+        extra_vectors = self._learner.extra_vectors
         if gradient_chunks > 1:  # the passes of a microbatch take one of them
-            spare_vectors -= 1
-        self.max_subtree = 1 << max(spare_vectors, 0)
+            extra_vectors -= 1
+        self.max_subtree = 1 << max(extra_vectors, 0)
         staged_rows = 0
         if local is not None:
             row_bytes = 4 * dataset.features
@@ -215,7 +215,7 @@ class ModelCompute:
         # A short minibatch takes fewer passes: batch normalization cannot use a single example.
         passes = min(passes, (stop - start) // self._model.min_batch_rows)
         first, *others = Span(start, stop).split(max(passes, 1))
-        on_host = not self._learner.spare_vectors
+        on_host = not self._learner.extra_vectors
         plan = iter(accumulation.split(1 if on_host else 1 + len(others)))
         result = self._gradient(weights, epoch, first, out, info, next(plan))
         info = info._replace(examples=0)  # advance persistent Gibbs chains only once

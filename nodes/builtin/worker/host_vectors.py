@@ -19,7 +19,7 @@ from paramserver_kernels.ops import vectors
 
 MAX_MAPPED_ARRAYS = 64
 """The maximum number of host arrays that are mapped into the device. Further arrays are copied."""
-MAX_SPARE_VECTORS = 16
+MAX_EXTRA_VECTORS = 16
 """The most vectors for partial sums, which are enough for 65,536 microbatches."""
 
 Spans = Sequence[tuple[int, int]]
@@ -103,7 +103,7 @@ class HostVectors:
         result.mapping.to_device()
         return result
 
-    def spare_vectors(self) -> int:
+    def extra_vectors(self) -> int:
         """Return how many partial sums of gradients the device may keep while it computes another.
 
         The result is 0 if the host is to add the gradients: because the device computes in host memory,
@@ -113,7 +113,7 @@ class HostVectors:
         engine = self._engine
         if engine.zero_copy or not engine.exact_addition:
             return 0
-        return min(engine.free_memory() // 2 // (4 * max(self._model.size, 1)), MAX_SPARE_VECTORS)
+        return min(engine.free_memory() // 2 // (4 * max(self._model.size, 1)), MAX_EXTRA_VECTORS)
 
     def stack_vector(self, level: int) -> Parameters:
         """Return the device vector at ``level`` of the stack of partial sums, allocating it if needed.

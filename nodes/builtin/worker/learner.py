@@ -82,7 +82,7 @@ class Learner:
         sample_weighted: True if every minibatch comes with sample weights. Otherwise they are ignored.
 
     Attributes:
-        spare_vectors: The largest `Accumulation.held` that the device supports.
+        extra_vectors: The largest `Accumulation.held` that the device supports.
     """
 
     def __init__(
@@ -132,7 +132,7 @@ class Learner:
         on_device = model.size >= MIN_SIZE_CHECKED_ON_DEVICE and engine.info.compute_units > 1
         self._square_sum = engine.staging((1,)) if on_device else None
         self._compile()
-        self.spare_vectors = self._host.spare_vectors()
+        self.extra_vectors = self._host.extra_vectors()
 
     def release_buffers(self) -> None:
         """Drop all references to host arrays passed to earlier calls."""

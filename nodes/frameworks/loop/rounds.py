@@ -123,7 +123,7 @@ class LocalRounds:
         self._due = 0
         self._sums: dict[str, _Sums] = {}
         self._probe: Any = None
-        self._is_spare = False
+        self._has_share = True
         self._began = 0.0
 
     @property
@@ -197,7 +197,7 @@ class LocalRounds:
         A worker without a share repeats another's microbatch, because its optimizer needs a gradient.
         """
         own = self._script.group.share(parts)
-        self._is_spare = not own
+        self._has_share = bool(own)
         self._began = time.monotonic()
         if own:
             return own
@@ -233,7 +233,7 @@ class LocalRounds:
             self._path, script.loops[-1].position, place, examples.checksum
         )
         self._work = self._work[0] + own, self._work[1] + time.monotonic() - self._began
-        if not self._is_spare:  # otherwise another worker has the same examples
+        if self._has_share:  # otherwise another worker has the same examples
             self._examples += own
         self._due += examples.count
         if probes:

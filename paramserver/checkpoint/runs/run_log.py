@@ -108,8 +108,10 @@ class RunLog:
 
         Returns True if the run still has a fallback that shares no file with its newest checkpoint.
         """
-        spare = self.checkpoints.collect(max(keep.checkpoints, MIN_KEPT), keep.versions, keep.days)
-        return spare is not None and spare.segment >= self._since
+        fallback = self.checkpoints.collect(
+            max(keep.checkpoints, MIN_KEPT), keep.versions, keep.days
+        )
+        return fallback is not None and fallback.segment >= self._since
 
     def supersede_after(self, start: Checkpoint) -> None:
         """Mark as abandoned the checkpoints that earlier drivers took after the checkpoint ``start``.

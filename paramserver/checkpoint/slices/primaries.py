@@ -29,7 +29,7 @@ from paramserver.shard.messages import SliceRef
 T = TypeVar("T")
 
 MIN_RESERVED_SIZE = 1 << 22
-"""For a table with at least this many weights, the primaries allocate spare buffers before a
+"""For a table with at least this many weights, the primaries allocate extra buffers before a
 checkpoint.
 
 Otherwise page faults would delay the pushes during it.

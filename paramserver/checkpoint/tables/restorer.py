@@ -1,6 +1,6 @@
 """Runs on the leader to restore durable tables, and to delete the checkpoints of dropped tables.
 
-It reaches the storage only through shards, so workers and spare peers need no access to it.
+It reaches the storage only through shards, so other peers need no access to it.
 """
 
 from __future__ import annotations

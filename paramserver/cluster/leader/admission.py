@@ -78,7 +78,7 @@ def schedule_runs(view: LeaderView) -> ClusterMap:
                 new_shares = allocate(wanted)
                 if _keeps_minimums(wanted, shares, new_shares):
                     return _with_shares(view, placed, wanted, new_shares)
-                available = _spare(wanted, shares, name)
+                available = _count_available(wanted, shares, name)
                 needed = describe_shortfall({"worker": (spec.min_workers, available)})
                 reason = f"{needed or 'workers'}: other runs need the rest"
         reserved_by = dict.fromkeys(demand.candidates, name) | reserved_by
@@ -344,7 +344,9 @@ def _keeps_minimums(
     )
 
 
-def _spare(demands: Mapping[str, Demand], shares: Mapping[str, tuple[str, ...]], run: str) -> int:
+def _count_available(
+    demands: Mapping[str, Demand], shares: Mapping[str, tuple[str, ...]], run: str
+) -> int:
     """Count the workers that a queued run could get while the other runs keep their minimums."""
     usable = set(demands[run].candidates)
     needed = (

@@ -93,9 +93,9 @@ def _best_move(layout: Layout, counts: Sequence[int], options: Options, limit: i
                 gets = counts[receiver]
                 if has - gets < 2:
                     continue
-                spare = next((has - share for share in (high, low) if has > share), slices)
+                surplus = next((has - share for share in (high, low) if has > share), slices)
                 needed = next((share - gets for share in (low, high) if gets < share), slices)
-                size = min(slices, limit, (has - gets) // 2, spare, needed)
+                size = min(slices, limit, (has - gets) // 2, surplus, needed)
                 for first, near, far in ((0, before, after), (slices - size, after, before)):
                     other = far if size == slices else chain
                     cost = (

@@ -244,6 +244,6 @@ def _format_members(members: Sequence[MemberInfo]) -> str:
         return pluralize(len(members), "peer")
     names = []
     for member in members:
-        role = {0: "spare", 1: "".join(member.roles)}.get(len(member.roles), "peer")
+        role = {0: "candidate", 1: "".join(member.roles)}.get(len(member.roles), "peer")
         names.append(member.name if role in member.name else f"{role} {member.name}")
     return ", ".join(names)

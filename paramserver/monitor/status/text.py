@@ -113,7 +113,7 @@ def _duties(member: MemberInfo, status: Status) -> str:
         "driver": member.driver,
         "draining": member.leaving,
     }
-    return ", ".join(duty for duty, applies in duties.items() if applies) or "no role"
+    return ", ".join(duty for duty, applies in duties.items() if applies) or "candidate"
 
 
 def _page(member: MemberInfo, multi_host: bool) -> str:

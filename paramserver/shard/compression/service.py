@@ -24,7 +24,7 @@ MAX_DECODED_BYTES = 256 << 20
 
 The frame limit does not bound this size, because top-k data can grow a thousandfold when decoded.
 """
-SPARE_FRACTION = 0.5
+SHADOW_FRACTION = 0.5
 """The fraction of a shard's free memory that shadows may use.
 
 The rest is left for checkpoints and DiLoCo rounds.
@@ -72,14 +72,14 @@ def after_decoding(
     return then(decode(REFERENCE)) if fits_event_loop(count * size) else later()
 
 
-def spare_copies(store: SliceStore) -> float:
+def extra_copies(store: SliceStore) -> float:
     """Return how many extra copies of each compressed slice the shard can afford to keep.
 
-    The copies may take `SPARE_FRACTION` of the unused part of ``cluster.shard_memory``.
+    The copies may take `SHADOW_FRACTION` of the unused part of ``cluster.shard_memory``.
     """
     compressed = [table for table in store.tables.values() if table.codec is not None]
     size = sum([len(table.slices) * table.bounds[1] * ITEMSIZE for table in compressed])
-    return SPARE_FRACTION * max(store.memory.limit - store.memory.used, 0) / max(size, 1)
+    return SHADOW_FRACTION * max(store.memory.limit - store.memory.used, 0) / max(size, 1)
 
 
 def pull_reply(
@@ -89,7 +89,7 @@ def pull_reply(
     message: Pull,
     *,
     uncommitted: bool,
-    spare: float,
+    extra: float,
 ) -> HandlerResult:
     """Build the reply to a compressed pull.
 
@@ -109,7 +109,7 @@ def pull_reply(
         if not all(own.knows(name) for own, name in zip(shadows, message.shadows, strict=True)):
             raise ShadowLost(f"this shard lacks {message.worker}'s version of table {table.name!r}")
         pulled = [
-            own.pull(message.worker, old, weights.array, weights.n, runner, spare)
+            own.pull(message.worker, old, weights.array, weights.n, runner, extra)
             for own, old, weights in zip(shadows, message.shadows, found.values(), strict=True)
         ]
         names, body = zip(*pulled, strict=True)

@@ -84,7 +84,7 @@ class SliceShadows:
         weights: Floats,
         n: int,
         runner: CodecRunner = REFERENCE,
-        spare: float = 0.0,
+        extra: float = 0.0,
     ) -> tuple[int, memoryview]:
         """Bring a worker's shadow up to date with the slice's weights.
 
@@ -96,7 +96,7 @@ class SliceShadows:
             weights: The slice's weights.
             n: The update count of ``weights``.
             runner: Encodes and decodes.
-            spare: How many copies of the slice the shadows may occupy in addition to
+            extra: How many copies of the slice the shadows may occupy in addition to
                 `RESERVED_COPIES`.
 
         Returns:
@@ -127,7 +127,7 @@ class SliceShadows:
             # Keep the old shadow too: if the reply is lost, the worker asks from it again.
             self._hold(worker, old, new)
         # Because of padding, the encoded difference of a tiny slice can be larger than the slice.
-        self._trim((RESERVED_COPIES + spare) * max(weights.nbytes, self._codec.sizes[self._index]))
+        self._trim((RESERVED_COPIES + extra) * max(weights.nbytes, self._codec.sizes[self._index]))
         return new.name, body
 
     def release(self, worker: str) -> None:

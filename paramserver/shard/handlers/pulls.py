@@ -62,9 +62,9 @@ class PullHandlers(ShardHandlers):
                 reason = replies.why_unreadable(table, slices, message.step)
                 return Response(PullReply(False, [], reason=reason))
             if message.shadows:
-                spare = compressed.spare_copies(self._store)
+                extra = compressed.extra_copies(self._store)
                 return compressed.pull_reply(
-                    self._applier, table, slices, message, uncommitted=uncommitted, spare=spare
+                    self._applier, table, slices, message, uncommitted=uncommitted, extra=extra
                 )
             response = replies.pull_reply(slices, message.step, uncommitted=uncommitted)
             request.require_room(body=response.body)

@@ -182,11 +182,11 @@ class Aggregator:
     ) -> None:
         """Poll the reducer once, and store the total in ``chunk`` if it arrives."""
         ref = request.chunk
-        spare = self.reduction.spare(chunk)
+        scratch = self.reduction.scratch(chunk)
         assert request.route is not None and chunk.members is not None  # noqa: PT018
-        if spare is None or request.route.reducer >= len(self.reducers):
+        if scratch is None or request.route.reducer >= len(self.reducers):
             raise BadMessage(f"chunk {ref.number} has no reducer {request.route.reducer}")
-        into = spare.view(np.uint8)[: total_room(ref)].data
+        into = scratch.view(np.uint8)[: total_room(ref)].data
         headers, body = encode_sums(ref, sums, compresses=request.compresses)
         reply = await self.pool.request(
             self.reducers[request.route.reducer],

@@ -169,13 +169,13 @@ class ReducedChunk:
         }
 
     def add(
-        self, subtree: GroupSubtree, new: ChunkSum, spare: Values | None, *, may_borrow: bool
+        self, subtree: GroupSubtree, new: ChunkSum, scratch: Values | None, *, may_borrow: bool
     ) -> None:
         """Add ``new``, the sum of ``subtree``, to this chunk.
 
-        The chunk must not have all those parts yet. Stored sums of some of them are replaced. ``spare``
-        is an array for the result, in case it needs one. If ``may_borrow`` is True, a partial sum may
-        stay in its request body instead of being copied.
+        The chunk must not have all those parts yet. Stored sums of some of them are replaced.
+        ``scratch`` is an array for the result, in case it needs one. If ``may_borrow`` is True, a
+        partial sum may stay in its request body instead of being copied.
         """
         self.groups = subtree.groups
         self.parts[subtree.group] = subtree.parts
@@ -184,39 +184,39 @@ class ReducedChunk:
             replaced.release()
         for other in self.weightings_within(subtree):
             del self.weightings[other]
-        combine = partial(self._combine, spare=spare)
+        combine = partial(self._combine, scratch=scratch)
         start = tree.add(subtree.span, new, subtree.parts, combine)
         if self.adds_groups and tree.covers(Span(0, subtree.parts)):
             whole = self.trees.pop(subtree.group).sums[0]
             tree = self.top
             start = tree.add(Span(subtree.group, subtree.group + 1), whole, self.groups, combine)
         if not may_borrow or self.is_complete:
-            tree.sums[start] = self.own(tree.sums[start], spare)
+            tree.sums[start] = self.own(tree.sums[start], scratch)
 
-    def _combine(self, left: ChunkSum, right: ChunkSum, spare: Values | None) -> ChunkSum:
+    def _combine(self, left: ChunkSum, right: ChunkSum, scratch: Values | None) -> ChunkSum:
         if left.values is None or right.values is None:
             return right if left.values is None else left
-        if spare is None:
+        if scratch is None:
             return ChunkSum(np.concatenate((left.values, right.values)))
         if left.is_writable:
             out = left.values
         elif right.is_writable:
             out = right.values
         else:
-            out = spare
+            out = scratch
         self.additions.append(Addition(out, (left, right)))
         return ChunkSum(out)
 
-    def own(self, term: ChunkSum, spare: Values | None) -> ChunkSum:
+    def own(self, term: ChunkSum, scratch: Values | None) -> ChunkSum:
         """Return a sum equal to ``term`` that does not keep a request body in memory.
 
-        If ``term`` is in a request body, a copy into ``spare`` is queued in `additions`. Otherwise, or
-        without ``spare``, ``term`` itself is returned.
+        If ``term`` is in a request body, a copy into ``scratch`` is queued in `additions`. Otherwise,
+        or without ``scratch``, ``term`` itself is returned.
         """
-        if term.body is None or spare is None:
+        if term.body is None or scratch is None:
             return term
-        self.additions.append(Addition(spare, (term,)))
-        return ChunkSum(spare)
+        self.additions.append(Addition(scratch, (term,)))
+        return ChunkSum(scratch)
 
     def close(self, ref: ChunkRef) -> bool:
         """Set the chunk's `total` if the chunk is complete; return True if this call has set it.
@@ -335,14 +335,14 @@ class Reduction(Generic[C]):
         if not fits or not is_subtree(subtree.span, parts):
             raise BadMessage(f"{subtree} is not a subtree of {parts} parts in {groups} groups")
         if not chunk.covers(subtree):
-            spare = self.spare(chunk)
+            scratch = self.scratch(chunk)
             may_borrow = term.body is None or not term.body.bodies.over_limit
             term.acquire()
-            chunk.add(subtree, term, spare, may_borrow=may_borrow)
+            chunk.add(subtree, term, scratch, may_borrow=may_borrow)
             if weighting is not None:
                 chunk.weightings[subtree] = weighting
 
-    def spare(self, chunk: ReducedChunk) -> Values | None:
+    def scratch(self, chunk: ReducedChunk) -> Values | None:
         """Return an uninitialized float32 array for a chunk's elements, or None if it has none."""
         size = chunk.size  # few size classes keep the pool small, whatever the collectives' sizes
         return self._pool.empty(size_class(4 * size) // 4)[:size] if size else None

@@ -31,13 +31,13 @@ from paramserver.shard.slice import DEMOTED, RETAINED_STEPS, LastUpdate, Slice, 
 from paramserver.shard.table import ShardTable
 from paramserver_kernels.optimizer import state_count
 
-SPARE_ARRAYS = 3 * STEP_LANES
+POOL_ARRAYS = 3 * STEP_LANES
 """The number of unused arrays that a table's backups keep for reuse, however large they are.
 
 Each message in flight needs three arrays for one large slice: the new weights and Adam's state.
 """
-SPARE_SIZE = 1 << 23
-"""The total elements up to which a table's backups keep more unused arrays than `SPARE_ARRAYS`.
+POOL_SIZE = 1 << 23
+"""The total elements up to which a table's backups keep more unused arrays than `POOL_ARRAYS`.
 
 Small slices need more arrays, because several of them share a message.
 """
@@ -81,7 +81,7 @@ class ReplicatedTable:
         self._on_change = on_change
         self._on_expiry = on_expiry
         self._clock = clock
-        self._copies = ArrayPool(max(SPARE_ARRAYS, SPARE_SIZE // max(self._bounds[1], 1)))
+        self._copies = ArrayPool(max(POOL_ARRAYS, POOL_SIZE // max(self._bounds[1], 1)))
         self.layout = ShardTable(name, entry.spec, entry.attempt)
         """Describes the table to replays. It holds no slices."""
         self.remote: set[PeerId] = set()

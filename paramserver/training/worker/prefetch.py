@@ -72,7 +72,7 @@ class WeightPrefetcher:
     # BSP
 
     def back_buffer(self, *, clear: bool = True) -> PulledTable:
-        """Return the spare buffer, which the caller fills with weights before it calls `swap`.
+        """Return the back buffer, which the caller fills with weights before it calls `swap`.
 
         If ``clear`` is True, its old contents are marked as invalid.
         """
@@ -124,7 +124,7 @@ class WeightPrefetcher:
         self.swap(EVAL_WEIGHTS, exact=exact)
 
     def swap(self, iteration: int, *, exact: bool = False) -> None:
-        """Start computing with the weights of ``iteration``, which are in the spare buffer."""
+        """Start computing with the weights of ``iteration``, which are in the back buffer."""
         self.front, self._back = self._back, self.front
         self.iteration = iteration
         self._is_approximate = self.spec.compression is not None and not exact

@@ -20,11 +20,11 @@ CONFIG = PeerConfig(cluster=ClusterConfig(timeout=2.0, recovery_timeout=0.5))
 async def test_exits_after_recovery_timeout_without_a_run() -> None:
     host = Peer(CONFIG, new_identity("host"), SECRET)
     async with host.running():
-        spare = Peer(CONFIG, new_identity("spare"), SECRET, join=host.address)
-        spare_runs = spare.running()
-        await spare_runs.__aenter__()
-        watching = asyncio.ensure_future(watch_coordinator(spare))
-        await until(lambda: spare.coordinator.state == "connected")
+        other = Peer(CONFIG, new_identity("other"), SECRET, join=host.address)
+        other_runs = other.running()
+        await other_runs.__aenter__()
+        watching = asyncio.ensure_future(watch_coordinator(other))
+        await until(lambda: other.coordinator.state == "connected")
     try:
         with pytest.raises(
             TryAgain, match=f"{host.address} was unreachable for 0.5 s and no run is"
@@ -32,7 +32,7 @@ async def test_exits_after_recovery_timeout_without_a_run() -> None:
             await asyncio.wait_for(watching, 30.0)
         assert got.value.exit_code == 75
     finally:
-        await spare_runs.__aexit__(None, None, None)
+        await other_runs.__aexit__(None, None, None)
 
 
 @pytest.mark.parametrize("last", ["finished", None])
@@ -47,17 +47,17 @@ async def test_waits_for_the_active_run_to_finish(
 
     host = Peer(CONFIG, new_identity("host"), SECRET)
     async with host.running():
-        spare = Peer(CONFIG, new_identity("spare"), SECRET, join=host.address)
-        spare_runs = spare.running()
-        await spare_runs.__aenter__()
-    monkeypatch.setattr(spare.runs, "fetch_summary", fetch_summary)
+        other = Peer(CONFIG, new_identity("other"), SECRET, join=host.address)
+        other_runs = other.running()
+        await other_runs.__aenter__()
+    monkeypatch.setattr(other.runs, "fetch_summary", fetch_summary)
     active = RunEntry(name="r", attempt=1, tables=("r/model",), chain=(0,), chain_version=1)
-    spare.view.map = spare.view.map.model_copy(update={"runs": {"r": active}})
+    other.view.map = other.view.map.model_copy(update={"runs": {"r": active}})
     try:
         with pytest.raises(TryAgain):
-            await asyncio.wait_for(watch_coordinator(spare), 30.0)
+            await asyncio.wait_for(watch_coordinator(other), 30.0)
         assert phases == [], (
             "the peer must wait for the scheduler's reply and the driver's last pull"
         )
     finally:
-        await spare_runs.__aexit__(None, None, None)
+        await other_runs.__aexit__(None, None, None)

@@ -37,40 +37,40 @@ def config(**cluster: Any) -> PeerConfig:
 
 @contextlib.asynccontextmanager
 async def monitored(caplog: pytest.LogCaptureFixture) -> AsyncIterator[tuple[Peer, Peer, Proxy]]:
-    """Yield a leader, a spare peer that it monitors, and the proxy in front of the spare."""
+    """Yield a leader, another peer that it monitors, and the proxy in front of the other."""
     caplog.set_level(logging.DEBUG)
     clock = asyncio.get_running_loop().time
     async with Peer(config(), new_identity("leader"), SECRET, clock=clock).running() as leader:
         behind_proxy = config(host=OWN, advertise=ADVERTISED)
-        spare = Peer(behind_proxy, new_identity("spare"), SECRET, join=leader.address, clock=clock)
-        async with spare.running():
-            port = spare.address.rpartition(":")[2]
+        other = Peer(behind_proxy, new_identity("other"), SECRET, join=leader.address, clock=clock)
+        async with other.running():
+            port = other.address.rpartition(":")[2]
             proxy = Proxy(f"{OWN}:{port}", int(port), host=ADVERTISED)
             await proxy.start()
             try:
-                await until(lambda: "monitoring spare" in caplog.text)
-                yield leader, spare, proxy
+                await until(lambda: "monitoring other" in caplog.text)
+                yield leader, other, proxy
             finally:
                 await proxy.close()
 
 
 @in_virtual_time
 async def test_bulk_transfer_does_not_delay_probes(caplog: pytest.LogCaptureFixture) -> None:
-    async with monitored(caplog) as (leader, spare, proxy):
+    async with monitored(caplog) as (leader, other, proxy):
         proxy.rate = 4e6
         body = bytes(int(1.5 * FAILURE_TIMEOUT * proxy.rate))
         message = ReplicateSlices("t", [])
         with pytest.raises(Unsupported):
-            await leader.pool.request(spare.address, message, [body], timeout=SESSION)
+            await leader.pool.request(other.address, message, [body], timeout=SESSION)
         assert "is unreachable" not in caplog.text
 
 
 @in_virtual_time
 async def test_dead_peer_is_removed_within_a_second(caplog: pytest.LogCaptureFixture) -> None:
-    async with monitored(caplog) as (leader, spare, proxy):
+    async with monitored(caplog) as (leader, other, proxy):
         # Its session stays open, like that of a process that crashed.
-        await spare._listener.close(0.1)
+        await other._listener.close(0.1)
         await proxy.close()
-        spare.coordinator.members.own_info = None
-        await until(lambda: "spare" not in leader.coordinator.members.current, 1.0)
-        await until(lambda: leader.coordinator.removals.removed == {tuple(spare.me)})
+        other.coordinator.members.own_info = None
+        await until(lambda: "other" not in leader.coordinator.members.current, 1.0)
+        await until(lambda: leader.coordinator.removals.removed == {tuple(other.me)})

@@ -142,8 +142,8 @@ def test_late_shards_keep_their_table(durable: bool, disk: bool) -> None:
 
 def test_shard_with_a_table_outlasts_the_recovery_timeout() -> None:
     async def script(world: World, table: TableClient) -> None:
-        spare = world.add_shard()  # the table has too few slices to need it
-        peers = [await member.running() for member in (world.shards[0], spare)]
+        empty = world.add_shard()  # the table has too few slices to need it
+        peers = [await member.running() for member in (world.shards[0], empty)]
         world.cluster.host.crash(silently=False)
         holder, idle = (asyncio.create_task(watch_coordinator(peer)) for peer in peers)
         await asyncio.sleep(LATE)
@@ -325,13 +325,13 @@ def test_current_replica_is_awaited_beyond_the_recovery_timeout() -> None:
 
 def test_idle_peer_from_before_an_earlier_restart_brings_no_table_back() -> None:
     async def script(world: World, table: TableClient) -> None:
-        spare = world.cluster.members[-1]
-        spare.shard = spare.candidate = False
-        spare.start()
+        idle = world.cluster.members[-1]
+        idle.shard = idle.candidate = False
+        idle.start()
         await asyncio.sleep(1)
-        cut = world.cut(spare.name, ["host"])
+        cut = world.cut(idle.name, ["host"])
         await restart_all(world)
-        await reconnect(world, {spare: cut})
+        await reconnect(world, {idle: cut})
         assert not world.map.tables
 
     play(script, LostStateScenario())

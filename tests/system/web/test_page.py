@@ -86,7 +86,7 @@ async def test_cluster_section(tab: Tab) -> None:
     assert await tab.rows("members") == [
         ["peer-0 this peer", "shard, worker", "PoCL, cpu-cascadelake", "127.0.0.1:7000"],
         ["peer-1 leader", "shard, worker", "NVIDIA H200", "127.0.0.1:7001"],
-        ["peer-2", "spare", "–", "127.0.0.1:7002"],
+        ["peer-2", "candidate", "–", "127.0.0.1:7002"],
         ["peer-10", "worker", "numpy", "10.0.0.5:7010"],
     ]
     links = await tab.page.locator("#members a").all()

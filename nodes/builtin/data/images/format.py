@@ -71,12 +71,12 @@ class CropImage(Section):
 
     def apply(self, pixels: Pixels) -> Pixels:
         """Return the window, or raise `UnreadableError` if it does not fit."""
-        spare = np.subtract(pixels.shape[:2], self.size)
-        if (spare < (self.corner or 0)).any():
+        margin = np.subtract(pixels.shape[:2], self.size)
+        if (margin < (self.corner or 0)).any():
             raise UnreadableError(
                 f"[height, width] is {list(pixels.shape[:2])}, too small to crop {list(self.size)}"
             )
-        return _cut(pixels, self.corner or spare // 2, self.size)
+        return _cut(pixels, self.corner or margin // 2, self.size)
 
 
 class FlipImage(Section):

@@ -9,6 +9,9 @@ export function renderCluster(status) {
   renderPeer(status);
 }
 
+// A member without roles is a driver, or else only a candidate in the election.
+const rolesOf = (member) => list(member.roles).join(", ") || (member.driver ? "driver" : "candidate");
+
 function renderMembers(status) {
   const coordinator = map(status.coordinator);
   const me = map(status.peer).name;
@@ -20,7 +23,7 @@ function renderMembers(status) {
     "members",
     [
       ["Peer", ([name]) => ({ text: name, href: statusUrl(status, name), mark: badges(name) })],
-      ["Roles", ([, member]) => list(member.roles).join(", ") || "spare"],
+      ["Roles", ([, member]) => rolesOf(member)],
       ["Device", ([, member]) => text(member.device)],
       ["Address", ([, member]) => text(member.address)],
     ],
@@ -67,7 +70,7 @@ function renderPeer(status) {
   const coordinator = map(status.coordinator);
   descriptionList("peer", [
     ["Name", text(peer.name)],
-    ["Roles", list(peer.roles).join(", ") || "spare"],
+    ["Roles", rolesOf({ ...map(map(status.members)[peer.name]), ...peer })],
     ["Address", text(peer.address)],
     ["Device", text(peer.device)],
     ["Uptime", duration(peer.uptime)],

@@ -218,7 +218,7 @@ def test_peer_that_keeps_failing_to_join_is_retried_but_not_awaited(tmp_path: Pa
     assert not supervisor.gone
 
 
-def test_spare_worker_does_not_stand_in_for_a_queued_shard(tmp_path: Path) -> None:
+def test_extra_worker_does_not_stand_in_for_a_queued_shard(tmp_path: Path) -> None:
     launcher = ScriptedLauncher(tmp_path, "slurm")
     launcher.statuses |= {"shard-0": RUNNING, "shard-1": QUEUED}
     commands = dict.fromkeys(launcher.statuses, PeerCommand("paramserver", ()))

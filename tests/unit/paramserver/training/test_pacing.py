@@ -41,7 +41,7 @@ def test_an_unknown_link_limits_nothing() -> None:
         (True, 10e9, 1.0, 0.0, True),
         (False, 100e6, 1.0, 4.0, False),
     ],
-    ids=["slow link", "long step", "spare core", "busy cores", "fast link", "on", "off"],
+    ids=["slow link", "long step", "idle core", "busy cores", "fast link", "on", "off"],
 )
 def test_compression_needs_a_limiting_link_and_a_core(
     setting: bool | None,

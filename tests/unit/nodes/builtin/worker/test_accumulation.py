@@ -108,7 +108,7 @@ def test_signed_zeros_and_denormals_are_added_as_on_the_host(task: Any, select: 
     engine = copying(select)
     host = HostVectors(engine, task.model)
     values = np.float32([0.0, -0.0, 1e-45, -1e-39, 1.2e-38])
-    assert host.spare_vectors()
+    assert host.extra_vectors()
     pairs = [np.resize(one, task.model.size) for one in np.meshgrid(values, values)]
     for level, one in enumerate(pairs):
         engine.upload(host.stack_vector(level).flat, one)

@@ -24,7 +24,7 @@ SETTINGS = load_script_config(
     ["mode=diloco", "train.local_steps=3", "diloco.learning_rate=0.8"], {}
 )
 BATCHES = list(np.random.default_rng(0).standard_normal((7, 6, 2)).astype(np.float32))
-SHARES = {"a": [0, 1], "b": [2], "spare": []}
+SHARES = {"a": [0, 1], "b": [2], "idle": []}
 
 
 class Cluster:
@@ -193,7 +193,7 @@ def test_all_workers_see_one_loss_and_a_break_ends_the_round(tmp_path: Path) -> 
         return train(lambda run, batch: losses[name].append(batch.loss) or run.step % 5 == 4)
 
     assert_all_have(Cluster(tmp_path).run(script), reference(5))
-    assert losses["a"] == losses["b"] == losses["spare"]
+    assert losses["a"] == losses["b"] == losses["idle"]
     assert len(set(losses["a"])) == 4  # that of the first step, and of three rounds
 
 
@@ -262,7 +262,7 @@ def test_the_workers_mean_of_a_metric_respects_its_weights(tmp_path: Path) -> No
         for batch in run.steps(BATCHES):
             for x in batch:
                 run.backward(1.0, x.mean(0))
-                run.log(recall=float(name == "b"), weight={"a": 1, "b": 6, "spare": 0}[name])
+                run.log(recall=float(name == "b"), weight={"a": 1, "b": 6, "idle": 0}[name])
         return batch.metrics["recall"]
 
     assert Cluster(tmp_path).run(script)["a"].result() == 6 / (1 + 1 + 6)

@@ -14,7 +14,7 @@ def members(*names: str, **more: Any) -> dict[str, MemberInfo]:
     found = {}
     for name in names:
         role = name.partition("-")[0]
-        roles = {"peer": ("shard", "worker"), "spare": (), "driver": ()}.get(role, (role,))
+        roles = {"peer": ("shard", "worker"), "candidate": (), "driver": ()}.get(role, (role,))
         found[name] = MemberInfo(
             name=name,
             incarnation=more.get(name.replace("-", "_"), 1),
@@ -32,7 +32,7 @@ def test_role_is_added_to_names_without_one() -> None:
         for name, roles in (("a", ()), ("b", ("worker",)), ("c", ("shard", "worker")), ("d", ()))
     }
     assert list(log.update(here, True, 1.0)) == [
-        "in the cluster with worker b, peer c, spare d (4 peers)"
+        "in the cluster with worker b, peer c, candidate d (4 peers)"
     ]
 
 
@@ -60,16 +60,16 @@ def test_membership_changes_are_logged() -> None:
     assert reader.read() == [], "this peer has not registered yet"
     reader.members = members("shard-0", "worker-1")
     assert reader.read(3) == ["in the cluster with worker-1 (2 peers)"]
-    reader.members = members("shard-0", "worker-1", "peer-2", "spare-3", "driver-4")
-    assert reader.read(3) == ["peer-2, spare-3 joined (4 peers)"]
-    reader.members = members("shard-0", "worker-1", "spare-3", worker_1=2)
+    reader.members = members("shard-0", "worker-1", "peer-2", "candidate-3", "driver-4")
+    assert reader.read(3) == ["peer-2, candidate-3 joined (4 peers)"]
+    reader.members = members("shard-0", "worker-1", "candidate-3", worker_1=2)
     assert reader.read(3) == [
         "peer-2 disconnected (3 peers)",
         "worker-1 restarted (3 peers)",
     ]
     reader.members = members("shard-0", *(f"worker-{number}" for number in range(1000)), worker_1=2)
     assert reader.read() == [
-        "spare-3 disconnected (1,001 peers)",
+        "candidate-3 disconnected (1,001 peers)",
         "999 peers joined (1,001 peers)",
     ]
 

@@ -95,7 +95,7 @@ def run_document() -> dict[str, Any]:
 
 
 def document(**other: Any) -> dict[str, Any]:
-    roles = {"peer-0": ["shard", "worker"], "peer-1": ["worker"], "spare": []}
+    roles = {"peer-0": ["shard", "worker"], "peer-1": ["worker"], "candidate": []}
     members = [MemberInfo(name=n, incarnation=1, address="a:1", roles=roles[n]) for n in roles]
     return {
         **describe_cluster("local", ClusterMap(), members, GetHealthReply([], {}, {})),

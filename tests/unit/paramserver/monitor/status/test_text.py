@@ -41,20 +41,20 @@ def test_peers_and_progress_are_formatted() -> None:
         peer("both", "shard", "worker"),
         peer("launcher", address="c:1"),
         peer("idle"),
-        peer("spare", "shard"),
+        peer("other", "shard"),
         peer("third", "shard"),
     ]
     run = state(
         run="digits-1", total_epochs=3, stragglers={"w": "its device hangs"}, consistency="bsp"
     )
-    counts = ("both", 3, 0), ("spare", 0, 2), ("third", 1, 2)
+    counts = ("both", 3, 0), ("other", 0, 2), ("third", 1, 2)
     held = [{"name": name, "slices": own, "backups": backups} for name, own, backups in counts]
     assert lines_of(*peers, run=run, tables={"t": table(peers=held)}) == [
         "cluster lab: 6 peers, healthy",
         "  both      a:1       shard (3 primary slices), worker          http://a:2/",
-        "  idle      a:1       no role                                   http://a:2/",
+        "  idle      a:1       candidate                                 http://a:2/",
         "  launcher  c:1       coordinator, leader                       http://a:2/",
-        "  spare     a:1       shard (2 backup slices)                   http://a:2/",
+        "  other     a:1       shard (2 backup slices)                   http://a:2/",
         "  third     a:1       shard (1 primary slice, 2 backup slices)  http://a:2/",
         "  w         lab:7000  worker (abacus)                           http://a:2/",
         "run digits-1: epoch 3/3, step 1,234, loss 0.1234, accuracy 0.9721, "
@@ -77,13 +77,13 @@ def test_the_reducers_of_a_script_are_named() -> None:
     driver = Member(name="driver", incarnation=1, address="a:1")
     shard = driver.model_copy(update={"name": "used"})
     placed = ClusterMap().with_script_run(ScriptRunSpec(name="r"), driver, [shard])
-    members = [peer("spare", "shard"), peer("used", "shard")]
+    members = [peer("other", "shard"), peer("used", "shard")]
     status = describe_cluster(
         "lab", placed.with_reducers("r", [shard]), members, GetHealthReply([], {}, {})
     )
     status["runs"][0]["state"] = state(run="r")
     assert format_status(status)[1:3] == [
-        "  spare  a:1  shard (no slices)           http://a:2/",
+        "  other  a:1  shard (no slices)           http://a:2/",
         "  used   a:1  shard (no slices), reducer  http://a:2/",
     ]
 

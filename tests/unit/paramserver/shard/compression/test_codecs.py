@@ -118,8 +118,8 @@ class Holder:
         self.shadow = NO_SHADOW
         self.weights = np.zeros(300, np.float32)
 
-    def pull(self, weights: Any, n: int, *, lost: bool = False, spare: float = 99) -> None:
-        shadow, payload = self.shard.pull(self.name, self.shadow, weights, n, spare=spare)
+    def pull(self, weights: Any, n: int, *, lost: bool = False, extra: float = 99) -> None:
+        shadow, payload = self.shard.pull(self.name, self.shadow, weights, n, extra=extra)
         if not lost and self.shadow == NO_SHADOW:
             self.shadow = shadow
             self.weights = np.frombuffer(payload, np.float32)
@@ -174,23 +174,23 @@ def test_reserved_memory_suffices_for_workers_in_step(name: str, rng: np.random.
     for n in range(6):
         weights = rng.standard_normal(300, np.float32)
         for holder in holders:
-            holder.pull(weights, n, spare=0)
+            holder.pull(weights, n, extra=0)
             assert all(shard.knows(other.shadow) for other in holders)
 
 
-@pytest.mark.parametrize(("spare", "kept"), [(0, 2), (4, 5)])
-def test_shadows_stay_within_their_memory(spare: int, kept: int, rng: np.random.Generator) -> None:
+@pytest.mark.parametrize(("extra", "kept"), [(0, 2), (4, 5)])
+def test_shadows_stay_within_their_memory(extra: int, kept: int, rng: np.random.Generator) -> None:
     codec = codec_of("int8", 1024)
     shard = SliceShadows(codec, 0)
     holders = [Holder(str(at), codec, shard) for at in range(9)]
     for n in range(18):
-        holders[n // 2].pull(rng.standard_normal(1024, np.float32), n, spare=spare)
-        assert shard.nbytes <= (RESERVED_COPIES + spare) * 4096
+        holders[n // 2].pull(rng.standard_normal(1024, np.float32), n, extra=extra)
+        assert shard.nbytes <= (RESERVED_COPIES + extra) * 4096
     assert [shard.knows(holder.shadow) for holder in holders] == [False] * (9 - kept) + [
         True
     ] * kept
     shard.release("7")
-    holders[8].pull(np.zeros(1024, np.float32), 18, spare=99)
+    holders[8].pull(np.zeros(1024, np.float32), 18, extra=99)
     assert not shard.knows(holders[7].shadow)
 
 

@@ -37,7 +37,7 @@ async def test_pull_keeps_its_weights_until_the_thread_is_done() -> None:
     async with running_applier() as applier:
         applier.run_codec(lambda _: released.wait(60))
         message = Pull("t", REFS, None, False, worker="w", shadows=(0,))
-        reply = compressed.pull_reply(applier, table, [slice_], message, uncommitted=False, spare=0)
+        reply = compressed.pull_reply(applier, table, [slice_], message, uncommitted=False, extra=0)
         assert isinstance(reply, asyncio.Future)
         for _ in range(3):
             slice_.publish(table.buffers.copy(2 * ones), bounded=True)
@@ -101,6 +101,6 @@ def test_tables_share_half_of_the_free_memory() -> None:
     for name, spec in ("a", SPEC), ("b", SPEC), ("plain", TableSpec(size=SPEC.size)):
         store.assign(name, spec, 0, REFS)
     store.memory.dense = 4 * SPEC.size * 8
-    assert compressed.spare_copies(store) == 3
+    assert compressed.extra_copies(store) == 3
     store.memory.dense *= 3
-    assert compressed.spare_copies(store) == 0
+    assert compressed.extra_copies(store) == 0
