@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from paramserver.monitor.events.event_log import EventLog
     from paramserver.monitor.events.history import History
     from paramserver.monitor.events.mailbox import Mailbox
+    from paramserver.monitor.events.membership import MembershipLog
     from paramserver.monitor.events.peer_log import log_cluster_events
     from paramserver.monitor.events.plain_progress import ProgressMode, with_row_progress
     from paramserver.monitor.events.progress import (

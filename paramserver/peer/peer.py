@@ -72,6 +72,7 @@ from paramserver.monitor import (
     HealthMonitor,
     InterfaceCounters,
     LinkMeter,
+    MembershipLog,
     StatusBuilder,
     StatusServer,
     StatusServerFactory,
@@ -286,6 +287,7 @@ class Peer:
             accepts_few_shards=self._hosts_coordinator
             and not (candidate and "replicas" in config.cluster.model_fields_set),
         )
+        self.membership = MembershipLog(me.name, config.cluster.session_timeout, clock)
         counters = self._replicator.counters if self._replicator is not None else None
         self._status = StatusBuilder(self, role, self._network.traffic, counters)
         self.requests.add(self._status.handlers)

@@ -429,6 +429,10 @@ class Session(ABC, Generic[P]):
         def on_state(state: RunDocument) -> None:
             if peers is not None:
                 peers.observe(state)
+            # The peers that a run starts and stops itself are no news.
+            is_ending = self._stop_requested or state["phase"] == "finished"
+            if not is_ending and (line := peer.membership.poll(peer.coordinator)) is not None:
+                announce(line)
             listener(state)
 
         def on_attempt(driver: D) -> None:

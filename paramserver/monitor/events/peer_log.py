@@ -6,29 +6,27 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import cast
 
-from paramserver.base import POLL_INTERVAL, REJOIN_GRACE, Clock, pluralize
-from paramserver.cluster import Coordinator, MemberInfo
+from paramserver.base import POLL_INTERVAL, Clock, pluralize
+from paramserver.cluster import Coordinator
+from paramserver.monitor.events.membership import DEBOUNCE
 from paramserver.monitor.events.progress import EventLines
+from paramserver.monitor.status.snapshot import StatusSource
 from paramserver.scheduler import RunDocument
-from paramserver.training import EventStream, PeerContext
+from paramserver.training import EventStream
 
 log = logging.getLogger(__name__)
 
-DEBOUNCE = 1.5
-"""Seconds that a condition must last to be logged, so that a quick reconnect logs nothing."""
 EPOCH_LOG_INTERVAL = 5.0
 """Minimum average seconds between two epoch lines."""
 MAX_POLL_RATE = 10
 """Status requests per second that all peers of a cluster together send to the scheduler."""
-MAX_LISTED_PEERS = 4
-"""A line about more peers than this gives their number instead of their names."""
 
 
-async def log_cluster_events(peer: PeerContext) -> None:
+async def log_cluster_events(peer: StatusSource) -> None:
     """Log membership, coordinator and run events as `peer` observes them, until cancelled."""
     session = peer.coordinator.session
     outages = OutageLog(peer.coordinator)
@@ -39,12 +37,11 @@ async def log_cluster_events(peer: PeerContext) -> None:
         unsubscribe()
 
 
-async def _log_members_and_runs(peer: PeerContext) -> None:
+async def _log_members_and_runs(peer: StatusSource) -> None:
     """Poll the cluster's members and runs, and log what has changed, until cancelled."""
     coordinator = peer.coordinator
     runs = peer.runs
     view = peer.view
-    membership = MembershipLog(peer.me.name, peer.config.cluster.session_timeout)
     run_logs: dict[str, AttemptLog] = {}
     loop = asyncio.get_running_loop()
     next_poll = 0.0
@@ -66,8 +63,7 @@ async def _log_members_and_runs(peer: PeerContext) -> None:
             documents |= {name: one for name, one in zip(remote, summaries, strict=True) if one}
             peers = len(coordinator.members.current)
             next_poll = loop.time() + max(EPOCH_LOG_INTERVAL, peers / MAX_POLL_RATE)
-        connected = coordinator.state == "connected"
-        for line in membership.update(coordinator.members.current, connected, loop.time()):
+        if (line := peer.membership.poll(coordinator)) is not None:
             log.info("%s", line)
         for name in [name for name in run_logs if name not in documents]:
             run_logs[name].update(None, runs.last_document())
@@ -99,51 +95,6 @@ class OutageLog:
             fate = "continues" if coordinator.session.id == self._lost_session else "is new"
             self._lost_session = None
             log.info("%s is reachable again: this peer's session %s", subject, fate)
-
-
-class MembershipLog:
-    """Produces log lines about the cluster's members.
-
-    Args:
-        me: Name of this peer.
-        session_timeout: Seconds that members have to reconnect after a coordinator outage.
-            Membership changes are not logged during that time.
-    """
-
-    def __init__(self, me: str, session_timeout: float) -> None:
-        self._me = me
-        self._grace = session_timeout + REJOIN_GRACE
-        self._muted_until = 0.0
-        self._members: Mapping[str, MemberInfo] | None = None
-
-    def update(
-        self, members: Mapping[str, MemberInfo], connected: bool, now: float
-    ) -> Iterator[str]:
-        """Yield the lines for the current `members` and coordinator state at time `now` (seconds)."""
-        current = {name: member for name, member in members.items() if not member.driver}
-        if not connected:
-            self._muted_until = now + self._grace
-        if now < self._muted_until or self._me not in current:
-            return
-        previous = self._members
-        self._members = current
-        total = f"({pluralize(len(current), 'peer')})"
-        if previous is None:
-            if others := [member for name, member in current.items() if name != self._me]:
-                yield f"in the cluster with {_format_members(others)} {total}"
-            return
-        changes = {
-            "disconnected": [member for name, member in previous.items() if name not in current],
-            "joined": [member for name, member in current.items() if name not in previous],
-            "restarted": [
-                member
-                for name, member in current.items()
-                if previous.get(name, member).incarnation != member.incarnation
-            ],
-        }
-        yield from (
-            f"{_format_members(who)} {verb} {total}" for verb, who in changes.items() if who
-        )
 
 
 class AttemptLog:
@@ -236,14 +187,3 @@ def _format_outcome(run: RunDocument) -> str:
     if run["status"] == "failed":
         return f"failed {after}: {run['error']}"
     return f"was stopped {after}: {run['stopped_because'] or 'its driver cancelled it'}"
-
-
-def _format_members(members: Sequence[MemberInfo]) -> str:
-    """Return the members' names, each after its role unless the name contains the role."""
-    if len(members) > MAX_LISTED_PEERS:
-        return pluralize(len(members), "peer")
-    names = []
-    for member in members:
-        role = {0: "candidate", 1: "".join(member.roles)}.get(len(member.roles), "peer")
-        names.append(member.name if role in member.name else f"{role} {member.name}")
-    return ", ".join(names)

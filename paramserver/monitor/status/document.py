@@ -14,6 +14,7 @@ from typing import NotRequired, Required, TypedDict
 
 from paramserver.cluster import ClusterMap, Member, MemberInfo
 from paramserver.cluster.messages import CoordinatorDocument, GetHealthReply, Problem, ShardRows
+from paramserver.monitor.events.membership import ClusterEvent
 from paramserver.monitor.health.assessment import degrading
 from paramserver.monitor.health.row_usage import SparseTableDocument, describe_rows
 from paramserver.scheduler import RunDocument
@@ -178,6 +179,8 @@ class Status(TypedDict, total=False):
         peer: The peer that reports.
         coordinator: That peer's session with the coordinator. It is missing until the peer has
             connected.
+        events: The latest changes of the members and the leader that this peer has seen, the oldest
+            first. A driver follows them only during its run.
         run: A run that this peer drives or serves, or else the first by name; None without a run. On
             the scheduler's peer and on the driver it is a `RunDocument`. Other peers have only "run"
             (the name) and "at" (the scheduler's peer). The driver adds "output", the run directory,
@@ -197,6 +200,7 @@ class Status(TypedDict, total=False):
     queue: list[ListedQueuedRun]
     peer: PeerDocument
     coordinator: CoordinatorDocument
+    events: list[ClusterEvent]
     run: Mapping[str, object] | None
     last_run: Mapping[str, object] | None
 

@@ -13,6 +13,7 @@ from typing import Protocol
 import paramserver.shard
 from paramserver.cluster import Coordinator
 from paramserver.cluster.messages import CoordinatorDocument, GetHealth
+from paramserver.monitor.events.membership import MembershipLog
 from paramserver.monitor.health.assessment import degrading
 from paramserver.monitor.health.monitor import HealthMonitor
 from paramserver.monitor.status.document import Status, TableDocument, describe_cluster
@@ -34,6 +35,7 @@ class StatusSource(PeerContext, Protocol):
     join: str | None
     store: SliceStore
     health: HealthMonitor
+    membership: MembershipLog
 
 
 @dataclass(eq=False, repr=False)
@@ -118,6 +120,7 @@ class StatusBuilder:
             status["health"]["state"] = "not ready"
         else:
             status["coordinator"] = self._describe_session(coordinator)
+        status["events"] = list(peer.membership.events)
         status["run"] = (self.driver_document or peer.runs.document)()
         between_runs = self.driver_document is None and not peer.view.map.runs
         status["last_run"] = peer.runs.last_document() if between_runs else None

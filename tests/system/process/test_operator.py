@@ -39,7 +39,7 @@ def test_peer_logs_membership_changes_and_exits_without_coordinator(tmp_path: Pa
             worker.wait_until(lambda: "(3 peers)" in worker.stderr)
             other.wait_until(lambda: " DEBUG paramserver." in other.stderr)
             os.kill(other.process.pid, signal.SIGKILL)
-            worker.wait_until(lambda: "worker b disconnected (2 peers)" in worker.stderr)
+            worker.wait_until(lambda: "worker b left the cluster" in worker.stderr)
             os.kill(host.process.pid, signal.SIGKILL)
             assert worker.process.wait(60) == 75
             lines = worker.stderr.splitlines()
@@ -47,7 +47,7 @@ def test_peer_logs_membership_changes_and_exits_without_coordinator(tmp_path: Pa
     logged = [TIME.sub("", line, count=1) for line in lines[1:]]
     assert [line for line in logged if line.startswith("in the") or "joined" in line]
     assert logged[-3:] == [
-        "worker b disconnected (2 peers)",
+        f"worker b left the cluster (2 peers); the leader is {name}",
         f"the coordinator at {address} is unreachable: waiting for it",
         f"paramserver: the coordinator at {address} was unreachable for 3 s and no run is active: "
         "restart the peer that hosts it, then this peer",

@@ -82,7 +82,7 @@ def test_late_shards_get_their_share_and_drain_gives_it_back(tmp_path: Path) -> 
         (killed,) = (peer for peer in holders() if peer.name == "c")
         third.signal(signal.SIGKILL)
         serve("c", *join)
-        first.wait_until(lambda: "c restarted" in first.stderr or "c disconnected" in first.stderr)
+        first.wait_until(lambda: "c restarted" in first.stderr or "c left the" in first.stderr)
         first.wait_until(lambda: killed not in holders())  # or the shares could be the old ones
         first.wait_until(lambda: shares() == dict.fromkeys("abc", (4, 4)))
 

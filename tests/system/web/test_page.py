@@ -104,6 +104,18 @@ async def test_cluster_section(tab: Tab) -> None:
     assert tab.errors == []
 
 
+async def test_members_and_elections(tab: Tab) -> None:
+    election = "peer-3 left the cluster (4 peers); peer-1 was elected leader"
+    tab.document["events"] = [{"time": 1.0, "message": XSS_PAYLOAD}, {"message": election}]
+    tab.document["members"]["peer-2"]["driver"] = True
+    await tab.open()
+    messages = tab.page.locator("#cluster-events li span:last-child")
+    await expect(messages).to_have_text([election, XSS_PAYLOAD])
+    await expect(messages.first).to_be_visible()
+    assert (await tab.rows("members"))[2][:2] == ["peer-2", "driver"]
+    assert tab.errors == []
+
+
 async def test_page_behind_a_tunnel_has_no_links_to_loopback_pages(tab: Tab) -> None:
     tab.document["members"]["peer-0"]["status"] = "127.0.0.1:1"
     await tab.open()

@@ -1,10 +1,11 @@
-// Renders the cluster section: members, tables, and this peer.
+// Renders the cluster section: members and their events, tables, and this peer.
 
-import { descriptionList, byId, show, table, write } from "/static/dom.js";
+import { descriptionList, byId, eventList, show, table, write } from "/static/dom.js";
 import { DASH, bytes, count, duration, entries, isNumber, list, map, mean, statusUrl, text } from "/static/text.js";
 
 export function renderCluster(status) {
   renderMembers(status);
+  renderEvents(status);
   renderTables(status);
   renderPeer(status);
 }
@@ -33,6 +34,11 @@ function renderMembers(status) {
   const faults = Object.entries(map(coordinator.faults));
   show(byId("faults-section"), faults.length > 0);
   table("faults", [["Document", ([path]) => path], ["Error", ([, error]) => text(error)]], faults, "");
+}
+
+function renderEvents(status) {
+  const timeOf = (event) => (isNumber(event.time) ? new Date(1000 * event.time).toLocaleTimeString("en-GB") : DASH);
+  eventList("cluster-events", list(status.events).map(map).map((event) => [timeOf(event), text(event.message)]));
 }
 
 function renderTables(status) {

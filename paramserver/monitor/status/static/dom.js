@@ -77,6 +77,17 @@ export function table(id, columns, rows, empty) {
   trim(body, Math.max(rows.length, 1));
 }
 
+// Renders a list of events, the newest first, or hides its section if there is none. Each is [time, message].
+export function eventList(id, events) {
+  show(byId(`${id}-section`), events.length > 0);
+  [...events].reverse().forEach(([time, message], index) => {
+    const entry = child(byId(id), index, "li");
+    write(child(entry, 0, "span"), time);
+    write(child(entry, 1, "span"), message);
+  });
+  trim(byId(id), events.length);
+}
+
 // Renders a description list. Each entry is [title, value, optional caption].
 export function descriptionList(id, entries) {
   const element = byId(id);

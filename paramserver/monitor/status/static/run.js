@@ -2,7 +2,7 @@
 // Every value comes from a peer, may be missing, and is only inserted as text.
 
 import { draw } from "/static/curves.js";
-import { child, descriptionList, byId, show, table, trim, write } from "/static/dom.js";
+import { child, descriptionList, byId, eventList, show, table, trim, write } from "/static/dom.js";
 import { renderSpeed } from "/static/speed.js";
 import { DASH, clock, count, duration, entries, isNumber, list, loss, map, mean, statusUrl, percent, short, speed, text } from "/static/text.js";
 import { renderTime } from "/static/time.js";
@@ -298,14 +298,8 @@ function renderWorkers(run, status) {
 const isNotable = (event) => event.message && event.kind !== "version" && (event.kind !== "checkpoint" || event.error);
 
 function renderEvents(run) {
-  const events = list(run.events).map(map).filter(isNotable).reverse();
-  show(byId("events-section"), events.length > 0);
-  events.forEach((event, index) => {
-    const entry = child(byId("events"), index, "li");
-    write(child(entry, 0, "span"), clock(event.elapsed));
-    write(child(entry, 1, "span"), text(event.message));
-  });
-  trim(byId("events"), events.length);
+  const events = list(run.events).map(map).filter(isNotable);
+  eventList("events", events.map((event) => [clock(event.elapsed), text(event.message)]));
 }
 
 function renderDetails(run) {

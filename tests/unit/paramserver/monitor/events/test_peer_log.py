@@ -4,87 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from paramserver.cluster.member_info import MemberInfo
-from paramserver.monitor.events.peer_log import AttemptLog, MembershipLog
+from paramserver.monitor.events.peer_log import AttemptLog
 from tests.harness.run_states import FakeClock, epoch_end, notice, state
-
-
-def members(*names: str, **more: Any) -> dict[str, MemberInfo]:
-    """Return members by name; the prefix of a name is its role, as in worker-1."""
-    found = {}
-    for name in names:
-        role = name.partition("-")[0]
-        roles = {"peer": ("shard", "worker"), "candidate": (), "driver": ()}.get(role, (role,))
-        found[name] = MemberInfo(
-            name=name,
-            incarnation=more.get(name.replace("-", "_"), 1),
-            address="127.0.0.1:1",
-            roles=roles,
-            driver=role == "driver",
-        )
-    return found
-
-
-def test_role_is_added_to_names_without_one() -> None:
-    log = MembershipLog("a", 4.0)
-    here = {
-        name: MemberInfo(name=name, incarnation=1, address="a:1", roles=roles)
-        for name, roles in (("a", ()), ("b", ("worker",)), ("c", ("shard", "worker")), ("d", ()))
-    }
-    assert list(log.update(here, True, 1.0)) == [
-        "in the cluster with worker b, peer c, candidate d (4 peers)"
-    ]
-
-
-class Reader:
-    """Polls a `MembershipLog` once per simulated second."""
-
-    def __init__(self) -> None:
-        self.log = MembershipLog("shard-0", 4.0)
-        self.now = 0.0
-        self.members = members("shard-0")
-        self.connected = True
-
-    def read(self, seconds: int = 1) -> list[str]:
-        """Return the lines of the next `seconds` polls."""
-        lines: list[str] = []
-        for _ in range(seconds):
-            self.now += 1.0
-            lines += self.log.update(self.members, self.connected, self.now)
-        return lines
-
-
-def test_membership_changes_are_logged() -> None:
-    reader = Reader()
-    reader.members = {}
-    assert reader.read() == [], "this peer has not registered yet"
-    reader.members = members("shard-0", "worker-1")
-    assert reader.read(3) == ["in the cluster with worker-1 (2 peers)"]
-    reader.members = members("shard-0", "worker-1", "peer-2", "candidate-3", "driver-4")
-    assert reader.read(3) == ["peer-2, candidate-3 joined (4 peers)"]
-    reader.members = members("shard-0", "worker-1", "candidate-3", worker_1=2)
-    assert reader.read(3) == [
-        "peer-2 disconnected (3 peers)",
-        "worker-1 restarted (3 peers)",
-    ]
-    reader.members = members("shard-0", *(f"worker-{number}" for number in range(1000)), worker_1=2)
-    assert reader.read() == [
-        "candidate-3 disconnected (1,001 peers)",
-        "999 peers joined (1,001 peers)",
-    ]
-
-
-def test_members_get_time_to_reconnect_after_an_outage() -> None:
-    reader = Reader()
-    reader.members = members("shard-0", "worker-1", "worker-2")
-    reader.read()
-    reader.connected = False
-    assert reader.read(100) == []
-    reader.connected = True
-    reader.members = members("shard-0")
-    assert reader.read(3) == []
-    reader.members = members("shard-0", "worker-1")
-    assert reader.read(20) == ["worker-2 disconnected (2 peers)"], "worker-1 reconnected in time"
 
 
 def run(*events: dict[str, Any], **changes: Any) -> Any:
