@@ -148,6 +148,14 @@ groups:
           summary: A follow run cannot use a part of its files.
           description: "`paramserver status` names the columns."
 
+      - alert: ParamserverDriverGone
+        expr: max by (job) (paramserver_health_problems{kind="driver_gone"}) > 0
+        # No delay: the problem ends with its run, after cluster.recovery_timeout.
+        labels: { severity: warning }
+        annotations:
+          summary: A run has lost its driver.
+          description: "`paramserver status` says whether the run ends or pauses."
+
       - alert: ParamserverNoProgress
         expr: max by (job) (paramserver_health_problems{kind="no_progress"}) > 0
         for: 10m

@@ -82,6 +82,8 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="lone_host", peer=""}'
         values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="driver_gone", peer=""}'
+        values: 0x19 1 0x19
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="no_progress", peer=""}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="replay_mismatch", peer="b"}'
@@ -105,6 +107,14 @@ tests:
             exp_annotations:
               summary: "Shard b cannot reproduce the updates of its primaries."
               description: "Replication to it falls back to the full state. Check its hardware and its versions."
+      - { eval_time: 19m, alertname: ParamserverDriverGone }
+      - eval_time: 20m
+        alertname: ParamserverDriverGone
+        exp_alerts:
+          - exp_labels: { job: lab, severity: warning }
+            exp_annotations:
+              summary: "A run has lost its driver."
+              description: "`paramserver status` says whether the run ends or pauses."
       - { eval_time: 29m, alertname: ParamserverNoProgress }
       - eval_time: 30m
         alertname: ParamserverNoProgress

@@ -92,6 +92,7 @@ ProblemKind = Literal[
     "shard_full",
     "under_replicated",
     "peer_unreachable",
+    "driver_gone",
     "no_progress",
     "checkpoint_failed",
     "follow_stalled",

@@ -186,4 +186,6 @@ def _format_outcome(run: RunDocument) -> str:
         return f"finished {after}{loss}"
     if run["status"] == "failed":
         return f"failed {after}: {run['error']}"
-    return f"was stopped {after}: {run['stopped_because'] or 'its driver cancelled it'}"
+    # The scheduler is not told why a run is removed. If its driver is gone, health has reported that.
+    reason = f": {run['stopped_because']}" if run["stopped_because"] else ""
+    return f"was stopped {after}{reason}"

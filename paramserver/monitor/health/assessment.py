@@ -159,7 +159,30 @@ class _Assessment:
         return sorted(names - {member.name})
 
     def findings(self) -> list[_Finding]:
-        return [*self._replication(), *self._reachability(), *self._memory(), *self._slow_link()]
+        checks = (
+            self._replication,
+            self._reachability,
+            self._memory,
+            self._drivers,
+            self._slow_link,
+        )
+        return [finding for check in checks for finding in check()]
+
+    def _drivers(self) -> Iterator[_Finding]:
+        view = self._view
+        if not view.quiesced:  # the drivers may be about to register again
+            return
+        for name, spec in view.runs.items():
+            if spec.driver is None or is_registered(view, spec.driver) or name in view.outcomes:
+                continue
+            fate = "the run is paused until a shard with cluster.storage takes over"
+            if spec.pause_timeout is None:
+                fate = (
+                    "unless it returns within cluster.recovery_timeout, the run ends, and "
+                    "must be resumed from its last checkpoint"
+                )
+            text = f"its driver {spec.driver[0]} is gone; {fate}"
+            yield _Finding("driver_gone", f"run {name}", text)
 
     def _slow_link(self) -> Iterator[_Finding]:
         view = self._view

@@ -17,6 +17,7 @@ const KIND_LABELS = {
   peer_unreachable: "Unreachable",
   unused_input: "Input not used",
   lone_host: "Only one host in use",
+  driver_gone: "Driver gone",
   no_progress: "No progress",
   checkpoint_failed: "Checkpoint failed",
   follow_stalled: "No new versions",

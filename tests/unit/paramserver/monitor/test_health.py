@@ -21,7 +21,7 @@ from paramserver.monitor.health.assessment import (
     merge_problems,
 )
 from paramserver.peer.peer import Peer
-from tests.unit.paramserver.cluster.leader.test_decisions import member, present
+from tests.unit.paramserver.cluster.leader.test_decisions import RUN, member, present
 
 
 def view_of(*tables: str, **roles: str) -> LeaderView:
@@ -73,6 +73,18 @@ def test_draining_shard_is_named() -> None:
     draining = {**view.present, "b": replace(view.present["b"], leaving=True)}
     (message,) = messages(Evidence(replace(view, present=draining), "a"))
     assert message.endswith("because b cannot hold slices while draining")
+
+
+@pytest.mark.parametrize(("pause", "fate"), [(None, "the run ends"), (900.0, "is paused")])
+def test_run_whose_driver_is_gone_is_reported(pause: float | None, fate: str) -> None:
+    run = RUN.model_copy(update={"driver": tuple(member("d").id), "pause_timeout": pause})
+    assert messages(Evidence(replace(view_of(d=""), runs={"r": run}), "a")) == []
+    view = replace(view_of(), runs={"r": run})
+    (message,) = messages(Evidence(view, "a"))
+    assert message.startswith("run r: its driver d is gone")
+    assert fate in message
+    for harmless in (replace(view, quiesced=False), replace(view, outcomes=frozenset("r"))):
+        assert messages(Evidence(harmless, "a")) == []
 
 
 def test_problem_that_ends_within_the_grace_period_starts_over() -> None:

@@ -78,3 +78,11 @@ def test_peers_without_the_scheduler_log_start_and_end() -> None:
         "run iris-2 started",
         "run iris-2 ended",
     ]
+
+
+def test_run_that_is_removed_is_not_blamed_on_its_driver() -> None:
+    lines: list[str] = []
+    log = AttemptLog(lines.append, lines.append, FakeClock())
+    log.update(("digits-1", 1), run(epochs=2))
+    log.update(None, run(epochs=2))
+    assert lines[-1] == "run digits-1 was stopped after 2 epochs"
