@@ -95,6 +95,12 @@ def _describe_method(recipe: Recipe) -> str:
 class TrainingSession(Session[Plan[RecipeTask]]):
     """A `Session` that trains the built-in model that a recipe describes."""
 
+    _drives_because = (
+        "cluster.storage serves only `paramserver train` without --follow, --resume auto and a URL "
+        "as --output"
+    )
+    """Why this process drives a run on a standing cluster, unless `cluster_can_drive` knows more."""
+
     def prepare(
         self,
         recipe: Recipe,
@@ -222,6 +228,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
                 # If ZooKeeper answers but has no such cluster yet, a driver here waits for its peers.
                 if required or isinstance(error.__cause__, Unavailable):
                     raise
+            self._drives_because = "no shard has cluster.storage"
             obstacle = (
                 f"needs storage, but no shard of cluster {recipe.cluster.name} has cluster.storage: "
                 "set it on the shards, or train without --detach"
@@ -441,7 +448,9 @@ class TrainingSession(Session[Plan[RecipeTask]]):
                 async with peers.running(self.result):
                     await self._drive(Driver, plan, recipe, peer, stream, peers)
         else:
-            async with existing_cluster(recipe, self._join, page) as peer:
+            async with existing_cluster(
+                recipe, self._join, page, reason=self._drives_because
+            ) as peer:
                 await self._drive(Driver, plan, recipe, peer, stream)
 
     async def _train(self, stream: EventStream, page: RunPage) -> None:

@@ -340,7 +340,10 @@ class ScriptSession(Session[ScriptPlan]):
     ) -> AsyncIterator[tuple[paramserver.peer.Peer, BootstrapInfo]]:
         config = self._config
         if self._joined:
-            async with nodes.run.existing_cluster(config, self._join, page, reachable=True) as peer:
+            reason = "a cluster never receives a script, even with cluster.storage"
+            async with nodes.run.existing_cluster(
+                config, self._join, page, reason=reason, reachable=True
+            ) as peer:
                 yield peer, BootstrapInfo(b"", "")  # the workers' options name the cluster
         else:
             async with self._new_cluster(config, page, shared=True) as cluster:

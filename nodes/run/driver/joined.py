@@ -11,7 +11,7 @@ from dataclasses import replace
 from nodes.run.driver.peers import peer_config
 from nodes.run.options import join_options
 from nodes.run.settings import RunSettings
-from paramserver.base import echo, new_identity, pluralize
+from paramserver.base import announce, echo, new_identity, pluralize
 from paramserver.cli import reachable_from_cluster
 from paramserver.config import RECIPE_TASK, ClusterConfig, RunSpec, read_secret
 from paramserver.errors import NotReady
@@ -26,10 +26,11 @@ NOTICE_INTERVAL = 10.0
 
 @contextlib.asynccontextmanager
 async def existing_cluster(
-    settings: RunSettings, join: str | None, page: RunPage, *, reachable: bool = False
+    settings: RunSettings, join: str | None, page: RunPage, *, reason: str, reachable: bool = False
 ) -> AsyncIterator[Peer]:
     """Join the cluster at ``join``, or else that of the configured ZooKeeper, as a driver.
 
+    The user is told that the run needs this machine, and the ``reason``, which follows "because".
     A driver that hosts its run's scheduler must be ``reachable``, for operators on other machines.
     """
     config = peer_config(settings)
@@ -38,6 +39,7 @@ async def existing_cluster(
         config = reachable_from_cluster(config, secret, join)
     peer = Peer(config, new_identity(None, "driver"), secret, join=join, candidate=False)
     async with peer.running(), page.attach(peer):
+        announce(f"this machine must stay on: it drives the run, because {reason}")
         yield peer
 
 

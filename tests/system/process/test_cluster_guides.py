@@ -107,11 +107,13 @@ def test_cluster_of_the_readme(tmp_path: Path) -> None:
         output = terminal.enter(commands)
         assert re.search(r"^test accuracy 0\.9", output, re.MULTILINE)
         assert '"kind":"zookeeper"' in output
+        assert re.search(r"must stay on: .* no shard has cluster.storage", output)
 
         # A script's run takes the same file, even if a peer has the port that it names.
         terminal.enter("echo 'status.port = 8081' >> cluster.toml")
         terminal.enter("paramserver run --config cluster.toml --workers 1 code/fit.py")
         assert re.search(r"run fit-\S+ started", terminal.output), "the peers must see it"
+        assert re.search(r"must stay on: .* script, even with cluster.storage", terminal.output)
         assert_trained(tmp_path)
         terminal.enter(f"{kill}; wait")
 
@@ -129,7 +131,7 @@ def test_operations_guide(tmp_path: Path) -> None:
     hold.release()
     with open_terminal(tmp_path, **THROTTLED_ENV, **hold.env) as terminal:
         terminal.enter(zookeeper, until="serving")
-        terminal.enter(start)
+        assert "the run does not need this machine" in terminal.enter(start)
 
         hold = Hold(tmp_path, gradients=0)
         terminal.enter(train, until=" step ")

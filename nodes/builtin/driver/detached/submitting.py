@@ -21,6 +21,7 @@ from nodes.run import (
     peer_config,
     show_transfer,
 )
+from paramserver.base import echo
 from paramserver.checkpoint import Checkpoint, is_ahead, write_rows
 from paramserver.cli import ClusterTarget
 from paramserver.config import read_secret
@@ -63,6 +64,7 @@ async def submit_to_cluster(
         if resumed is not None:
             await _check_replaceable(runs, run, resumed.manifest.folder)
         await runs.submit(run, inputs.recipe, inputs.files, show_transfer)
+        echo("the run does not need this machine: the cluster drives it, from cluster.storage")
         yield ClusterRun(run, directory, runs, target)
 
 
