@@ -62,7 +62,9 @@ class TableDocument(TypedDict):
     ``local_slices`` and the keys after it describe only the slices of the peer that reports.
 
     Attributes:
-        size: The number of dense values; 0 in a sparse table.
+        run: The run that the table belongs to, or None for a client's table.
+        size: The number of 4-byte words that hold the dense values; 0 in a sparse table.
+        elements: The number of dense values. It differs from ``size`` only in a versioned table.
         optimizer: The name of the shards' optimizer, or "versioned" for a table that has none.
         rows: The sparse tables by name.
         slices: The number of slices.
@@ -80,7 +82,9 @@ class TableDocument(TypedDict):
         stopped: Why the table accepts no more updates, or None.
     """
 
+    run: str | None
     size: int
+    elements: int
     optimizer: str
     rows: dict[str, SparseTableDocument]
     slices: int
@@ -252,8 +256,11 @@ def describe_tables(
             backups.update(dict.fromkeys(others, block.slices))
         spec = entry.spec
         optimizer = (spec if spec.size else spec.sparse_tables[0][1]).optimizer
+        run = cluster_map.run_of(name)
         documents[name] = {
+            "run": run.name if run is not None else None,
             "size": spec.size,
+            "elements": spec.elements,
             "optimizer": "versioned" if spec.is_versioned else optimizer.name,
             "rows": describe_rows(cluster_map, name, rows),
             "slices": entry.slices,

@@ -40,6 +40,7 @@ def format_status(status: Status) -> list[str]:
     waiting = [
         f"a run is waiting to start: see {_page(m, multi_host)}" for m in members if m.driver
     ]
+    activity = _client_lines(tables) + (runs or waiting[:1])
     return [
         f"cluster {status['cluster']}: {pluralize(len(members), 'peer')}, {health}",
         *problems,
@@ -47,7 +48,7 @@ def format_status(status: Status) -> list[str]:
         *_zookeeper_lines(status),
         *_table_lines(tables),
         *_memory_lines(status),
-        *(runs or waiting[:1] or ["no run in progress"]),
+        *(activity or ["no run in progress"]),
     ]
 
 
@@ -77,8 +78,7 @@ def format_tables(tables: Mapping[str, TableDocument]) -> list[str]:
         backups = [f"{one['backups']} at {one['name']}" for one in table["peers"] if one["backups"]]
         if backups:
             slices += f"; backups: {', '.join(backups)}"
-        size = pluralize(table["size"], "value") if table["size"] else "sparse"
-        rows.append((name, size, table["optimizer"], slices))
+        rows.append((name, _size(table), table["optimizer"], slices))
     for line, table in zip(format_columns(rows), tables.values(), strict=True):
         lines.append(line)
         for name, entry in table["rows"].items():
@@ -136,6 +136,21 @@ def _table_lines(tables: Mapping[str, TableDocument]) -> list[str]:
             label = name if _is_only_rows(table) else f"{name}, rows {inner}"
             sparse.append(f"table {label}: {_sparse_size(rows)}")
     return _limit(lines, "tables") + _limit(sparse, "sparse tables")
+
+
+def _client_lines(tables: Mapping[str, TableDocument]) -> list[str]:
+    """Return a line for each table that belongs to clients, and not to a run."""
+    lines = [
+        f"clients' table {name}: {_size(table)}, {table['optimizer']}, "
+        f"{pluralize(table['replicas'], 'replica')}"
+        for name, table in tables.items()
+        if table["run"] is None
+    ]
+    return _limit(lines, "tables of clients")
+
+
+def _size(table: TableDocument) -> str:
+    return pluralize(table["elements"], "value") if table["size"] else "sparse"
 
 
 def _is_only_rows(table: TableDocument) -> bool:

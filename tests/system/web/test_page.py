@@ -116,6 +116,18 @@ async def test_members_and_elections(tab: Tab) -> None:
     assert tab.errors == []
 
 
+async def test_cluster_that_serves_only_clients(tab: Tab) -> None:
+    table = {"run": None, "size": 256, "elements": 512, "optimizer": "versioned", "applied": 7}
+    tab.document["map"]["tables"] = {"w": {**table, "peers": [{"name": "a"}, {"name": "b"}]}}
+    tab.document["members"] = {"a": {"roles": ["shard"]}, "b": {"roles": ["shard"]}}
+    tab.document |= {"run": None, "health": {"state": "ok"}}
+    await tab.open()
+    await tab.expect_text("#health-note", "2 shards · 1 table")
+    await expect(tab.page.locator("#run-note")).to_be_hidden()
+    assert await tab.rows("client-tables") == [["w", "versioned", "a, b", "512", "1.0 KiB", "7"]]
+    assert tab.errors == []
+
+
 async def test_page_behind_a_tunnel_has_no_links_to_loopback_pages(tab: Tab) -> None:
     tab.document["members"]["peer-0"]["status"] = "127.0.0.1:1"
     await tab.open()

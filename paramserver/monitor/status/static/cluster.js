@@ -1,11 +1,12 @@
 // Renders the cluster section: members and their events, tables, and this peer.
 
 import { descriptionList, byId, eventList, show, table, write } from "/static/dom.js";
-import { DASH, bytes, count, duration, entries, isNumber, list, map, mean, statusUrl, text } from "/static/text.js";
+import { DASH, bytes, clientTables, count, duration, entries, isNumber, list, map, mean, statusUrl, text } from "/static/text.js";
 
 export function renderCluster(status) {
   renderMembers(status);
   renderEvents(status);
+  renderClientTables(status);
   renderTables(status);
   renderPeer(status);
 }
@@ -39,6 +40,25 @@ function renderMembers(status) {
 function renderEvents(status) {
   const timeOf = (event) => (isNumber(event.time) ? new Date(1000 * event.time).toLocaleTimeString("en-GB") : DASH);
   eventList("cluster-events", list(status.events).map(map).map((event) => [timeOf(event), text(event.message)]));
+}
+
+function renderClientTables(status) {
+  const tables = clientTables(status);
+  show(byId("client-tables-section"), tables.length > 0);
+  const shards = (entry) => list(entry.peers).map((peer) => text(map(peer).name)).join(", ");
+  table(
+    "client-tables",
+    [
+      ["Table", ([name]) => name],
+      ["Optimizer", ([, entry]) => text(entry.optimizer)],
+      ["Shards", ([, entry]) => text(shards(entry))],
+      ["Values", ([, entry]) => (entry.size === 0 ? "sparse" : count(entry.elements)), true],
+      ["Size", ([, entry]) => bytes(size(entry)), true],
+      ["Updates of this peer's slices", ([, entry]) => count(entry.applied), true],
+    ],
+    tables,
+    "",
+  );
 }
 
 function renderTables(status) {

@@ -1,7 +1,7 @@
 // Renders the top of the page: the cluster's problems, its runs, and the age of its checkpoints.
 
 import { byId, child, show, table, trim, write } from "/static/dom.js";
-import { DASH, count, duration, entries, isNumber, list, map, statusUrl, text } from "/static/text.js";
+import { DASH, clientTables, count, duration, entries, isNumber, list, map, statusUrl, text } from "/static/text.js";
 
 const KIND_LABELS = {
   peer_refused: "Peer refused",
@@ -45,9 +45,13 @@ const counted = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" :
 
 function note(status) {
   const members = entries(status.members);
-  const withRole = (role) => counted(members.filter(([, member]) => list(member.roles).includes(role)).length, role);
+  const withRole = (role) => members.filter(([, member]) => list(member.roles).includes(role)).length;
   const tables = entries(map(status.map).tables);
-  const parts = [withRole("shard"), withRole("worker"), counted(tables.length, "table")];
+  const parts = [counted(withRole("shard"), "shard")];
+  // Clients compute their own gradients, so a cluster that serves only them lacks no worker.
+  const servesOnlyClients = tables.length > 0 && clientTables(status).length === tables.length;
+  if (withRole("worker") > 0 || !servesOnlyClients) parts.push(counted(withRole("worker"), "worker"));
+  parts.push(counted(tables.length, "table"));
   const durable = tables.filter(([, entry]) => isNumber(entry.checkpoint_age));
   if (durable.length > 0) {
     const [name, oldest] = durable.reduce((a, b) => (b[1].checkpoint_age > a[1].checkpoint_age ? b : a));

@@ -4,7 +4,7 @@
 import { draw } from "/static/curves.js";
 import { child, descriptionList, byId, eventList, show, table, trim, write } from "/static/dom.js";
 import { renderSpeed } from "/static/speed.js";
-import { DASH, clock, count, duration, entries, isNumber, list, loss, map, mean, statusUrl, percent, short, speed, text } from "/static/text.js";
+import { DASH, clientTables, clock, count, duration, entries, isNumber, list, loss, map, mean, statusUrl, percent, short, speed, text } from "/static/text.js";
 import { renderTime } from "/static/time.js";
 
 const UNRESPONSIVE_AFTER = 3; // seconds without contact before a worker is shown as unresponsive
@@ -83,7 +83,7 @@ function renderNote(status, run, active, known) {
   else if (!known && run.run !== undefined) {
     href = statusUrl(status, run.at);
     message = active ? `Its scheduler is on ${text(run.at)}. ` : `It has ended. Its scheduler was on ${text(run.at)}. `;
-  } else if (!known) message = "No run is in progress.";
+  } else if (!known) message = clientTables(status).length > 0 ? "" : "No run is in progress.";
   else if (run.phase === "finished") message = outcome(run);
   else if (run.follow && !active) message = `Its driver exited at version ${count(run.follow.version)}.`;
   else if (run.follow) message = run.follow.file ? `File ${text(run.follow.file)}` : "Waiting for a new file.";
@@ -96,6 +96,7 @@ function renderNote(status, run, active, known) {
   // Both times use the peer's clock, because the browser's may be skewed.
   if (!active && isNumber(run.ended) && isNumber(status.time)) message += ` That was ${duration(status.time - run.ended)} ago.`;
   show(note, message !== "");
+  show(note.closest("section"), known || message !== "");
   write(child(note, 0, "span"), message);
   if (href !== null) {
     const link = child(note, 1, "a");

@@ -12,6 +12,9 @@ export function entries(value) {
   return Object.entries(map(value)).map(([name, inner]) => [name, map(inner)]).sort(([a], [b]) => byName.compare(a, b));
 }
 
+// Returns the tables that belong to clients, and not to a run, as [name, entry].
+export const clientTables = (status) => entries(map(status.map).tables).filter(([, entry]) => entry.run === null);
+
 const grouped = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 export const count = (value) => (isNumber(value) ? grouped.format(value) : DASH);
 export const loss = (value) => (isNumber(value) ? value.toPrecision(3) : DASH);

@@ -87,7 +87,7 @@ STATUS = describe_cluster("lab", MAP, [], GetHealthReply([], {}, REPORTS))
 
 
 def test_commands() -> None:
-    assert format_status(STATUS)[1:-1] == [
+    assert format_status(STATUS)[1:-2] == [
         "table r/model, rows items: 0 rows of width 1, 0 B",
         "table r/model, rows users: 4,000 rows of width 8, 391 KiB, skew 1.50",
         "table words: 1 row of width 1, 100 B, skew 1.00",

@@ -4,15 +4,21 @@ from __future__ import annotations
 
 from typing import Any
 
+import numpy as np
+
+from paramserver.client.packing import packed_fields
+from paramserver.client.values import split_value
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_entries import Member
 from paramserver.cluster.member_info import MemberInfo
 from paramserver.cluster.messages import GetHealthReply, Problem
+from paramserver.config import parse_table_spec
 from paramserver.config.spec.run import ScriptRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.monitor.status.document import describe_cluster, describe_tables
 from paramserver.monitor.status.text import format_status, format_tables
 from tests.harness.run_states import notice, state
+from tests.unit.paramserver.cluster.leader.test_decisions import RUN, member
 
 
 def peer(name: str, *roles: str, **more: Any) -> MemberInfo:
@@ -21,7 +27,7 @@ def peer(name: str, *roles: str, **more: Any) -> MemberInfo:
 
 
 def table(**changes: Any) -> dict[str, Any]:
-    return {"rows": {}, "checkpoint_age": None, "peers": [], **changes}
+    return {"run": "r", "rows": {}, "checkpoint_age": None, "peers": [], **changes}
 
 
 def lines_of(*peers: MemberInfo, run: Any = None, tables: Any = None, **changes: Any) -> list[str]:
@@ -188,3 +194,17 @@ def test_shard_that_holds_only_backups_is_listed_with_its_table() -> None:
     cluster_map = ClusterMap().with_table("t", TableSpec(size=3), shards, replicas=2)
     (line,) = format_tables(describe_tables(cluster_map, {}))
     assert line.endswith("2 replicas: 1 at a (a:1); backups: 1 at b")
+
+
+def test_tables_of_clients_are_shown_with_their_values() -> None:
+    shapes, arrays = split_value("v", np.zeros(1000, np.float16), exact=True)
+    fields = {"shapes": shapes, "consistency": "bsp", "combine": "publish"}
+    versioned = parse_table_spec("v", fields | packed_fields("v", shapes, arrays))
+    shards = [member("a")]
+    cluster_map = ClusterMap().with_run(RUN, shards).with_table("v", versioned, shards)
+    tables = describe_tables(cluster_map.with_table("w", TableSpec(size=3), shards), {})
+    assert lines_of(tables=tables)[2:] == [
+        "clients' table v: 1,000 values, versioned, 1 replica",
+        "clients' table w: 3 values, sgd, 1 replica",
+    ]
+    assert "  1,000 values  " in format_tables(tables)[1]
