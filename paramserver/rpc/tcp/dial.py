@@ -161,7 +161,11 @@ async def _connect(
     except VersionMismatch as error:
         raise VersionMismatch(f"incompatible peer at {address}: {error}") from error
     except ConnectionLost as error:
-        raise Unreachable(f"cannot reach {address}: {error}") from error
+        # ZooKeeper hangs up on a foreign handshake without a word, just like a peer that dies.
+        raise Unreachable(
+            f"cannot reach {address}: {error}; if that is ZooKeeper's address, pass it as "
+            "--zookeeper or zookeeper="
+        ) from error
     except asyncio.CancelledError:
         if connection is not None:
             connection.abort()
