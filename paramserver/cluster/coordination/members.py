@@ -169,6 +169,7 @@ class Members:
     async def _refresh(self) -> None:
         await self._parents.ensure()
         own_info = self.own_info
+        was_registering = self._registering.locked()
         watches = self._watches
         if own_info is not None and not self._view_matches(own_info):  # view may be stale
             self._nodes[own_info.name] = await self._read(own_info.name) or _Node(0, None)
@@ -179,7 +180,9 @@ class Members:
             or self._registered_session != self._store.session.id
             or not self._view_matches(own_info)
         ):
-            if self._registered_session == self._store.session.id:
+            # While this peer updates its own znode, as when it drains, the two differ for a moment.
+            is_updating = was_registering or own_info is not self.own_info
+            if self._registered_session == self._store.session.id and not is_updating:
                 log.warning("znode of %s was deleted or changed: registering again", own_info.name)
             await self._create_znode(own_info)
             self._dirty.add(own_info.name)

@@ -243,13 +243,13 @@ class HealthMonitor:
             and (not driver or problem["peers"] or problem["kind"] in shown)
         ]
         for problem in problems:
-            if problem not in self._logged:
+            if not any(_continues(problem, earlier) for earlier in self._logged):
                 log.warning("%s", problem["message"])
         # A problem whose cause or extent has changed is not resolved.
         remaining = {problem["kind"] for problem in problems}
         for problem in self._logged:
             if problem["kind"] not in remaining:
-                log.info("resolved: %s", re.split(", because |; ", problem["message"])[0])
+                log.info("resolved: %s", _headline(problem))
         self._logged = problems
 
     async def publish(
@@ -298,6 +298,19 @@ class HealthMonitor:
 def stall_problems(run: str, stalls: Iterable[str]) -> list[Problem]:
     """Return a problem for each of a run's ``stalls``, which are results of `Stall.describe`."""
     return [_problem("no_progress", f"run {run} is waiting for {stall}") for stall in stalls]
+
+
+def _headline(problem: Problem) -> str:
+    """Return a problem's message without its cause and its remedy."""
+    return re.split(", because |; ", problem["message"])[0]
+
+
+def _continues(problem: Problem, earlier: Problem) -> bool:
+    """Return True if a problem is an earlier one, and blames no further peer.
+
+    Its cause may be worded differently, as when a new shard has begun to copy a missing replica.
+    """
+    return _headline(problem) == _headline(earlier) and {*problem["peers"]} <= {*earlier["peers"]}
 
 
 def _refused(peer: MemberInfo, reason: str | None) -> Problem:

@@ -88,10 +88,12 @@ class StatusBuilder:
         """Log the health, runs and checkpoints periodically, unless there is nothing to say."""
         while True:
             await asyncio.sleep(SUMMARY_INTERVAL)
-            state, reason = self.ready()
             lines = summarize(self.document())
-            if state != "ok":
-                log.warning("%s", "; ".join([f"{state}: {reason}", *lines]))
+            # Each problem was logged in full when it began.
+            if kinds := dict.fromkeys(
+                one["kind"] for one in degrading(self.peer.health.problems())
+            ):
+                log.warning("%s", "; ".join([f"still degraded: {', '.join(kinds)}", *lines]))
             elif lines:
                 log.info("%s", "; ".join(["healthy", *lines]))
 

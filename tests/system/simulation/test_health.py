@@ -151,7 +151,7 @@ def test_firewalled_shard_is_named_until_it_is_reachable(
         await lab.stays("degraded", 60)
         assert lab.cluster.tree.get(lab.report)[1].version == written
         assert caplog.messages.count(cause) == 3, "once in each peer's log"
-        assert caplog.messages.count(f"degraded: {cause} (and 1 more)") == 2
+        assert caplog.messages.count("still degraded: under_replicated, peer_unreachable") == 2
         undo()
         await lab.all_report()
         await asyncio.sleep(2.0)

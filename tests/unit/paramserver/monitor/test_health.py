@@ -102,3 +102,16 @@ def test_report_is_bounded_ordered_and_printable() -> None:
     assert merged[0]["message"].startswith("a b c")
     assert merged[-1]["message"] == "992 more problems of kind peer_unreachable"
     assert len(str(merged)) < 2500
+
+
+def test_problem_is_logged_again_only_if_it_blames_another_peer(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    health = Peer(without_zookeeper(PeerOptions().load()), new_identity("a"), b"").health
+    causes = {"b has left": ["b"], "b left and": ["b"], "copying": [], "c is unreachable": ["c"]}
+    for cause, peers in causes.items():
+        message = f"table t: only 1 of 2 replicas, because {cause}"
+        health.own.problems[:] = [Problem(kind="under_replicated", message=message, peers=peers)]
+        health._log_changes(driver=False)
+    logged = [message.partition("because ")[2] for message in caplog.messages]
+    assert logged == ["b has left", "c is unreachable"]

@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+from dataclasses import replace
+from unittest import mock
 
 from paramserver.cluster.coordination.store.interface import SEQUENCE_DIGITS
 from tests.harness.coordination_clusters import Cluster, Peer, T
@@ -84,6 +86,17 @@ async def test_member_restores_its_overwritten_znode(
     await faults(b)
     assert await b.members.changes.until(lambda: b.members.current["a"] == a.info, 5.0)
     assert all(names == ["a", "b"] for names in seen)
+
+
+@on_every_backend
+async def test_member_that_updates_its_own_znode_does_not_warn(cluster: Cluster) -> None:
+    a = await cluster.peer("a")
+    assert await a.sees("a")
+    with mock.patch("paramserver.cluster.coordination.members.log") as log:
+        a.members._watches.invalidate()  # as when another peer leaves at the same moment
+        await a.members.register(replace(a.info, leaving=True))
+        assert await a.members.changes.until(lambda: a.members.current["a"].leaving, 5.0)
+    log.warning.assert_not_called()
 
 
 @on_every_backend

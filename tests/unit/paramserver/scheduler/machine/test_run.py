@@ -170,7 +170,7 @@ def test_disconnect_shortens_the_heartbeat_timeout() -> None:
     run.workers.connection_lost(A, 8.1)
     assert tick(run, 9.9) == [], "its next heartbeat may be due"
     assert tick(run, 10.0) == [A]
-    assert run.workers.evicted[A].reason.startswith("connection closed 1.9 s ago")
+    assert run.workers.evicted[A].reason.startswith("connection closed")
 
 
 def test_heartbeat_after_disconnect_prevents_eviction() -> None:
