@@ -227,7 +227,11 @@ def foreground(result: Result, *, json_: bool, progress: ProgressMode) -> Iterat
             if json_:
                 print(result.to_json(), flush=True)
             elif result.steps or (signaled and result.status != "detached"):
-                _print_result(result, command.quote)
+                # Unless a signal ends the process first, the error of a stopped run says how to resume.
+                ends_in_error = result.status == "stopped" and not signaled
+                _print_result(
+                    replace(result, resume=None) if ends_in_error else result, command.quote
+                )
                 if result.status == "failed" and signaled:
                     echo(str(result.error))  # the process exits by signal before raising it
         finally:

@@ -181,7 +181,7 @@ class DeviceContext:
     def _report_build(self) -> None:
         if not self._build_reported:
             self._build_reported = True
-            self.on_progress(f"compiling kernels for device {self.info} (first use only)")
+            self.on_progress(f"compiling kernels for device {self.info.index} (first use only)")
 
     def build(self, text: str) -> Any:
         """Compile the source `text` with the common macros defined."""

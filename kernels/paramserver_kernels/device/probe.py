@@ -129,7 +129,7 @@ def probe_device(
 
     def run() -> ProbeResult:
         arguments = device_arguments(info)
-        return run_child(SELF_TEST, f"device {info}", arguments, on_progress, PROBE_TIMEOUT)
+        return run_child(SELF_TEST, f"device {info.index}", arguments, on_progress, PROBE_TIMEOUT)
 
     return cached(info, [str(info.index)], since, run, PROBE_TIMEOUT)
 

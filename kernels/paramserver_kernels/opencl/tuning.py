@@ -118,7 +118,7 @@ def prepare(device: DeviceContext, gemm: Gemm, *, autotune: bool) -> None:
             saved = load(device)
             if saved is None:
                 device.on_progress(
-                    f"autotuning matmul on device {device.info} (first use only, "
+                    f"autotuning matmul on device {device.info.index} (first use only, "
                     f"up to {QUICK_TIMEOUT:.0f} s; set device.tune = false to skip)"
                 )
                 with suppress(OSError, DeviceError):  # the next process tunes again

@@ -75,6 +75,9 @@ class Dataset:
         return Dataset(name, store.manifest.data_schema, store)
 
     def __repr__(self) -> str:
+        return f"<{self}>"
+
+    def __str__(self) -> str:
         train = len(self.train)
         validation = len(self.validation)
         test = len(self.test)
@@ -82,9 +85,9 @@ class Dataset:
             sizes = (("validation", validation), ("test", test))
             held_out = "".join(f", {size:,} for {split}" for split, size in sizes if size)
             return (
-                f"<Dataset {self.name}: {train + self.features:,} training characters, "
+                f"dataset {self.name}: {train + self.features:,} training characters, "
                 f"vocabulary size {self.outputs:,}, {pluralize(self.examples, 'window')} of "
-                f"{self.features} per epoch{held_out}>"
+                f"{self.features} per epoch{held_out}"
             )
         nouns = ("target",) if self.task == "regression" else ("class", "classes")
         middle = f", {validation:,} validation" if validation else ""
@@ -96,8 +99,8 @@ class Dataset:
                 inputs += f" and {pluralize(self.features, 'dense feature')}"
         weights = ", sample weights" if self.train.weighted else ""
         return (
-            f"<Dataset {self.name}: {train:,} training{middle} and {test:,} test rows, "
-            f"{inputs}, {pluralize(self.outputs, *nouns)}{weights}>"
+            f"dataset {self.name}: {train:,} training{middle} and {test:,} test rows, "
+            f"{inputs}, {pluralize(self.outputs, *nouns)}{weights}"
         )
 
     @property

@@ -360,7 +360,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         if info is not None:
             result.device = info.label
             echo(f"device: {info}")
-        announce(repr(plan.task.dataset))
+        announce(str(plan.task.dataset))
         if plan.task.dataset.schema.target is not None:
             notes.append(_describe_target_scale(task.dataset))
         for note in notes + plan.task.batch_norm_warnings():

@@ -234,7 +234,7 @@ class SearchSession:
 
     def _announce(self, settings: Settings, variants: TrialRecipes) -> None:
         recipe = variants.recipe
-        echo(repr(variants.dataset))
+        echo(str(variants.dataset))
         echo(
             f"{settings.sampler} search in {self.directory}: {pluralize(settings.trials, 'trial')}"
             + (f" ({self._ended} finished)" if self._ended else "")

@@ -140,7 +140,7 @@ def _cached_trial(
             own = recipe.model_copy(update={"device": config})
             Path(directory, RECIPE_FILE).write_text(json.dumps(own.dump()), encoding="utf-8")
             arguments = [directory, dataset.fingerprint(), *probe.device_arguments(info)]
-            subject = f"device {info} with this model"
+            subject = f"device {info.index} with this model"
             return probe.run_child(__name__, subject, arguments, on_progress, TRIAL_TIMEOUT)
 
     # The data selects kernels too: unlike the recipe's section, `model.config` has its default loss.

@@ -320,7 +320,7 @@ class Session(ABC, Generic[P]):
 
         self._task = asyncio.current_task()
         self._progress = progress
-        page = RunPage(result)
+        page = RunPage(result, progress.show_page)
         self._page = page
         history = self._earlier_history()
         with EventLog(self.directory / EVENTS_FILE) as events, progress, nonblocking_echo():

@@ -34,6 +34,9 @@ class ProgressDisplay:
     def show_script_status(self, status: str) -> None:
         """Show the incomplete lines of a script's output, such as its progress bars; "" erases them."""
 
+    def show_page(self, url: str) -> None:
+        """Keep the status page's address in view while the run lasts, if the display can."""
+
     def close(self) -> None:
         """Restore the terminal. Safe to call while the context is still open."""
 

@@ -91,6 +91,10 @@ class TerminalProgress(ProgressDisplay):
         """Draw ``status`` above the run's own bar."""
         self._content.script_status = escape_controls(status)
 
+    def show_page(self, url: str) -> None:
+        """Draw ``url`` below the run's metrics, where the epoch lines cannot scroll it away."""
+        self._content.page_url = url
+
 
 class _Terminal(Console):
     """A stderr console that never hides the cursor, so a killed process leaves it visible."""
@@ -141,6 +145,7 @@ class _Content:
         self.first: RunDocument | None = None  # the status when this command began to train
         self.result: Result | None = None
         self.script_status = ""
+        self.page_url: str | None = None
         self._widths: list[int] = []
 
     def rows(self, columns: int | None) -> int:
@@ -170,6 +175,8 @@ class _Content:
         yield self._bar(width)
         if self.run is not None and self.run["steps"]:
             yield from self._metric_lines(self.run, width)
+        if self.page_url is not None and self.result is None:
+            yield Text(f"{INDENT}status page: {self.page_url}", overflow="fold")
 
     def _bar(self, width: int) -> Table:
         """Return the first line: the current activity, the bar, and the time remaining."""

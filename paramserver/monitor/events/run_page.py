@@ -32,6 +32,7 @@ class RunPage:
 
     Args:
         result: The run's result; supplies its name, directory and final status.
+        on_url: Called with the page's address when that is printed.
 
     Attributes:
         waits_for: Returns what the driver is waiting for, or None.
@@ -39,8 +40,9 @@ class RunPage:
         target_scale: The factor that turns the root of the loss into an error in the label's unit.
     """
 
-    def __init__(self, result: Result) -> None:
+    def __init__(self, result: Result, on_url: Callable[[str], None] = lambda _: None) -> None:
         self._result = result
+        self._on_url = on_url
         self._run: RunDocument | None = None
         self._outcome: dict[str, object] = {}
         self._config: PeerConfig | None = None
@@ -63,7 +65,9 @@ class RunPage:
         self._tokens = peer.status_tokens
         peer.show_run(self.document)
         if prints_url:
-            announce(f"status page: {page_url(peer.status_address, self._tokens)}")
+            url = page_url(peer.status_address, self._tokens)
+            announce(f"status page: {url}")
+            self._on_url(url)
         try:
             yield
         except asyncio.CancelledError:

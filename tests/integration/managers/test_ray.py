@@ -256,7 +256,7 @@ def test_local_cluster_is_quiet_private_and_dies_with_the_driver(
         wait_for(lambda: not remaining(), remaining, 4 * CLEANUP_TIMEOUT)
     lines = [line for line in running.stderr.splitlines() if "authentication token" not in line]
     assert lines[0] == "no Ray cluster found: starting one on this machine"
-    assert lines[1].startswith("<Dataset")
+    assert lines[1].startswith("dataset ")
 
 
 @pytest.mark.long

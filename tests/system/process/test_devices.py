@@ -189,7 +189,7 @@ def test_hanging_driver_is_killed_at_the_timeout(
     messages: list[str] = []
     found = probe.probe_device(cpu, messages.append)
     assert found.reason == "timed out after 30 s"
-    assert messages == [f"probing device {cpu} (first use only, up to 30 s)"]
+    assert messages == [f"probing device {cpu.index} (first use only, up to 30 s)"]
     pid = int((tmp_path / "pid").read_text())
     assert not Path(f"/proc/{pid}/cmdline").exists() or "sleep" not in Path(
         f"/proc/{pid}/cmdline"

@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from nodes.cli.foreground import _print_result
+from nodes.cli.foreground import _print_result, foreground
+from paramserver.errors import TryAgain
+from paramserver.monitor import ProgressMode
 from paramserver.scheduler import TimeDocument
 from paramserver.training.result import Result
 
@@ -57,3 +59,15 @@ def test_model_from_an_earlier_attempt_is_labeled(
         f"model: {model}",
         f"model: {model}",
     ]
+
+
+def test_stopped_run_says_once_how_to_resume(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    result = Result("a", "digits", "stopped", steps=1, output=str(tmp_path), resume="go on")
+    with (
+        pytest.raises(TryAgain, match="resume with `go on`"),
+        foreground(result, json_=False, progress=ProgressMode.LINES),
+    ):
+        pass
+    assert "go on" not in capsys.readouterr().out

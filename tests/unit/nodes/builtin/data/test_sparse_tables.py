@@ -56,7 +56,7 @@ def test_libsvm_indices_and_matrix_columns_are_the_ids(tmp_path: Path) -> None:
     data = load_text(path, f"1 {2**40}:2 0:1\n0\n1 {2**64 - 1}:.5\n", sparse=True, test=0.0)
     expected = [[(2**40, 2), (0, 1)], [], [(-1, 0.5)]]
     assert entries(data.batch(np.arange(3), *data.buffers(3))) == expected
-    assert repr(data) == "<Dataset a: 3 training and 0 test rows, sparse features, 2 classes>"
+    assert str(data) == "dataset a: 3 training and 0 test rows, sparse features, 2 classes"
     assert read_entries(path, data.schema, labeled=True) == expected
     rows = [
         {"features": {2**40: 2, "0": 1}},

@@ -28,7 +28,7 @@ def test_validation_split_is_stratified() -> None:
         len(data.test.features()),
     ) == (1079, 359, 359)
     assert repr(data).startswith(
-        "<Dataset digits: 1,079 training, 359 validation and 359 test rows"
+        "<dataset digits: 1,079 training, 359 validation and 359 test rows"
     )
     assert rows_of(data.train.features(), data.validation.features()) == rows_of(
         plain.train.features()

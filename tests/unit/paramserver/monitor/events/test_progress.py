@@ -137,6 +137,15 @@ def test_the_time_left_ignores_the_speed_before_a_resume() -> None:
     assert render(display._content, 80)[0].rstrip().endswith("0:04 left")
 
 
+def test_the_status_page_stays_in_view_until_the_run_ends() -> None:
+    display = TerminalProgress()
+    display.show_page("http://a:1/")
+    display({"kind": "progress", "run": state()})
+    assert render(display._content, 80)[-1] == "  status page: http://a:1/"
+    display({"kind": "end", "result": Result("run", "", status="done")})
+    assert "status page" not in "".join(render(display._content, 80))
+
+
 def test_a_slow_run_does_not_show_a_speed_of_zero() -> None:
     content = _Content()
     content.run = state(samples_per_second=0.416)
