@@ -40,6 +40,7 @@ class StallMonitor:
         self._config = config
         self._is_running = is_running
         self._expiries: deque[tuple[float, str, int]] = deque(maxlen=MAX_WORKERS)
+        self._furthest_step = SETUP
         self._stopping_since = math.inf
         self.awaited: list[str] = []
 
@@ -52,6 +53,7 @@ class StallMonitor:
         for name, worker in self._roster.workers.items():
             if not self._is_running(name):
                 worker.absent_at = now
+            self._note_progress(worker.report.step, now)
             stall, limit = self._find_stall(worker, now)
             if stall is None or worker.gone or worker.restart_reason is not None:
                 continue
@@ -64,6 +66,17 @@ class StallMonitor:
             elif min(stall.seconds, now - self._stopping_since) >= cluster.recovery_timeout:
                 worker.restart_reason = f"stopping without {stall.describe(name)}"
                 self._roster.messages.append(Line("stderr", worker.restart_reason))
+
+    def _note_progress(self, step: int, now: float) -> None:
+        """Forget the expiries whose restarts have helped.
+
+        A restart has helped if the run still reaches new steps ``cluster.progress_timeout`` later.
+        """
+        if step <= self._furthest_step:
+            return
+        self._furthest_step = step
+        while self._expiries and now - self._expiries[0][0] > self._config.cluster.progress_timeout:
+            self._expiries.popleft()
 
     def _find_stall(self, worker: ScriptWorker, now: float) -> tuple[Stall | None, float]:
         """Return a worker's stall, if it has one, and the seconds for which that may last."""

@@ -65,6 +65,20 @@ def test_second_expiry_ends_the_run_with_a_checkpoint(
     assert step >= 4
 
 
+def test_hangs_at_one_line_with_long_training_between_them_are_both_survived() -> None:
+    hung = set()
+
+    async def hang(run: ScriptRun, member: ScriptMember, step: int) -> None:
+        await asyncio.sleep(2)
+        if step in (1, 7) and step not in hung:
+            hung.add(step)
+            run.disturb(asyncio.sleep(0))
+            await asyncio.Event().wait()
+
+    run = train(hang, 1, steps=8, progress_timeout=6.0)
+    assert (run.sessions, restarts(run)) == (1, 2)
+
+
 @pytest.mark.parametrize("holds_gil", [False, True])
 def test_stop_does_not_wait_for_the_progress_timeout(holds_gil: bool) -> None:
     async def hang(run: ScriptRun, member: ScriptMember, step: int) -> None:
