@@ -2,9 +2,9 @@
 
 An exception in the body of ``for x in batch:`` unwinds the script, and the loop cannot catch it. So the
 loop leaves a note of what it is computing, which the worker's process reads once the script has failed.
-The worker reports a `SizeLimit` to the driver, and starts its script again: first with its partial
-sums on the host, and then with half that size. The driver repeats all limits in its replies, so they
-outlive the worker's process under any launcher.
+The worker reports a `SizeLimit` to the driver, and starts its script again: with half that size or,
+if its microbatches are fixed, with its partial sums on the host. The driver repeats all limits in its
+replies, so they outlive the worker's process under any launcher.
 """
 
 from __future__ import annotations

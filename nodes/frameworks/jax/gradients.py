@@ -1,7 +1,7 @@
 """Adds up the gradients of a step's microbatches, and turns their total into a pytree again.
 
-The gradients are added on their device, in float32 and in the order of the reduction tree. Only the
-sum over a worker's microbatches is copied to the host.
+The gradients are added on their device, in float32. Only the sum over a worker's microbatches is copied
+to the host.
 """
 
 from __future__ import annotations

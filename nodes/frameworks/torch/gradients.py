@@ -1,7 +1,7 @@
 """Collects the gradients of a step's microbatches, and turns their total into each ``.grad``.
 
-A microbatch's backward pass writes into fresh tensors, which are added on their device in the order of
-the reduction tree. A hook hands each tensor on as soon as autograd has finished it, so the transfer
+A microbatch's backward pass writes into fresh tensors, which a `SubtreeAccumulator` adds on their
+device. A hook hands each tensor on as soon as autograd has finished it, so the transfer
 overlaps with the rest of the backward pass, as in DistributedDataParallel (Li et al. 2020). Meanwhile,
 ``.grad`` keeps the value that it had before the loop, and the total is then added to that.
 """

@@ -172,7 +172,7 @@ def test_partial_sums_cross_to_the_host_only_after_a_lack_of_memory(dtype: Any) 
         weight = torch.ones(1024, dtype=dtype, device="sim", requires_grad=True)
         group = LocalGroup()
         with new_script(group):
-            run = prepare(weight)
+            run = prepare(weight, microbatches=16)
             if has_run_out:
                 group.memory.found = [SizeLimit(group.name, run._script.kind, None, 0)]
             for batch in run.steps(data, accumulate=16):

@@ -394,8 +394,13 @@ class Batch:
                 may_round=context.splitter.follows_workers,
             )
             count = sum(map(len, pieces))
-            offloads = context.splitter.decide_offloading(count)
-            sums = SubtreeAccumulator(count, gradients, sender.send, offloads=offloads)
+            sums = SubtreeAccumulator(
+                count,
+                gradients,
+                sender.send,
+                has_fixed_order=context.splitter.has_fixed_order,
+                offloads=context.splitter.decide_offloading(count),
+            )
             following = None
             if gradients.statistics and history.sums_statistics and len(indices) > 1:
                 later = [self._spans[i] for i in indices[work.stop :]]

@@ -91,10 +91,14 @@ class StepSplitter:
         return not self._splits_batches or self._phase.whole_batches
 
     @property
+    def has_fixed_order(self) -> bool:
+        """True if the total must be bit-identical for any workers, as in a rehearsal's scenarios."""
+        return self.is_fixed or self._script.rehearsal is not None
+
+    @property
     def follows_workers(self) -> bool:
         """True if the microbatches depend on the workers, so that the total's last bits do too."""
-        is_rehearsal = self._script.rehearsal is not None
-        return not (self.is_fixed or self.keeps_batches_whole or is_rehearsal)
+        return not (self.has_fixed_order or self.keeps_batches_whole)
 
     @property
     def _normalizes(self) -> bool:
@@ -105,7 +109,7 @@ class StepSplitter:
     @property
     def _enough_examples(self) -> int:
         """The preferred minimum size of a microbatch, which is larger with batch normalization."""
-        if self._normalizes and not self.is_fixed and self._script.rehearsal is None:
+        if self._normalizes and not self.has_fixed_order:
             return BATCH_NORM_EXAMPLES
         return self.min_examples
 
@@ -255,7 +259,7 @@ class StepSplitter:
         is_cautious = script.group.out_of_memory_at == script.progress.steps
         if self._limit or is_cautious or script.rehearsal is not None:
             return True
-        self._could_offload |= microbatches >= MIN_STACKING_MICROBATCHES
+        self._could_offload |= self.has_fixed_order and microbatches >= MIN_STACKING_MICROBATCHES
         return False
 
     def _grow(self, step: int, pieces: Sequence[Part]) -> None:

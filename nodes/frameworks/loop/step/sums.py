@@ -1,4 +1,4 @@
-"""Adds up the gradients and metrics of microbatches, in an order that does not depend on the worker."""
+"""Adds up the gradients and metrics of microbatches."""
 
 from __future__ import annotations
 
@@ -14,23 +14,25 @@ from paramserver.shard import factor_of
 from paramserver.shard.reducer.messages import FloatType, Weighting
 
 MIN_STACKING_MICROBATCHES = 4
-"""The fewest microbatches for which a `SubtreeAccumulator` has a partial sum that it could offload."""
+"""The fewest microbatches whose fixed order has a partial sum that could be offloaded."""
 
 
 class SubtreeAccumulator:
-    """Adds the gradients of consecutive microbatches as `paramserver.config.spec.reduction` prescribes.
+    """Adds the gradients of consecutive microbatches, and passes each array on once it is complete.
 
-    Each array has a stack of partial sums, which merge like the carries of a binary counter. For
-    example, the gradients a, b and c of three microbatches leave the stacks [a], [a + b] and
-    [(a + b) + c]. Each array is passed on as soon as it is complete.
+    By default, each array has one running sum. With the current microbatch's gradient, the device then
+    holds two copies. A 16-bit array is widened to float32 only when another is added to it.
 
-    With the current microbatch's gradient, the device holds up to 1 + log2(microbatches) copies.
-    A 16-bit array is widened to float32 only when another is added to it.
+    The fixed order is that of `paramserver.config.spec.reduction`, and takes up to
+    1 + log2(microbatches) copies. Each array then has a stack of partial sums, which merge like the
+    carries of a binary counter. For example, the gradients a, b, c and d of four microbatches leave the
+    stacks [a], [a + b], [a + b, c] and [(a + b) + (c + d)].
 
     Args:
         microbatches: The number of microbatches.
         gradients: Widens and offloads the arrays.
         send: Called with the index and the sum of each array.
+        has_fixed_order: True if the sums must not depend on how the workers share the microbatches.
         offloads: True if all but the top of a stack waits on the host, which leaves two copies on the
             device. The additions still happen there, so the sums are bit-identical.
     """
@@ -41,11 +43,13 @@ class SubtreeAccumulator:
         gradients: Gradients,
         send: Callable[[int, Any], None],
         *,
+        has_fixed_order: bool = False,
         offloads: bool = False,
     ) -> None:
         self._microbatches = microbatches
         self._gradients = gradients
         self._send = send
+        self._has_fixed_order = has_fixed_order
         self._offloads = offloads
         self._stacks: list[list[Any]] = [[] for _ in gradients.sizes]
         self._added = [0] * len(gradients.sizes)
@@ -60,7 +64,7 @@ class SubtreeAccumulator:
         self._added[index] = added
         is_last = added == self._microbatches
         carries = (added & -added).bit_length() - 1  # the number of trailing zero bits
-        merges = len(stack) if is_last else carries
+        merges = carries if self._has_fixed_order and not is_last else len(stack)
         for _ in range(merges):
             if (left := stack.pop()) is not None:
                 if callable(left):

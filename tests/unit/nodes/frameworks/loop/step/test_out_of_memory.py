@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -75,21 +76,40 @@ def test_setting_is_named_where_halving_is_wrong(
     assert advice in messages[-1]
 
 
-@pytest.mark.parametrize(
-    ("fits", "microbatches", "last"),
-    [
-        (4, 8, "on the host"),
-        (2, 8, "microbatches=16"),
-        (4, None, "on the host"),
-        (2, None, "at most 2"),
-    ],
-)
-def test_partial_sums_go_to_the_host_before_any_halving_or_refusal(
-    fits: int, microbatches: int | None, last: str
+@pytest.mark.parametrize(("microbatches", "copies"), [(None, 2), (32, 6)])
+def test_accumulation_keeps_one_running_sum_unless_the_microbatches_are_fixed(
+    microbatches: int | None, copies: int
 ) -> None:
+    arrays = []
+    counts = []
+    with new_script():
+        run = NumpyRun(model := Model(1), microbatches=microbatches)
+        for batch in run.steps([X] * 32, accumulate=32):
+            for x in batch:
+                run.backward(0.0, x.mean(0))
+                arrays.append(weakref.ref(run._backend.pending))
+                counts.append(sum(array() is not None for array in arrays))
+    assert (max(counts), model.gradient) == (copies, X.mean())
+
+
+def test_a_running_sum_has_nothing_to_offload_before_the_halving() -> None:
+    def script() -> None:
+        run = NumpyRun(Model(1))
+        for batch in run.steps([X[:8]] * 7 + [X[8:]], accumulate=8):
+            for x in batch:
+                if x[0] > 8 and len(x) > 4:
+                    raise MemoryError
+                run.backward(x.mean(), x.mean(0))
+
+    _, (message,) = search_for_size(script)
+    assert "at most 4" in message
+
+
+@pytest.mark.parametrize(("fits", "last"), [(4, "on the host"), (2, "microbatches=16")])
+def test_partial_sums_go_to_the_host_before_a_refusal(fits: int, last: str) -> None:
     def script() -> None:
         offload.reset_mock()
-        run = NumpyRun(Model(1), microbatches=microbatches)
+        run = NumpyRun(Model(1), microbatches=8)
         for batch in run.steps(np.split(np.repeat(X, 2, 0), 8), accumulate=8):
             for x in batch:
                 if x[0] > 8 and len(x) > (fits if offload.called else 0):
