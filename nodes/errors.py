@@ -57,3 +57,8 @@ class InvalidPoint(UserError):
 
 class FaultyWorker(NotReady):
     """A script's worker is quarantined, because it alone has NaN, infinity or other weights."""
+
+
+def with_causes(problem: str, *causes: str) -> str:
+    """Return a message whose first line states a ``problem``, with a line for each usual cause."""
+    return "\n- ".join([f"{problem}\nThe usual causes are:", *causes])

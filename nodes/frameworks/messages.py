@@ -72,7 +72,7 @@ class ScriptEnd(NamedTuple):
     Attributes:
         exit_code: The process's exit code. It is 0 if the script has completed, and 2 for a
             mistake that would recur after a restart.
-        error: What went wrong, in one line.
+        error: What went wrong, in one line. Further lines may list the usual causes of a mistake.
         traceback: The traceback of the exception that ended it, if any.
         cause: The name of the error class that describes the failure, if the exit code says too little.
         is_quarantined: True if this worker alone has NaN, infinity or other weights.

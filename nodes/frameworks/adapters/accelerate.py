@@ -199,7 +199,10 @@ class Accelerator(accelerate.Accelerator):
             splits_batches=not accumulates,
             falls_back_to_whole_batches=True,
             declaration=_DECLARATION,
-            split_remedy="to use several workers with whole batches, set gradient_accumulation_steps",
+            split_causes=(
+                "a loss that needs whole batches: to use several workers, set "
+                "gradient_accumulation_steps",
+            ),
             metrics_remedy="pass values to accelerator.run.log(), and use step.metrics afterward",
             repeat_remedy=_REPEAT_REMEDY,
         )

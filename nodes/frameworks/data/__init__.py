@@ -12,9 +12,17 @@ imports no framework; `nodes.frameworks.torch.loading` adds PyTorch's ``DataLoad
 from nodes.frameworks.data.accumulation import AccumulatingSource
 from nodes.frameworks.data.batches import Part, StepExamples, Uncollated, copy_batch, split_batch
 from nodes.frameworks.data.probes import BatchSummary, children, probe_repeated, summarize
-from nodes.frameworks.data.sources import BatchSource, Predict, check_data, length_of, open_source
+from nodes.frameworks.data.sources import (
+    OTHER_EXAMPLES_CAUSES,
+    BatchSource,
+    Predict,
+    check_data,
+    length_of,
+    open_source,
+)
 
 __all__ = [
+    "OTHER_EXAMPLES_CAUSES",
     "AccumulatingSource",
     "BatchSource",
     "BatchSummary",

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from nodes.errors import with_causes
 from nodes.frameworks.data.batches import Part, StepExamples, split_batch
 from nodes.frameworks.data.probes import BatchSummary
 from nodes.frameworks.state import Framework, Generators, decode, encode, is_generator
@@ -33,6 +34,15 @@ MAX_MARK_INTERVAL = 64
 """The most batches between two marks. A replay is verified by the batches of one or two intervals."""
 MAX_INDICES = 1 << 18
 """A sampler's list with more numbers than this is too slow to save in each pass."""
+OTHER_EXAMPLES_CAUSES = (
+    "a stream that shuffles by itself: give it a seed of its own",
+    "persistent_workers=True, or an iterator that outlasts an epoch: make each epoch start anew",
+    "files that differ between the hosts",
+    "data that depends on a variable or on the model's results: keep those in run.state, or with a "
+    "trainer, in a callback",
+    "random numbers that only the main worker has drawn: call run.barrier() afterward",
+)
+"""Why a worker may load other examples than the run, from the most common cause, with the remedies."""
 
 Predict = Callable[[int, int], Sequence[Part]]
 """Maps a batch's index in its pass and its size to the parts that this worker will likely load."""
@@ -134,14 +144,12 @@ class BatchSource:
         return examples.probe(0)
 
     def _mismatch(self, drawn: int) -> UserError:
-        return UserError(
+        problem = (
             f"this worker cannot continue after batch {drawn} of the {type(self.data).__name__}, "
-            "because it gets other batches than the run did. A joining or resumed worker skips the "
-            "finished epochs, so each pass must depend only on the script's seeds and on the epoch: "
-            "seed the data's own generators, keep what the model has computed for the epoch in "
-            "run.state or a trainer's callback, do not rely on persistent_workers or on an iterator "
-            "from an earlier pass, or give the data state_dict() and load_state_dict()"
+            "because it gets other batches than the run did"
         )
+        unsaved = "data with other state: give it state_dict() and load_state_dict()"
+        return UserError(with_causes(problem, *OTHER_EXAMPLES_CAUSES, unsaved))
 
     def _draw(self) -> StepExamples | None:
         with self._generators.seeded(self._seeds.derive(self.drawn)):

@@ -24,10 +24,8 @@ from paramserver.errors import UserError
 
 _OPTIONS = AdapterOptions(
     declaration=AdapterOptions.declaration.replace("run.backward", "run.accumulate"),
-    split_remedy=(
-        "draw random numbers from run.key, not from one key per step; a batch normalization other "
-        f"than Flax's cannot be checked; {AdapterOptions.split_remedy}"
-    ),
+    noise="that are not from run.key: use that, since one key per step gives each part the same",
+    split_causes=("a batch normalization other than Flax's", *AdapterOptions.split_causes),
     repeat_remedy=(
         "use run.key for random numbers and aux= for batch statistics, and pass all NNX objects to "
         "prepare()"

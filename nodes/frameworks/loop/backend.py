@@ -36,7 +36,8 @@ class AdapterOptions:
             safe only if no later code needs a variable of the loop's body.
         assumption: What the run takes a loss to be if it comes with a weight.
         declaration: How a script declares what its loss is.
-        split_remedy: Further advice for a failed split check.
+        noise: The random numbers that the split check cannot make constant.
+        split_causes: Further causes of a failed split check, each with its remedy.
         repeat_remedy: The advice for a failed repeat check.
         metrics_remedy: The advice if each microbatch adds to one of the script's variables.
     """
@@ -48,10 +49,11 @@ class AdapterOptions:
     declaration: str = (
         'give run.backward() the weight= of a mean over tokens, or reduction="sum" with a sum'
     )
-    split_remedy: str = (
-        "add an auxiliary loss to the loss, instead of injecting its gradient; if the loss needs whole "
-        "batches, as with in-batch negatives or mixup, give the workers several with "
-        "run.steps(loader, accumulate=N) and prepare(microbatches=N)"
+    noise: str = "outside PyTorch's control, as from NumPy, or from a Beta distribution or randperm"
+    split_causes: tuple[str, ...] = (
+        "a loss that needs whole batches, as with in-batch negatives or mixup: use "
+        "run.steps(loader, accumulate=N) and prepare(microbatches=N)",
+        "an auxiliary loss whose gradient is injected: add it to the loss instead",
     )
     repeat_remedy: str = (
         "pass the random generators and the modules that the loop uses to prepare(), and update "

@@ -380,7 +380,8 @@ class SchedulerSession:
         if outcome not in ("done", "stopped", "lost"):  # the scheduler responds with an eviction
             self._goodbye = reason
         await self.flush()
-        text = " ".join(str(reason).split()).encode(errors="replace").decode()[:MAX_ERROR_CHARS]
+        problem, _, _ = str(reason).partition("\n")  # the driver shows the advice that follows
+        text = " ".join(problem.split()).encode(errors="replace").decode()[:MAX_ERROR_CHARS]
         if outcome is None:
             self._reporter.pending.record_fatal_error(reason)
         else:

@@ -299,7 +299,9 @@ def describe_end(error: BaseException | None, script: str, *, joined: bool) -> S
         frames = user_frames(traceback.extract_tb(trace))
         where = f"{_short(frames[-1].filename)}:{frames[-1].lineno}: " if frames else ""
         source = f" (at `{frames[-1].line}`)" if frames and frames[-1].line else ""
-        return ScriptEnd(UserError.exit_code, _line(f"{where}{mistake}{source}"))
+        first, *advice = mistake.split("\n")
+        lines = map(_line, [f"{where}{first}{source}", *advice])
+        return ScriptEnd(UserError.exit_code, "\n".join(lines)[:MAX_ERROR_CHARS])
     text = "".join(traceback.format_exception(type(error), error, trace))
     summary = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}".rstrip(": ")
     cause = Diverged if isinstance(error, Diverged) else ScriptFailed

@@ -147,10 +147,10 @@ def test_jax_one_key_per_step(caplog: pytest.LogCaptureFixture) -> None:
 
     assert len(noise()) == len(noise(microbatches=2)) == 8
     assert not caplog.messages
-    with pytest.raises(UserError, match=r"from run.key, not from one key per step"):
+    with pytest.raises(UserError, match=r"not from run.key.*one key per step"):
         noise(jax.random.key(0), microbatches=2)
     noise(jax.random.key(0))
-    assert "not from one key per step" in caplog.text
+    assert "one key per step" in caplog.text
 
 
 def test_noise_from_the_runs_key_does_not_hide_a_wrong_weight() -> None:

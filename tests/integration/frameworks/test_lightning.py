@@ -177,7 +177,7 @@ def test_what_is_not_supported_is_refused_together() -> None:
 def assert_stays_whole(script: Callable[[Any], Any], caplog: pytest.LogCaptureFixture) -> None:
     (group := SavingGroup()).microbatches = 2
     torch.testing.assert_close(execute(script, group, Strategy()), execute(script, strategy="auto"))
-    assert re.search("each batch stays whole.*loss_weight", caplog.text)
+    assert re.search("(?s)each batch stays whole.*loss_weight", caplog.text)
 
 
 def test_lightning_in_batch_negatives(caplog: pytest.LogCaptureFixture) -> None:

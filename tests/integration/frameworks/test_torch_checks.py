@@ -115,7 +115,7 @@ WRONG: dict[str, Callable[..., Any]] = {
 @pytest.mark.parametrize("name", WRONG)
 def test_a_loss_that_depends_on_the_split_is_refused_despite_noise(name: str) -> None:
     model = mlp().insert(1, nn.Sequential(nn.BatchNorm1d(9), nn.Dropout()))
-    with pytest.raises(UserError, match=r"differs by [\d.]+%.*weight=.*microbatches=N"):
+    with pytest.raises(UserError, match=r"(?s)differs by [\d.]+%.*weight=.*microbatches=N"):
         fit(model, WRONG[name], microbatches=2)
 
 
@@ -170,7 +170,7 @@ def test_all_targets_ignored(caplog: pytest.LogCaptureFixture) -> None:
     assert not caplog.messages
     fit(model, classify, [batches[0], *batches])  # no check is due at that step
     assert "number of targets as weight=" in caplog.text
-    with pytest.raises(UserError, match=r"only some of the results are finite.*weight="):
+    with pytest.raises(UserError, match=r"(?s)only some of the results are finite.*weight="):
         fit(model, classify, batches[-1:])
 
 
@@ -332,7 +332,7 @@ def test_mixup_needs_whole_batches(caplog: pytest.LogCaptureFixture) -> None:
         targets = one_hot(y, 4).float()
         return noisy(model, x.lerp(x.flip(0), share), targets.lerp(targets.flip(0), share))
 
-    with pytest.raises(UserError, match=r"mixup.*accumulate=N.*microbatches=N"):
+    with pytest.raises(UserError, match=r"(?s)mixup.*accumulate=N.*microbatches=N"):
         fit(Noisy(), mixup, microbatches=2)
     model = Noisy()
     run = paramserver.torch.prepare(model, microbatches=3)
@@ -389,7 +389,7 @@ class Centered(nn.Module):
 
 
 def test_center_in_the_criterion_is_refused_unless_it_is_registered() -> None:
-    with pytest.raises(UserError, match=r"when it is repeated .* prepare\(\).*`fit.loss`"):
+    with pytest.raises(UserError, match=r"(?s)when it is repeated .* prepare\(\).*`fit.loss`"):
         fit(mlp(), Centered())
 
 
@@ -448,7 +448,7 @@ def test_all_findings_come_in_one_message() -> None:
     teacher = mlp()
     model.calls = 0
     with pytest.raises(
-        UserError, match=r"`Sequential_2.0.bias`, `Sequential.calls`, but .* split check"
+        UserError, match=r"(?s)`Sequential_2.0.bias`, `Sequential.calls`, but .* split check"
     ):
         fit(model, loss, objects=(teacher,))
 

@@ -151,7 +151,9 @@ OTHER_LOSSES: dict[str, Callable[[], Loss]] = {
 @pytest.mark.parametrize("name", OTHER_LOSSES)
 def test_a_worker_with_another_loss_is_turned_away(name: str, dtype: str, tmp_path: Path) -> None:
     devices = (Arithmetic("float32"), Arithmetic(dtype))
-    with pytest.raises(NotAdmitted, match=r"same microbatch, .* differs.*--warn-only admission"):
+    with pytest.raises(
+        NotAdmitted, match=r"(?s)same microbatch, .* differs.*--warn-only admission"
+    ):
         admit(tmp_path, devices, (classify, OTHER_LOSSES[name]()))
 
 

@@ -398,7 +398,7 @@ def test_a_loss_that_depends_on_the_split_keeps_its_batches_whole(
 ) -> None:
     create = partial(cases.language_model, tmp_path, cls, max_steps=3)
     torch.testing.assert_close(alone(create), train(create()))
-    assert re.search("each batch stays whole.*loss_weight=", caplog.text)
+    assert re.search("(?s)each batch stays whole.*loss_weight=", caplog.text)
 
 
 class Masking(Trainer):

@@ -56,10 +56,10 @@ class _Result(NamedTuple):
 
 def adapter_options(*, hooks_use_batch: bool) -> AdapterOptions:
     """Return the options of a run whose steps `LightningSteps` computes."""
-    split_remedy = "mask any padding, and keep the examples in the first dimension"
+    split_cause = "padding without a mask, or examples that are not in the first dimension"
     if hooks_use_batch:
-        split_remedy = (
-            "if a batch's rows are not its examples and no hook needs it, pass "
+        split_cause = (
+            "a batch whose rows are not its examples: if no hook needs it, pass "
             "Strategy(hooks_use_batch=False)"
         )
     return AdapterOptions(
@@ -70,7 +70,7 @@ def adapter_options(*, hooks_use_batch: bool) -> AdapterOptions:
             'for a mean over tokens or selected targets, return {"loss": loss, "loss_weight": their '
             'number} from training_step, and for a sum, pass Strategy(reduction="sum")'
         ),
-        split_remedy=split_remedy,
+        split_causes=(split_cause,),
         metrics_remedy="pass values to self.log(), or return them from training_step",
         repeat_remedy="use the global random generators, and update state in on_train_batch_end",
     )

@@ -32,7 +32,9 @@ OPTIONS = AdapterOptions(
     saves_after_last_step=True,
     assumption="a mean over the examples or the labels, or over what loss_weight= counts",
     declaration="give prepare() a loss_weight= that returns its divisor, as class weights need",
-    split_remedy="to use several workers with whole batches, raise gradient_accumulation_steps",
+    split_causes=(
+        "a loss that needs whole batches: to use several workers, raise gradient_accumulation_steps",
+    ),
     metrics_remedy="pass values to self.log(), or append them to a list of the trainer",
     repeat_remedy="use the global random generators, and update state in a callback",
 )

@@ -11,19 +11,16 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 from typing import Any, NamedTuple
 
-from nodes.errors import NotAdmitted
-from nodes.frameworks.data import BatchSummary, StepExamples
+from nodes.errors import NotAdmitted, with_causes
+from nodes.frameworks.data import OTHER_EXAMPLES_CAUSES, BatchSummary, StepExamples
 from nodes.frameworks.loop.checks.comparison import OTHER_DEVICE, ProbeSummary, find_difference
 from nodes.frameworks.loop.checks.probes import Probes
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.loop.workers import NEWCOMER, oldest
 from nodes.frameworks.state import suspects
 
-_OVERRIDE = "; to train on regardless, pass --warn-only admission"
-_OTHER_EXAMPLES = (
-    "it has loaded other examples, so give all workers the same files and the same seeds, and call "
-    "run.barrier() after code under run.is_main that draws random numbers"
-)
+_OVERRIDE = "\nTo train on regardless, pass --warn-only admission"
+_OTHER_EXAMPLES = with_causes("it has loaded other examples", *OTHER_EXAMPLES_CAUSES)
 
 
 class _Offer(NamedTuple):
@@ -50,10 +47,18 @@ class _Result(NamedTuple):
 
 
 class _Failure(NamedTuple):
-    """How a newcomer differs. ``can_go_on`` is False if it cannot take a step with the others."""
+    """How a newcomer differs.
+
+    Attributes:
+        text: The difference.
+        can_go_on: False if the newcomer cannot take a step with the others.
+        names_variables: False if a list of unregistered variables would mislead. With other examples,
+            all those that the script has computed from its examples differ too.
+    """
 
     text: str
     can_go_on: bool = True
+    names_variables: bool = True
 
 
 def compare_if_due(probes: Probes, examples: StepExamples, place: str) -> Iterator[Any]:
@@ -81,8 +86,9 @@ def compare_if_due(probes: Probes, examples: StepExamples, place: str) -> Iterat
         if failure.can_go_on and "admission" in script.warn_only:
             _warn_of_override(context, name, reason)
         elif name == script.group.name:
-            advice = suspects.advice(variables.get(reference, {}), variables[name])
-            raise NotAdmitted(reason + advice + (_OVERRIDE if failure.can_go_on else ""))
+            if failure.names_variables:
+                reason += suspects.advice(variables.get(reference, {}), variables[name])
+            raise NotAdmitted(reason + (_OVERRIDE if failure.can_go_on else ""))
 
 
 def _compare(
@@ -120,9 +126,9 @@ def _judge(expected: _Result, found: _Result) -> _Failure | None:
         )
         return _Failure(text, can_go_on=False)
     if found.checksum != expected.checksum:
-        return _Failure(_OTHER_EXAMPLES, can_go_on=False)
+        return _Failure(_OTHER_EXAMPLES, can_go_on=False, names_variables=False)
     if not found.content.matches(expected.content):
-        return _Failure(_OTHER_EXAMPLES)
+        return _Failure(_OTHER_EXAMPLES, names_variables=False)
     # A dataset with state of its own gives each worker other examples, and has had a warning.
     # A gradient that is not finite is diagnosed by the step itself.
     if None in expected.content or not (expected.probe.is_finite and found.probe.is_finite):
@@ -133,7 +139,7 @@ def _judge(expected: _Result, found: _Result) -> _Failure | None:
 
 def _warn_of_override(context: StepContext, name: str, reason: str) -> None:
     context.note_override("admission")
-    context.warn_once(f"failed {name}", f"{reason}; {name} stays because of --warn-only admission")
+    context.warn_once(f"failed {name}", f"{reason}\n{name} stays because of --warn-only admission")
 
 
 def note_examples(context: StepContext, examples: StepExamples | None) -> Any:
@@ -155,11 +161,8 @@ def compare_examples(context: StepContext, notes: dict[str, Any]) -> bool:
     others = [name for name, (_, probe) in notes.items() if not probe.matches(notes[first][1])]
     is_overridden = "admission" in context.script.warn_only
     for name in others:
-        reason = (
-            f"{name} and {first} have loaded different examples for step {context.step}: give all "
-            "workers the same files, draw from the global random generators, and call "
-            "run.barrier() first if the main worker alone has drawn from them"
-        )
+        problem = f"{name} and {first} have loaded different examples for step {context.step}"
+        reason = with_causes(problem, *OTHER_EXAMPLES_CAUSES)
         if is_overridden:
             _warn_of_override(context, name, reason)
         else:

@@ -12,15 +12,15 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from nodes.errors import with_causes
 from nodes.frameworks.data import Part
 from nodes.frameworks.loop.checks.comparison import SAME_DEVICE, ProbeSummary, find_difference
 from nodes.frameworks.loop.checks.drift import differing, is_due
 from nodes.frameworks.loop.checks.probes import Probes
 from nodes.frameworks.loop.phase import LoopHistory
-from nodes.frameworks.settings import CheckName
 from nodes.frameworks.state import suspects
 from paramserver.base import echo
 from paramserver.errors import UserError
@@ -29,6 +29,8 @@ log = logging.getLogger(__name__)
 
 MAX_LOSSES = 4
 """The most executions of one loop within a step that are checked as separate losses."""
+_REPEAT_OVERRIDE = ". To train on regardless, pass --warn-only repeat to `paramserver run`"
+_SPLIT_OVERRIDE = "\nTo split regardless, pass --warn-only split to `paramserver run`, which computes what DDP does"
 
 
 class _Findings(NamedTuple):
@@ -40,7 +42,7 @@ class _Findings(NamedTuple):
     Attributes:
         coarseness: The negated size of the sample, and its precision.
         repeat: The failures of the repeat check with their remedies, or "".
-        split: The reason why the split check has failed, or "".
+        split: The reason why the split check has failed, with its usual causes, or "".
         accumulators: The unregistered variables that each microbatch changes.
         assumption: See `LoopHistory`.
     """
@@ -193,7 +195,16 @@ class LoopChecks:
             )
             raise
         difference = find_difference(whole, halves, SAME_DEVICE)
-        return f"between {size} examples and their two halves, {difference}" if difference else ""
+        if not difference:
+            return ""
+        options = self._context.options
+        return with_causes(
+            f"between {size} examples and their two halves, {difference}",
+            f"a loss that is not {whole.assumption}: {options.declaration}",
+            f"random numbers {options.noise}",
+            "batches of varying size, as when a collate function drops examples",
+            *options.split_causes,
+        )
 
     def _repeat_failures(
         self, first: ProbeSummary, second: ProbeSummary, changed: list[str]
@@ -226,29 +237,29 @@ class LoopChecks:
         # A run that has trained with this loop is not ended, since hours of work may be at stake.
         may_stop = self._is_first or script.rehearsal is not None
         messages: dict[str, str] = {}
-        fatal: list[CheckName] = []
+        is_fatal = False
         if findings.repeat:
             messages["repeat"] = findings.repeat
             if "repeat" in script.warn_only or not may_stop:
                 context.note_override("repeat")
             else:
-                fatal.append("repeat")
+                is_fatal = True
+                messages["repeat"] += _REPEAT_OVERRIDE
         if findings.split:
             is_split = any(script.exchange(self._label, self._is_split).values())
             consequence = ""
-            remedy = f"If the loss is not {findings.assumption}, {options.declaration}"
-            remedy += f"; {options.split_remedy}"
+            override = _SPLIT_OVERRIDE
             if "split" in script.warn_only:
                 context.note_override("split")
                 consequence = ", so the result depends on the microbatches"
+                override = ""
             elif may_stop and is_split and not options.falls_back_to_whole_batches:
-                fatal.append("split")
+                is_fatal = True
             else:
                 context.phase.whole_batches = True
                 consequence = ", so each batch stays whole, and keeps only one worker busy"
-                remedy += "; to split regardless, pass --warn-only split"
             messages["split"] = (
-                f"the split check has failed ({findings.split}){consequence}. {remedy}"
+                f"the split check has failed{consequence}: {findings.split}{override}"
             )
         if findings.accumulators:
             messages["accumulators"] = (
@@ -256,12 +267,8 @@ class LoopChecks:
                 "only one worker's microbatches, and those of the checks: unless that is harmless, "
                 f"as for a timer, {options.metrics_remedy}"
             )
-        if fatal:
-            flags = " ".join(f"--warn-only {check}" for check in fatal)
-            raise UserError(
-                f"in the loop at {self._place}, {'. Also, '.join(messages.values())}. To train on "
-                f"despite a failed check, pass {flags} to `paramserver run`"
-            )
+        if is_fatal:
+            raise UserError(self._describe(messages.values()))
         self.warn_once(messages)
 
     def state_assumption(self) -> None:
@@ -283,9 +290,10 @@ class LoopChecks:
         new = [key for key in messages if key not in self._history.warned]
         if new:
             self._history.warned += new
-            log.warning(
-                f"in the loop at {self._place}, {'. Also, '.join(messages[k] for k in new)}"
-            )
+            log.warning(self._describe(messages[key] for key in new))
+
+    def _describe(self, messages: Iterable[str]) -> str:
+        return f"in the loop at {self._place}, " + "\nAlso, ".join(messages)
 
 
 def _accumulating(*snapshots: Mapping[str, int | None]) -> list[str]:

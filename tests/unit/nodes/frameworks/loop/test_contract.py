@@ -436,12 +436,16 @@ def test_a_late_worker_with_other_data_leaves_no_trace(number: int, tmp_path: Pa
     def script(name: str) -> float:
         run = NumpyRun(model := Model(1))
         for _ in run.steps(10):
-            step(run, run.split(BATCHES[0] + ((name, run.step) == ("b", number))))
+            examples = BATCHES[0] + ((name, run.step) == ("b", number))
+            step(run, run.split(examples))
         return float(model.weights[0])
 
     results = Threads(tmp_path, b=("step", 5)).run(script)
-    with pytest.raises(NotAdmitted, match="examples"):
+    with pytest.raises(
+        NotAdmitted, match=r"examples.*\n.*\n- a stream.*seed.*\n- persistent_workers"
+    ):
         results["b"].result()
+    assert "examples`" not in str(results["b"].exception())
     assert results["a"].result() == 10
 
 

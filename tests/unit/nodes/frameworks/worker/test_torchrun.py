@@ -1,4 +1,4 @@
-"""A script that lacks the variables of torchrun is told what to change."""
+"""A script's mistake, such as a lack of torchrun's variables, is reported with what to change."""
 
 import runpy
 from pathlib import Path
@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from nodes.frameworks.worker.process import describe_end
+from paramserver.errors import UserError
 
 
 @pytest.mark.parametrize(
@@ -31,3 +32,13 @@ def test_only_a_missing_variable_is_blamed(line: str, variable: str | None, tmp_
     else:
         assert (end.exit_code, end.traceback) == (2, "")
         assert f"ddp.py:2: the script expects torchrun to set {variable}:" in end.error
+
+
+def test_the_usual_causes_of_a_mistake_keep_their_lines(tmp_path: Path) -> None:
+    script = tmp_path / "train.py"
+    script.write_text("raise mistake\n")
+    with pytest.raises(UserError) as caught:
+        runpy.run_path(str(script), {"mistake": UserError("it  differs\n- a cause")})
+    first, cause = describe_end(caught.value, "train.py", joined=True).error.splitlines()
+    assert first.endswith("train.py:1: it differs (at `raise mistake`)")
+    assert cause == "- a cause"

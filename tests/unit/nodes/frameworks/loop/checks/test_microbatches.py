@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -71,8 +72,13 @@ def test_plain_python_with_one_microbatch_is_not_checked() -> None:
 
 @pytest.mark.parametrize("options", [{}, {"microbatches": 2}, {"max_microbatch_size": 4}])
 def test_a_loop_that_would_be_split_wrongly_is_stopped(options: dict[str, int]) -> None:
-    with in_two_parts(), pytest.raises(UserError, match=r'by [\d.]+%.*"sum".*--warn-only split'):
+    with in_two_parts(), pytest.raises(UserError, match=r"differs by [\d.]+%") as refusal:
         train(NumpyRun(Model(1), **options), lambda: True)
+    _, _, loss, noise, sizes, *_, override = str(refusal.value).splitlines()
+    assert 'reduction="sum"' in loss
+    assert "random numbers" in noise
+    assert "batches of varying size" in sizes
+    assert re.search("--warn-only split.*DDP", override)
 
 
 def test_batches_stay_whole_if_the_first_split_would_come_later(

@@ -137,7 +137,7 @@ def test_remaining_member_offloads_only_in_the_step_that_another_has_failed_at()
 
 
 def test_a_loop_is_stopped_if_no_worker_has_the_memory_for_its_check() -> None:
-    with pytest.raises(UserError, match=r"needs 2 examples at a time.*--warn-only split"):
+    with pytest.raises(UserError, match=r"needs 2 examples at a time.*\n.*--warn-only split"):
         search_for_size(lambda: train(fits=1))
     assert search_for_size(lambda: train(fits=1), 'warn_only=["split"]')[0] == [16] * 4
 
