@@ -28,6 +28,8 @@ class LoopHistory:
         repeat_checks: The executions of the loop that have had the repeat check. The first loop of
             a step has the number 0, and a helper function may run the same loop again as number 1.
         split_checks: Those that have had the split check.
+        second_checks: For those that have passed it only once, the step from which it is due again.
+        first_split: The first step in which the loop has split a batch, if it has.
         warned: The kinds of warning that have been logged about the loop.
         assumption: What the split check has taken the loss to be, until the user has been told.
         metrics: In DiLoCo, the workers' mean metrics over the last round, once there are any.
@@ -39,6 +41,8 @@ class LoopHistory:
     unit: float = 1.0
     repeat_checks: list[int] = field(default_factory=list)
     split_checks: list[int] = field(default_factory=list)
+    second_checks: dict[int, int] = field(default_factory=dict)
+    first_split: int | None = None
     warned: list[str] = field(default_factory=list)
     assumption: str = ""
     metrics: dict[str, float] | None = None
@@ -55,7 +59,8 @@ class PhaseState:
         seeds: The roots of the global generators' seeds; see `Script.seed`.
         step: The number of finished steps.
         loops: The history of each loop over microbatches, by its place in the script.
-        whole_batches: True if each batch is one microbatch, since a split has failed or its check has.
+        whole_batches: True if each batch is one microbatch, since one of them could not be split.
+        has_failed_split_check: True if a failed split check keeps the batches whole.
         has_size_limits: True if a worker has had a ``max_microbatch_size`` with fixed microbatches.
         statistics_until: The step before which the model counts as using batch statistics, or None
             until a loop over microbatches has shown whether it does.
@@ -68,6 +73,7 @@ class PhaseState:
     step: int = 0
     loops: dict[str, LoopHistory] = field(default_factory=dict)
     whole_batches: bool = False
+    has_failed_split_check: bool = False
     has_size_limits: bool = False
     statistics_until: int | None = None
     marked_step: int | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import random
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -179,6 +180,27 @@ def test_halves_of_equal_weight_do_not_hide_ignored_targets() -> None:
     y[[4, 11]] = -100
     with pytest.raises(UserError, match="weight="):
         fit(mlp(), classify, [(x, y)])
+
+
+@pytest.mark.parametrize("reduce", [torch.sum, torch.mean])
+def test_a_term_that_starts_at_zero_is_checked_in_step_16(
+    reduce: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    def loss(x: Any, y: Any) -> Any:
+        return classify(model, x, y) + reduce((model(x) - frozen(x)).square())
+
+    model = mlp()
+    frozen = copy.deepcopy(model).requires_grad_(False)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    batches = list(labeled()) * 6
+    run = paramserver.torch.prepare(model, optimizer)
+    for batch in run.steps(batches):
+        optimizer.step()
+        optimizer.zero_grad()
+        for x, y in batch:
+            run.backward(loss(x, y))
+    assert_gradient(model, loss(*batches[-1]))
+    assert ("steps 0 to 15 may have been wrong" in caplog.text) == (reduce is torch.sum)
 
 
 def test_a_loss_scale_that_overflows_hides_nothing() -> None:

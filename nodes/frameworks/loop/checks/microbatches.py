@@ -1,11 +1,15 @@
-"""Checks once that a loop over microbatches gives the same result for any number of workers.
+"""Checks that a loop over microbatches gives the same result for any number of workers.
 
 The *split check* compares a sample of the batch with its two halves, weighted as the script has
 declared. The *repeat check* computes that sample twice. If the results differ, or if state changes
 meanwhile, the step would depend on which worker computes what. Together they take four probes: the
 sample, its halves, and the sample again.
 
-A check either passes or fails. Only ``paramserver check`` repeats them at later steps.
+A check either passes or fails. A split check that has passed runs once more, `SECOND_CHECK_AFTER` steps
+later. Only ``paramserver check`` repeats the checks at further steps.
+
+Every worker runs a check, whichever microbatches it gets, and the `LoopHistory` decides when. With
+fixed microbatches, the verdict and its step are therefore the same for any workers, joins and resumes.
 """
 
 from __future__ import annotations
@@ -29,8 +33,10 @@ log = logging.getLogger(__name__)
 
 MAX_LOSSES = 4
 """The most executions of one loop within a step that are checked as separate losses."""
+SECOND_CHECK_AFTER = 16
+"""The steps between the two split checks. A term of the loss may be zero at the initial weights."""
 _REPEAT_OVERRIDE = ". To train on regardless, pass --warn-only repeat to `paramserver run`"
-_SPLIT_OVERRIDE = "\nTo split regardless, pass --warn-only split to `paramserver run`, which computes what DDP does"
+_SPLIT_OVERRIDE = "\n`paramserver run --warn-only split` splits anyway, and computes what DDP does"
 
 
 class _Findings(NamedTuple):
@@ -73,13 +79,19 @@ class LoopChecks:
         self._label = f"the check of the loop at {place} in step {self._context.step}"
         self._number = min(self._context.passes, MAX_LOSSES - 1)
         self._is_first = self._number not in history.repeat_checks
-        self._constants: dict[str, int | None] | None = None  # if a check is due
+        self._is_second = self._number in history.second_checks
+        self._constants: dict[str, int | None] | None = None  # if the repeat check is due
 
     def plan(self, obstacle: str) -> None:
         """Decide which checks are due, before any probe. ``obstacle`` is that of the step's batch."""
         script = self._script
         phase = self._context.phase
         splitter = self._context.splitter
+        history = self._history
+        step = self._context.step
+        if phase.has_failed_split_check and "split" in script.warn_only:  # which a resume has added
+            phase.has_failed_split_check = False
+            self._context.note_override("split")
         # This lasts, because the lengths in a later batch of this kind may be equal only by chance.
         if obstacle and not splitter.keeps_batches_whole:
             phase.whole_batches = True
@@ -89,12 +101,14 @@ class LoopChecks:
         if splitter.is_fixed and not self._is_plain and (self._is_first or script.has_newcomers):
             has_limit = splitter.max_examples is not None
             phase.has_size_limits |= any(script.exchange(self._label, has_limit).values())
-        is_repeated = script.rehearsal is not None and is_due(self._context.step)
+        is_repeated = script.rehearsal is not None and is_due(step)
         # DiLoCo's workers must not wait for each other within a round.
         is_repeated &= not script.takes_local_steps
-        if is_repeated or self._number not in self._history.split_checks:
+        is_second_due = self._is_second and step >= history.second_checks[self._number]
+        if is_repeated or is_second_due or self._number not in history.split_checks:
             self._probes.halves_sample = self._may_split()
-        if self._probes.halves_sample or is_repeated or (self._is_first and not self._is_plain):
+        is_first_split_check = self._probes.halves_sample and not self._is_second
+        if is_first_split_check or is_repeated or (self._is_first and not self._is_plain):
             self._constants = self._read_constants()
 
     @property
@@ -128,16 +142,35 @@ class LoopChecks:
         Raises:
             UserError: A check has failed, and the script cannot go on. Every worker raises this error.
         """
-        if self._constants is None:
+        if self._constants is not None:
+            own = yield from self._measure(self._constants)
+        elif self._probes.halves_sample:
+            own = yield from self._measure_split_again()
+        else:
             return
-        own = yield from self._measure(self._constants)
         findings = _Findings(*min(self._script.exchange(self._label, tuple(own)).values()))
         history = self._history
         history.repeat_checks = sorted({*history.repeat_checks, self._number})
-        if self._probes.halves_sample:
+        if self._probes.halves_sample and self._number in history.split_checks:
+            history.second_checks.pop(self._number, None)
+        elif self._probes.halves_sample:
             history.split_checks = sorted({*history.split_checks, self._number})
             history.assumption = findings.assumption
+            if not findings.split:
+                history.second_checks[self._number] = self._context.step + SECOND_CHECK_AFTER
         self._conclude(findings)
+
+    def _measure_split_again(self) -> Generator[Any, None, _Findings]:
+        """Run the split check alone. The repeat check would have to hash the whole state twice."""
+        probes = self._probes
+        size = probes.sample_size()
+        sample = probes.sample(size)
+        whole = yield from probes.first(sample, without_noise=True)
+        split = ""
+        # If a lack of memory has since left too few examples to halve, the first verdict stands.
+        if size >= 2 * self._context.splitter.min_examples:
+            split = yield from self._check_split(sample, whole)
+        return _Findings((-size, whole.precision), "", split, [], whole.assumption)
 
     def _measure(self, constants: Mapping[str, int | None]) -> Generator[Any, None, _Findings]:
         probes = self._probes
@@ -247,20 +280,23 @@ class LoopChecks:
                 messages["repeat"] += _REPEAT_OVERRIDE
         if findings.split:
             is_split = any(script.exchange(self._label, self._is_split).values())
-            consequence = ""
+            effects = []
             override = _SPLIT_OVERRIDE
+            first = self._history.first_split
+            if not self._is_first and first is not None and first < context.step:
+                context.note_override("split")
+                effects.append(f"steps {first} to {context.step - 1} may have been wrong")
             if "split" in script.warn_only:
                 context.note_override("split")
-                consequence = ", so the result depends on the microbatches"
+                effects.append("the result depends on the microbatches")
                 override = ""
             elif may_stop and is_split and not options.falls_back_to_whole_batches:
                 is_fatal = True
             else:
-                context.phase.whole_batches = True
-                consequence = ", so each batch stays whole, and keeps only one worker busy"
-            messages["split"] = (
-                f"the split check has failed{consequence}: {findings.split}{override}"
-            )
+                context.phase.has_failed_split_check = True
+                effects.append("each batch stays whole, which keeps only one worker busy")
+            result = f", so {', and '.join(effects)}" if effects else ""
+            messages["split"] = f"the split check has failed{result}: {findings.split}{override}"
         if findings.accumulators:
             messages["accumulators"] = (
                 f"each microbatch changes {suspects.listing(findings.accumulators)}, which will have "
@@ -271,9 +307,15 @@ class LoopChecks:
             raise UserError(self._describe(messages.values()))
         self.warn_once(messages)
 
-    def state_assumption(self) -> None:
-        """When the loop first splits a batch, tell the user what the run assumes about its loss."""
+    def note_split(self, microbatches: int) -> None:
+        """Record the first step that splits a batch, and tell the user what is assumed about the loss.
+
+        ``microbatches`` is their number in the loop that has just ended. It reveals a split that only
+        another worker's limit has caused.
+        """
         history = self._history
+        if history.first_split is None and (microbatches > len(self._body.sizes) or self._is_split):
+            history.first_split = self._context.step
         if not (history.assumption and self._is_split):
             return
         sizes = Counter(part.stop - part.start for part in self._body.pieces())

@@ -215,7 +215,7 @@ class Batch:
                 scaling.discard(self._step)
         finally:
             gradients.close()
-        checks.state_assumption()
+        checks.note_split(len(records))
         self._store_results(place, records, examples, history, checks)
         return True
 

@@ -88,7 +88,8 @@ class StepSplitter:
     @property
     def keeps_batches_whole(self) -> bool:
         """True if each batch is one microbatch."""
-        return not self._splits_batches or self._phase.whole_batches
+        phase = self._phase
+        return not self._splits_batches or phase.whole_batches or phase.has_failed_split_check
 
     @property
     def has_fixed_order(self) -> bool:

@@ -14,6 +14,7 @@ import pytest
 
 from nodes.frameworks.group import LocalGroup
 from nodes.frameworks.loop import AdapterOptions
+from nodes.frameworks.messages import SizeLimit
 from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.state.sketch import sketch, sketch_rows
 from paramserver.errors import UserError
@@ -53,11 +54,11 @@ def in_two_parts(group: LocalGroup | None = None) -> Any:
     return new_script(group)
 
 
-def test_only_the_first_step_has_probes() -> None:
+def test_only_the_first_step_and_step_16_have_probes() -> None:
     with script_with():
-        assert count_probes(5) == [4, 0, 0, 0, 0]
+        assert count_probes(34) == [4, *[0] * 15, 3, *[0] * 17]
     with script_with():
-        assert count_probes(3, microbatches=1) == [2, 0, 0]
+        assert count_probes(18, microbatches=1) == [2, *[0] * 17]
 
 
 def test_a_join_costs_one_probe_on_the_newcomer_and_one_member(tmp_path: Path) -> None:
@@ -121,10 +122,94 @@ def test_the_limit_of_a_newcomer_also_triggers_the_check_of_a_later_loop(tmp_pat
             if run.step in (0, 3):
                 for x in batch:
                     run.backward(0.0, x.sum(0))
-        return run._context.phase.whole_batches
+        return run._context.splitter.keeps_batches_whole
 
     workers = Threads(tmp_path, b=("step", 1)).run(script)
     assert [one.result() for one in workers.values()] == [True, True]
+
+
+def with_late_sum(**options: Any) -> list[int]:
+    """Like `train`, for 18 steps of a loss that is a mean only in the first one."""
+    run = NumpyRun(Model(1), **options)
+    return train(run, lambda: run.step > 0, steps=18)
+
+
+@pytest.mark.parametrize("join", [("prepare", 1), ("step", 9), ("step", 16), ("loop_end", 1)])
+def test_a_failure_in_step_16_keeps_the_batches_whole_in_all_workers(
+    join: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    workers = Threads(tmp_path, b=join).run(lambda _: with_late_sum(microbatches=2))
+    counts = workers["a"].result()
+    assert counts == [2] * 16 + [1] * 2
+    assert workers["b"].result() == counts[-len(workers["b"].result()) :]
+    assert "steps 0 to 15 may have been wrong, and each batch stays whole" in caplog.text
+
+
+def test_the_second_check_also_runs_within_a_round_of_diloco(tmp_path: Path) -> None:
+    threads = Threads(tmp_path, b=("prepare", 1))
+    for worker in threads.workers.values():
+        worker.settings = load_script_config(["mode=diloco", "train.local_steps=10"], {})
+    for outcome in threads.run(lambda _: with_late_sum()).values():
+        assert outcome.result()[15:] == [2, 1, 1]
+
+
+def test_the_second_check_outlasts_a_worker_that_dies_in_it(tmp_path: Path) -> None:
+    def script(name: str) -> list[int]:
+        def is_sum() -> bool:
+            if (name, run.step) == ("a", 16):
+                raise OSError("killed")
+            return run.step > 0
+
+        run = NumpyRun(Model(1), microbatches=2)
+        return train(run, is_sum, steps=18)
+
+    assert Threads(tmp_path, b=("prepare", 1)).run(script)["b"].result() == [2] * 16 + [1] * 2
+
+
+def test_a_resume_has_the_verdict_of_the_second_check_unless_it_overrides_it(
+    tmp_path: Path,
+) -> None:
+    with new_script(first := SavingGroup(tmp_path)):
+        assert with_late_sum(microbatches=2)[15:] == [2, 1, 1]
+    with new_script(SavingGroup(start=first.saved[15])):
+        assert with_late_sum(microbatches=2) == [2, 1, 1]
+    with new_script(SavingGroup(start=first.saved[17])):
+        assert with_late_sum(microbatches=2) == [1]
+    overriding = SavingGroup(start=first.saved[17])
+    overriding.settings = load_script_config([], {"warn_only": ["split"]})
+    with new_script(overriding):
+        assert with_late_sum(microbatches=2) == [2]
+
+
+def test_warn_only_covers_the_second_check(caplog: pytest.LogCaptureFixture) -> None:
+    with script_with('warn_only=["split"]'):
+        assert with_late_sum(microbatches=2) == [2] * 18
+    assert "steps 0 to 15 may have been wrong, and the result depends" in caplog.text
+
+
+def test_steps_that_were_not_split_are_not_blamed(caplog: pytest.LogCaptureFixture) -> None:
+    with script_with(), mock.patch.object(LocalGroup, "report_inexact") as report:
+        with_late_sum()
+    assert "has failed, so each batch stays whole" in caplog.text
+    report.assert_not_called()
+
+
+def test_a_loop_that_begins_late_is_checked_again_too(caplog: pytest.LogCaptureFixture) -> None:
+    with in_two_parts():
+        run = NumpyRun(Model(1))
+        for batch in run.steps([X] * 37):
+            for x in batch if run.step >= 20 else ():
+                run.backward(0.0, x.sum(0) if run.step > 20 else x.mean(0))
+    assert "steps 20 to 35 may have been wrong" in caplog.text
+
+
+def test_a_limit_of_one_example_does_not_fail_the_second_check() -> None:
+    group = LocalGroup()
+    with in_two_parts(group):
+        run = NumpyRun(Model(1))
+        train(run, steps=2)
+        group.memory.found = [SizeLimit(group.name, "numpy", 1, 0)]
+        assert train(run, steps=16) == [16] * 16
 
 
 def test_a_rehearsal_repeats_the_checks() -> None:
