@@ -33,6 +33,11 @@ def is_key(value: Any) -> bool:
     return isinstance(value, jax.Array) and jnp.issubdtype(value.dtype, jax.dtypes.prng_key)
 
 
+def is_statistic(name: str, leaf: Any) -> bool:
+    """Return True for the running mean or variance of an NNX layer, given its dotted name."""
+    return name.endswith((".mean", ".var")) and is_kind(leaf, "BatchStat")
+
+
 def value_of(leaf: Any) -> Any:
     """Return the content of a variable, or any other leaf itself."""
     return leaf.get_raw_value() if is_variable(leaf) else leaf
@@ -154,6 +159,12 @@ class _Jax(Framework):
 
     def parameters(self, value: Any) -> list[Any]:
         return [leaf for leaf in named_leaves(value).values() if is_kind(leaf, "Param")]
+
+    def running_statistics(self, value: Any) -> list[Any]:
+        if isinstance(value, Params):
+            return list(value.leaves("batch_stats").values())
+        leaves = named_leaves({"model": value}) if is_mutable(value) else {}
+        return [value_of(leaf) for name, leaf in leaves.items() if is_statistic(name, leaf)]
 
     def capture(self, value: Any) -> tuple[str, Any] | None:
         if isinstance(value, Params):

@@ -22,7 +22,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from nodes.frameworks.jax.noise import constant_keys
-from nodes.frameworks.jax.state import JAX, is_variable, named_leaves, value_of
+from nodes.frameworks.jax.state import JAX, is_statistic, is_variable, named_leaves, value_of
 from nodes.frameworks.loop import Microbatch
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import encode
@@ -84,7 +84,7 @@ class Changes:
 
     def is_statistic(self, name: str) -> bool:
         """Return True if a leaf is the running mean or variance of an NNX layer."""
-        return name.endswith((".mean", ".var")) and is_kind(self._leaves[name], "BatchStat")
+        return is_statistic(name, self._leaves[name])
 
     def seed(self, microbatch: Microbatch) -> None:
         """Give the random streams the keys of a microbatch."""

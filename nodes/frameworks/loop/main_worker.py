@@ -7,6 +7,9 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
+import numpy as np
+import xxhash
+
 from nodes.frameworks.group import Group
 from nodes.frameworks.loop.budget import Budget
 from nodes.frameworks.loop.phase import PhaseState
@@ -280,3 +283,31 @@ class MainWorker:
             state.load_values(packed)
         if owners is None:
             self._group.note_variables_shared()
+
+    def share_statistics(self) -> bool:
+        """Give all workers the main worker's running statistics; return True if some had others.
+
+        A model in training mode changes them in any forward pass, as when the main worker alone draws
+        samples from a GAN. That affects no gradient, so DDP too just copies those of its first rank.
+        """
+        framework = self._state.framework
+        label = "the sharing of running statistics"
+        tensors = self._state.running_statistics()
+        own = [framework.to_bytes(tensor).tobytes() for tensor in tensors]
+        checksums = self._workers.exchange(label, xxhash.xxh3_64_intdigest(b"".join(own)))
+        if len(set(checksums.values())) == 1:
+            return False
+        shared = decode(self.from_main(label, partial(encode, own, framework)), framework)
+        if list(map(len, shared)) == list(
+            map(len, own)
+        ):  # other layers fail the workers' comparison
+            pairs = zip(tensors, own, shared, strict=True)
+            self._state.overwrite(
+                [
+                    (one, np.frombuffer(bytearray(new), np.uint8))
+                    for one, old, new in pairs
+                    if new != old
+                ]
+            )
+        self._group.report_inexact("its workers have taken the main worker's running statistics")
+        return True

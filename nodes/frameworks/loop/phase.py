@@ -64,6 +64,7 @@ class PhaseState:
         has_size_limits: True if a worker has had a ``max_microbatch_size`` with fixed microbatches.
         statistics_until: The step before which the model counts as using batch statistics, or None
             until a loop over microbatches has shown whether it does.
+        shares_statistics: True once the workers' running statistics have differed.
         marked_step: While this worker catches up, the step that the others had at its current
             position; see `Script.mark`. It is not saved.
     """
@@ -76,6 +77,7 @@ class PhaseState:
     has_failed_split_check: bool = False
     has_size_limits: bool = False
     statistics_until: int | None = None
+    shares_statistics: bool = False
     marked_step: int | None = None
 
     def derive_seed(self, *keys: object) -> int:

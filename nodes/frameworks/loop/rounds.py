@@ -370,7 +370,7 @@ class LocalRounds:
     def _resynchronize(
         self, name: str, tensor: Any, start: dict[str, Any], now: dict[str, Any]
     ) -> None:
-        """Give all workers the oldest one's ``start`` of a tensor.
+        """Give all workers the oldest one's ``start`` of a tensor, or the main one's of a statistic.
 
         Raises:
             UserError: Rounding does not explain the difference.
@@ -380,10 +380,25 @@ class LocalRounds:
         if self._base.pop(name, None) is not None:
             now[name] = script.framework.to_numpy(tensor)
             start[name] = now[name]
-        packed = script.workers.from_oldest(label, partial(encode, start[name], NUMPY))
-        assert packed is not None
-        values = decode(packed, NUMPY)
-        distances = script.exchange(label, distance_between([(start[name], values)]).relative)
+        address = script.framework.address
+        if address(tensor) in map(address, script.state.running_statistics()):
+            values = decode(
+                script.main.from_main(label, partial(encode, start[name], NUMPY)), NUMPY
+            )
+        else:
+            packed = script.workers.from_oldest(label, partial(encode, start[name], NUMPY))
+            assert packed is not None
+            values = decode(packed, NUMPY)
+            self._judge(name, tensor, distance_between([(start[name], values)]).relative)
+        if np.array_equal(now[name], start[name]):
+            self._context.backend.assign(name, tensor, values)
+            now[name] = values
+        start[name] = values
+
+    def _judge(self, name: str, tensor: Any, distance: float) -> None:
+        """Raise `UserError` unless rounding explains each worker's ``distance`` in a tensor."""
+        script = self._script
+        distances = script.exchange(f"the distances in {name}", distance)
         wrong = max(distances, key=distances.__getitem__)
         right = min(distances, key=distances.__getitem__)
         if distances[wrong] <= script.drift.tolerance(script.framework.layout(tensor).dtype):
@@ -395,10 +410,6 @@ class LocalRounds:
             )
             if not script.drift.tolerates(name, reason):
                 raise UserError(reason + OVERRIDE)
-        if np.array_equal(now[name], start[name]):
-            self._context.backend.assign(name, tensor, values)
-            now[name] = values
-        start[name] = values
 
     def _add(self, changes: Sequence[Floats], data: bytes) -> Total:
         """Sum the workers' ``changes``, and gather their ``data``, in one collective.

@@ -539,8 +539,15 @@ class Script:
 
     def compare(self, *, always: bool = False) -> None:
         """Check that the workers have the same objects; see `Drift.check`."""
-        if not self.workers.is_alone:
-            self.drift.check(self.kind, self.progress.steps, always=always)
+        if not self.workers.is_alone and self.drift.check(
+            self.kind, self.progress.steps, always=always
+        ):
+            self.share_statistics()
+
+    def share_statistics(self) -> None:
+        """Call `MainWorker.share_statistics`, and remember if the workers have needed that."""
+        if not self.workers.is_alone and self.main.share_statistics():
+            self.progress.phases[self._phase_position].shares_statistics = True
 
     # Boundaries
 

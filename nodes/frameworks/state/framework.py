@@ -233,6 +233,10 @@ class Framework:
         """Return the entries of a model's `capture` that training is not expected to change."""
         return {}
 
+    def running_statistics(self, value: Any) -> list[Any]:
+        """Return the tensors in which a model's normalization layers track their inputs."""
+        return []
+
     def get_generators(self) -> dict[str, bytes]:
         """Return the state of the framework's global generator for each kind of device in use."""
         return {}

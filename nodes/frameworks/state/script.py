@@ -410,16 +410,27 @@ class ScriptState:
                 found[f"{label}.{key}"] = vars(attributes.owner)[key]
         return found
 
-    def checksums(self) -> dict[str, int]:
+    def checksums(self, *, with_statistics: bool = True) -> dict[str, int]:
         """Hash each tensor and scalar in `named_objects`, so that workers can compare their states.
 
         The keys are names such as "ResNet.layer1.weight". A tensor appears once, under its first name.
+        The `running_statistics` are left out unless ``with_statistics`` is set.
         """
+        framework = self.framework
         originals = self.frozen.originals(self.named_objects())
+        left_out = (
+            set() if with_statistics else set(map(framework.address, self.running_statistics()))
+        )
         return {
             name: originals.checksum(value, name) or self._checksum(value)
             for name, value in self.leaves().items()
+            if not (framework.is_tensor(value) and framework.address(value) in left_out)
         }
+
+    def running_statistics(self) -> list[Any]:
+        """Return the `Framework.running_statistics` of all `named_objects`, in a fixed order."""
+        objects = contents(self.named_objects().values())
+        return [tensor for one in objects for tensor in self.framework.running_statistics(one)]
 
     def variable_checksums(self, owners: Collection[object] | None = None) -> dict[str, int | None]:
         """Return a hash of each of the `named_variables`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,8 @@ import pytest
 import torch
 
 from nodes.frameworks.group import LocalGroup
+from nodes.frameworks.settings import ScriptConfig
+from paramserver.errors import UserError
 from paramserver.torch import prepare
 from tests.harness.script_threads import Threads
 from tests.harness.scripts import new_script
@@ -48,6 +51,84 @@ def test_statistics_are_those_of_plain_pytorch_on_any_workers(tmp_path: Path, sk
     steps = [one.total for one in threads.collectives.values() if one.total and one.total.arrays]
     gathered = max(map(len, steps[-1].parts)) + max(map(len, steps[-1].workers.values()))
     assert (gathered < 600) != skips, gathered
+
+
+def with_samples(
+    steps: Collection[int], *, skips: bool = False, is_before: bool = False, microbatches: int = 3
+) -> Callable[[str], Any]:
+    """Return a script whose main worker alone calls the model in training mode, in these ``steps``."""
+
+    def script(_: str) -> Any:
+        def sample() -> None:
+            if run.step in steps and run.is_main:
+                model(2 * examples(8))
+
+        model = network()
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        run = prepare(model, optimizer, microbatches=microbatches)
+        run._script.drift._budget.spend(-1000.0)  # no check is skipped on a slow machine
+        for batch in run.steps([examples(48)] * 15):
+            optimizer.zero_grad()
+            if is_before:
+                sample()
+            for x in batch:
+                run.backward((model[0] if skips and 0 < x.mean() < 1 else model)(x).exp().mean())
+            optimizer.step()
+            if not is_before:
+                sample()
+        return model.state_dict()
+
+    return script
+
+
+@pytest.mark.parametrize("is_before", [False, True])
+@pytest.mark.parametrize("join", [("prepare", 1), ("step", 5)])
+def test_samples_in_the_main_worker_change_no_bit(
+    tmp_path: Path, join: Any, is_before: bool
+) -> None:
+    script = with_samples(range(0, 15, 5), is_before=is_before)
+    alone = Threads(tmp_path).run(script)["a"].result()
+    for outcome in Threads(tmp_path, b=("prepare", 1), c=join).run(script).values():
+        torch.testing.assert_close(outcome.result(), alone, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("skips", [False, True], ids=["regular", "layer skipped at times"])
+def test_a_difference_does_not_grow_until_the_next_check(tmp_path: Path, skips: bool) -> None:
+    script = with_samples([8], skips=skips, microbatches=6)
+    alone = Threads(tmp_path).run(script)["a"].result()
+    first, second = Threads(tmp_path, b=("prepare", 1)).run(script).values()
+    torch.testing.assert_close(first.result(), second.result(), rtol=0, atol=0)
+    torch.testing.assert_close(first.result(), alone, rtol=0, atol=0.25)
+
+
+def test_other_statistics_do_not_excuse_other_weights(tmp_path: Path) -> None:
+    def script(_: str) -> None:
+        run = prepare(model := network())
+        for _step in run.steps(1):
+            if run.is_main:
+                model(examples(8))
+                model[1].bias.data += 1
+
+    with pytest.raises(UserError, match=r"differ in Sequential\.1\.bias after"):
+        Threads(tmp_path, b=("prepare", 1)).run(script)["b"].result()
+
+
+def test_samples_between_the_rounds_of_diloco_stop_no_worker(tmp_path: Path) -> None:
+    def script(_: str) -> Any:
+        run = prepare(model := network())
+        for _epoch in run.epochs(2):
+            if run.is_main:
+                model(examples(8))
+            for batch in run.steps([examples(32)]):
+                for x in batch:
+                    run.backward(model(x).exp().mean())
+        return model.state_dict()
+
+    threads = Threads(tmp_path, b=("prepare", 1))
+    for worker in threads.workers.values():
+        worker.settings = ScriptConfig(mode="diloco")
+    first, second = (outcome.result() for outcome in threads.run(script).values())
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
 
 
 def split(batches: list[int], modes: list[bool], **options: Any) -> list[list[int]]:

@@ -402,3 +402,16 @@ def test_batch_statistics_travel_as_a_sum(tmp_path: Path) -> None:
         np.testing.assert_array_equal(stats["var"], old)
     steps = [one.total for one in threads.collectives.values() if one.total and one.total.arrays]
     assert max(map(len, steps[-1].parts)) < 400
+
+
+def test_the_statistics_of_the_main_worker_count(tmp_path: Path) -> None:
+    def script(_: str) -> list[float]:
+        norm = Module(mean=mlp.BatchStat(jnp.zeros(1)))
+        run = prepare(norm, params=jnp.ones(1), batch_stats={"var": jnp.ones(1)})
+        for _step in run.steps(1):
+            if run.is_main:
+                norm.mean.set_raw_value(jnp.full(1, 2.0))
+                run.state.batch_stats = {"var": jnp.full(1, 3.0)}
+        return [*norm.mean.get_raw_value(), *run.state.batch_stats["var"]]
+
+    assert Threads(tmp_path, b=("prepare", 1)).run(script)["b"].result() == [2, 3]

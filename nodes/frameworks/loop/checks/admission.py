@@ -76,6 +76,7 @@ def compare_if_due(probes: Probes, examples: StepExamples, place: str) -> Iterat
     is_in_round = script.takes_local_steps and context.passes > 0
     if script.workers.is_alone or not script.has_newcomers or is_in_round:
         return
+    script.share_statistics()  # with which the probes normalize
     label = f"the admission check at {place} in step {context.step}"
     reference, failures = yield from _compare(probes, examples, label)
     if not failures:

@@ -4,6 +4,8 @@ All workers apply the same gradients to the same state, so their checksums are n
 are not, one of the oldest workers becomes the *source*, from their largest group with equal checksums.
 The others take its values if they are within the `TOLERANCES`. A worker that is further away leaves the
 run if most workers are not. Without such a majority, `WorkerExchange.settle` decides.
+
+The running statistics of normalization layers are not judged; see `MainWorker.share_statistics`.
 """
 
 from __future__ import annotations
@@ -115,13 +117,16 @@ class Drift:
         """Return the `TensorDistance.relative` that rounding explains in a value of this type."""
         return TOLERANCES[Precision.BFLOAT16 if self._is_mixed else Precision.of(dtype)]
 
-    def check(self, kind: str, steps: int, *, always: bool = False) -> None:
+    def check(self, kind: str, steps: int, *, always: bool = False) -> bool:
         """Compare the workers after ``steps`` steps. All of them must call this method at one place.
 
         Args:
             kind: This worker's `Description.kind`.
             steps: The number of finished steps.
             always: Compare even if the comparisons have used up their share of the time.
+
+        Returns:
+            False if the comparison was left out. The result is the same in all workers.
 
         Raises:
             FaultyWorker: A majority has outvoted this worker.
@@ -136,11 +141,11 @@ class Drift:
         own = _Note(has_time, workers.joined_at, self._kinds, main.is_main, main.has_own_code)
         notes: dict[str, _Note] = workers.exchange(self._label, own)
         if len(notes) == 1 or not all(note.has_time for note in notes.values()):
-            return
+            return False
         started = time.monotonic()
         self._kinds.update(*(note.kinds for note in notes.values()))
         while True:  # each further round has fewer workers
-            checksums = self._state.checksums()
+            checksums = self._state.checksums(with_statistics=False)
             digest = xxhash.xxh3_64_intdigest(repr(sorted(checksums.items())).encode())
             digests = workers.exchange(self._label, digest)
             with contextlib.suppress(_WorkerLeft):
@@ -149,6 +154,7 @@ class Drift:
                 break
         self._compared_at = steps
         self._budget.spend(time.monotonic() - started)
+        return True
 
     def agree(self, name: str, values: Sequence[Any]) -> bool:
         """Return True if the ``values`` that microbatches give a buffer differ by rounding at most.

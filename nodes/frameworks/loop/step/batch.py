@@ -154,6 +154,9 @@ class Batch:
         context = self._context
         self._metrics = None
         context.begin_microbatches(self._step, place)
+        # All workers add the same change to their statistics, so a difference would never decay.
+        if context.phase.shares_statistics and not self._rounds:
+            self._script.share_statistics()
         history = context.phase.loops.setdefault(place, LoopHistory())
         probes = Probes(self._body)
         checks = LoopChecks(probes, place, history)

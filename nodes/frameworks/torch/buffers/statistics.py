@@ -6,7 +6,7 @@ momentum of 0.1, the changes a, b and c of three microbatches give 0.81 a + 0.9 
 like a gradient, so its bytes do not grow with the workers.
 
 A microbatch must assume that the later ones call a layer as often as it does. If they do not, the loop
-computes the step again, and from then on every worker receives each microbatch's statistics.
+computes the step again, and from then on every worker receives each microbatch's changes.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class RunningStatistics:
         calls = (counts - self._counts()).astype(np.int64)
         microbatch.normalizes |= bool(calls.any())  # the body may have ended with `model.eval()`
         if microbatch.following is None:
-            return None, (None, after)
+            return None, (None, [new - old for new, old in zip(after, self._before, strict=True)])
         tree = microbatch.following, zlib.compress(calls.tobytes())
         decay = self._decay(calls)
         if (decay == 1).all():
@@ -121,6 +121,9 @@ class RunningStatistics:
         A microbatch that called a layer ``k`` times has turned its statistic ``r`` into
         ``(1 - momentum) ** k * r + s``. Starting from ``r + d`` adds ``(1 - momentum) ** k * d``.
         Without a momentum, the statistic is a mean over all calls, which gives other factors.
+
+        ``results`` has each microbatch's changes. Its new values would not do: if the main worker has
+        moved its own statistics, each further step would multiply the difference.
         """
         *before, counts = (vector.cpu() for vector in self._before)
         on_host = partial(torch.tensor, device="cpu")  # the script may have another default device
@@ -129,15 +132,16 @@ class RunningStatistics:
         uncounted = [not internals.is_batch_norm(m) for m in self._layers]
         current = before
         seen = counts
-        for *after, new_counts in ([vector.cpu() for vector in result] for result in results):
-            calls = new_counts - counts
+        for *changes, calls in ([vector.cpu() for vector in result] for result in results):
             decay = (1 - momenta) ** (calls + on_host(uncounted))  # InstanceNorm does not count
             total = (seen + calls).clamp(min=1)
             kept = torch.where(momenta.isnan(), seen / total, decay).repeat_interleave(sizes)
-            added = torch.where(momenta.isnan(), new_counts / total, 1).repeat_interleave(sizes)
+            added = torch.where(momenta.isnan(), (counts + calls) / total, 1).repeat_interleave(
+                sizes
+            )
             current = [
-                start + kept * (now - start) + added * (new - start)
-                for start, now, new in zip(before, current, after, strict=True)
+                start + kept * (now - start) + added * change
+                for start, now, change in zip(before, current, changes, strict=True)
             ]
             seen = seen + calls
         return [*current, seen]

@@ -25,6 +25,7 @@ from nodes.frameworks.state.framework import (
 from nodes.frameworks.state.trees import is_user_defined
 from nodes.frameworks.state.variables import MAX_ATTRIBUTE_BYTES, fingerprint
 from nodes.frameworks.torch import devices, internals
+from nodes.frameworks.torch.buffers.statistics import STATISTICS
 from nodes.frameworks.torch.internals import plain_name
 from nodes.frameworks.torch.sparse.row_sources import RunRows
 from nodes.frameworks.torch.state import applied_gradients, tensors
@@ -271,6 +272,13 @@ class _Torch(Framework):
             return {}
         with RunRows.hidden():
             return {plain_name(name): entry for name, entry in frozen_entries(value).items()}
+
+    def running_statistics(self, value: Any) -> list[Any]:
+        if self.role(value) != "model":
+            return []
+        tables = map(internals.buffers_of, filter(internals.is_normalization, value.modules()))
+        buffers = (table.get(name) for table in tables for name in STATISTICS)
+        return list(filter(self.is_tensor, buffers))
 
     def get_generators(self) -> dict[str, bytes]:
         return devices.get_generators()
