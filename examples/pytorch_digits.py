@@ -22,6 +22,7 @@ images = torch.tensor(rows[:, :64] / 16, dtype=torch.float32).view(-1, 1, 8, 8)
 labels = torch.tensor(rows[:, 64], dtype=torch.long)
 loader = DataLoader(TensorDataset(images[:1437], labels[:1437]), batch_size=64, shuffle=True)
 
+device = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else "cpu"
 model = nn.Sequential(
     nn.Conv2d(1, 16, 3, bias=False),
     nn.BatchNorm2d(16),
@@ -29,7 +30,7 @@ model = nn.Sequential(
     nn.Flatten(),
     nn.Dropout(0.2),
     nn.Linear(16 * 6 * 6, 10),
-)
+).to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 10 * len(loader))
 
@@ -38,7 +39,7 @@ for _ in run.epochs(10):
     for batch in run.steps(loader):
         optimizer.zero_grad()
         for x, y in batch:
-            run.backward(cross_entropy(model(x), y))
+            run.backward(cross_entropy(model(x.to(device)), y.to(device)))
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         scheduler.step()
@@ -46,5 +47,5 @@ for _ in run.epochs(10):
 if run.is_main:
     torch.save(model.state_dict(), "digits.pt")
     with torch.no_grad():
-        predictions = model.eval()(images[1437:]).argmax(dim=1)
+        predictions = model.eval()(images[1437:].to(device)).argmax(dim=1).cpu()
     print(f"accuracy {(predictions == labels[1437:]).float().mean():.3f}")

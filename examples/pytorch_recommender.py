@@ -40,7 +40,8 @@ class Recommender(nn.Module):
         return logits.squeeze(1)
 
 
-model = Recommender()
+device = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else "cpu"
+model = Recommender().to(device)
 optimizer = torch.optim.Adam(model.parameters(), lr=0.02)
 
 run = paramserver.torch.prepare(model, optimizer)
@@ -48,13 +49,14 @@ for _ in run.epochs(4):
     for batch in run.steps(loader):
         optimizer.zero_grad()
         for users, items, labels in batch:
-            run.backward(binary_cross_entropy_with_logits(model(users, items), labels))
+            logits = model(users.to(device), items.to(device))
+            run.backward(binary_cross_entropy_with_logits(logits, labels.to(device)))
         optimizer.step()
 
 if run.is_main:
     torch.save(model.state_dict(), "recommender.pt")
     served = Recommender()
-    served.load_state_dict(torch.load("recommender.pt", mmap=True))
+    served.load_state_dict(torch.load("recommender.pt", "cpu", mmap=True))
     users, items, labels = clicks[55_000:]
     with torch.no_grad():
         accuracy = ((served(users, items) > 0) == labels).float().mean()

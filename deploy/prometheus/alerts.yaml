@@ -180,6 +180,14 @@ groups:
           summary: The link of shard {{ $labels.peer }} holds training back.
           description: Restart it with a `cluster.placement_group` of its own.
 
+      - alert: ParamserverIdleGpu
+        expr: max by (job) (paramserver_health_problems{kind="idle_gpu"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: A script's worker has a GPU, but computes on the CPU.
+          description: "`paramserver status` says why."
+
       - alert: ParamserverReplayMismatch
         expr: max by (job, peer) (paramserver_health_problems{kind="replay_mismatch"}) > 0
         for: 10m

@@ -78,6 +78,8 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="slow_link", peer="b"}'
         values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="idle_gpu", peer=""}'
+        values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="unused_input", peer=""}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="lone_host", peer=""}'
@@ -171,6 +173,14 @@ tests:
             exp_annotations:
               summary: "A run trains on one host, whose crash would repeat steps."
               description: "`cluster.min_in_use = 2` keeps a second host in use."
+      - { eval_time: 29m, alertname: ParamserverIdleGpu }
+      - eval_time: 30m
+        alertname: ParamserverIdleGpu
+        exp_alerts:
+          - exp_labels: { job: lab, severity: warning }
+            exp_annotations:
+              summary: "A script's worker has a GPU, but computes on the CPU."
+              description: "`paramserver status` says why."
       - { eval_time: 29m, alertname: ParamserverSlowLink }
       - eval_time: 30m
         alertname: ParamserverSlowLink

@@ -340,6 +340,8 @@ def _print_caveats(result: Result, show: Callable[[str], None]) -> None:
         show(f"warning: what a lost main worker has written may be missing from {names}")
     for name, reason in result.turned_away.items():
         show(f"warning: {name} was turned away: {reason}")
+    for text in result.idle_gpus.values():
+        show(f"warning: {text}")
     if result.not_bit_identical:
         reasons = "; ".join(result.not_bit_identical)
         show(f"this run is not bit-identical to others: {reasons}")

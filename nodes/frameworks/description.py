@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import textwrap
+from collections.abc import Callable
 from itertools import zip_longest
 from typing import Annotated
 
@@ -16,6 +18,7 @@ from paramserver.config import (
     RowsSpec,
     SparseTableName,
 )
+from paramserver.operating_system import find_gpus
 
 ROW_SLICES = 8
 ADD_PREPARE = (
@@ -25,11 +28,33 @@ ADD_PREPARE = (
 """The advice for a script that never joins its run."""
 
 MAX_NAME_CHARS = 500
+MAX_REASON_CHARS = 300
+"""How much of a framework's error is quoted."""
 MAX_MODULES = 5000
 MAX_NAMED_FILES = 5
 """The most differing files that one message names."""
 
 Name = Annotated[str, Field(max_length=MAX_NAME_CHARS)]
+
+
+def explain_idle_gpu(framework: str, start_gpu: Callable[[], object]) -> str:
+    """Return the `Description.idle_gpu` of a worker that computes on its CPU, or "" if it has no GPU.
+
+    Args:
+        framework: The framework's name.
+        start_gpu: Initializes the framework's GPU, or raises an error that says why it cannot.
+    """
+    variable, gpus = find_gpus()
+    if not gpus:
+        return ""
+    try:
+        start_gpu()
+    except (AssertionError, RuntimeError) as error:  # PyTorch's build for the CPU raises the first
+        reason = textwrap.shorten(str(error), MAX_REASON_CHARS, placeholder=" ...")
+        return f'{framework} says "{reason}". Install a build of it for that GPU and its driver'
+    return (
+        f"the script has left its model there. Move it to the GPU, or hide that with {variable}=''"
+    )
 
 
 class Digest(FrozenModel):
@@ -91,6 +116,7 @@ class Description(FrozenModel):
         framework: "torch" or "jax".
         device: The display name of the worker's device.
         kind: Identifies the devices that compute bit-identical results.
+        idle_gpu: If the worker has a GPU but computes on its CPU, the reason and the remedy.
         parameters: The number of trainable parameters.
         microbatches: The number of microbatches per step. None lets the run choose it.
         uses_batch_statistics: True if a step's result depends on how the step is split into
@@ -103,6 +129,7 @@ class Description(FrozenModel):
     framework: Name
     device: Name = ""
     kind: Name = ""
+    idle_gpu: Name = ""
     parameters: Annotated[int, Field(ge=0, le=1 << 53)] = 0
     microbatches: Annotated[int, Field(gt=0, le=MAX_MICROBATCHES)] | None = None
     uses_batch_statistics: bool = False

@@ -101,6 +101,7 @@ ProblemKind = Literal[
     "unused_input",
     "anomalous_input",
     "slow_link",
+    "idle_gpu",
     "replay_mismatch",
     "lone_host",
 ]

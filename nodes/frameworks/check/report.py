@@ -55,16 +55,12 @@ class TrainingMeasurement(BaseModel):
 
 
 class WorkerRecord(BaseModel):
-    """A worker's device, and for each precision what plain PyTorch gave, or why it has refused.
-
-    ``misses_gpu`` is True if the worker was given a GPU, but its PyTorch has found only the CPU.
-    """
+    """A worker's device, and for each precision what plain PyTorch gave, or why it has refused."""
 
     name: str
     device: str
     plain: dict[str, TrainingMeasurement]
     unsupported: dict[str, str]
-    misses_gpu: bool = False
 
 
 class Measurements(BaseModel):
@@ -156,9 +152,9 @@ def _judge(
     """Report the results of a finished run, which may have gone on without a host or the kill."""
     for worker in measured.workers:
         findings.ok(f"{worker.name}: {worker.device}")
-        if worker.misses_gpu:
-            advice = "install its driver, and a build of PyTorch for it"
-            findings.problem(f"{worker.name} has a GPU that PyTorch cannot use", advice)
+        if worker.name in result.idle_gpus:
+            problem = f"{worker.name} has a GPU that PyTorch cannot use"
+            findings.problem(problem, result.idle_gpus[worker.name])
         for precision, measurement in worker.plain.items():
             findings.note(f"{precision}, plain PyTorch: {measurement}")
         for precision, reason in worker.unsupported.items():

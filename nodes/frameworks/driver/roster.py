@@ -69,6 +69,7 @@ class ScriptWorker:
         is_in_run: False if it has joined, but is missing from the run's latest status.
         absent_at: The last time at which the launcher knew of no process with its name.
         restart_reason: Set once it has made no progress for too long.
+        has_idle_gpu: True if it has a GPU, but computes on its CPU.
     """
 
     report: ReportScript
@@ -86,6 +87,7 @@ class ScriptWorker:
     is_in_run: bool = True
     absent_at: float = -math.inf
     restart_reason: str | None = None
+    has_idle_gpu: bool = False
 
 
 class _Rejection(NamedTuple):
@@ -114,6 +116,7 @@ class Roster:
         last_failure: The latest error of a launched worker.
         turned_away: The reason for each worker that was refused, quarantined or given up, by name.
             After `dismiss`, it includes the deferred workers that have never got in.
+        idle_gpus: Describes each worker that has had a GPU and computed on its CPU, by name.
         stalled_step: See `ScriptDirective`.
     """
 
@@ -132,6 +135,7 @@ class Roster:
         self.error: ParamserverError | None = None
         self.last_failure: ParamserverError | None = None
         self.turned_away: dict[str, str] = {}
+        self.idle_gpus: dict[str, str] = {}
         self.stalled_step = SETUP
         self._kept_out: dict[str, str] = {}  # these count as turned away unless they take a step
         self._steps: int | None = None  # None until the run has started
@@ -317,6 +321,17 @@ class Roster:
                 )
         worker.accepted_at = now
         worker.accepted_step = self._steps or 0
+        self._announce_device(worker, new)
+
+    def _announce_device(self, worker: ScriptWorker, description: Description) -> None:
+        name = worker.report.name
+        if description.device:
+            self._say_once(f"{name} computes with {description.device}")
+        if description.idle_gpu and len(self.idle_gpus) < MAX_WORKERS:
+            worker.has_idle_gpu = True
+            text = f"{name} has a GPU, but computes on the CPU: {description.idle_gpu}"
+            self.idle_gpus[name] = text
+            self._say_once(f"warning: {text}")
 
     def _turn_away(self, worker: ScriptWorker, end: ScriptEnd) -> None:
         worker.dismissal = end

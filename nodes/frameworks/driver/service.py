@@ -21,6 +21,7 @@ from nodes.frameworks.messages import (
     ScriptSetup,
 )
 from paramserver.base import LEAVE_TIMEOUT, Notifier, PauseAwareClock, echo
+from paramserver.cluster.messages import Problem
 from paramserver.config import parse_strict
 from paramserver.errors import BadMessage, InvalidDocument, Unsupported
 from paramserver.launch import Supervisor
@@ -83,6 +84,13 @@ class ScriptService:
         peer.health.sources.append(
             lambda: paramserver.monitor.stall_problems(setup.run, stalls.awaited)
         )
+        peer.health.sources.append(self._idle_gpus)
+
+    def _idle_gpus(self) -> list[Problem]:
+        live = self._roster.live(self._now(), self._peer.config.cluster.timeout)
+        texts = [self._roster.idle_gpus[one.report.name] for one in live if one.has_idle_gpu]
+        run = self._setup.run
+        return [Problem(kind="idle_gpu", message=f"run {run}: {text}", peers=[]) for text in texts]
 
     def _now(self) -> float:
         return self._clock.read(self._loop.time())

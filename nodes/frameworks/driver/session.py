@@ -215,12 +215,13 @@ class ScriptSession(Session[ScriptPlan]):
         settings = config.model_dump_json()
         setup = ScriptSetup(result.run, settings, self._hash_seed, str(states.folder))
 
-        def note_turned_away() -> None:
+        def note_workers() -> None:
             result.turned_away |= peers.supervisor.crashed | roster.turned_away
+            result.idle_gpus = dict(roster.idle_gpus)
 
         def on_state(state: RunDocument) -> None:
             roster.observe(state)
-            note_turned_away()
+            note_workers()
             stream(state)
 
         def review(name: str) -> Verdict | None:
@@ -277,7 +278,7 @@ class ScriptSession(Session[ScriptPlan]):
                     raise
                 finally:
                     await service.dismiss(end)
-                    note_turned_away()
+                    note_workers()
 
     def _serve_project(
         self, peer: paramserver.peer.Peer, states: StateService

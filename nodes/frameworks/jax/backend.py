@@ -12,7 +12,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from nodes.frameworks.description import Description
+from nodes.frameworks.description import Description, explain_idle_gpu
 from nodes.frameworks.jax.gradients import JaxGradients, Structure
 from nodes.frameworks.jax.noise import running_statistics
 from nodes.frameworks.jax.state import (
@@ -74,10 +74,12 @@ class JaxBackend(FrameworkBackend):
         self._structures: dict[Hashable, Structure | None] = {}
         self._structure: Structure | None = None
         self.collecting: JaxGradients | None = None
+        is_on_cpu = jax.default_backend() == "cpu"
         description = Description(
             framework="jax",
             device=_device_name(),
             kind=_device_name(),
+            idle_gpu=explain_idle_gpu("JAX", lambda: jax.devices("gpu")) if is_on_cpu else "",
             parameters=sum(leaf.size for leaf in self._parameters().values()),
             microbatches=microbatches,
             uses_batch_statistics=any(

@@ -11,7 +11,7 @@ import torch
 import xxhash
 
 from nodes.frameworks.data import BatchSource, Predict
-from nodes.frameworks.description import Description
+from nodes.frameworks.description import Description, explain_idle_gpu
 from nodes.frameworks.loop import FrameworkBackend, Microbatch, ModelTensors, Precision
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.loop.step.context import StepContext
@@ -72,10 +72,12 @@ class TorchBackend(FrameworkBackend):
         # This sets up a scaler's state, also in a worker without a loss.
         for scaler in self._scalers.enabled:
             scaler.scale(torch.zeros((), device=device))
+        is_on_cpu = all(parameter.is_cpu for parameter in self._names)
         description = Description(
             framework="torch",
             device=device_name(device),
             kind=device_name(device) + (" with loss scaling" if self._scalers.enabled else ""),
+            idle_gpu=explain_idle_gpu("PyTorch", devices.start_accelerator) if is_on_cpu else "",
             parameters=sum(parameter.numel() for parameter in trainable),
             microbatches=microbatches,
             uses_batch_statistics=any(

@@ -42,6 +42,12 @@ def _accelerator() -> str | None:
     return str(torch.accelerator.current_accelerator().type)
 
 
+def start_accelerator() -> None:
+    """Raise PyTorch's own error if it cannot use the GPUs that it was built for, by default CUDA's."""
+    if _accelerator() is None:
+        torch.get_device_module(torch.accelerator.current_accelerator() or "cuda").init()
+
+
 def is_name(text: str) -> bool:
     """Return True for a string such as "cuda:1", whether or not this worker has that device."""
     kind, _, index = text.partition(":")

@@ -28,7 +28,6 @@ from nodes.frameworks.check.report import MEASUREMENTS_FILE, TOLERANCES, describ
 from nodes.frameworks.torch.backend import device_name
 from nodes.frameworks.torch.run import TorchRun, prepare
 from nodes.frameworks.worker import setup
-from paramserver.operating_system import find_gpus
 
 STEPS = 12
 POLL_INTERVAL = 0.5
@@ -115,9 +114,7 @@ def check_device(device: Any, reference: SmallTraining) -> dict[str, Any]:
     name = device_name(device)
     if wrong := describe_errors({key: one["error"] for key, one in plain.items()}):
         raise ArithmeticError(f"{name} computes wrongly even without paramserver: {wrong}")
-    _, gpus = find_gpus()
-    misses_gpu = bool(gpus) and device.type == "cpu"
-    return {"device": name, "plain": plain, "unsupported": unsupported, "misses_gpu": misses_gpu}
+    return {"device": name, "plain": plain, "unsupported": unsupported}
 
 
 def gather(run: TorchRun, training: SmallTraining, value: Any) -> list[Any]:

@@ -194,7 +194,7 @@ def execute(name: str, device: str) -> Any:
             trainer.train()
             assert_on(device, *trainer.model.parameters())
             result = dict(trainer.model.state_dict())
-        case ["example", case]:  # which stays on the CPU
+        case ["example", case]:  # which chooses the simulated device itself
             model = runpy.run_path(str(ROOT / f"examples/pytorch_{case}.py"))["model"]
             result = dict(model.named_parameters())
         case _:

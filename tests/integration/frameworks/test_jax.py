@@ -415,3 +415,9 @@ def test_the_statistics_of_the_main_worker_count(tmp_path: Path) -> None:
         return [*norm.mean.get_raw_value(), *run.state.batch_stats["var"]]
 
     assert Threads(tmp_path, b=("prepare", 1)).run(script)["b"].result() == [2, 3]
+
+
+def test_an_idle_gpu_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("nodes.frameworks.description.find_gpus", lambda: ("VISIBLE", ["0"]))
+    reason = prepare(params=jnp.ones(1))._context.backend.description.idle_gpu
+    assert reason.startswith('JAX says "')

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -104,3 +105,21 @@ def test_a_weight_on_the_device_is_read_only_after_the_backward_pass(
 def test_apple_chips_are_different_kinds(device: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backend, "apple_chip", iter(["Apple M1", "Apple M3"]).__next__)
     assert len({backend.device_name(torch.device(device)) for _ in range(2)}) == 2
+
+
+@pytest.mark.parametrize(
+    ("gpus", "accelerator", "text"),
+    [
+        (None, None, "^$"),
+        (["0"], None, 'says ".*CUDA.*Install'),
+        (["0"], "cuda", "Move it to the GPU"),
+    ],
+)
+def test_a_model_on_the_cpu_of_a_worker_with_a_gpu_is_explained(
+    gpus: list[str] | None, accelerator: str | None, text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nodes.frameworks.description.find_gpus", lambda: ("VISIBLE", gpus))
+    monkeypatch.setattr("nodes.frameworks.torch.devices._accelerator", lambda: accelerator)
+    with new_script():
+        description = backend.TorchBackend([torch.nn.Linear(1, 1)], None, 1).description
+    assert re.search(text, description.idle_gpu)

@@ -11,7 +11,9 @@ from unittest import mock
 
 import pytest
 
+from nodes.frameworks.description import Description
 from nodes.frameworks.member.member import ScriptMember
+from paramserver.cluster.messages import Problem
 from paramserver.errors import RunEnded
 from paramserver.rpc import Response
 from paramserver.scheduler.messages import Directive, SetWorkerEnabled
@@ -397,3 +399,19 @@ def test_a_resumed_run_still_names_lost_workers_and_why_it_is_inexact() -> None:
     assert stopped.turned_away == resumed.turned_away
     (reason,) = resumed.turned_away.values()
     assert "the weights differ" in reason
+
+
+def test_an_idle_gpu_is_a_problem_of_health() -> None:
+    problems: list[Problem] = []
+
+    async def look(run: ScriptRun, _: ScriptMember, step: int) -> None:
+        await asyncio.sleep(1)
+        assert run.cluster.host.peer is not None
+        problems[:] = run.cluster.host.peer.health.problems()
+
+    on_cpu = Description(framework="simulation", idle_gpu="its driver is old")
+    with mock.patch.object(ScriptScenario, "description", return_value=on_cpu):
+        train(look, workers=1)
+    (problem,) = problems
+    assert problem["kind"] == "idle_gpu"
+    assert "its driver is old" in problem["message"]

@@ -25,6 +25,7 @@ const KIND_LABELS = {
   rewritten_input: "Learned rows rewritten",
   anomalous_input: "Unusual files await review",
   slow_link: "Slow link",
+  idle_gpu: "GPU not used",
   replay_mismatch: "Replay mismatch",
 };
 

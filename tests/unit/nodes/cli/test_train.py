@@ -71,3 +71,8 @@ def test_stopped_run_says_once_how_to_resume(
     ):
         pass
     assert "go on" not in capsys.readouterr().out
+
+
+def test_summary_names_an_idle_gpu(capsys: pytest.CaptureFixture[str]) -> None:
+    _print_result(Result("a", "train.py", "done", idle_gpus={"b": "b computes on the CPU"}))
+    assert "warning: b computes on the CPU\n" in capsys.readouterr().out

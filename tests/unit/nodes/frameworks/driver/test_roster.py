@@ -53,6 +53,20 @@ def test_a_worker_started_by_hand_neither_defines_nor_fails_the_run() -> None:
     assert isinstance(roster.error, UserError)
 
 
+def test_a_worker_names_its_device_and_an_idle_gpu_once() -> None:
+    roster = Roster("r", ["a", "b"])
+    roster.record(report("a"), SCRIPT.model_copy(update={"device": "a GPU"}), 0)
+    on_cpu = SCRIPT.model_copy(update={"device": "a CPU", "idle_gpu": "its driver is old"})
+    for incarnation in (1, 2):
+        roster.record(report("b", incarnation), on_cpu, 0)
+    assert roster.idle_gpus == {"b": "b has a GPU, but computes on the CPU: its driver is old"}
+    assert [line.text for line in roster.messages] == [
+        "a computes with a GPU",
+        "b computes with a CPU",
+        f"warning: {roster.idle_gpus['b']}",
+    ]
+
+
 def test_lines_are_shown_once_despite_workers_and_repeated_reports() -> None:
     roster = Roster("r", ["a", "b"])
     same = Line("stdout", "loading")
