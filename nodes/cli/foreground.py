@@ -41,6 +41,9 @@ if TYPE_CHECKING:
     from nodes.run import DetachedRun, OpenRun, RemoteOutput, RunSettings, Session
     from paramserver.checkpoint import Checkpoint
 
+MIN_MISSED_SHARE = 0.25
+"""The summary names a worker that was lost for at least this share of the steps."""
+
 
 class Foreground:
     """Runs a command's training session in the terminal. Get an instance from `foreground`.
@@ -312,6 +315,9 @@ def _print_training(result: Result, show: Callable[[str], None]) -> None:
         where += f" ({result.device})"
     rate = format_rate(result.samples_per_second)
     show(f"{result.seconds:.1f} s of training, {rate} examples/s{where}")
+    for name, missed in result.missed_steps.items():
+        if missed >= MIN_MISSED_SHARE * result.steps:
+            show(f"warning: {name} was lost for about {missed:,} of the {result.steps:,} steps")
 
 
 def _print_files(result: Result, show: Callable[[str], None]) -> None:

@@ -67,6 +67,8 @@ class Result:
             even with fixed microbatches, such as a resynchronization of its workers.
         turned_away: The reason for each of a script's workers that was turned away, by name. That
             includes the workers from before a resume.
+        missed_steps: About how many steps a script's run has taken without each worker that it had
+            lost, by name. A resume counts anew.
         idle_gpus: Describes each of a script's workers that had a GPU but computed on its CPU, by name.
         device: Names of the workers' devices.
         output: The run directory, or its URL in an object store.
@@ -122,6 +124,7 @@ class Result:
     interrupted_files: list[str] = field(default_factory=list)
     not_bit_identical: list[str] = field(default_factory=list)
     turned_away: dict[str, str] = field(default_factory=dict)
+    missed_steps: dict[str, int] = field(default_factory=dict)
     idle_gpus: dict[str, str] = field(default_factory=dict)
     device: str | None = None
     output: str | None = None

@@ -117,6 +117,7 @@ class Roster:
         turned_away: The reason for each worker that was refused, quarantined or given up, by name.
             After `dismiss`, it includes the deferred workers that have never got in.
         idle_gpus: Describes each worker that has had a GPU and computed on its CPU, by name.
+        missed_steps: The steps that the run has taken without each worker that it had lost, by name.
         stalled_step: See `ScriptDirective`.
     """
 
@@ -136,7 +137,10 @@ class Roster:
         self.last_failure: ParamserverError | None = None
         self.turned_away: dict[str, str] = {}
         self.idle_gpus: dict[str, str] = {}
+        self.missed_steps: Counter[str] = Counter()
         self.stalled_step = SETUP
+        self._lost: set[str] = set()  # evicted, and not training again yet
+        self._most_steps = 0
         self._kept_out: dict[str, str] = {}  # these count as turned away unless they take a step
         self._steps: int | None = None  # None until the run has started
         self._is_done = False
@@ -476,6 +480,7 @@ class Roster:
 
     def observe(self, run: RunDocument) -> None:
         """Record the run's step count, and which workers have trained since they were accepted."""
+        self._count_missed_steps(run)
         self._steps = run["steps"]
         self._is_done = run["status"] == "done"
         # The step in which all workers fail may still be counted, so the next one is the proof.
@@ -489,6 +494,17 @@ class Roster:
             worker.joined_as = status["incarnation"]
             if worker.accepted_at is not None and status["examples"]:
                 worker.worked |= run["steps"] > worker.accepted_step
+
+    def _count_missed_steps(self, run: RunDocument) -> None:
+        """Charge the new steps to the workers that were lost at the previous status, and still are."""
+        # A restarted worker is in the run long before it has caught up.
+        caught_up = {name for name, one in self.workers.items() if one.report.step != SETUP}
+        self._lost -= (caught_up & run["workers"].keys()) | run["spares"].keys()
+        if run["steps"] > self._most_steps:  # repeated steps count once
+            self.missed_steps.update(dict.fromkeys(self._lost, run["steps"] - self._most_steps))
+            self._most_steps = run["steps"]
+        if len(self.missed_steps) < MAX_WORKERS:
+            self._lost.update(run["evicted"])
 
     def review(self, name: str) -> Verdict | None:
         """Tell the supervisor how to treat a launched peer that has exited. Any thread may call this.

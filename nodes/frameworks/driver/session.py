@@ -218,6 +218,7 @@ class ScriptSession(Session[ScriptPlan]):
         def note_workers() -> None:
             result.turned_away |= peers.supervisor.crashed | roster.turned_away
             result.idle_gpus = dict(roster.idle_gpus)
+            result.missed_steps = dict(roster.missed_steps)
 
         def on_state(state: RunDocument) -> None:
             roster.observe(state)

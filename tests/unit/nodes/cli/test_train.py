@@ -76,3 +76,9 @@ def test_stopped_run_says_once_how_to_resume(
 def test_summary_names_an_idle_gpu(capsys: pytest.CaptureFixture[str]) -> None:
     _print_result(Result("a", "train.py", "done", idle_gpus={"b": "b computes on the CPU"}))
     assert "warning: b computes on the CPU\n" in capsys.readouterr().out
+
+
+def test_summary_names_workers_that_were_lost_for_long(capsys: pytest.CaptureFixture[str]) -> None:
+    _print_result(Result("a", "train.py", "done", steps=60, missed_steps={"b": 59, "c": 14}))
+    _, _, warning = capsys.readouterr().out.splitlines()
+    assert warning == "warning: b was lost for about 59 of the 60 steps"

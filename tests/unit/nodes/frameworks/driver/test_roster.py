@@ -30,7 +30,8 @@ def report(name: str, incarnation: int = 1, **fields: Any) -> ReportScript:
 
 def progress(steps: int, **workers: int) -> RunDocument:
     states = {name: {"incarnation": one, "examples": 4} for name, one in workers.items()}
-    return cast(RunDocument, {"status": "running", "steps": steps, "workers": states})
+    run = {"status": "running", "steps": steps, "workers": states, "spares": {}, "evicted": {}}
+    return cast(RunDocument, run)
 
 
 def training(*names: str) -> Roster:
@@ -65,6 +66,17 @@ def test_a_worker_names_its_device_and_an_idle_gpu_once() -> None:
         "b computes with a CPU",
         f"warning: {roster.idle_gpus['b']}",
     ]
+
+
+def test_a_lost_worker_misses_steps_until_it_has_caught_up() -> None:
+    roster = training("a", "b")
+    roster.observe(progress(5, a=1) | {"evicted": {"b": "it has exited"}})
+    roster.record(report("b", 2), SCRIPT, 1)
+    for steps in (20, 10, 30):  # the run returns to a checkpoint
+        roster.observe(progress(steps, a=1, b=2))
+    roster.record(report("b", 2, step=30), None, 2)
+    roster.observe(progress(100, a=1, b=2))
+    assert roster.missed_steps == {"b": 25}
 
 
 def test_lines_are_shown_once_despite_workers_and_repeated_reports() -> None:
