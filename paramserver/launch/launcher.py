@@ -97,8 +97,8 @@ class Packages:
 
     Attributes:
         requirements: What to install, in pip's notation.
-        versions: The version to choose for each package, if the host needs that package.
-        constraints: The project's further limits on versions.
+        versions: The version to prefer for each package, if the host needs that package.
+        constraints: The project's further limits on versions, which include its lock file's.
         options: Further lines of the requirements file, such as ``--index-url``.
         restricted: The lines of requirements files to install first, without dependencies. pip applies
             an index or a check of hashes to a whole file, but these are meant for only some packages.

@@ -112,7 +112,8 @@ class HostLogin(ABC):
     def _prepare(self, connection: AgentConnection) -> None:
         """Install the run's software unless the host has it, and update `host`."""
         name = self.host.name
-        prepare_host(name, connection, self._config, self._packages)
+        # The survey has already warned about a host that was ready then.
+        prepare_host(name, connection, self._config, self._packages, warn=not self.host.is_ready)
         connection.send("describe", token=None)
         described = connection.wait_for("described")
         host = describe_host(name, described)

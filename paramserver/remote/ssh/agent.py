@@ -25,7 +25,6 @@ from __future__ import annotations
 import base64
 import contextlib
 import hashlib
-import importlib.metadata
 import json
 import os
 import platform
@@ -62,6 +61,7 @@ from paramserver.remote.ssh.installer import (
     EnvironmentSpec,
     Installer,
     installation_error,
+    installed_versions,
 )
 from paramserver.remote.ssh.probes import (
     PROBE_TIMEOUT,
@@ -208,23 +208,21 @@ class Agent:
         Args:
             wheel: The hash of the driver's paramserver.
             spec: The virtual environment to build; None to use this Python as it is.
-            names: The packages whose versions to report in that case.
+            names: The packages whose versions to report.
             metadata: Further files for Python's search path, by their relative paths.
             cache_size: The cache's limit in bytes.
         """
         cache = SoftwareCache(_cache_directory(), cache_size)
         self._resources.callback(cache.close)
         self._cache_locks = cache.locks
-        installed = {}
+        environment = None
         try:
             unpacked = cache.use(f"wheel-{wheel}", lambda into, _: self._fetch("paramserver", into))
             search_path = str(unpacked)
             if metadata:
                 entry = cache.use(f"metadata-{_key(metadata)}", partial(_write_files, metadata))
                 search_path += f"{os.pathsep}{entry}"
-            if spec is None:
-                installed = {name: _installed_version(name) for name in names}
-            else:
+            if spec is not None:
                 # Hosts of different kinds may share a home directory.
                 python = [sys.executable, sys.version, platform.machine(), platform.libc_ver()]
                 install = partial(self._install, spec)
@@ -234,7 +232,7 @@ class Agent:
             cache.evict()
         for name, first in (("PYTHONPATH", search_path), ("PATH", Path(self._python).parent)):
             self._variables[name] = os.pathsep.join(filter(None, [str(first), os.getenv(name)]))
-        self._send("prepared", installed=installed)
+        self._send("prepared", installed=installed_versions(environment, names))
 
     def _fetch(self, package: str, directory: Path) -> None:
         """Receive a file into ``directory``. One that comes without a name is unpacked there."""
@@ -315,10 +313,3 @@ def _write_files(files: Mapping[str, str], directory: Path, _lock: int) -> None:
     for path, text in files.items():
         (directory / path).parent.mkdir(exist_ok=True)
         (directory / path).write_text(text, "utf-8")
-
-
-def _installed_version(package: str) -> str | None:
-    try:
-        return importlib.metadata.version(package).partition("+")[0]
-    except importlib.metadata.PackageNotFoundError:
-        return None

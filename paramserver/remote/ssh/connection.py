@@ -25,7 +25,9 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
+from packaging.utils import canonicalize_name
 
 from paramserver import operating_system
 from paramserver.base import PauseAwareClock, echo, format_bytes
@@ -54,11 +56,10 @@ PIECE_BYTES = 256 << 10
 """The most bytes of a wheel or an sdist that one message carries."""
 MAX_LINE_BYTES = 1 << 20
 MAX_ERROR_CHARS = 8192
-PYTHONS = (f"python3.{sys.version_info.minor}", "python3", "python3.13", "python3.12", "python3.11")
-"""The names of the Python executables to try on a host, in order.
-
-The driver's Python version comes first, because the driver's packages are most likely to exist for it.
-"""
+OWN_PYTHON = f"3.{sys.version_info.minor}"
+"""The version of Python that hosts prefer, because this machine's packages exist for it."""
+OTHER_PYTHONS = "python3 python3.14 python3.13 python3.12 python3.11"
+"""The executables to try, in order, on a host that lacks `OWN_PYTHON`."""
 AGENT_MODULES = (
     kernels_operating_system,
     operating_system,
@@ -80,12 +81,15 @@ for name, source in message["modules"].items():
     exec(compile(source, name, "exec"), vars(module))
 module.Agent().serve(message["timeout"])
 """
-_ASK_UV = f"""
-for uv in uv ~/.local/bin/uv; do
-  command -v "$uv" >/dev/null || continue
-  found() {{ "$uv" python find --system --no-project "$1" </dev/null 2>/dev/null; }}
-  load "$(found 3.{sys.version_info.minor} || found '>=3.11')"
-  UV_PYTHON_INSTALL_BIN=0 "$uv" python install 3.{sys.version_info.minor} </dev/null >&2 &
+_FIND_PYTHON = f"""
+uv=$(command -v uv || command -v ~/.local/bin/uv)
+found() {{ "$uv" python find --system --no-project "$1" </dev/null 2>/dev/null; }}
+load python{OWN_PYTHON}
+load "$(found {OWN_PYTHON})"
+for python in {OTHER_PYTHONS}; do load "$python"; done
+if [ -n "$uv" ]; then
+  load "$(found '>=3.11')"
+  UV_PYTHON_INSTALL_BIN=0 "$uv" python install {OWN_PYTHON} </dev/null >&2 &
   waited=0
   while kill -0 $! 2>/dev/null; do
     printf '\\n%s\\n' '{agent.PREFIX}{{"kind": "downloading"}}'
@@ -94,30 +98,29 @@ for uv in uv ~/.local/bin/uv; do
   done
   load "$(found '>=3.11')"
   echo 'it has no Python 3.11 or newer, and `uv python install` fails there' >&2; exit 3
-done
+fi
 """
 
 
 def login_script(python: str | None) -> str:
     """Return the shell script that starts Python on an SSH host, ready to receive the agent's code.
 
-    The script uses the interpreter ``python`` if given, and otherwise searches the host's PATH. If that
-    has none, the host's uv finds or downloads one.
+    The script uses the interpreter ``python`` if given. Otherwise it looks for `OWN_PYTHON`, and then
+    for any other, each on the host's PATH and with its uv. If there is none, uv downloads one.
     """
     if python is None:
-        candidates = shlex.join(dict.fromkeys(PYTHONS))
+        search = _FIND_PYTHON
         error = "it has no Python 3.11 or newer: install one or uv there, or set launch.ssh.python"
     else:
         in_home = python.startswith("~/")
-        candidates = "~/" + shlex.quote(python[2:]) if in_home else shlex.quote(python)
+        search = "load " + ("~/" + shlex.quote(python[2:]) if in_home else shlex.quote(python))
         error = f"it has no Python 3.11 or newer at {python} (launch.ssh.python)"
     # Older versions reject -P. The braces make the shell read all of this before it executes any.
     return f"""{{
 load() {{
   "$1" -P -S -c '' </dev/null >/dev/null 2>&1 && exec "$1" -P -c {shlex.quote(_LOADER)}
 }}
-for python in {candidates}; do load "$python"; done
-{_ASK_UV if python is None else ""}
+{search}
 printf '\\n%s\\n' {shlex.quote(error)} >&2; exit 3
 }}
 """
@@ -295,7 +298,7 @@ class AgentConnection:
         If ``config.python`` names an existing Python, the packages are only looked up there.
 
         Returns:
-            With ``config.python``, the host's version of each package, or None if it has none.
+            The host's versions of ``packages.versions``; see `installer.installed_versions`.
         """
         self.send(
             "prepare",
@@ -376,12 +379,22 @@ def _environment_spec(packages: Packages, python: str) -> installer.EnvironmentS
     supported = SpecifierSet(packages.python) & ">=3.11"
     if python not in supported:
         # The versions of the packages are most likely to exist for the user's own Python.
-        pythons = [str(supported & f"==3.{sys.version_info.minor}.*"), str(supported)]
-    pins = [f"{name}=={version}" for name, version in packages.versions.items()]
+        pythons = [str(supported & f"=={OWN_PYTHON}.*"), str(supported)]
+    pins = {f"{name}=={version}" for name, version in packages.versions.items()}
+    pins -= {*packages.requirements, *packages.constraints}  # these are binding anyway
+    restricted = {
+        canonicalize_name(Requirement(line.partition(" --hash")[0]).name)
+        for lines in packages.restricted
+        for line in lines
+        if not line.startswith("-")
+    }
+    restricted_pins = {pin for pin in pins if pin.partition("==")[0] in restricted}
     return installer.EnvironmentSpec(
         requirements=[*packages.options, *packages.requirements],
-        constraints=[*pins, *packages.constraints],
+        constraints=list(packages.constraints),
+        preferences=sorted(pins - restricted_pins),
         restricted=list(map(list, packages.restricted)),
+        restricted_preferences=sorted(restricted_pins),
         archives=sorted(packages.archives),
         pythons=pythons,
     )

@@ -1,9 +1,9 @@
 """Finds the packages that a run's hosts must install, and their versions.
 
 The user's environment may hold gigabytes that the run does not use. The hosts therefore install only
-paramserver's dependencies, and those of the script's project; see `project`. The versions are
-constraints, so each host's installer still decides which builds, and which of their dependencies, suit
-that host.
+paramserver's dependencies, and those of the script's project; see `project`. What the project pins
+is binding, and the other versions on this machine are preferences. Each host's installer still decides
+which builds, and which of their dependencies, suit that host.
 """
 
 from __future__ import annotations
@@ -56,6 +56,9 @@ def find_packages(config: SshConfig, script: Path | None, extras: Collection[str
         x for x in needed.constraints if canonicalize_name(x.name) not in project.replaced
     ]
     versions = _versions(wanted, constraints, project)
+    for name, pins in project.lock.pins.items():
+        if versions.get(name) == project.lock.versions[name].partition("+")[0]:  # else overridden
+            constraints += pins
     if script is not None:
         _announce(project, config, versions)
 
@@ -122,7 +125,7 @@ def _announce(project: ProjectDependencies, config: SshConfig, versions: Mapping
 def _versions(
     wanted: Sequence[Requirement], constraints: Sequence[Requirement], project: ProjectDependencies
 ) -> Mapping[str, str]:
-    """Return the version that the hosts should install of each package, by the package's name.
+    """Return the version that the hosts should prefer of each package, by the package's name.
 
     A version comes from the lock file, or else from this machine. Local labels such as ``+cu126`` are
     removed.

@@ -16,10 +16,12 @@ from paramserver.errors import NotReady, TryAgain
 from paramserver.launch import LOCALHOST, LOOPBACK, Packages, SurveyedHost
 from paramserver.remote.ssh.connection import (
     LOGIN_TIMEOUT,
+    OWN_PYTHON,
     AgentConnection,
     Message,
     log_in,
 )
+from paramserver.remote.ssh.installer import PYTHON
 from paramserver.remote.ssh.requirements import (
     essential_packages,
     missing_requirements,
@@ -113,16 +115,16 @@ def survey_hosts(
 
 
 def prepare_host(
-    name: str, connection: AgentConnection, config: SshConfig, packages: Packages
-) -> list[str]:
-    """Provide a host with the run's software, and describe its versions that are not the driver's.
+    name: str, connection: AgentConnection, config: SshConfig, packages: Packages, *, warn: bool
+) -> None:
+    """Provide a host with the run's software. With ``warn``, name its versions that are not the run's.
 
     Raises:
         NotReady: The installation failed, or an existing Python lacks an essential package.
         TryAgain: The connection was lost.
     """
     if name == LOCALHOST:
-        return []
+        return
     installed = connection.prepare(packages, config, lambda text: echo(f"{name}: {text}"))
     missing = missing_requirements(packages, installed)
     if missing and not essential_packages().isdisjoint(missing):
@@ -130,11 +132,15 @@ def prepare_host(
             f"{config.python} lacks {join_first(missing, 30)}: install that there, or unset "
             "launch.ssh.python"
         )
-    return [f"no {package}" for package in missing] + [
+    differences = [f"no {package}" for package in missing] + [
         f"{package} {installed[package]} instead of {version}"
         for package, version in packages.versions.items()
         if installed.get(package) not in (None, version)
     ]
+    if differences and warn:
+        if installed[PYTHON] != OWN_PYTHON:  # the usual cause
+            differences.insert(0, f"Python {installed[PYTHON]} instead of {OWN_PYTHON}")
+        echo(f"warning: {name} has {join_first(differences, 30)}")
 
 
 def describe_host(name: str, described: Message) -> SurveyedHost:
@@ -160,8 +166,7 @@ def _survey(
 ) -> SurveyedHost:
     if connection.noise:
         echo(f"{name}: ignoring the output of its shell profile ({connection.noise[:60]})")
-    if differences := prepare_host(name, connection, config, packages):
-        echo(f"warning: {name} has {join_first(differences)}")
+    prepare_host(name, connection, config, packages, warn=True)
     token = check.token(name)
     connection.send("describe", token=token)
     described = connection.wait_for("described")

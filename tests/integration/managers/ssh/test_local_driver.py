@@ -210,7 +210,7 @@ def test_each_broken_host_gets_one_line_while_localhost_trains(tmp_path: Path) -
         "refused the login",
         "no Python",
         "disk is full",
-        "is unavailable",
+        "package index",
     ]
     with open_ssh(hosts=5) as network:
         known = network.ssh_directory / "known_hosts"

@@ -2,6 +2,7 @@
 
 import io
 import os
+import subprocess
 import sys
 import threading
 import zipfile
@@ -128,6 +129,22 @@ def test_slow_login_to_a_host_without_python_gets_one_from_uv(
     monkeypatch.setattr(connections, "LOGIN_TIMEOUT", 0.0)  # which leaves the user's 90 s
     with connections.log_in("box", SshConfig(), 100, threading.Event()):
         assert (tmp_path / "uv.done").exists()
+
+
+def test_host_prefers_the_drivers_python_even_if_only_uv_knows_it(tmp_path: Path) -> None:
+    programs = {
+        "python3": "echo the default",
+        "managed": "echo managed",
+        "uv": f'[ "$5" = {connections.OWN_PYTHON} ] && echo {tmp_path}/managed',
+    }
+    for name, text in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    command = ["/bin/sh", "-c", connections.login_script(None)]
+    variables = {"PATH": str(tmp_path), "HOME": str(tmp_path)}
+    assert subprocess.check_output(command, env=variables) == b"managed\n"
+    (tmp_path / "uv").unlink()
+    assert subprocess.check_output(command, env=variables) == b"the default\n"
 
 
 def test_a_login_takes_its_forwarding_out_of_a_shared_connection(

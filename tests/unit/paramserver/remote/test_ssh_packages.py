@@ -130,6 +130,20 @@ def test_pyproject_with_sources_and_a_lock_file(lock: str) -> None:
     assert packages.python == "==3.*,>=3.12"
     assert packages.versions["numpy"] == "2.0.1"
     assert packages.versions["rich"] == version("rich")
+    pins = {'numpy==2.0.1; os_name != "nt"', 'numpy==2.0.2; os_name == "nt"'}
+    assert set(packages.constraints) == ({"numpy==2.0.1"} if lock == "poetry.lock" else pins)
+
+
+@pytest.mark.parametrize(
+    "markers", [("'old' in extras", "'old' not in extras"), ("os_name != 'nt'", "os_name != 'nt'")]
+)
+def test_locked_versions_that_a_host_cannot_choose_between(markers: tuple[str, str]) -> None:
+    lock = """packages = [
+        { name = "numpy", version = "2.0.1", marker = "%s" },
+        { name = "numpy", version = "2.0.2", marker = "%s" },
+        { name = "rich", version = "1" }]"""
+    # paramserver needs a newer rich.
+    assert find({"pylock.toml": lock % markers}).constraints == ("numpy==2.0.2",)
 
 
 @pytest.mark.parametrize("way", ["requirements", "sources", "workspace", "editable"])
