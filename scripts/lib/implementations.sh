@@ -2,11 +2,12 @@
 # Runs tests/device on other OpenCL implementations, for scripts/test --all. Each test_* function
 # takes the pytest command as its arguments.
 #
-# Ordinary tests and runs never see these implementations: Debian's PoCL and Intel's runtime live in
-# private directories inside .venv, and Oclgrind is a wrapper command.
+# Ordinary tests and runs never see these implementations: Debian's PoCL, Intel's runtime and Mesa
+# live in private directories inside .venv, and Oclgrind is a wrapper command.
 
 debian="$venv/debian-pocl"
 intel="$venv/intel-opencl"
+mesa="$venv/mesa"
 
 # Test pip's PoCL compiling for each x86-64 microarchitecture level below that of this CPU.
 test_older_cpus() {
@@ -66,6 +67,44 @@ test_intel() {
 from paramserver_kernels.device.discovery import devices
 assert [info.platform for info in devices()] == ["Intel(R) OpenCL"], devices()' || return
   "$@" tests/device
+}
+
+# Unpack Debian 13's Mesa with all its dependencies (110 MB download). Debian 12 has only the
+# first release of rusticl. apt gets a private state, so that this system's lists stay as they are.
+ensure_mesa() (
+  [[ ! -r $mesa/etc/OpenCL/vendors/rusticl.icd ]] || return 0
+  # shellcheck disable=SC2016 # apt expands this
+  mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' 2>/dev/null | head -n 1)
+  [[ -n $mirror ]] && state=$(mktemp -d) || return 1
+  trap 'rm -rf "$state"' EXIT
+  mkdir -p "$state"/{etc/apt/preferences.d,var/lib/apt/lists/partial,var/cache/apt}
+  echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror trixie main" \
+    >"$state/etc/apt/sources.list"
+  printf 'Dir "%s"; Dir::State::status "/dev/null"; Dir::Etc::parts "/etc/apt/apt.conf.d";\n' \
+    "$state" >"$state/apt.conf"
+  export APT_CONFIG=$state/apt.conf
+  apt-get -qq update >/dev/null 2>&1 && mapfile -t packages < <(apt_missing mesa-opencl-icd) &&
+    apt_unpack "$mesa" "${packages[@]}"
+)
+
+# Run a command for which Mesa's files cover /usr, where the driver looks for them. Only that command
+# sees the mount.
+with_mesa() {
+  # shellcheck disable=SC2016 # the inner shell expands these
+  unshare --map-root-user --mount \
+    sh -c 'mount -t overlay mesa -o "lowerdir=$0/usr:/usr" /usr && exec "$@"' "$mesa" "$@"
+}
+
+# Mesa's rusticl compiles with the toolchain that it uses for real GPUs. Its software device, llvmpipe,
+# poses as a GPU here, and so gets the kernels for GPUs.
+test_mesa() {
+  ensure_mesa || { skip_stage "Mesa: cannot download Debian's mesa-opencl-icd" && return; }
+  with_mesa true || { skip_stage 'Mesa: cannot use it in a mount namespace' && return; }
+  local -x OCL_ICD_VENDORS="$mesa/etc/OpenCL/vendors/rusticl.icd" POCL_DEVICES=none
+  local -x RUSTICL_ENABLE=llvmpipe RUSTICL_DEVICE_TYPE=gpu TEST_DEVICES=rusticl
+  # This test fills the device's memory, which here is all of the host's, with buffers of a tenth of it.
+  # llvmpipe allows at most 2 GiB per buffer.
+  with_mesa "$@" --deselect tests/device/test_failures.py::test_memory_is_not_overcommitted tests/device
 }
 
 # Oclgrind simulates a device and reports out-of-bounds accesses and data races;

@@ -45,7 +45,7 @@
 #define DEPTHS_FROM_ROW 3
 
 /* out[rows][columns] = a b, or out + a b with `add`. a[i][depth] is at i * row + depth * step. */
-static inline __attribute__((always_inline)) void multiply(
+INLINE void multiply(
   const float *a, const int row, const int step, const float *b, float *out, int rows, int columns,
   int depths, int part, bool add)
 {
@@ -297,7 +297,6 @@ __kernel void attention_gradient(
 #define EACH_CELL(i, j) EACH_ROW(i) _Pragma("unroll") for (int j = 0; j < COLUMNS; j++)
 #define AT(tile, row, column) (tile)[(row) * PITCH + (column)]
 #define NEW_TILE(name) __local float name[BLOCK * PITCH]
-#define INLINE static inline __attribute__((always_inline))
 
 /* Up to BLOCK consecutive positions of one head, whose elements are read multiplied by `factor`. */
 typedef struct {

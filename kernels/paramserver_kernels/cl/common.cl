@@ -33,6 +33,10 @@ typedef int16 unaligned_int16 __attribute__((aligned(4)));
 /* Whether the program is compiled for a GPU, or for any other device that is not a CPU. */
 #define GPU (LANES == 1)
 
+/* Declares a function that is always inlined. Every function that reaches a barrier needs this,
+ * because Mesa's driver crashes on a barrier in a function that it has not inlined. */
+#define INLINE static inline __attribute__((always_inline))
+
 /* Declares a kernel whose work-items cooperate. The host defines GROUP_SIZE and GROUP_ITEMS from the
  * operation's WorkGroup (engine/operation.py). Both are 1 on a CPU. */
 #define GROUP_KERNEL __kernel __attribute__((reqd_work_group_size(GROUP_SIZE, 1, 1)))

@@ -77,7 +77,7 @@ static inline void store8(__global float *to, float8 value, int count)
 /* Sum `depth` taps of the first `rows` filters of w[filters,k] over one packed pair of groups. With
  * `resume`, continue from `sums`. `rows` must be a constant, so that the sums stay in registers.
  * Rows past `filters` repeat the last filter. */
-static inline __attribute__((always_inline)) void sum_tile(
+INLINE void sum_tile(
   const float8 *packed, const __global float *w, int filters, int k, int depth, int rows,
   bool resume, float16 *sums)
 {

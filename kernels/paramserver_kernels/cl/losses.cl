@@ -52,13 +52,13 @@ static inline int argmax(const __global float *x, int n)
 
 /* The index of the first maximum of x[n], from the index `top` of each member's first maximum. An
  * index of n or more means that there is no candidate. With NaN, the result is any candidate. */
-static inline int team_top(const __global float *x, int n, int top, __local int *scratch)
+INLINE int team_top(const __global float *x, int n, int top, __local int *scratch)
 {
   const float own = top < n ? x[top] : -INFINITY, best = TEAM_MAX(own);
   return TEAM_MIN_INT(own < best ? n : top);
 }
 
-static inline int argmax(const __global float *x, int n, __local int *scratch)
+INLINE int argmax(const __global float *x, int n, __local int *scratch)
 {
   int top = MEMBER;
   EACH_SHARE(c, n) top = x[c] > x[top] ? c : top;

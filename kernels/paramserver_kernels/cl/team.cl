@@ -59,7 +59,7 @@
 
 /* Define a function that returns COMBINED over the team's values to every member. */
 #define DEFINE_REDUCTION(NAME, T, COMBINED)                                                        \
-  static inline T NAME(T a, __local int *scratch)                                                  \
+  INLINE T NAME(T a, __local int *scratch)                                                         \
   {                                                                                                \
     const int own = get_local_id(0);                                                               \
     scratch[own] = as_int(a);                                                                      \

@@ -60,6 +60,7 @@ FAKE_APT = r"""
 case "$*" in
 *'install -s'*) echo 'Inst libpocl2 (3.1 Debian)' ;;
 *download*) touch libpocl2.deb ;;
+indextargets*) echo file:/debian ;;
 *) echo "apt-get $*" >>"$RECORD" ;;
 esac
 """
@@ -425,6 +426,7 @@ def test_failing_stage_is_named_last(checkout: Checkout, fails: str, stage: str)
 def test_all_runs_other_implementations_and_mutations(checkout: Checkout) -> None:
     checkout.add_executable("bin/oclgrind", 'echo "oclgrind $*"')
     checkout.add_executable("bin/dpkg", 'mkdir -p "$3/usr/lib"; touch "$3/usr/lib/libpocl.so.2"')
+    checkout.add_executable("bin/unshare", 'echo "$OCL_ICD_VENDORS: ${!#}"')
     out, err = checkout.call("test", "--all")
     assert "SKIPPED" not in err.replace("SKIPPED older CPUs", "")
     assert f"<worksteal><-m><not serial><--seed><random>{EVERYWHERE}\n" in out
@@ -436,6 +438,7 @@ def test_all_runs_other_implementations_and_mutations(checkout: Checkout) -> Non
     if not SYSTEM_POCL:
         icd = (venv / "debian-pocl/vendors/pocl.icd").read_text()
         assert icd == f"{venv}/debian-pocl/usr/lib/libpocl.so.2\n"
+    assert f"{venv}/mesa/etc/OpenCL/vendors/rusticl.icd: tests/device\n" in out
     first, second = (line for line in out.splitlines() if line.startswith("oclgrind "))
     assert first.endswith("-m not heavy and not integration tests/device")
     assert "__AVX512F__" in second
@@ -449,7 +452,7 @@ def test_all_reports_unavailable_implementations(checkout: Checkout) -> None:
     assert "SKIPPED other OpenCL implementations" in err
     (checkout.base / "bin/apt-get").unlink()
     _, err = checkout.call("test", "--all", PIP_FAILS="1")
-    assert err.count("SKIPPED Intel's runtime") == 2
+    assert err.count("SKIPPED Intel's runtime") == err.count("SKIPPED Mesa") == 2
     assert SYSTEM_POCL or err.count("SKIPPED Debian's PoCL") == 2
     assert err.splitlines()[-1].startswith("test: SKIPPED Oclgrind")
 
