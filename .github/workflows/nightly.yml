@@ -1,4 +1,5 @@
 # All tiers with a random seed, the long tests and the mutation tests. The log begins with the seed.
+# The other jobs test what a user installs today: the newest Python and packages.
 name: Nightly
 
 on:
@@ -10,10 +11,14 @@ permissions:
   contents: read
 
 jobs:
-  all:
-    name: scripts/test --all
+  test:
+    name: scripts/test ${{ matrix.options }}
     runs-on: ubuntu-24.04
     timeout-minutes: 360
+    strategy:
+      fail-fast: false
+      matrix:
+        options: [--all, --newest, --newest --system, --newest --integration]
     container:
       # The scripts install Debian's packages, and the test hosts need namespaces and root.
       image: python:3.11-bookworm
@@ -24,9 +29,9 @@ jobs:
           persist-credentials: false
       # The checkout belongs to the runner's user, and the tests call git as root.
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      # MinIO, Kubernetes and Helm come from conda-forge.
+      # MinIO, Kubernetes, Helm and the newest Python come from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
       # Without --strict-skips, because the runner lacks the real datasets.
-      - run: scripts/test --all
+      - run: scripts/test ${{ matrix.options }}

@@ -10,7 +10,7 @@
 root=$(CDPATH='' cd -P -- "$(dirname -- "${BASH_SOURCE[0]}")/../.." && pwd)
 venv="$root/.venv"
 # `select_environment` changes these, and `venv` with them.
-python_version='' lowest=''
+python_version='' resolution=''
 
 # The help text is the comment at the top of the calling script.
 if [[ ${1:-} == --help || ${1:-} == -h ]]; then
@@ -81,10 +81,17 @@ find_python() {
 }
 
 # Use an environment in .venvs instead of .venv. $1 is its version of Python, such as 3.14. If $2 is
-# not empty, it gets the lowest versions of the dependencies that pyproject.toml allows.
+# "lowest" or "newest", it gets those versions of the dependencies that pyproject.toml allows, and
+# $1 defaults to the lowest or the newest Python among the classifiers there.
 select_environment() {
-  python_version=$1 lowest=$2
-  venv=$root/.venvs/$python_version${lowest:+-lowest}
+  local supported
+  supported=$(grep -oP 'Python :: \K3\.\d+' "$root/pyproject.toml")
+  resolution=$2
+  case $resolution in
+  newest) python_version=${1:-${supported##*$'\n'}} ;;
+  *) python_version=${1:-${supported%%$'\n'*}} ;;
+  esac
+  venv=$root/.venvs/$python_version${resolution:+-$resolution}
 }
 
 # Print a Python of the selected version that can import the modules in $1, or fail. If PATH has none,
@@ -148,14 +155,14 @@ uv_install() {
     "$venv/bin/python" -I -m uv pip install --quiet --python "$venv/bin/python" "$@"
 }
 
-# Install the project with the extras $1, at the pinned versions or else at the lowest ones.
+# Install the project with the extras $1, at the pinned versions unless a resolution is selected.
 install_project() {
   local target=(--editable "$root${1:+[$1]}") pins=(--constraint "$root/constraints.txt")
-  if [[ -n $lowest ]]; then
-    # Without --upgrade, uv would keep an installed version after its bound has been lowered.
-    uv_install --upgrade --resolution lowest-direct "${target[@]}"
-    return
-  fi
+  # Without --upgrade, uv would keep an installed version that is still allowed.
+  case $resolution in
+  lowest) uv_install --upgrade --resolution lowest-direct "${target[@]}"; return ;;
+  newest) uv_install --upgrade --resolution highest "${target[@]}"; return ;;
+  esac
   # uv installs the many packages of the tests faster, but it ignores pip's configuration. That may
   # name a mirror or a proxy, or choose a build of PyTorch, which uv then keeps.
   if [[ $1 == test* && ! $("$venv/bin/pip" config list) =~ \.(index-url|no-index|proxy)= ]]; then

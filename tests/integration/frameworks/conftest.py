@@ -1,9 +1,13 @@
 """Fixtures of the tests of PyTorch and JAX scripts."""
 
+import multiprocessing
 import sys
 from collections.abc import Iterator
 
 import pytest
+
+# From Python 3.14, a DataLoader's processes come from a fork server, and each would import PyTorch.
+multiprocessing.set_forkserver_preload(["torch"])
 
 
 @pytest.fixture(autouse=True)

@@ -327,12 +327,13 @@ def test_uv_installs_unless_it_fails_or_pip_has_a_mirror(
         ("--python 3.14", "3.14", "--constraint"),
         ("--lowest", "3.11-lowest", "--resolution lowest-direct"),
         ("--lowest --python=3.14", "3.14-lowest", "--resolution lowest-direct"),
+        ("--newest", "3.14-newest", "--upgrade --resolution highest --editable"),
     ],
 )
 def test_other_versions_get_their_own_environment(
     checkout: Checkout, options: str, name: str, versions: str
 ) -> None:
-    python = "python" + name.removesuffix("-lowest")
+    python = "python" + name.partition("-")[0]
     assert f"found no {python}" in checkout.call("test", *options.split(), status=3)[1]
     checkout.add_executable(f"bin/{python}", FAKE_PYTHON)
     out, _ = checkout.call("test", *options.split())
@@ -342,6 +343,14 @@ def test_other_versions_get_their_own_environment(
     assert command.startswith(f"{checkout.root}/.venvs/{name}/bin/python ")
     assert versions in command
     assert not (checkout.root / ".venv").exists()
+
+
+def test_newest_versions_are_looked_up_each_time(checkout: Checkout) -> None:
+    checkout.add_executable("bin/python3.12", FAKE_PYTHON)
+    for _ in range(2):
+        checkout.call("test", "--newest", "--python", "3.12")
+    assert pip_installs(checkout) == ["[test]"] * 2
+    assert checkout.record.count("venv") == 1
 
 
 def test_other_versions_do_not_pass_without_a_device(checkout: Checkout) -> None:
