@@ -11,7 +11,7 @@ log = logging.getLogger(__name__)
 TESTED_VERSIONS = {
     "accelerate": ((1, 16), (1, 16)),
     "lightning": ((2, 6), (2, 6)),
-    "torch": ((2, 13), (2, 13)),
+    "torch": ((2, 13), (2, 16)),
     "transformers": ((5, 3), (5, 27)),
 }
 """The oldest and the newest minor version of each library on which its adapter's tests have passed."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 from collections.abc import Hashable, Iterable, Mapping
@@ -414,7 +415,8 @@ def _restore_optimizer(optimizer: Any, tree: Any) -> None:
     local = state.pop(LOCAL)
     saved = state.pop("parameters")
     devices.adapt_to_kernels(state, optimizer)
-    optimizer.load_state_dict(state)
+    with getattr(torch.optim, "preserve_state_dtype_on_load", contextlib.nullcontext)():
+        optimizer.load_state_dict(state)
     internals.set_stepped(optimizer, stepped=local["stepped"])
     for index, parameter in parameters.items():
         if saved[index].shape != parameter.shape:
@@ -424,7 +426,7 @@ def _restore_optimizer(optimizer: Any, tree: Any) -> None:
             raise ValueError(
                 f"parameter {index} is another tensor there, as if a layer was replaced"
             )
-        # load_state_dict has converted all state to the parameter's type, which may round it.
+        # A PyTorch that cannot preserve the state's type has converted it, which may round it.
         for key, value in state["state"].get(index, {}).items():
             if isinstance(value, torch.Tensor):
                 own = optimizer.state[parameter]
