@@ -7,6 +7,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -48,6 +49,15 @@ def test_custom_solver(tmp_path: Path) -> None:
 
 def test_cartpole(tmp_path: Path) -> None:
     assert "solved: version" in output_of("cartpole.py", tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_deep_belief_network(tmp_path: Path, data_dir: Path) -> None:
+    shutil.copy(EXAMPLES / "deep_belief_network.py", tmp_path)
+    result = run("deep_belief_network", cwd=tmp_path, seconds=500, PARAMSERVER_DATA=str(data_dir))
+    assert result.returncode == 0, result.stderr
+    assert float(result.stdout.removeprefix("accuracy ")) > 0.93
 
 
 @pytest.mark.long

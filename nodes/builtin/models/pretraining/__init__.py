@@ -7,6 +7,7 @@ gradients.
 
 - `config` defines the recipe's `pretrain` section.
 - `plan` decides which layer is trained in which epochs. Start reading there.
+- `visible` chooses the units that suit each layer's inputs.
 - `pretrainer` enqueues the gradient of a stage, by calling `rbm` or `autoencoder`.
 - `step` has the code that both methods share, and `units` has the types of RBM units.
 """

@@ -48,8 +48,8 @@ class PretrainConfig(Section):
         momentum: The momentum, if that optimizer uses one.
         visible: The type of the layer's input units: `"binary"`, `"gaussian"`, `"softmax"`,
             `"rectified"` or `"continuous"` (in [0, 1]). Autoencoders accept `"binary"`
-            (cross-entropy loss) and `"gaussian"` (squared error). Inferred by default from the
-            data's range or the previous layer's activation.
+            (cross-entropy loss) and `"gaussian"` (squared error). The units must cover the
+            range of the layer's inputs, from which they are inferred by default.
         hidden: RBM only. The type of the layer's output units: like `visible`, but not
             `"continuous"`. Inferred by default from the layer's activation.
         k: RBM only. The number of Gibbs steps of contrastive divergence (CD-k).

@@ -10,13 +10,13 @@ from typing import Any
 
 from nodes.builtin.data import Dataset
 from nodes.builtin.models import Model, ModelConfig
-from nodes.builtin.models.graph import INPUT_VERTEX, Vertex
 from nodes.builtin.models.layers.dense import Dense
 from nodes.builtin.models.layers.elementwise import Gelu, Nonlinear, Softmax
 from nodes.builtin.models.layers.interface import Weight
 from nodes.builtin.models.layers.wrappers import WithoutWeights
 from nodes.builtin.models.model import TensorSpec, merge_spans
 from nodes.builtin.models.pretraining.config import Method, PretrainConfig, UnitType
+from nodes.builtin.models.pretraining.visible import visible_units
 from nodes.errors import ModelError
 from paramserver.base import Floats
 from paramserver.config import Optimizer, OptimizerPhase, PretrainedLayer
@@ -33,16 +33,6 @@ HIDDEN_UNITS: dict[str, UnitType] = {
 
 Activations that are not listed get "rectified" units.
 """
-VISIBLE_UNITS: dict[str, UnitType] = {
-    "sigmoid": "binary",
-    **dict.fromkeys(("relu", "softplus"), "rectified"),
-}
-"""The default type of a layer's visible units, by the previous layer's activation.
-
-Activations that are not listed get "gaussian" units.
-"""
-UNIT_INTERVAL_TYPES: tuple[UnitType, ...] = ("binary", "softmax", "continuous")
-"""The unit types that require values in [0, 1]."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -332,7 +322,7 @@ def _build_stages(
     """Return one stage per pretrained layer.
 
     Raises:
-        ModelError: A per-layer list has the wrong length, or the visible units do not fit the data.
+        ModelError: A per-layer list has the wrong length, or visible units do not suit their inputs.
     """
     method = pretrain.method
     assert method is not None, "the caller checks pretrain.method"
@@ -346,6 +336,9 @@ def _build_stages(
                 f"pretrain.{key}: has {len(values)} values for {len(pretrained)} layers: give one per "
                 "layer, or one for all"
             )
+    per_layer["visible"] = visible_units(
+        model, pretrained, pretrain, dataset.manifest.feature_range
+    )
     stages = []
     for index, vertex_index in enumerate(pretrained):
         vertex = model.vertices[vertex_index]
@@ -356,7 +349,6 @@ def _build_stages(
             else (None, extras[f"pretraining.{vertex.name}.visible_bias"])
         )
         settings: dict[str, Any] = {
-            "visible": _visible_units(model, vertex, method, dataset),
             "hidden": HIDDEN_UNITS.get(vertex.layer.activation, "rectified"),
             "sparsity": None,
         } | {key: values[index % len(values)] for key, values in per_layer.items()}
@@ -371,27 +363,5 @@ def _build_stages(
             chains=extras.get(f"pretraining.{vertex.name}.chains"),
             **settings,
         )
-        if vertex.sources[0].vertex == INPUT_VERTEX and stage.visible in UNIT_INTERVAL_TYPES:
-            _check_range(stage.visible, dataset)
         stages.append(stage)
     return stages
-
-
-def _visible_units(model: Model, vertex: Vertex, method: Method, dataset: Dataset) -> UnitType:
-    """Return the default visible unit type for a layer, based on its input."""
-    source = vertex.sources[0].vertex
-    if source == INPUT_VERTEX:
-        low, high = dataset.manifest.feature_range
-        return "binary" if low >= 0 and high <= 1 else "gaussian"
-    units = VISIBLE_UNITS.get(model.layers[source].activation, "gaussian")
-    return units if method == "rbm" or units == "binary" else "gaussian"
-
-
-def _check_range(visible: UnitType, dataset: Dataset) -> None:
-    """Raise ModelError if the training data is not within [0, 1], as `visible` units require."""
-    low, high = dataset.manifest.feature_range
-    if low < 0 or high > 1:
-        raise ModelError(
-            f'pretrain.visible: "{visible}" units expect values in [0, 1], but the data spans '
-            f'{low:.3g} to {high:.3g}: use "gaussian", or set data.standardize = "min_max"'
-        )

@@ -48,6 +48,49 @@ def test_unit_types_are_inferred_from_data_and_activations() -> None:
     assert [item.visible for item in autoencoders] == ["binary", "gaussian"]
 
 
+@pytest.mark.parametrize(
+    ("method", "activation", "visible", "span", "remedy"),
+    [
+        ("rbm", "hardtanh", "continuous", "[-1, 1]", "gaussian"),
+        ("rbm", "tanh", "rectified", "[-1, 1]", "gaussian"),
+        ("rbm", "relu", "binary", "[0, inf]", "rectified"),
+        ("rbm", "softplus", "softmax", "[0, inf]", "rectified"),
+        ("rbm", "leaky_relu", "rectified", "[-inf, inf]", "gaussian"),
+        ("autoencoder", "tanh", "binary", "[-1, 1]", "gaussian"),
+        ("autoencoder", "relu", "binary", "[0, inf]", "gaussian"),
+    ],
+)
+def test_units_that_cannot_reconstruct_a_later_layers_inputs_are_refused(
+    method: str, activation: str, visible: str, span: str, remedy: str
+) -> None:
+    layers: list[dict[str, Any]] = [{"units": 9, "activation": activation}, {"units": 8}, {}]
+    with pytest.raises(ModelError, match=f'^pretrain.visible: "{visible}" units') as caught:
+        plan(layers, data(), method=method, visible=visible)
+    assert str(caught.value).endswith(f'layer 1 span {span}: use ["{visible}", "{remedy}"]')
+    plan(layers, data(), method=method, visible=[visible, remedy])
+
+
+@pytest.mark.parametrize(
+    ("activation", "between", "expected"),
+    [
+        ("sigmoid", [{"type": "dropout", "rate": 0.5}], "binary"),
+        ("relu", [{"type": "dropout", "rate": 0.5}], "rectified"),
+        ("sigmoid", [{"type": "batch_norm"}], "gaussian"),
+        ("sigmoid", [{"type": "concatenate", "inputs": ["0", "input"]}], "binary"),
+        ("tanh", [{"type": "concatenate", "inputs": ["input", "0"]}], "gaussian"),
+        ("tanh", [{"type": "scale", "factor": -0.5}, {"type": "shift", "offset": 0.5}], "binary"),
+        ("tanh", [{"type": "batch_norm", "activation": "softmax"}], "binary"),
+        ("tanh", [{"type": "batch_norm", "activation": "hard_sigmoid"}], "binary"),
+        ("tanh", [{"type": "batch_norm", "activation": "relu6"}], "gaussian"),
+    ],
+)
+def test_the_range_of_the_inputs_is_followed_through_other_layers(
+    activation: str, between: list[dict[str, Any]], expected: str
+) -> None:
+    layers = [{"units": 9, "activation": activation}, *between, {"units": 8}, {}]
+    assert plan(layers, data("iris", standardize="min_max")).stages[1].visible == expected
+
+
 def test_each_stage_trains_one_layer_and_frozen_layers_skip_fine_tuning() -> None:
     layers = [{"units": 3, "frozen": True}, {"units": 2, "activation": "sigmoid"}, {}]
     pretraining = plan(
