@@ -12,6 +12,11 @@ from nodes.builtin.data.pipeline.scaling import TargetScale, Transform
 
 WEIGHTS_COLUMN = "<sample_weight>"
 """The column that stores an array of sample weights beside a data frame. Indices do not count it."""
+RARE_CLASS_ADVICE = (
+    "to find a rare class, lower its decision threshold: predict it wherever its probability exceeds "
+    "its share of the training rows"
+)
+"""Class weights would find the same rows, but they distort the probabilities."""
 
 
 @dataclass(frozen=True)

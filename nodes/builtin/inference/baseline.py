@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from nodes.builtin.data.schema import Schema
+from nodes.builtin.data.schema import RARE_CLASS_ADVICE, Schema
 from paramserver.base import join_first, pluralize
 
 MIN_LOSS_REDUCTION = 0.02
@@ -49,8 +49,7 @@ def find_warnings(schema: Schema, metrics: Mapping[str, Any], *, weighted: bool)
         names = join_first([repr(entry["name"]) for entry in missed], MAX_LISTED_CLASSES)
         rows = sum(entry["rows"] for entry in missed)
         is_rare = 2 * rows / len(missed) < max(entry["rows"] for entry in present)
-        is_rare &= schema.task == "classification"
-        advice = ": train with --set train.class_weights=balanced" if is_rare else ""
+        advice = f": {RARE_CLASS_ADVICE}" if is_rare else ""
         lines.append(
             f"the model never predicts {'class' if len(missed) == 1 else 'the classes'} {names} "
             f"({pluralize(rows, 'row')}){'' if weighted else advice}"

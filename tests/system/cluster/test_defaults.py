@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 
+import paramserver
 from nodes.builtin.driver.best_weights import restore_best_weights
 from nodes.builtin.recipe.loading import load_recipe
 from tests.harness.cluster import plan_of, train
@@ -35,13 +36,19 @@ async def test_a_noisy_table_is_not_learned_by_heart(tmp_path: Path) -> None:
     assert not metrics["warnings"]
 
 
-async def test_a_rare_class_is_reported_and_then_found_with_class_weights(tmp_path: Path) -> None:
+async def test_a_rare_class_is_reported_and_then_found(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     rare = rng.random(4000) < 0.015
     columns: dict[str, Any] = {f"v{i}": (rng.normal(size=4000) + 0.7 * rare) for i in range(4)}
     columns["y"] = np.where(rare, "fraud", "ok")
     plain = await train_on(tmp_path / "plain", columns, train__epochs=3)
     assert "never predicts class 'fraud'" in plain["warnings"][-1]
+    model = paramserver.load(tmp_path / "plain")
+    rows = {name: values for name, values in columns.items() if name != "y"}
+    fraud = model.predict(rows)[:, model.class_names.index("fraud")]
+    found = fraud > rare.mean()  # the threshold that the warning advises
+    assert found[rare].mean() > 0.6
+    assert found[~rare].mean() < 0.4
     weighted = await train_on(
         tmp_path / "weighted", columns, train__epochs=3, train__class_weights="balanced"
     )

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from nodes.builtin.data.analysis.leaks import Leak
+from nodes.builtin.data.schema import RARE_CLASS_ADVICE
 from paramserver.base import Doubles
 
 QUANTILES = {"min": 0.0, "1%": 0.01, "25%": 0.25, "50%": 0.5, "75%": 0.75, "99%": 0.99, "max": 1.0}
@@ -111,6 +112,5 @@ class Analysis:
         elif counts[present[-1]] < RARE_CLASS * counts[present[0]]:
             self.warnings.append(
                 f"the classes are imbalanced: {present[0]!r} has {counts[present[0]]:,} rows and "
-                f"{present[-1]!r} {counts[present[-1]]:,}. If the rare ones matter, train with "
-                "--set train.class_weights=balanced"
+                f"{present[-1]!r} {counts[present[-1]]:,}: {RARE_CLASS_ADVICE}"
             )

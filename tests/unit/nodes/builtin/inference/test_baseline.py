@@ -20,7 +20,7 @@ def warnings_for(fraud: np.ndarray, *, weighted: bool = False) -> list[str]:
 def test_a_constant_model_gets_both_warnings() -> None:
     useless, missed = warnings_for(np.full(1000, 0.02))
     assert "no better than always predicting 'ok': accuracy 0.9800 against 0.9800" in useless
-    assert missed.endswith("class 'fraud' (20 rows): train with --set train.class_weights=balanced")
+    assert "class 'fraud' (20 rows): to find a rare class, lower its decision threshold" in missed
 
 
 def test_good_probabilities_beat_the_baseline_even_if_a_class_is_never_predicted() -> None:

@@ -71,7 +71,7 @@ def test_counts_cover_all_rows_of_a_sampled_table(
     assert (found["sampled_rows"], found["classes"]) == (60, {"yes": 392, "no": 8})
     assert (ids["quantiles"]["min"], ids["mean"], ids["quantiles"]["max"]) == (0, 199.5, 399)
     assert found["columns"]["age"]["missing"] == 100
-    assert any("train.class_weights=balanced" in line for line in found["warnings"])
+    assert any("lower its decision threshold" in line for line in found["warnings"])
 
 
 @pytest.mark.parametrize("width", [80, 120])
