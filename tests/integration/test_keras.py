@@ -44,7 +44,16 @@ def test_layers_match_in_both_formats(
         assert corpus.error(corpus.convert(read(tmp_path / name)), expected) < 1e-4
 
 
-@pytest.mark.parametrize("name", ["MobileNetV2", pytest.param("ResNet50", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "MobileNetV2",
+        *(
+            pytest.param(name, marks=pytest.mark.long)
+            for name in ("ResNet50", "EfficientNetB0", "EfficientNetV2B0", "MobileNetV3Small")
+        ),
+    ],
+)
 def test_applications_match_in_logits_and_activations(
     keras: Any, name: str, tmp_path: Path
 ) -> None:

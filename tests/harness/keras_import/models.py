@@ -89,7 +89,20 @@ def nested(keras: Any) -> Any:
     return keras.Model([image, video, row], nn.Dense(1, "sigmoid")(nn.Concatenate()(parts)))
 
 
-MODELS: list[Callable[[Any], Any]] = [convolutions, sequences, masked_ids, masked_steps, nested]
+def constants(keras: Any) -> Any:
+    nn = keras.layers
+    image = keras.Input((5, 4, 3))
+    x = keras.applications.mobilenet_v2.preprocess_input(image)
+    x = nn.Conv2D(3, 2)(keras.applications.densenet.preprocess_input(255 * x))
+    x = nn.Dropout(0.2, noise_shape=(None, 1, 1, 1))(x * (nn.ReLU(6.0)(x + 3.0) * (1 / 6)))
+    ramp = np.arange(1, 37, dtype=np.float32).reshape(4, 3, 3) / 10
+    x = (2 - x) * ramp[0, 0] / ramp[:, :1, :1] - ramp[:, :1] + ramp
+    return keras.Model(image, nn.Add()([-x, x * x / 50, ramp[None, :1, :, :1]]))
+
+
+MODELS: list[Callable[[Any], Any]] = [
+    convolutions, sequences, masked_ids, masked_steps, nested, constants,
+]  # fmt: skip
 
 
 def randomize(model: Any, rng: np.random.Generator) -> Any:

@@ -17,6 +17,9 @@ _MASK_OPERATIONS = ("NotEqual", "Any", "ConvertToTensor")
 _CLASS_ALIASES = {
     "Convolution1D": "Conv1D", "Convolution2D": "Conv2D", "AtrousConvolution1D": "Conv1D",
     "AtrousConvolution2D": "Conv2D", "BatchNormalizationV1": "BatchNormalization",
+    "TrueDivide": "Divide", "tf.__operators__.add": "Add", "tf.math.add": "Add",
+    "tf.math.subtract": "Subtract", "tf.math.multiply": "Multiply", "tf.math.truediv": "Divide",
+    "tf.math.divide": "Divide", "tf.math.negative": "Negative", "tf.nn.bias_add": "Add",
 }  # fmt: skip
 _KERAS_1_MERGES = {
     "sum": "Add", "mul": "Multiply", "ave": "Average", "max": "Maximum", "concat": "Concatenate",
@@ -43,12 +46,14 @@ class LayerCall(NamedTuple):
     """One application of a layer in a Functional model.
 
     Attributes:
-        inputs: Its inputs.
+        inputs: The operands that are tensors.
+        constants: The other operands as Keras serialized them, by their position among all operands.
         arguments: Further arguments, such as `training`.
         mask: The tensor from which an explicit mask is computed, and the value that is masked.
     """
 
     inputs: list[Ref]
+    constants: dict[int, Any]
     arguments: dict[str, Any]
     mask: tuple[Ref, float] | None = None
 
@@ -100,6 +105,8 @@ def parse(entry: Any, version: int) -> KerasLayer:
     module = str(entry.get("module", "keras") or "__main__")  # a script's or a notebook's is null
     if module.partition(".")[0] not in ("keras", "tf_keras"):  # even if it has a built-in's name
         kind = f"{module}.{kind}"
+    if kind == "TFOpLambda":  # how Keras 2 stores an operator or a function of TensorFlow
+        kind = f"tf.{options.pop('function')}"
     kind = _CLASS_ALIASES.get(kind, kind)
     if version == 1:
         kind, options = _upgrade(kind, options)
@@ -147,18 +154,39 @@ def _upgrade(kind: str, options: dict[str, Any]) -> tuple[str, dict[str, Any]]:
 
 
 def references(value: Any) -> list[Ref]:
-    """Return the tensors that a nested structure of a configuration refers to."""
-    if isinstance(value, dict):
-        if value.get("class_name") == "__keras_tensor__":
-            return references(value["config"]["keras_history"])
-        if value.get("class_name") == "__tuple__":
-            return references(value["config"]["value"])
-        value = [value[key] for key in sorted(value)]  # the order in which Keras flattens a dict
-    if not isinstance(value, list):
-        raise ModelError(f"a constant ({value!r:.40}) as a layer's input is not supported")
-    if value and isinstance(value[0], str):
-        return [Ref(value[0], int(value[1]), int(value[2]))]
-    return [ref for item in value for ref in references(item)]
+    """Return the tensors that a nested structure of a configuration refers to.
+
+    Raises:
+        ModelError: The structure contains a constant.
+    """
+    operands = _operands(value)
+    for operand in operands:
+        if not isinstance(operand, Ref):
+            raise ModelError(f"a constant ({operand!r:.40}) in place of a tensor is not supported")
+    return operands
+
+
+def _operands(value: Any) -> list[Any]:
+    """Flatten a nested structure into a `Ref` for each tensor, and the constants between them.
+
+    A part without any tensor, such as a list of numbers, is a single constant.
+    """
+    match value:
+        case {"class_name": "__keras_tensor__", "config": {"keras_history": inner}}:
+            return _operands(inner)
+        case {"class_name": "__tuple__", "config": {"value": inner}}:
+            return _operands(inner)
+        case ["_CONSTANT_VALUE", _, constant, *_]:  # Keras 2
+            return [constant]
+        case [str(layer), int(call), int(output), *_]:
+            return [Ref(layer, call, output)]
+        case dict() if "class_name" not in value:
+            return _operands([value[key] for key in sorted(value)])  # as Keras flattens a dict
+        case list():
+            parts = [operand for item in value for operand in _operands(item)]
+            if not parts or any(isinstance(part, Ref) for part in parts):
+                return parts
+    return [value]
 
 
 def _call(node: Any, operations: dict[str, Any]) -> LayerCall:
@@ -168,20 +196,19 @@ def _call(node: Any, operations: dict[str, Any]) -> LayerCall:
     else:
         inputs = [node] if isinstance(node[0], str) else node
         arguments = {k: v for one in inputs if len(one) > 3 for k, v in (one[3] or {}).items()}
-    try:
-        refs = references(inputs)
-    except ModelError:
-        refs = []
-        arguments = arguments | {"input": "a constant"}
+        # TensorFlow's arithmetic gets its second operand as a keyword argument.
+        inputs = [*inputs, *(arguments.pop(key) for key in ("y", "bias") if key in arguments)]
+    operands = _operands(inputs)
+    refs = [one for one in operands if isinstance(one, Ref)]
+    constants = {index: one for index, one in enumerate(operands) if not isinstance(one, Ref)}
     masks = arguments.pop("mask", None)
     if isinstance(masks, list):  # a merge, which also gets its inputs' masks implicitly
         masks = None
     mask = None if masks is None else _mask_source(masks, operations)
     if masks is not None and mask is None:
         arguments["mask"] = "a computed tensor"
-    return LayerCall(
-        refs, {key: value for key, value in arguments.items() if value is not None}, mask
-    )
+    given = {key: value for key, value in arguments.items() if value is not None}
+    return LayerCall(refs, constants, given, mask)
 
 
 def _mask_source(tensor: Any, operations: dict[str, Any]) -> tuple[Ref, float] | None:
@@ -191,8 +218,8 @@ def _mask_source(tensor: Any, operations: dict[str, Any]) -> tuple[Ref, float] |
     value)` for them. It returns None for any other mask.
     """
     for _ in _MASK_OPERATIONS:
-        (ref,) = references(tensor)
-        operation = operations.get(ref.layer)
+        ref = _operands(tensor)[0]
+        operation = operations.get(ref.layer) if isinstance(ref, Ref) else None
         if operation is None:
             break
         tensor, *others = operation["inbound_nodes"][0]["args"]

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 from nodes.builtin.interop.keras import layers, recurrent, spatial
 from nodes.builtin.interop.keras.config import MODELS, KerasLayer, LayerCall, Ref, references
@@ -18,8 +19,15 @@ MALFORMED = (LookupError, TypeError, ValueError, AttributeError, ArithmeticError
 """The exceptions that the converters raise when a configuration has the wrong structure."""
 
 
-def convert(net: ConvertedNetwork, layer: KerasLayer, inputs: Sequence[Tensor]) -> list[Tensor]:
+def convert(
+    net: ConvertedNetwork,
+    layer: KerasLayer,
+    inputs: Sequence[Tensor],
+    constants: Mapping[int, Any] | None = None,
+) -> list[Tensor]:
     """Add a Keras layer or model to `net`, and return its outputs.
+
+    `constants` are the operands that are not tensors, as in `LayerCall`.
 
     Raises:
         ModelError: The layer is invalid, or cannot be reproduced exactly for these inputs.
@@ -30,7 +38,10 @@ def convert(net: ConvertedNetwork, layer: KerasLayer, inputs: Sequence[Tensor]) 
     net.scope = layer.name
     net.frozen = net.frozen or layer.options.get("trainable") is False
     try:
-        outputs = _dispatch(net, layer, inputs)
+        if constants:
+            outputs = [layers.arithmetic(net, layer, inputs, constants)]
+        else:
+            outputs = _dispatch(net, layer, inputs)
     except MALFORMED as error:
         raise layer.error(f"invalid configuration: {type(error).__name__}: {error}") from None
     if layer.weights:
@@ -89,10 +100,12 @@ def _functional(net: ConvertedNetwork, model: KerasLayer, inputs: Sequence[Tenso
                 tensors[0] = replace(tensors[0], mask=net.mask(read(call.mask[0]), call.mask[1]))
             # Keras 3 records training=False by default, and overrides it in `fit`.
             net.inference |= net.version < 3 and "training" in call.arguments
-            results[layer.name, index] = convert(net, layer, tensors)
+            results[layer.name, index] = convert(net, layer, tensors, call.constants)
             net.inference = inference
         if len(waiting) == len(pending):
-            raise waiting[0][0].error("its input is not the output of a supported layer")
+            layer, _, call = waiting[0]
+            missing = next(ref.layer for ref in needs(call) if key(ref) not in results)
+            raise layer.error(f"its input {missing} is not the output of a supported layer")
         pending = waiting
     return [read(ref) for ref in references(model.options["output_layers"])]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -157,11 +157,22 @@ def _masking(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
 
 def _dropout(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     rate = layer.options["rate"]
-    shared = None
+    if not rate or net.inference:
+        return x
+    noise = _value(layer.options.get("noise_shape")) or [None, *x.shape]
     if layer.kind != "Dropout":
         channels = 0 if layer.options.get("data_format") == "channels_first" else len(x.shape) - 1
-        shared = [index for index, axis in enumerate(x.order) if axis != channels]
-    return net.add("dropout", x, rate=rate, shared_axes=shared) if rate and not net.inference else x
+        noise = [None, *(size if axis == channels else 1 for axis, size in enumerate(x.shape))]
+    batch, *sizes = _aligned(noise, x)
+    if batch == 1:
+        net.notes.append("a dropout mask that Keras shares in a batch is drawn for each example")
+    shared = [index for index, axis in enumerate(x.order) if sizes[axis] == 1 < x.shape[axis]]
+    return net.add("dropout", x, rate=rate, shared_axes=shared or None)
+
+
+def _aligned(shape: Sequence[Any], x: Tensor) -> list[Any]:
+    """Prepend axes of size 1 to `shape`, as broadcasting it against a batch of `x` does."""
+    return [*[1] * (1 + len(x.shape) - len(shape)), *shape]
 
 
 def _flatten(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
@@ -244,9 +255,7 @@ def _affine(net: ConvertedNetwork, x: Tensor, axis: int, mean: Any, gain: Any, b
 
 def _rescaling(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     scale, offset = (np.asarray(_value(layer.options[key]), float) for key in ("scale", "offset"))
-    if any(one.ndim and one.size != one.shape[-1] for one in (scale, offset)):
-        raise layer.error("scale and offset may vary only along the last axis")
-    return _affine(net, x, len(x.shape) - 1, 0, scale, offset)
+    return _broadcast_affine(net, layer, x, scale, offset)
 
 
 def _normalization(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
@@ -292,6 +301,51 @@ def merge(net: ConvertedNetwork, layer: KerasLayer, inputs: Sequence[Tensor]) ->
     return replace(y, shape=tuple(shape))
 
 
+def arithmetic(
+    net: ConvertedNetwork, layer: KerasLayer, inputs: Sequence[Tensor], constants: Mapping[int, Any]
+) -> Tensor:
+    """Add the sum, difference, product or quotient of tensors and constants to `net`.
+
+    Raises:
+        ModelError: A constant is not finite, is a divisor of 0, or would enlarge the tensor.
+    """
+    x = merge(net, layer, inputs)
+    for position, constant in constants.items():
+        values = np.asarray(_value(constant), np.float64)
+        if not np.isfinite(values).all() or (layer.kind == "Divide" and not values.all()):
+            raise layer.error("an infinite constant, or a division by zero, is not supported")
+        if layer.kind in ("Multiply", "Divide"):
+            x = _broadcast_affine(
+                net, layer, x, values if layer.kind == "Multiply" else 1 / values, 0
+            )
+        elif layer.kind == "Add":
+            x = _broadcast_affine(net, layer, x, 1, values)
+        else:
+            sign = -1 if position == 0 else 1  # of the tensor in the difference
+            x = _broadcast_affine(net, layer, x, sign, -sign * values)
+    return x
+
+
+def _broadcast_affine(
+    net: ConvertedNetwork, layer: KerasLayer, x: Tensor, gain: Any, bias: Any
+) -> Tensor:
+    """Add `x * gain + bias`, with constants that are broadcast against a batch of `x`."""
+    gain, bias = np.broadcast_arrays(gain, bias)
+    batch, *sizes = _aligned(gain.shape, x)
+    axes = [axis for axis, size in enumerate(sizes) if size != 1]
+    if batch != 1 or len(sizes) != len(x.shape) or any(sizes[a] != x.shape[a] for a in axes):
+        raise layer.error(
+            f"a constant of shape {list(gain.shape)} is not supported for an input of shape "
+            f"{list(x.shape)}"
+        )
+    if len(axes) <= 1:
+        return _affine(net, x, max(axes, default=0), 0, gain, bias)
+    # The axes along which the constants vary become a single one.
+    x = net.arrange(x, [*axes, *(axis for axis in x.order if axis not in axes)])
+    rows = net.reshape(x, (gain.size, math.prod(x.shape) // gain.size))
+    return replace(x, name=net.reshape(_affine(net, rows, 0, 0, gain, bias), x.stored).name)
+
+
 def dot(net: ConvertedNetwork, layer: KerasLayer, inputs: Sequence[Tensor]) -> Tensor:
     """Add a `Dot` layer of two vectors, whose other axes have the size 1, to `net`."""
     axes = layer.options["axes"]
@@ -312,6 +366,7 @@ CONVERTERS: dict[str, Converter] = {
     **dict.fromkeys(("InputLayer", "Identity", *TRAINING_ONLY), lambda net, layer, x: x),
     **dict.fromkeys(("ReLU", "LeakyReLU", "ELU"), _rectifier),
     **dict.fromkeys(("Dropout", "SpatialDropout1D", "SpatialDropout2D"), _dropout),
+    "Negative": lambda net, layer, x: net.add("scale", x, factor=-1.0),
     "Activation": _activation,
     "Softmax": _softmax,
     "PReLU": _prelu,

@@ -23,6 +23,8 @@ TRAINING_ONLY = (
     "RandomRotation", "RandomZoom", "RandomTranslation", "RandomContrast", "RandomBrightness",
 )  # fmt: skip
 """Layers that do nothing in inference, and are left out."""
+ARITHMETIC = ("Add", "Subtract", "Multiply", "Divide")
+"""The layers and operations that may have constants among their operands."""
 
 Options = dict[str, tuple[object, ...] | None]
 """The supported values of each option; None allows any."""
@@ -46,7 +48,7 @@ _RNN |= _any("dropout recurrent_dropout zero_output_for_mask")
 _RNN |= dict.fromkeys(("return_state", "stateful", "time_major"), _OFF)
 _RNN |= {"activation": (None, "linear", "tanh", "relu", "sigmoid", "elu", "softplus")}
 _GATED = _RNN | {"recurrent_activation": ("sigmoid", "hard_sigmoid")}
-_DROPOUT = _any("rate") | _FORMAT | {"noise_shape": (None,)}
+_DROPOUT = _any("rate noise_shape") | _FORMAT
 _SPATIAL: dict[str, Options] = {
     "Conv{}D": _CONV,
     "DepthwiseConv{}D": _CONV | _any("depth_multiplier") | {"groups": (1,)},
@@ -65,7 +67,7 @@ _SPATIAL: dict[str, Options] = {
 OPTIONS: dict[str, Options] = {
     **{kind.format(rank): options for kind, options in _SPATIAL.items() for rank in (1, 2)},
     **{kind: _any("input_layers output_layers") for kind in MODELS},
-    **{kind: {} for kind in ("Add", "Subtract", "Multiply", "Average", "Maximum", "Identity")},
+    **{kind: {} for kind in (*ARITHMETIC, "Negative", "Average", "Maximum", "Identity")},
     "InputLayer": {"sparse": _OFF, "ragged": _OFF, "optional": _OFF},
     "Dense": _any("units use_bias") | _ACTIVATION | _UNQUANTIZED,
     "Embedding": _any("input_dim output_dim mask_zero input_length dropout") | _UNQUANTIZED,
@@ -149,8 +151,12 @@ def _problems(layer: KerasLayer) -> Iterator[str]:
     if len(layer.calls) > 1 and (layer.layers or any(key in layer.options for key in _WEIGHTED)):
         yield f"a shared {layer.kind}"
     for call in layer.calls:
+        if call.constants and not (layer.kind in ARITHMETIC and call.inputs):
+            yield f"{layer.kind} of a constant"
+        elif layer.kind == "Divide" and 1 not in call.constants:
+            yield "Divide by a tensor"
         for key, value in call.arguments.items():
-            if (key, value) != ("training", False):
+            if (key, value) not in (("training", False), ("data_format", "NHWC")):
                 yield f"{layer.kind} called with {key}={_brief(value)}"
 
 

@@ -164,6 +164,91 @@ def test_dot(shape: list[int], normalize: bool, expected: float) -> None:
         assert corpus.convert(file).predict(np.array([[3, 4, 5, 12]])) == pytest.approx(expected)
 
 
+X = {"class_name": "__keras_tensor__", "config": {"keras_history": ["x", 0, 0]}}
+EXAMPLE = np.arange(12.0).reshape(1, 2, 2, 3)
+
+
+def operation(kind: str, *operands: Any, **options: Any) -> KerasFile:
+    """Return a Keras 3 model that applies one operation to operands, among which `X` is its input."""
+    args = [
+        {"class_name": "__numpy__", "config": {"value": one.tolist(), "dtype": "float32"}}
+        if isinstance(one, np.ndarray)
+        else one
+        for one in operands
+    ]
+    layers = [layer("InputLayer", "x", batch_shape=[None, *EXAMPLE.shape[1:]])]
+    layers.append(layer(kind, "y", **options) | {"inbound_nodes": [{"args": args}]})
+    model = layer("Functional", layers=layers, input_layers=["x", 0, 0], output_layers=["y", 0, 0])
+    return KerasFile("3.0.0", False, False, model, None, [])
+
+
+@pytest.mark.parametrize("shape", [(), (3,), (1, 1, 1, 3), (2, 1, 1), (2, 1, 3), (2, 2, 3)])
+@pytest.mark.parametrize(
+    ("kind", "function", "is_first"),
+    [
+        ("Add", np.add, False),
+        ("Add", np.add, True),
+        ("Subtract", np.subtract, False),
+        ("Subtract", np.subtract, True),
+        ("Multiply", np.multiply, False),
+        ("Multiply", np.multiply, True),
+        ("TrueDivide", np.divide, False),
+    ],
+)
+def test_arithmetic_with_a_constant(
+    kind: str, function: Any, is_first: bool, shape: tuple[int, ...]
+) -> None:
+    constant = np.arange(2.0, 2 + np.prod(shape)).reshape(shape)
+    step = -1 if is_first else 1
+    trained = corpus.convert(operation(kind, *[X, constant if shape else 2][::step]))
+    expected = function(*[EXAMPLE, constant][::step])
+    np.testing.assert_allclose(trained.predict(EXAMPLE), expected.reshape(1, -1), atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("kind", "operands", "message"),
+    [
+        ("TrueDivide", [2, X], "not supported: Divide by a tensor (in y)"),
+        ("TrueDivide", [X, X], "not supported: Divide by a tensor (in y)"),
+        (
+            "TrueDivide",
+            [X, np.arange(3.0)],
+            "layer y (Divide): an infinite constant, or a division",
+        ),
+        ("Maximum", [X, np.ones(3)], "not supported: Maximum of a constant (in y)"),
+        ("Einsum", ["bhwc->bc", X], "not supported: Einsum (in y)"),
+        ("GetItem", [X, [{"class_name": "__ellipsis__"}, 2]], "not supported: GetItem (in y)"),
+        ("Add", [X, np.ones((4, 1, 1, 3))], "layer y (Add): a constant of shape [4, 1, 1, 3]"),
+        (
+            "Add",
+            [X, np.ones((1, 1, 1, 1, 3))],
+            "layer y (Add): a constant of shape [1, 1, 1, 1, 3]",
+        ),
+    ],
+)
+def test_other_operations_are_refused_by_name(kind: str, operands: list[Any], message: str) -> None:
+    with pytest.raises(ModelError, match=f"^{re.escape(message)}"):
+        from_keras(operation(kind, *operands))
+
+
+@pytest.mark.parametrize(
+    ("noise_shape", "shared_axes", "is_noted"),
+    [
+        ([None, 1, 1, 1], (0, 1, 2), False),
+        ([None, None, 1, 3], (1,), False),
+        ([None, 2, 2, 3], None, False),
+        ([1, 2, 2, 1], (2,), True),
+        ([3], (0, 1), True),
+    ],
+)
+def test_a_noise_shape_shares_the_dropout_mask(
+    noise_shape: list[int | None], shared_axes: Any, is_noted: bool
+) -> None:
+    imported = from_keras(operation("Dropout", X, rate=0.5, noise_shape=noise_shape))
+    assert imported.model.config.layers[0].shared_axes == shared_axes
+    assert any("dropout mask" in note for note in imported.notes) == is_noted
+
+
 def test_a_shared_layer_is_refused() -> None:
     file = read(SAVED / "nested.h5")
     dense = file.model["config"]["layers"][-1]
