@@ -31,15 +31,17 @@ DATE_PARTS = ("year", "month", "weekday", "hour")
 
 @dataclass(frozen=True)
 class Table:
-    """A CSV file in ``$PARAMSERVER_DATA/tables`` whose last column is the label.
+    """A table in the CSV files of ``$PARAMSERVER_DATA/tables``.
 
     Attributes:
-        name: Its name without the suffix.
+        name: The name of its files without their suffixes.
         unit: The metric.
         header: Whether it has a header line; only the splitting and the baselines are told.
         leaks: Columns that give the label away, which every contender leaves out.
         ids: Columns that the baselines leave out.
         dates: Columns that the baselines get as date parts.
+        label: The label column, if it is not the last one.
+        suffixes: The suffixes of its files, whose rows are pooled before they are split.
     """
 
     name: str
@@ -48,13 +50,19 @@ class Table:
     leaks: tuple[str, ...] = ()
     ids: tuple[str, ...] = ()
     dates: tuple[str, ...] = ()
+    label: str | None = None
+    suffixes: tuple[str, ...] = (".csv",)
 
 
+TWO_FILES = (".train.csv", ".test.csv")
 TABLES = (
     Table("german", "AUC", header=False),
     Table("telco", "AUC", ids=("customerID",)),
     Table("adult", "AUC", header=False),
     Table("bikeshare", "R2", leaks=("casual", "registered"), dates=("datetime",)),
+    Table("phoneme", "AUC", suffixes=TWO_FILES),
+    Table("churn", "AUC", suffixes=TWO_FILES),
+    Table("hotel", "R2", dates=("arrival_date",), label="avg_price_per_room", suffixes=TWO_FILES),
 )
 
 
@@ -64,9 +72,11 @@ async def run(settings: Settings, reporter: Reporter) -> None:
     splits = settings.rounds_or(SPLITS, quick=1)
     with TemporaryDirectory(prefix="bench-") as scratch:
         for table in TABLES[:1] if settings.quick else TABLES:
-            path = root / "tables" / f"{table.name}.csv"
-            if _is_wanted(Case(table.name, table.unit), path, reporter):
-                reporter.add(await _compare(table, path, splits, Path(scratch), settings, reporter))
+            paths = [root / "tables" / f"{table.name}{suffix}" for suffix in table.suffixes]
+            if all(_is_wanted(Case(table.name, table.unit), path, reporter) for path in paths):
+                reporter.add(
+                    await _compare(table, paths, splits, Path(scratch), settings, reporter)
+                )
         train = root / "banking77/train.csv"
         test = root / "banking77/test.csv"
         if not settings.quick and _is_wanted(Case("banking77", "accuracy"), train, reporter):
@@ -84,11 +94,19 @@ def _is_wanted(case: Case, path: Path, reporter: Reporter) -> bool:
 
 
 async def _compare(
-    table: Table, path: Path, splits: int, scratch: Path, settings: Settings, reporter: Reporter
+    table: Table,
+    paths: Sequence[Path],
+    splits: int,
+    scratch: Path,
+    settings: Settings,
+    reporter: Reporter,
 ) -> Row:
-    lines = (await asyncio.to_thread(path.read_text)).strip().splitlines()
-    head = lines[: table.header]
-    rows = lines[table.header :]
+    files = [(await asyncio.to_thread(path.read_text)).strip().splitlines() for path in paths]
+    head = files[0][: table.header]
+    rows = [row for lines in files for row in lines[table.header :]]
+    keys: dict[str, object] = {"data.drop": list(table.leaks)} if table.leaks else {}
+    if table.label is not None:
+        keys["data.label"] = table.label
     ours: list[float] = []
     baselines: dict[str, list[float]] = {}
     for seed in range(splits):
@@ -98,7 +116,6 @@ async def _compare(
         test, train = (scratch / f"{table.name}-{seed}-{split}.csv" for split in ("test", "train"))
         for file, part in zip((test, train), np.split(order, [round(held)]), strict=True):
             file.write_text("\n".join([*head, *(rows[index] for index in part), ""]))
-        keys = {"data.drop": list(table.leaks)} if table.leaks else {}
         metrics = await _train(train, test, keys, settings)
         ours.append(metrics[METRICS[table.unit]])
         for name, score in (await asyncio.to_thread(_score_baselines, table, train, test)).items():
@@ -120,7 +137,7 @@ def _score_baselines(table: Table, train: Path, test: Path) -> dict[str, float]:
     frames = [pandas.read_csv(path, **options).rename(columns=str) for path in (train, test)]
     x = pandas.concat(frames, ignore_index=True)
     fitted = len(frames[0])
-    y = x.pop(x.columns[-1])
+    y = x.pop(table.label or x.columns[-1])
     x = x.drop(columns=[*table.leaks, *table.ids])
     for name in table.dates:
         moments = pandas.to_datetime(x.pop(name)).dt
@@ -132,7 +149,7 @@ def _score_baselines(table: Table, train: Path, test: Path) -> dict[str, float]:
     contenders = {
         "linear": (
             linear.Ridge() if regression else linear.LogisticRegression(max_iter=1000),
-            numbers.join(pandas.get_dummies(categories)),
+            pandas.get_dummies(numbers.join(categories)),
         ),
         "boosting": (
             trees.HistGradientBoostingRegressor(random_state=0)
