@@ -298,16 +298,13 @@ class MainWorker:
         if len(set(checksums.values())) == 1:
             return False
         shared = decode(self.from_main(label, partial(encode, own, framework)), framework)
-        if list(map(len, shared)) == list(
-            map(len, own)
-        ):  # other layers fail the workers' comparison
-            pairs = zip(tensors, own, shared, strict=True)
-            self._state.overwrite(
-                [
-                    (one, np.frombuffer(bytearray(new), np.uint8))
-                    for one, old, new in pairs
-                    if new != old
-                ]
-            )
+        # A worker with other layers keeps its own, and fails the workers' comparison.
+        if list(map(len, shared)) == list(map(len, own)):
+            changed = [
+                (tensor, np.frombuffer(bytearray(new), np.uint8))
+                for tensor, old, new in zip(tensors, own, shared, strict=True)
+                if new != old
+            ]
+            self._state.overwrite(changed)
         self._group.report_inexact("its workers have taken the main worker's running statistics")
         return True

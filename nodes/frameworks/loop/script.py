@@ -539,9 +539,9 @@ class Script:
 
     def compare(self, *, always: bool = False) -> None:
         """Check that the workers have the same objects; see `Drift.check`."""
-        if not self.workers.is_alone and self.drift.check(
-            self.kind, self.progress.steps, always=always
-        ):
+        if self.workers.is_alone:
+            return
+        if self.drift.check(self.kind, self.progress.steps, always=always):
             self.share_statistics()
 
     def share_statistics(self) -> None:

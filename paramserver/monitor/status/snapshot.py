@@ -90,9 +90,8 @@ class StatusBuilder:
             await asyncio.sleep(SUMMARY_INTERVAL)
             lines = summarize(self.document())
             # Each problem was logged in full when it began.
-            if kinds := dict.fromkeys(
-                one["kind"] for one in degrading(self.peer.health.problems())
-            ):
+            kinds = dict.fromkeys(one["kind"] for one in degrading(self.peer.health.problems()))
+            if kinds:
                 log.warning("%s", "; ".join([f"still degraded: {', '.join(kinds)}", *lines]))
             elif lines:
                 log.info("%s", "; ".join(["healthy", *lines]))
