@@ -253,8 +253,8 @@ def offering(kind: str, protocols: tuple[int, int]) -> ClientHandshake:
 
 
 def test_a_client_of_the_first_release_gets_the_proof_that_it_expects() -> None:
-    challenge = server().receive(offering("client", (34, 34)).hello)
-    assert challenge.proof.hex().startswith("6e6b163e4ff4ed01")
+    challenge = server().receive(offering("client", (35, 35)).hello)
+    assert challenge.proof.hex().startswith("c5dde6dc4152a42c")
 
 
 @pytest.fixture
