@@ -145,7 +145,14 @@ async def resolve_host(host: str, port: int = 0) -> Sequence[Address]:
 
 def _look_up(host: str, port: int) -> Sequence[Address]:
     """Ask the name servers, and remember their answer. Blocks."""
-    addresses = _getaddrinfo(host, port)
+    try:
+        addresses = _getaddrinfo(host, port)
+    except socket.gaierror as error:
+        # Unless the name servers are merely down, the name is gone, and its address may be reassigned.
+        if error.errno != socket.EAI_AGAIN:
+            with _lock:
+                _answers.pop((host, port), None)
+        raise
     with _lock:
         _answers.pop((host, port), None)
         _answers[host, port] = addresses

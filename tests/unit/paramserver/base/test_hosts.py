@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from paramserver.base.hosts import connect_to, resolve_host
+from paramserver.base.hosts import LOOKUP_PATIENCE, connect_to, resolve_host
 
 HERE = "127.0.0.1"
 FULL = "127.0.0.2"
@@ -71,6 +71,30 @@ async def test_slow_lookup_gives_way_to_the_previous_answer(resolver: Resolver) 
     resolver.answers.clear()
     async with asyncio.timeout(5):
         assert [one.name for one in await resolve_host("slow", 1)] == [(HERE, 1)]
+
+
+@pytest.mark.parametrize(
+    ("code", "is_kept"), [(socket.EAI_NONAME, False), (socket.EAI_AGAIN, True)]
+)
+async def test_previous_answer_outlasts_an_outage_but_not_its_name(
+    resolver: Resolver, monkeypatch: pytest.MonkeyPatch, code: int, is_kept: bool
+) -> None:
+    def fail(host: str, port: int, *, type: int, flags: int = 0) -> None:
+        if not flags:
+            resolver.answers.wait(10)
+        raise socket.gaierror(code, "failed")
+
+    await resolve_host("one")
+    monkeypatch.setattr(socket, "getaddrinfo", fail)
+    assert await resolve_host("one")
+    resolver.answers.set()
+    with contextlib.suppress(socket.gaierror):
+        while await resolve_host("one"):  # until the lookup has failed
+            pass
+    resolver.answers.clear()
+    lookup = asyncio.create_task(resolve_host("one"))
+    await asyncio.wait({lookup}, timeout=5 if is_kept else 3 * LOOKUP_PATIENCE)
+    assert lookup.cancel() != is_kept, "only a lookup without a previous answer is still waiting"
 
 
 @pytest.fixture
