@@ -160,7 +160,7 @@ class RemoteMap:
         pool: Connections to peers.
         addresses: Seed addresses, tried before the members of the cached map.
         discover: Returns the peers' current addresses, as from ZooKeeper. They replace the seeds
-            when no known peer answers, so the client outlasts all peers that it has ever seen.
+            when known peers do not answer, so the client outlasts all peers that it has ever seen.
     """
 
     def __init__(
@@ -290,18 +290,30 @@ class RemoteMap:
             self._poll_task = loop.create_task(self._poll(), name="poll the cluster map")
 
     async def _poll(self) -> None:
-        """Long-poll the known peers until one returns a newer map or all have failed."""
+        """Long-poll the known peers until one returns a newer map or all have failed.
+
+        Each discovery opens a ZooKeeper session, so there is none while all known peers answer.
+        """
+        answered: set[str] = set()
+
+        async def fetch(address: str) -> None:
+            if not await self._fetch_newer(address):
+                answered.add(address)
+                raise NotReady(f"{address} has no newer cluster map")
+
         try:
-            await self._try_peers(self._fetch_newer)
+            await hedged_request(map(fetch, self._known_addresses()), HEDGE_DELAY)
         except ParamserverError as error:
             log.debug("no newer map: %s", error)
+            if self._discover is not None and not answered.issuperset(self._known_addresses()):
+                await self._update_seeds()
             await asyncio.sleep(MIN_RETRY_DELAY)
 
-    async def _fetch_newer(self, address: str) -> None:
+    async def _fetch_newer(self, address: str) -> bool:
         """Long-poll one peer for a newer map, and disconnect from the peers that the new map drops.
 
-        Raises:
-            NotReady: The peer has no newer map.
+        Returns:
+            True if the cached map has changed meanwhile.
         """
         request = GetMap(after=self._view.map.version, wait=MAX_RETRY_DELAY)
         timeout = MAX_RETRY_DELAY + MAP_REPLY_TIMEOUT
@@ -310,12 +322,15 @@ class RemoteMap:
         if reply.document is not None and await self._accept(parse_client_map(reply.document)):
             gone = [member.address for member in removed_members(known, self._view.map)]
             await asyncio.gather(*map(self._pool.drop, gone))
-        elif self._view.map.version == request.after:
-            raise NotReady(f"{address} has no cluster map newer than {request.after.revision}")
+        return self._view.map.version != request.after
+
+    def _known_addresses(self) -> list[str]:
+        members = (member.address for member in self._view.map.members)
+        return list(dict.fromkeys((*self._addresses, *members)))
 
     async def _try_peers(self, call: Callable[[str], Coroutine[Any, Any, T]]) -> T:
-        members = (member.address for member in self.view.map.members)
-        known = dict.fromkeys((*self._addresses, *members))
+        self._raise_if_closed()
+        known = self._known_addresses()
 
         async def try_new_peers() -> T:
             await self._update_seeds()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from paramserver.cluster.map import ClusterMap
@@ -57,10 +57,12 @@ async def fake_peers(count: int) -> AsyncIterator[list[FakePeer]]:
 
 
 @contextlib.asynccontextmanager
-async def open_map_client(*addresses: str) -> AsyncIterator[tuple[ConnectionPool, RemoteMap]]:
+async def open_map_client(
+    *addresses: str, discover: Callable[[], Awaitable[list[str]]] | None = None
+) -> AsyncIterator[tuple[ConnectionPool, RemoteMap]]:
     """Yield a client's connection pool and remote cluster map for the peers at ``addresses``."""
     pool = ConnectionPool(TcpNetwork(YOU, SECRET))
-    maps = RemoteMap(pool, addresses)
+    maps = RemoteMap(pool, addresses, discover)
     try:
         yield pool, maps
     finally:

@@ -57,6 +57,26 @@ async def test_peer_with_a_stale_map_is_skipped() -> None:
 
 
 @in_virtual_time
+async def test_waiting_client_discovers_peers_only_once_a_known_one_is_gone() -> None:
+    discoveries = 0
+
+    async def discover() -> list[str]:
+        nonlocal discoveries
+        discoveries += 1
+        return [new.address]
+
+    async with (
+        fake_peers(3) as (stale, old, new),
+        open_map_client(stale.address, old.address, discover=discover) as (_, maps),
+    ):
+        assert not await maps.wait_for_newer(0, 3.0)
+        assert discoveries == 0
+        new.map = ClusterMap(revision=1)
+        await old.stop()
+        assert await maps.wait_for_newer(0, 3.0)
+
+
+@in_virtual_time
 async def test_waits_time_out_and_name_the_peer() -> None:
     async with raw_server(say_nothing) as silent, open_map_client(silent) as (_, maps):
         with takes(less_than=0.3):
