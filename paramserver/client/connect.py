@@ -492,6 +492,11 @@ async def connect(
 
 def _split_addresses(address: str | None) -> list[str]:
     """Return the peers in the argument ``address`` of `connect`, or raise `UserError`."""
+    if address is None:
+        raise UserError(
+            "no cluster to connect to: pass a peer's host:port or zookeeper=, or set "
+            "cluster.zookeeper.address in the file that you pass as config="
+        )
     addresses = [peer.strip() for peer in str(address).split(",")]
     for peer in addresses:
         if not is_peer_address(peer):

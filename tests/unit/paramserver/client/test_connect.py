@@ -49,9 +49,15 @@ async def test_invalid_table_is_rejected_before_sending(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("connect", [paramserver.connect, paramserver.connect_sync])
 async def test_invalid_connection_arguments_are_rejected(connect: Any, tmp_path: Path) -> None:
-    for address in ("nonsense", "", "127.0.0.1", "127.0.0.1:70000", "a:7000,", 7000, None):
+    for address in ("nonsense", "", "127.0.0.1", "127.0.0.1:70000", "a:7000,", 7000):
         with pytest.raises(UserError, match="invalid address .*: write host:port"):
             await enter(connect(address))
+    (tmp_path / "cluster.toml").write_text('cluster.name = "lab"')
+    for config in (None, tmp_path / "cluster.toml"):
+        with pytest.raises(
+            UserError, match="no cluster to connect to: .*cluster.zookeeper.address"
+        ):
+            await enter(connect(config=config))
     for timeout in (0, -1, np.nan, np.inf, 1e300, "10", None):
         with pytest.raises(UserError, match="timeout must be"):
             await enter(connect("127.0.0.1:1", timeout=timeout))
