@@ -131,7 +131,7 @@ def test_operations_guide(tmp_path: Path) -> None:
     hold.release()
     with open_terminal(tmp_path, **THROTTLED_ENV, **hold.env) as terminal:
         terminal.enter(zookeeper, until="serving")
-        assert "the run does not need this machine" in terminal.enter(start)
+        assert "does not need this machine unless the cluster runs on it" in terminal.enter(start)
 
         hold = Hold(tmp_path, gradients=0)
         terminal.enter(train, until=" step ")

@@ -64,7 +64,10 @@ async def submit_to_cluster(
         if resumed is not None:
             await _check_replaceable(runs, run, resumed.manifest.folder)
         await runs.submit(run, inputs.recipe, inputs.files, show_transfer)
-        echo("the run does not need this machine: the cluster drives it, from cluster.storage")
+        echo(
+            "the run does not need this machine unless the cluster runs on it: a shard drives the "
+            "run, from cluster.storage"
+        )
         yield ClusterRun(run, directory, runs, target)
 
 
