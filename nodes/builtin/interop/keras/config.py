@@ -70,6 +70,8 @@ class KerasLayer:
             directions of `Bidirectional`.
         calls: Its applications in the enclosing Functional model.
         weights: Its own weights, in Keras's order.
+        is_operation: Whether it is an operator or a function, as `+` or `keras.ops.concatenate`. Some
+            have the name of a layer, but treat masks and constants differently.
     """
 
     kind: str
@@ -78,6 +80,7 @@ class KerasLayer:
     layers: list[KerasLayer] = field(default_factory=list)
     calls: list[LayerCall] = field(default_factory=list)
     weights: Weights = field(default_factory=list)
+    is_operation: bool = False
 
     def walk(self) -> Iterator[KerasLayer]:
         """Yield this layer and all layers inside it."""
@@ -105,7 +108,9 @@ def parse(entry: Any, version: int) -> KerasLayer:
     module = str(entry.get("module", "keras") or "__main__")  # a script's or a notebook's is null
     if module.partition(".")[0] not in ("keras", "tf_keras"):  # even if it has a built-in's name
         kind = f"{module}.{kind}"
+    is_operation = version >= 3 and "trainable" not in options and kind != "InputLayer"
     if kind == "TFOpLambda":  # how Keras 2 stores an operator or a function of TensorFlow
+        is_operation = True
         kind = f"tf.{options.pop('function')}"
     kind = _CLASS_ALIASES.get(kind, kind)
     if version == 1:
@@ -114,7 +119,8 @@ def parse(entry: Any, version: int) -> KerasLayer:
         options["batch_input_shape"] = options.pop("batch_shape")
     if shape := (entry.get("build_config") or {}).get("input_shape"):
         options.setdefault("build_input_shape", shape)
-    layer = KerasLayer(kind, str(entry.get("name") or options.get("name", "model")), options)
+    name = str(entry.get("name") or options.get("name", "model"))
+    layer = KerasLayer(kind, name, options, is_operation=is_operation)
     if kind in MODELS:
         entries = options.pop("layers")
         operations = {e["name"]: e for e in entries if e["class_name"] in _MASK_OPERATIONS}

@@ -34,6 +34,8 @@ def convert(
     """
     if len(net.layers) > MAX_LAYERS:
         raise ModelError(f"has more than {MAX_LAYERS:,} layers")
+    if layer.is_operation and any(x.mask for x in inputs):  # unlike a layer, it may drop the mask
+        raise layer.error("a masked input is not supported")
     outer = net.scope, net.frozen
     net.scope = layer.name
     net.frozen = net.frozen or layer.options.get("trainable") is False

@@ -307,13 +307,19 @@ def arithmetic(
     """Add the sum, difference, product or quotient of tensors and constants to `net`.
 
     Raises:
-        ModelError: A constant is not finite, is a divisor of 0, or would enlarge the tensor.
+        ModelError: A constant is not finite, is a divisor of 0, varies within the batch, or would
+            enlarge the tensor.
     """
     x = merge(net, layer, inputs)
     for position, constant in constants.items():
         values = np.asarray(_value(constant), np.float64)
         if not np.isfinite(values).all() or (layer.kind == "Divide" and not values.all()):
             raise layer.error("an infinite constant, or a division by zero, is not supported")
+        if not layer.is_operation and values.shape[:1] not in ((), (1,)):
+            raise layer.error(
+                f"a constant of shape {list(values.shape)} is not supported, because this layer takes "
+                "the first axis for the batch"
+            )
         if layer.kind in ("Multiply", "Divide"):
             x = _broadcast_affine(
                 net, layer, x, values if layer.kind == "Multiply" else 1 / values, 0

@@ -136,6 +136,9 @@ def _problems(layer: KerasLayer) -> Iterator[str]:
     if layer.kind not in OPTIONS:
         yield layer.kind + (", whose code is never run" if layer.kind == "Lambda" else "")
         return
+    if layer.is_operation and layer.kind == "Dot":  # a matrix product, unlike the layer
+        yield "the operation Dot"
+        return
     allowed = _COMMON | OPTIONS[layer.kind]
     for key, value in layer.options.items():
         if key == "dtype":

@@ -216,6 +216,7 @@ def test_arithmetic_with_a_constant(
             "layer y (Divide): an infinite constant, or a division",
         ),
         ("Maximum", [X, np.ones(3)], "not supported: Maximum of a constant (in y)"),
+        ("Dot", [X, X], "not supported: the operation Dot (in y)"),
         ("Einsum", ["bhwc->bc", X], "not supported: Einsum (in y)"),
         ("GetItem", [X, [{"class_name": "__ellipsis__"}, 2]], "not supported: GetItem (in y)"),
         ("Add", [X, np.ones((4, 1, 1, 3))], "layer y (Add): a constant of shape [4, 1, 1, 3]"),
@@ -229,6 +230,35 @@ def test_arithmetic_with_a_constant(
 def test_other_operations_are_refused_by_name(kind: str, operands: list[Any], message: str) -> None:
     with pytest.raises(ModelError, match=f"^{re.escape(message)}"):
         from_keras(operation(kind, *operands))
+
+
+def after(kind: str, file: KerasFile, **options: Any) -> KerasFile:
+    """Insert a layer between the input of an `operation` and the operation."""
+    layers = file.model["config"]["layers"]
+    layers[0]["config"]["name"] = "first"
+    file.model["config"]["input_layers"] = ["first", 0, 0]
+    inserted = layer(kind, "x", trainable=True, **options)
+    layers.insert(1, inserted | {"inbound_nodes": [{"args": [["first", 0, 0]]}]})
+    return file
+
+
+@pytest.mark.parametrize(
+    ("kind", "operands", "options"),
+    [("Negative", [X], {}), ("Add", [X, 1], {}), ("Concatenate", [[X, X]], {"axis": -1})],
+)
+def test_an_operation_on_a_masked_tensor_is_refused(
+    kind: str, operands: list[Any], options: dict[str, Any]
+) -> None:
+    file = after("Masking", operation(kind, *operands, **options), mask_value=0.0)
+    file.model["config"]["layers"][0]["config"]["batch_shape"] = [None, 4, 3]
+    with pytest.raises(ModelError, match=f"^layer y .{kind}.: a masked input is not supported"):
+        from_keras(file)
+
+
+def test_the_constant_of_a_merging_layer_has_a_batch_axis() -> None:
+    from_keras(operation("Multiply", X, np.ones((1, 3)), trainable=True))
+    with pytest.raises(ModelError, match=r"shape \[3\] .* the first axis for the batch"):
+        from_keras(operation("Multiply", X, np.ones(3), trainable=True))
 
 
 @pytest.mark.parametrize(
