@@ -75,6 +75,7 @@ def _dispatch(net: ConvertedNetwork, layer: KerasLayer, inputs: Sequence[Tensor]
 
 
 def _functional(net: ConvertedNetwork, model: KerasLayer, inputs: Sequence[Tensor]) -> list[Tensor]:
+    layers.check_no_wraparound(model)
     shared = {layer.name for layer in model.layers if len(layer.calls) > 1}
 
     def key(ref: Ref) -> tuple[str, int]:

@@ -26,6 +26,12 @@ _UNFUSED = ("softmax", "sigmoid", "hard_sigmoid", "leaky_relu")
 
 They either have options, or may later become part of the loss.
 """
+_NARROW_INTEGERS = ("int8", "int16", "uint8", "uint16", "uint32")
+_DTYPE_PRESERVING = (
+    "Identity", "Flatten", "Reshape", "Permute", "RepeatVector", "Concatenate", "Cropping",
+    "ZeroPadding", "UpSampling", "Max", "GlobalMax",
+)  # fmt: skip
+"""Name prefixes of the layers that only select or rearrange values, so that integers stay integers."""
 
 
 def take(layer: KerasLayer, **shapes: Sequence[int] | None) -> dict[str, npt.NDArray[Any]]:
@@ -330,6 +336,28 @@ def arithmetic(
             sign = -1 if position == 0 else 1  # of the tensor in the difference
             x = _broadcast_affine(net, layer, x, sign, -sign * values)
     return x
+
+
+def check_no_wraparound(model: KerasLayer) -> None:
+    """Raise ModelError if a Functional model does arithmetic in an integer type that can wrap around.
+
+    For a uint8 input, Keras computes `1 - 2` as 255. A converted model computes in float32.
+    """
+    inputs = [layer for layer in model.layers if layer.kind == "InputLayer"]
+    narrow = {layer.name for layer in inputs if layer.options.get("dtype") in _NARROW_INTEGERS}
+    for layer in model.layers:
+        for call in layer.calls:
+            if not all(ref.layer in narrow for ref in call.inputs):
+                continue
+            if layer.kind.startswith(_DTYPE_PRESERVING):
+                narrow.add(layer.name)
+            elif layer.kind in ("Add", "Subtract", "Multiply", "Negative") and not any(
+                np.asarray(_value(one)).dtype.kind == "f" for one in call.constants.values()
+            ):
+                raise layer.error(
+                    "arithmetic in an integer type that can wrap around is not supported: give the "
+                    "model a float32 input"
+                )
 
 
 def _broadcast_affine(

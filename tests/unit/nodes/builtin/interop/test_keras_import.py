@@ -262,6 +262,28 @@ def test_the_constant_of_a_merging_layer_has_a_batch_axis() -> None:
 
 
 @pytest.mark.parametrize(
+    ("dtype", "kind", "operand", "wraps"),
+    [
+        ("uint8", "Subtract", 128, True),
+        ("int8", "Add", X, True),
+        ("uint8", "Subtract", 128.0, False),
+        ("uint8", "TrueDivide", 255, False),
+        ("int32", "Subtract", 128, False),
+    ],
+)
+def test_integer_arithmetic_that_can_wrap_around_is_refused(
+    dtype: str, kind: str, operand: Any, wraps: bool
+) -> None:
+    for file in (operation(kind, X, operand), after("Flatten", operation(kind, X, operand))):
+        file.model["config"]["layers"][0]["config"]["dtype"] = dtype
+        if wraps:
+            with pytest.raises(ModelError, match="^layer y .* can wrap around"):
+                from_keras(file)
+        else:
+            from_keras(file)
+
+
+@pytest.mark.parametrize(
     ("noise_shape", "shared_axes", "is_noted"),
     [
         ([None, 1, 1, 1], (0, 1, 2), False),
