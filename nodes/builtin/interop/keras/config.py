@@ -203,7 +203,10 @@ def _call(node: Any, operations: dict[str, Any]) -> LayerCall:
         inputs = [node] if isinstance(node[0], str) else node
         arguments = {k: v for one in inputs if len(one) > 3 for k, v in (one[3] or {}).items()}
         # TensorFlow's arithmetic gets its second operand as a keyword argument.
-        inputs = [*inputs, *(arguments.pop(key) for key in ("y", "bias") if key in arguments)]
+        second = [arguments.pop(key) for key in ("y", "bias") if key in arguments]
+        if second and len(inputs) > 1:  # a Python list as the first operand has an entry per number
+            inputs = [[_operands(one)[0] for one in inputs]]
+        inputs = [*inputs, *second]
     operands = _operands(inputs)
     refs = [one for one in operands if isinstance(one, Ref)]
     constants = {index: one for index, one in enumerate(operands) if not isinstance(one, Ref)}

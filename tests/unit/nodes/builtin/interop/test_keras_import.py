@@ -283,6 +283,14 @@ def test_integer_arithmetic_that_can_wrap_around_is_refused(
             from_keras(file)
 
 
+def test_a_list_as_the_first_operand_in_keras_2_is_one_constant() -> None:
+    file = operation("TFOpLambda", function="math.subtract")._replace(version="2.15.0")
+    node = [["_CONSTANT_VALUE", -1, number, {"y": ["x", 0, 0]}] for number in (1.0, 2.0, 4.0)]
+    file.model["config"]["layers"][1]["inbound_nodes"] = [node]
+    expected = np.subtract([1, 2, 4], EXAMPLE).reshape(1, -1)
+    np.testing.assert_allclose(corpus.convert(file).predict(EXAMPLE), expected, atol=1e-5)
+
+
 @pytest.mark.parametrize(
     ("noise_shape", "shared_axes", "is_noted"),
     [
