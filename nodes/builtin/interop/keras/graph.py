@@ -110,7 +110,10 @@ def _functional(net: ConvertedNetwork, model: KerasLayer, inputs: Sequence[Tenso
             missing = next(ref.layer for ref in needs(call) if key(ref) not in results)
             raise layer.error(f"its input {missing} is not the output of a supported layer")
         pending = waiting
-    return [read(ref) for ref in references(model.options["output_layers"])]
+    outputs = references(model.options["output_layers"])
+    if unsupported := [ref.layer for ref in outputs if key(ref) not in results]:
+        raise model.error(f"its output {unsupported[0]} is not the output of a supported layer")
+    return [read(ref) for ref in outputs]
 
 
 def _time_distributed(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:

@@ -177,7 +177,7 @@ def operation(kind: str, *operands: Any, **options: Any) -> KerasFile:
         for one in operands
     ]
     layers = [layer("InputLayer", "x", batch_shape=[None, *EXAMPLE.shape[1:]])]
-    layers.append(layer(kind, "y", **options) | {"inbound_nodes": [{"args": args}]})
+    layers.append(layer(kind, "y", **options) | {"name": "y", "inbound_nodes": [{"args": args}]})
     model = layer("Functional", layers=layers, input_layers=["x", 0, 0], output_layers=["y", 0, 0])
     return KerasFile("3.0.0", False, False, model, None, [])
 
@@ -217,6 +217,7 @@ def test_arithmetic_with_a_constant(
         ),
         ("Maximum", [X, np.ones(3)], "not supported: Maximum of a constant (in y)"),
         ("Dot", [X, X], "not supported: the operation Dot (in y)"),
+        ("NotEqual", [X, 0], "layer functional (Functional): its output y is not the output of a"),
         ("Einsum", ["bhwc->bc", X], "not supported: Einsum (in y)"),
         ("GetItem", [X, [{"class_name": "__ellipsis__"}, 2]], "not supported: GetItem (in y)"),
         ("Add", [X, np.ones((4, 1, 1, 3))], "layer y (Add): a constant of shape [4, 1, 1, 3]"),
