@@ -144,6 +144,8 @@ def _problems(layer: KerasLayer) -> Iterator[str]:
         if key == "dtype":
             value = value["config"]["name"] if isinstance(value, dict) else value
             supported = value in (None, *_DTYPES) or layer.kind == "InputLayer"
+            if str(value).startswith("int") and any(call.constants for call in layer.calls):
+                supported = False  # Keras would round the constants
         elif key in allowed:
             values = allowed[key]
             supported = values is None or value in values

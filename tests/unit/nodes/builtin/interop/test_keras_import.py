@@ -256,6 +256,11 @@ def test_an_operation_on_a_masked_tensor_is_refused(
         from_keras(file)
 
 
+def test_a_layer_that_would_round_its_constant_is_refused() -> None:
+    with pytest.raises(ModelError, match="Multiply with dtype="):
+        from_keras(operation("Multiply", X, 0.5, trainable=True, dtype="int32"))
+
+
 def test_the_constant_of_a_merging_layer_has_a_batch_axis() -> None:
     from_keras(operation("Multiply", X, np.ones((1, 3)), trainable=True))
     with pytest.raises(ModelError, match=r"shape \[3\] .* the first axis for the batch"):
