@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 
 import pytest
 
-from nodes.frameworks import SavedState, StateKey
 from nodes.frameworks.driver.states import StateService
+from nodes.frameworks.member.interface import SavedState, StateKey
 from nodes.frameworks.messages import CommitState, RegisterState, ScriptSetup
 from nodes.frameworks.state_files import STATE_STORE
 from nodes.frameworks.worker.link import DriverLink

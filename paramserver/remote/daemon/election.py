@@ -29,7 +29,7 @@ from paramserver.remote.daemon.terms import adopt_latest, voters
 from paramserver.rpc import ConnectionPool
 
 
-class Election:
+class DriverElection:
     """One daemon's view of the other hosts, in all terms. Create it on the event loop.
 
     Args:

@@ -32,7 +32,7 @@ from paramserver.config import ClusterConfig
 from paramserver.errors import InvalidDocument, LockLost, NotReady, ParamserverError, StorageFailed
 from paramserver.files import CachedBlobs
 from paramserver.remote.daemon.driving import DriverRunner, RunDriver
-from paramserver.remote.daemon.election import Election
+from paramserver.remote.daemon.election import DriverElection
 from paramserver.remote.daemon.lifecycle import (
     ELECTING_ROLES,
     FOLLOWER_ROLES,
@@ -145,7 +145,7 @@ class Daemon:
         self._address: str | None = None
         self._leaving = asyncio.Event()
         self._lifecycle = Lifecycle(cluster.recovery_timeout, self._now())
-        self._election = Election(host, pool, cluster)
+        self._election = DriverElection(host, pool, cluster)
         self._has_resigned = False  # in this or an earlier term, and has stored no checkpoint since
         self._copy: CopyInfo | None = None
         self._stop_requested = False
@@ -355,7 +355,7 @@ class Daemon:
         return self._is_voter and bool(self._election.addresses)
 
     async def _watch_driver(self, term: int) -> None:
-        """Poll the other hosts while there is no driver, and take over if `Election` says so."""
+        """Poll the other hosts while there is no driver, and take over if `DriverElection` says so."""
         while self._term == term:
             if self._is_voter:
                 with contextlib.suppress(ParamserverError):  # the others then miss its vote

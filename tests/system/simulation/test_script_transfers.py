@@ -8,7 +8,8 @@ from unittest import mock
 
 import pytest
 
-from nodes.frameworks import SavedState, ScriptMember
+from nodes.frameworks.member.interface import SavedState
+from nodes.frameworks.member.member import ScriptMember
 from nodes.frameworks.state_files import StateFile
 from nodes.frameworks.worker.states import WorkerStore
 from paramserver.base import PATIENCE

@@ -45,7 +45,10 @@ async def test_error_of_the_server_is_named(code: int, name: str) -> None:
         writer.write(struct.pack("!iiqi", 16, xid, 0, code))
         await reader.read()
         writer.close()
+        await writer.wait_closed()
+        has_closed.set()
 
+    has_closed = asyncio.Event()
     async with await asyncio.start_server(refuse, "127.0.0.1", 0) as server:
         host, port = server.sockets[0].getsockname()
         reader, writer = await asyncio.open_connection(host, port)
@@ -55,3 +58,4 @@ async def test_error_of_the_server_is_named(code: int, name: str) -> None:
         connection.start()
         with pytest.raises(ConnectionLost, match=f"error {name}"):
             await connection.call(protocol.SyncRequest(path="/"), "/")
+        await has_closed.wait()
