@@ -117,6 +117,7 @@ def limit_disk(host: Machine) -> str:
     return f"{folder}/filler"
 
 
+@pytest.mark.long
 def test_a_driver_whose_disk_fills_moves() -> None:
     with open_lab(2) as lab:
         full, survivor = lab.hosts
