@@ -43,7 +43,9 @@ async def test_tables_are_listed_and_dropped(tmp_path: Path) -> None:
         ]
         tables = json.loads(run("paramserver", "tables", "--json", *join, cwd=tmp_path).stdout)
         assert tables["line"] == {
+            "run": None,
             "size": 3,
+            "elements": 3,
             "optimizer": "sgd",
             "rows": {},
             "slices": 1,
