@@ -71,6 +71,7 @@ def main() -> None:
         DMLC_NODE_HOST="127.0.0.1",
         DMLC_PS_ROOT_URI="127.0.0.1",
         DMLC_PS_ROOT_PORT=str(settings["port"]),
+        OMP_NUM_THREADS=str(settings["threads"]),
     )
     if role != "worker":
         channel.send()  # in these roles, the import serves and never returns

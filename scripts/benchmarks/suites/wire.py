@@ -22,7 +22,7 @@ from paramserver.rpc.tcp.tls.credentials import load_credentials
 from paramserver.training.worker.table import WorkerTable
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.comparison import compare
-from scripts.benchmarks.harness.processes import Children
+from scripts.benchmarks.harness.processes import BenchProcess, Children
 from scripts.benchmarks.harness.records import ROOT
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
@@ -100,25 +100,34 @@ async def run(settings: Settings, reporter: Reporter) -> None:
 
 
 async def run_ps_lite(settings: Settings, reporter: Reporter) -> None:
-    """Compare one shard with one server of MXNet."""
+    """Compare one shard with one server of MXNet, which tries one thread and one for each core."""
     for case in filter(reporter.selects, PS_LITE_CASES):
         if not (MXNET / ".installed").exists():
             reporter.note(f"MXNet is not installed, so {case.name} is skipped; see scripts/bench")
             continue
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
         async with (
             Children("wire", settings) as children,
             Children("mxnet_baseline", settings) as mxnet,
         ):
             (shard,) = await children.start_shards(1, tcp=True)
             ours = await children.start("ours", address=shard.address)
-            start = partial(mxnet.start, ours=False, python=MXNET / "bin" / "python", port=port)
-            await start("scheduler")
-            await start("server")
             count = transfer_count(case.params["size"], quick=settings.quick)
-            worker = await start("worker", count=count, learning_rate=LEARNING_RATE)
-            await compare(reporter, "wire", [case], ours, {"MXNet": worker}, settings.rounds)
+            workers = {
+                f"MXNet × {threads}": await _start_mxnet(mxnet, threads, count)
+                for threads in sorted({1, len(settings.cores)})
+            }
+            await compare(reporter, "wire", [case], ours, workers, settings.rounds)
+
+
+async def _start_mxnet(children: Children, threads: int, count: int) -> BenchProcess:
+    """Start a cluster of MXNet, and return its worker, which makes ``count`` transfers per round."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    python = MXNET / "bin" / "python"
+    start = partial(children.start, ours=False, python=python, port=port, threads=threads)
+    await start("scheduler")
+    await start("server")
+    return await start("worker", count=count, learning_rate=LEARNING_RATE)
 
 
 SUITE = Suite(
