@@ -87,6 +87,7 @@ class JaxGradients:
 
     sizes: Sequence[int]
     dtypes: Sequence[FloatType]
+    statistics_checksum = 0
     expects_overflow = False
 
     def __init__(

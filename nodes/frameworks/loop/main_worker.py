@@ -288,7 +288,7 @@ class MainWorker:
         """Give all workers the main worker's running statistics; return True if some had others.
 
         A model in training mode changes them in any forward pass, as when the main worker alone draws
-        samples from a GAN. That affects no gradient, so DDP too just copies those of its first rank.
+        samples from a GAN. That is no fault of the script, so DDP too just copies its first rank's.
         """
         framework = self._state.framework
         label = "the sharing of running statistics"
@@ -306,5 +306,5 @@ class MainWorker:
                 if new != old
             ]
             self._state.overwrite(changed)
-        self._group.report_inexact("its workers have taken the main worker's running statistics")
+        self._group.report_inexact("the main worker's running statistics differed, and were copied")
         return True

@@ -304,6 +304,7 @@ class Run:
         is_shared = True
         if not self._rounds:  # a score must not mix two models
             script.compare(always=len(script.loops) == 1)
+            script.share_statistics()  # even if that check was skipped to save time
         limit = EVALUATED_PER_MICROBATCH * script.group.microbatches
         max_bytes = None if sends_all else MAX_EVALUATED_BYTES // limit
 

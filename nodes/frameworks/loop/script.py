@@ -500,6 +500,8 @@ class Script:
         position = (*self._next_broadcast(), 0)  # no broadcast has this position
         if not self.is_catching_up:
             self.main.share_state()
+            if not self.takes_local_steps:
+                self.share_statistics()
         self.share_files("run.barrier()")
         if self.loops[-1].source is None:  # no worker catches up through a step
             self.mark(position)

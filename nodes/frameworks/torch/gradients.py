@@ -61,6 +61,7 @@ class TorchGradients:
         ]
         self._running = RunningStatistics(buffers.norms)
         self.statistics = int(self._running.size > 0)
+        self.statistics_checksum = 0 if stays_on_device else self._running.checksum()
         if self.statistics:
             self.sizes = [*self.sizes, self._running.size]
             self.dtypes = [*self.dtypes, "float32"]

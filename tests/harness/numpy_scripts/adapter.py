@@ -71,6 +71,7 @@ class _NumpyBackend(FrameworkBackend):
 
     expects_overflow = False
     statistics = 0
+    statistics_checksum = 0
     dtypes: Sequence[FloatType] = ("float32",)
 
     def __init__(self, model: Model, objects: Sequence[object], microbatches: int | None) -> None:

@@ -54,7 +54,7 @@ def test_statistics_are_those_of_plain_pytorch_on_any_workers(tmp_path: Path, sk
 
 
 def with_samples(
-    steps: Collection[int], *, skips: bool = False, is_before: bool = False, microbatches: int = 3
+    steps: Collection[int], *, skips: bool = False, is_before: bool = False
 ) -> Callable[[str], Any]:
     """Return a script whose main worker alone calls the model in training mode, in these ``steps``."""
 
@@ -65,7 +65,7 @@ def with_samples(
 
         model = network()
         optimizer = torch.optim.SGD(model.parameters(), 0.01)
-        run = prepare(model, optimizer, microbatches=microbatches)
+        run = prepare(model, optimizer, microbatches=3)
         run._script.drift._budget.spend(-1000.0)  # no check is skipped on a slow machine
         for batch in run.steps([examples(48)] * 15):
             optimizer.zero_grad()
@@ -93,12 +93,36 @@ def test_samples_in_the_main_worker_change_no_bit(
 
 
 @pytest.mark.parametrize("skips", [False, True], ids=["regular", "layer skipped at times"])
-def test_a_difference_does_not_grow_until_the_next_check(tmp_path: Path, skips: bool) -> None:
-    script = with_samples([8], skips=skips, microbatches=6)
+def test_a_difference_between_two_drift_checks_changes_no_bit(tmp_path: Path, skips: bool) -> None:
+    script = with_samples([8], skips=skips)
     alone = Threads(tmp_path).run(script)["a"].result()
-    first, second = Threads(tmp_path, b=("prepare", 1)).run(script).values()
-    torch.testing.assert_close(first.result(), second.result(), rtol=0, atol=0)
-    torch.testing.assert_close(first.result(), alone, rtol=0, atol=0.25)
+    for outcome in Threads(tmp_path, b=("prepare", 1)).run(script).values():
+        torch.testing.assert_close(outcome.result(), alone, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("has_barrier", [False, True])
+def test_all_workers_use_a_frozen_layer_as_the_main_one_has_recalibrated_it(
+    tmp_path: Path, has_barrier: bool
+) -> None:
+    def script(_: str) -> Any:
+        model = network().eval()
+        run = prepare(model, microbatches=2)
+        variance = None
+        for batch in run.steps([examples(48)] * 12):
+            model.zero_grad()
+            for x in batch:
+                run.backward((model(x) - 1).square().mean())
+            model[1].bias.data -= 0.01 * model[1].bias.grad
+            if batch.index == 9 and run.is_main:
+                torch.optim.swa_utils.update_bn([3 * examples(8)], model)
+            if batch.index == 9 and has_barrier:
+                run.barrier()
+                variance = model[1].running_var.clone()
+        return model.state_dict(), variance
+
+    alone = Threads(tmp_path).run(script)["a"].result()
+    for outcome in Threads(tmp_path, b=("prepare", 1)).run(script).values():
+        torch.testing.assert_close(outcome.result(), alone, rtol=0, atol=0)
 
 
 def test_other_statistics_do_not_excuse_other_weights(tmp_path: Path) -> None:

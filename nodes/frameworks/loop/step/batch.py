@@ -53,6 +53,18 @@ _PARTLY_NAN = (
 )
 
 
+class _Note(NamedTuple):
+    """What each worker adds to a step, so that the workers can compare it without a further exchange.
+
+    Attributes:
+        examples: The result of `note_examples`.
+        statistics: Its `Gradients.statistics_checksum`.
+    """
+
+    examples: Any
+    statistics: int
+
+
 class _Record(NamedTuple):
     """The results of a `Microbatch` that all workers receive. ``tree`` is from `Gradients.stop`."""
 
@@ -178,8 +190,9 @@ class Batch:
     ) -> Generator[Any, None, bool]:
         """Execute the loop after its checks; return False if it needs larger microbatches.
 
-        That happens when a script turns batch statistics on, or if ``accepts`` says so. It leaves no
-        trace in the model.
+        That happens when a script turns batch statistics on, or if ``accepts`` says so. It is also
+        False the first time that the workers turn out to have started from unequal running statistics.
+        Such a try leaves no trace in the model.
         """
         context = self._context
         self._spans = context.splitter.spans(self.sizes)
@@ -202,6 +215,10 @@ class Batch:
                 gradients.close()
                 gradients = context.new_gradients()
                 total, records = yield from self._reduce(place, history, parts, own, gradients)
+            if not context.phase.shares_statistics and self._had_unequal_statistics(total):
+                context.phase.shares_statistics = True
+                self._script.share_statistics()
+                return False
             normalizes = any(record.normalizes for record in records)
             context.splitter.note_statistics(are_used=normalizes)
             if normalizes and context.splitter.spans(self.sizes) != self._spans:
@@ -267,6 +284,17 @@ class Batch:
             for name, _ in logged:
                 self._metrics.setdefault(name, math.nan)  # all its weights were zero
 
+    def _notes(self, total: Total) -> dict[str, _Note]:
+        """Return each worker's note for a step; none if they are all equal."""
+        if len(set(total.workers.values())) <= 1:
+            return {}
+        framework = self._script.framework
+        return {name: _Note(*decode(one, framework)) for name, one in total.workers.items()}
+
+    def _had_unequal_statistics(self, total: Total) -> bool:
+        """Return True if the workers have begun a step with different running statistics."""
+        return len({note.statistics for note in self._notes(total).values()}) > 1
+
     def _is_finite(self, total: Total) -> bool:
         arrays = total.arrays[: self._gradient_arrays]
         return all(array is None or all_finite(array) for array in arrays)
@@ -306,10 +334,9 @@ class Batch:
         for _ in range(MAX_TRIES):
             collective = self._begin_sum(label, stream, parts, own, gradients)
             total = yield from self._compute(collective, history, parts, own, gradients)
-            if len(set(total.workers.values())) > 1:
-                notes = {name: decode(one, script.framework) for name, one in total.workers.items()}
-                if not compare_examples(context, notes):
-                    continue  # a worker with other data has left, and its gradient must not count
+            examples = {name: note.examples for name, note in self._notes(total).items()}
+            if examples and not compare_examples(context, examples):
+                continue  # a worker with other data has left, and its gradient must not count
             records = [
                 _Record(*one) for part in total.parts for one in decode(part, script.framework)
             ]
@@ -335,12 +362,12 @@ class Batch:
         if self._context.steps_alone:
             return _OnDevice(script.group.begin(label, parts, ()), len(gradients.sizes))
         compared = self._examples if self._compares_content else None
-        note = encode(note_examples(self._context, compared), script.framework)
+        note = _Note(note_examples(self._context, compared), gradients.statistics_checksum)
         return script.group.begin(
             label,
             parts,
             gradients.sizes,
-            note,
+            encode(tuple(note), script.framework),
             stream,
             gradients.dtypes,
             gradients.statistics,

@@ -272,12 +272,15 @@ class Gradients(Protocol):
         sizes: The number of elements of each array, in about the order in which they are finished.
         dtypes: The type of each array's total.
         statistics: How many of the last arrays are changes to running statistics, and not gradients.
+        statistics_checksum: A hash of the running statistics from which this worker's microbatches
+            start; 0 if there are none, or if `apply` does not depend on them.
         expects_overflow: True if the script handles gradients that are not finite, as GradScaler does.
     """
 
     sizes: Sequence[int]
     dtypes: Sequence[FloatType]
     statistics: int
+    statistics_checksum: int
     expects_overflow: bool
 
     def start(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> None:

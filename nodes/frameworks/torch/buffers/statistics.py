@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 import torch
+import xxhash
 
 from nodes.frameworks.loop import Microbatch
 from nodes.frameworks.torch import internals
@@ -39,6 +40,12 @@ class RunningStatistics:
         self._before = self._gather()
         self._sizes = [len(tensor) for tensor in self._statistics("running_mean")]
         self.size = 2 * sum(self._sizes)
+
+    def checksum(self) -> int:
+        """Return a hash of the means and variances at the loop's start, or 0 if there are none."""
+        if not self._layers:
+            return 0
+        return xxhash.xxh3_64_intdigest(torch.cat(self._before[:2]).float().cpu().numpy())
 
     def _statistics(self, kind: str) -> list[Any]:
         return [internals.buffers_of(module)[kind] for module in self._layers]
