@@ -116,7 +116,8 @@ class Accelerator(accelerate.Accelerator):
     Args:
         *arguments: As for ``accelerate.Accelerator``.
         microbatches: The number of parts in which a batch is computed; by default the run chooses it.
-            With ``gradient_accumulation_steps``, each batch is one microbatch instead.
+            With ``gradient_accumulation_steps``, each batch is one microbatch, and this may only be
+            that number. A fixed number makes the result bit-identical for any number of workers.
         max_microbatch_size: The most examples that this worker computes at a time.
         **options: As for ``accelerate.Accelerator``.
 
@@ -145,8 +146,11 @@ class Accelerator(accelerate.Accelerator):
         if self.num_processes > 1:
             raise UserError("start the script with `paramserver run`, not with another launcher")
         if self.gradient_accumulation_steps > 1:
-            if microbatches:
-                raise UserError("remove microbatches=: each accumulated batch is one microbatch")
+            if microbatches not in (None, self.gradient_accumulation_steps):
+                raise UserError(
+                    "each accumulated batch is one microbatch: remove microbatches=, or make it "
+                    "equal to gradient_accumulation_steps"
+                )
             if max_microbatch_size:
                 raise UserError("remove max_microbatch_size=, and accumulate smaller batches")
             if not self.gradient_state.sync_with_dataloader:
@@ -212,7 +216,7 @@ class Accelerator(accelerate.Accelerator):
             Attributes(self.project_configuration),  # which counts the calls of `save_state`
             scaler=self.scaler,
             options=options,
-            microbatches=self.gradient_accumulation_steps if accumulates else self._microbatches,
+            microbatches=self._microbatches,
             max_microbatch_size=self._max_microbatch_size,
         )
         self._continue_directories()

@@ -130,7 +130,7 @@ def accumulation_by_hand(accelerator: Any) -> Any:
 @pattern
 def accumulate(accelerator: Any) -> Any:
     """The loop of Hugging Face's no_trainer scripts, with a moving average as in diffusers."""
-    accelerator = accelerator(gradient_accumulation_steps=2)
+    accelerator = accelerator(gradient_accumulation_steps=2, microbatches=2)
     model = mlp()
     optimizer = SGD(model.parameters(), 0.5, 0.9)
     average = copy.deepcopy(model)
@@ -258,7 +258,7 @@ def saving(accelerator: Any) -> Any:
     """
     project = ProjectConfiguration("output", automatic_checkpoint_naming=True, total_limit=4)
     accelerator = accelerator(
-        gradient_accumulation_steps=4, project_config=project, log_with=Lines()
+        gradient_accumulation_steps=4, microbatches=4, project_config=project, log_with=Lines()
     )
     if accelerator.is_main_process:
         Path("output").mkdir(exist_ok=True)

@@ -186,6 +186,16 @@ def test_a_plain_accelerate_loader_trains_in_the_loop_of_paramserver_torch(
     torch.testing.assert_close([found, joined], [expected] * 2, rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("microbatches", [None, 5])
+def test_accumulation_keeps_one_running_sum_unless_the_microbatches_are_fixed(
+    microbatches: int | None,
+) -> None:
+    accelerator, *_ = prepared(gradient_accumulation_steps=5, microbatches=microbatches)
+    splitter = accelerator.run._context.splitter
+    assert splitter.keeps_batches_whole
+    assert splitter.has_fixed_order == (microbatches is not None)
+
+
 def test_the_step_has_the_loss_and_the_metrics_of_all_its_batches() -> None:
     accelerator, model, _, data = prepared(gradient_accumulation_steps=5)
     assert len(accelerator.steps(data)) == 1

@@ -401,6 +401,17 @@ def test_a_loss_that_depends_on_the_split_keeps_its_batches_whole(
     assert re.search("(?s)each batch stays whole.*loss_weight=", caplog.text)
 
 
+def test_a_trainer_that_compares_examples_keeps_its_batches_whole_without_a_check(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    cls = type("SentenceTransformerTrainer", (Contrastive,), {})
+    create = partial(cases.language_model, tmp_path, cls, max_steps=2)
+    torch.testing.assert_close(alone(create), train(create()))
+    assert "split check" not in caplog.text
+    with pytest.raises(UserError, match="max_microbatch_size"):
+        prepare(create(), max_microbatch_size=2)
+
+
 class Masking(Trainer):
     def training_step(self, model: Any, *arguments: Any) -> Any:
         loss = super().training_step(model, *arguments)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import copy
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import cache, partial, wraps
 from pathlib import Path
 from typing import Any
@@ -90,13 +91,19 @@ def prepare(
     if problems := list(_problems(trainer)):
         raise UserError(f"{type(trainer).__name__} cannot train in a run: {'; '.join(problems)}")
     batches = trainer.args.gradient_accumulation_steps
-    if microbatches is None and is_kind(trainer, *COMPARING_TRAINERS):
-        microbatches = batches
+    options = OPTIONS
+    if is_kind(trainer, *COMPARING_TRAINERS):
+        if max_microbatch_size is not None:
+            raise UserError(
+                f"{type(trainer).__name__} needs whole batches: remove max_microbatch_size=, and "
+                "lower per_device_train_batch_size"
+            )
+        options = replace(OPTIONS, splits_batches=False)
     if microbatches is not None:  # round up to a multiple of the step's batches
         microbatches = -(-microbatches // batches) * batches
     join = partial(
         AdapterRun,
-        options=OPTIONS,
+        options=options,
         microbatches=microbatches,
         max_microbatch_size=max_microbatch_size,
     )
