@@ -51,7 +51,9 @@ def explain_idle_gpu(framework: str, start_gpu: Callable[[], object]) -> str:
         start_gpu()
     except (AssertionError, RuntimeError) as error:  # PyTorch's build for the CPU raises the first
         reason = textwrap.shorten(str(error), MAX_REASON_CHARS, placeholder=" ...")
-        return f'{framework} says "{reason}". Install a build of it for that GPU and its driver'
+        return (
+            f'{framework} says "{reason}". Install a build of {framework} for that GPU and driver'
+        )
     return (
         f"the script has left its model there. Move it to the GPU, or hide that with {variable}=''"
     )

@@ -34,6 +34,7 @@ class AdapterOptions:
             refusing the script.
         saves_after_last_step: True if a loop over steps has a boundary after its last step. That is
             safe only if no later code needs a variable of the loop's body.
+        steps_per_update: The number of steps whose gradients the library accumulates for one update.
         assumption: What the run takes a loss to be if it comes with a weight.
         declaration: How a script declares what its loss is.
         noise: The random numbers that the split check cannot make constant.
@@ -45,6 +46,7 @@ class AdapterOptions:
     splits_batches: bool = True
     falls_back_to_whole_batches: bool = False
     saves_after_last_step: bool = False
+    steps_per_update: int = 1
     assumption: str = "a mean over the terms that weight= counts"
     declaration: str = (
         'give run.backward() the weight= of a mean over tokens, or reduction="sum" with a sum'

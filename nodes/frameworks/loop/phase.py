@@ -29,7 +29,8 @@ class LoopHistory:
             a step has the number 0, and a helper function may run the same loop again as number 1.
         split_checks: Those that have had the split check.
         second_checks: For those that have passed it only once, the step from which it is due again.
-        first_split: The first step in which the loop has split a batch, if it has.
+        first_split: The first step in which the loop has split a batch, if it has. It counts the steps
+            of the whole run, as the names of checkpoints do.
         warned: The kinds of warning that have been logged about the loop.
         assumption: What the split check has taken the loss to be, until the user has been told.
         metrics: In DiLoCo, the workers' mean metrics over the last round, once there are any.

@@ -113,7 +113,10 @@ class Fit:
         hooks_use_batch = (
             hooks_use_batch and self._syncs_each_batch and hooks.receive_batches(trainer)
         )
-        options = adapter_options(hooks_use_batch=hooks_use_batch)
+        options = adapter_options(
+            hooks_use_batch=hooks_use_batch,
+            steps_per_update=trainer.accumulate_grad_batches if self._syncs_each_batch else 1,
+        )
         self.run = AdapterRun(
             *objects, self, *self._attributes(), scaler=trainer.scaler, options=options, **sizes
         )

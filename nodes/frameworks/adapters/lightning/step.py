@@ -54,7 +54,7 @@ class _Result(NamedTuple):
     should_stop: bool
 
 
-def adapter_options(*, hooks_use_batch: bool) -> AdapterOptions:
+def adapter_options(*, hooks_use_batch: bool, steps_per_update: int) -> AdapterOptions:
     """Return the options of a run whose steps `LightningSteps` computes."""
     split_cause = "padding without a mask, or examples that are not in the first dimension"
     if hooks_use_batch:
@@ -65,6 +65,7 @@ def adapter_options(*, hooks_use_batch: bool) -> AdapterOptions:
     return AdapterOptions(
         falls_back_to_whole_batches=True,
         saves_after_last_step=True,
+        steps_per_update=steps_per_update,
         assumption='a mean over the terms that "loss_weight" counts',
         declaration=(
             'for a mean over tokens or selected targets, return {"loss": loss, "loss_weight": their '

@@ -162,7 +162,8 @@ def compare_examples(context: StepContext, notes: dict[str, Any]) -> bool:
     others = [name for name, (_, probe) in notes.items() if not probe.matches(notes[first][1])]
     is_overridden = "admission" in context.script.warn_only
     for name in others:
-        problem = f"{name} and {first} have loaded different examples for step {context.step}"
+        step = context.script.progress.steps
+        problem = f"{name} and {first} have loaded different examples for step {step}"
         reason = with_causes(problem, *OTHER_EXAMPLES_CAUSES)
         if is_overridden:
             _warn_of_override(context, name, reason)

@@ -5,8 +5,8 @@ declared. The *repeat check* computes that sample twice. If the results differ, 
 meanwhile, the step would depend on which worker computes what. Together they take four probes: the
 sample, its halves, and the sample again.
 
-A check either passes or fails. A split check that has passed runs once more, `SECOND_CHECK_AFTER` steps
-later. Only ``paramserver check`` repeats the checks at further steps.
+A check either passes or fails. A split check that has passed runs once more, `SECOND_CHECK_AFTER`
+updates later. Only ``paramserver check`` repeats the checks at further steps.
 
 Every worker runs a check, whichever microbatches it gets, and the `LoopHistory` decides when. With
 fixed microbatches, the verdict and its step are therefore the same for any workers, joins and resumes.
@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 MAX_LOSSES = 4
 """The most executions of one loop within a step that are checked as separate losses."""
 SECOND_CHECK_AFTER = 16
-"""The steps between the two split checks. A term of the loss may be zero at the initial weights."""
+"""The updates between the two split checks. A term of the loss may be zero at the initial weights."""
 _REPEAT_OVERRIDE = ". To train on regardless, pass --warn-only repeat to `paramserver run`"
 _SPLIT_OVERRIDE = "\n`paramserver run --warn-only split` splits anyway, and computes what DDP does"
 
@@ -157,7 +157,8 @@ class LoopChecks:
             history.split_checks = sorted({*history.split_checks, self._number})
             history.assumption = findings.assumption
             if not findings.split:
-                history.second_checks[self._number] = self._context.step + SECOND_CHECK_AFTER
+                delay = SECOND_CHECK_AFTER * self._context.options.steps_per_update
+                history.second_checks[self._number] = self._context.step + delay
         self._conclude(findings)
 
     def _measure_split_again(self) -> Generator[Any, None, _Findings]:
@@ -283,9 +284,10 @@ class LoopChecks:
             effects = []
             override = _SPLIT_OVERRIDE
             first = self._history.first_split
-            if not self._is_first and first is not None and first < context.step:
+            steps = script.progress.steps
+            if not self._is_first and first is not None and first < steps:
                 context.note_override("split")
-                effects.append(f"steps {first} to {context.step - 1} may have been wrong")
+                effects.append(f"steps {first} to {steps - 1} may have been wrong")
             if "split" in script.warn_only:
                 context.note_override("split")
                 effects.append("the result depends on the microbatches")
@@ -315,7 +317,7 @@ class LoopChecks:
         """
         history = self._history
         if history.first_split is None and (microbatches > len(self._body.sizes) or self._is_split):
-            history.first_split = self._context.step
+            history.first_split = self._script.progress.steps
         if not (history.assumption and self._is_split):
             return
         sizes = Counter(part.stop - part.start for part in self._body.pieces())

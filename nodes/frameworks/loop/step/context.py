@@ -109,7 +109,7 @@ class StepContext:
 
     def note_override(self, check: CheckName) -> None:
         """Make the run's result say that a check has failed, and that the run has gone on."""
-        self.script.group.report_inexact(f"the {check} check has failed, and the run has gone on")
+        self.script.group.report_inexact(f"the {check} check has failed, so the model may be wrong")
 
     def warn_once(self, key: str, message: str) -> None:
         """Log a warning, unless this worker has logged one with that key."""

@@ -200,7 +200,15 @@ def test_a_loop_that_begins_late_is_checked_again_too(caplog: pytest.LogCaptureF
         for batch in run.steps([X] * 37):
             for x in batch if run.step >= 20 else ():
                 run.backward(0.0, x.sum(0) if run.step > 20 else x.mean(0))
-    assert "steps 20 to 35 may have been wrong" in caplog.text
+    # The run does not count the first 20 iterations as steps, because they have trained nothing.
+    assert "steps 0 to 15 may have been wrong" in caplog.text
+
+
+def test_the_blamed_steps_count_those_of_earlier_phases(caplog: pytest.LogCaptureFixture) -> None:
+    with in_two_parts():
+        train(NumpyRun(Model(1)), lambda: False, steps=5)
+        with_late_sum()
+    assert "steps 5 to 20 may have been wrong" in caplog.text
 
 
 def test_a_limit_of_one_example_does_not_fail_the_second_check() -> None:
@@ -340,7 +348,7 @@ def test_warn_only_overrides_one_check(
     if failing == overridden:
         youngest.result()
         assert "differs by" in caplog.text
-        report.assert_called_with(f"the {failing} check has failed, and the run has gone on")
+        report.assert_called_with(f"the {failing} check has failed, so the model may be wrong")
     else:
         assert f"--warn-only {failing}" in str(youngest.exception())
         report.assert_not_called()
