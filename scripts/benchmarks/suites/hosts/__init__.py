@@ -197,10 +197,10 @@ class Comparisons:
     ) -> None:
         """Compare a script and a built-in model with DDP, whose run ``setup`` describes.
 
-        With a ``cpu_target``, the same runs also give a row for the CPU time of a host in a step.
+        The same runs also give a row for the CPU time of a host in a step.
         """
         kinds: tuple[Kind, ...] = ("builtin", "script") if setup.dtype == "float32" else ("script",)
-        rows = [f"ddp/{name}", f"cpu/{name}"] if cpu_target else [f"ddp/{name}"]
+        rows = [f"ddp/{name}", f"cpu/{name}"]
         selected = [kind for kind in kinds if self._selects(*(f"{row}/{kind}" for row in rows))]
         if not selected:
             return
@@ -215,13 +215,12 @@ class Comparisons:
                 DDP,
                 workers=[costs.workers for costs in ours],
             )
-            if cpu_target:
-                self.reporter.add_costs(
-                    Case(f"cpu/{name}/{kind}", "ms", target=cpu_target),
-                    [costs.cpu_seconds for costs in ours],
-                    [costs.cpu_seconds for costs in ddp],
-                    DDP,
-                )
+            self.reporter.add_costs(
+                Case(f"cpu/{name}/{kind}", "ms", target=cpu_target),
+                [costs.cpu_seconds for costs in ours],
+                [costs.cpu_seconds for costs in ddp],
+                DDP,
+            )
 
     async def link_limited(self, name: str, setup: Setup, target: float) -> None:
         """Compare with DDP where a step is only the exchange, under BBR and under CUBIC."""
