@@ -1,5 +1,5 @@
 site_name: paramserver
-site_description: Train PyTorch, JAX or built-in models on a few unequal machines, and keep training when one of them fails
+site_description: A peer-to-peer parameter server with asynchronous OpenCL workers, which keeps training when a machine fails, and also trains PyTorch and JAX scripts
 use_directory_urls: false  # links also work when site/ is opened from disk
 
 theme:
@@ -86,16 +86,17 @@ nav:
       - concepts/sparse-tables.md
       - concepts/checkpoints.md
       - concepts/live-models.md
-      - concepts/deletion.md
       - concepts/data-delivery.md
       - concepts/performance.md
       - concepts/code-walkthrough.md
   - Reference:
       - reference/commands.md
+      - reference/options.md
       - reference/configuration.md
       - Python API:
           - reference/training-api.md
           - reference/client-api.md
+          - reference/script-api.md
           - reference/task-api.md
           - reference/errors.md
       - reference/files.md
@@ -128,23 +129,3 @@ markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences
   - toc: { permalink: true, toc_depth: 3 }
-
-hooks: [scripts/docs_tables.py]
-watch: [paramserver, nodes]
-
-plugins:
-  - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [., kernels]
-          options:
-            docstring_options: { returns_multiple_items: false, returns_named_value: false }
-            docstring_section_style: list
-            filters: ["!^_"]
-            heading_level: 3
-            members_order: source
-            show_root_full_path: false
-            show_root_heading: true
-            show_signature_annotations: false
-            show_source: false

@@ -8,11 +8,12 @@ This package is the parameter server, and the part of training that knows no mod
 compute gradients are in `nodes`. Each subpackage below may import only those that follow it.
 
 - `cli`: the command framework, and the commands that operate a cluster.
-- `daemon`: keeps a run over SSH going on its hosts while the user's machine is away.
-- `launch`: starts and supervises peers, on this machine, over SSH or on a cluster manager.
+- `remote`: runs that outlive their submitter, on SSH hosts or on a standing cluster.
+- `launch`: starts and supervises peers, on this machine or on a cluster manager.
 - `peer`: one process of a cluster. Start reading at `peer.peer`, which assembles the parts below.
 - `monitor`: status, health, progress, diagnostics and the cost model.
 - `training`: the driver and the workers of a run.
+- `files`: the file service, and the cache on each machine.
 - `checkpoint`: checkpoints of runs and of tables, and the storage that holds them.
 - `client`: the handles with which programs pull weights and push gradients.
 - `scheduler`: assigns a run's examples to its workers.

@@ -203,22 +203,37 @@ class ClusterConfig(Section):
 
     Attributes:
         name: The cluster's name; peers and clients must agree on it.
+        zookeeper: The ZooKeeper ensemble that coordinates the peers.
+        host: The address to listen on. Anything but loopback requires a secret, ``tls`` or
+            ``insecure``.
+        port: The port to listen on; 0 picks a free port.
+        advertise: The name or IP address at which other peers connect to this one. Defaults to ``host``
+            or, if that means all interfaces, to the IP address that reaches the coordinator.
+        secret_file: A private file with the shared secret, at least 32 random bytes, that
+            authenticates peers and clients and encrypts their traffic. Beyond loopback and without
+            ``tls``, it defaults to ``~/.paramserver-NAME.secret``, which ``start`` creates when it
+            starts the cluster NAME. During a rotation it has several secrets, one per line: the
+            first is used, and all are accepted. Running processes follow its changes.
+        replicas: The number of replicas of each slice, each on a different peer.
+        storage: A folder that all shards share, or an object store URL such as ``s3://bucket/prefix``,
+            for the cluster's durable state. Initialize it once with ``paramserver storage init``.
+            The cluster writes under ``STORAGE/NAME``. Set it on
+            every shard of a standing cluster, or on none; peers that ``train`` starts ignore it.
         peers: The number of peers to start, each both a shard and a worker. A script's peer is two
             processes. Unless ``workers`` is given, a local run of a recipe chooses the number that
             suits its model and the machine, and any other run starts 2.
-        min_auto_peers: The fewest peers that a local run of a recipe chooses for itself, and keeps
-            in use. With 2, it trains on when a peer dies, instead of restarting from a checkpoint.
         shards: The number of dedicated local shards. Requires ``workers``, and then defaults to 1.
         workers: The number of dedicated local workers.
-        replicas: The number of replicas of each slice, each on a different peer.
+        min_workers: The number of workers that a run on an existing cluster waits for before it
+            starts. A script also waits for all workers that it launches itself.
+        min_auto_peers: The fewest peers that a local run of a recipe chooses for itself, and keeps
+            in use. With 2, it trains on when a peer dies, instead of restarting from a checkpoint.
         placement_group: A label for shards that are well connected with each other; not a failure
             domain. All replicas stay in the group with the most hosts as long as that group is large
             enough. Shards without a label form a group too, so it is enough to label the shard that is
             behind a slow link.
         min_slice_bytes: The minimum size of a slice of a new run's weights, from 4 KiB to 4 MiB;
             by default, the slices follow the model's size and the number of hosts.
-        min_workers: The number of workers that a run on an existing cluster waits for before it
-            starts. A script also waits for all workers that it launches itself.
         min_in_use: The fewest workers that a run keeps in use, even if it would be faster with more
             spares. With 2 or more, it also keeps two hosts. Defaults to the largest of ``peers``,
             ``workers``, ``replicas`` and ``min_workers`` that you have set, or else to 1.
@@ -239,30 +254,15 @@ class ClusterConfig(Section):
         failure_timeout: How long a peer, or a link between two shards, may be silent before its
             replicas are replaced; at least 1. Raise it if the network or the machines pause for
             longer. The defaults of ``session_timeout`` and ``timeout`` then grow in proportion.
-        host: The address to listen on. Anything but loopback requires a secret, ``tls`` or
-            ``insecure``.
-        port: The port to listen on; 0 picks a free port.
-        advertise: The name or IP address at which other peers connect to this one. Defaults to ``host``
-            or, if that means all interfaces, to the IP address that reaches the coordinator.
-        secret_file: A private file with the shared secret, at least 32 random bytes, that
-            authenticates peers and clients and encrypts their traffic. Beyond loopback and without
-            ``tls``, it defaults to ``~/.paramserver-NAME.secret``, which ``start`` creates when it
-            starts the cluster NAME. During a rotation it has several secrets, one per line: the
-            first is used, and all are accepted. Running processes follow its changes.
         tls: Your own certificates, instead of the secret or in addition to it.
         insecure: Whether to allow unencrypted connections from other machines if there is no
             secret, and to ignore the default ``secret_file``.
         shared_cache: A directory or an object store URL that the driver and the workers can reach.
             `train` copies its prepared data there, and workers then fetch it from there instead of
             from the driver. A worker's own setting overrides the run's.
-        storage: A folder that all shards share, or an object store URL such as ``s3://bucket/prefix``,
-            for the cluster's durable state. Initialize it once with ``paramserver storage init``.
-            The cluster writes under ``STORAGE/NAME``. Set it on
-            every shard of a standing cluster, or on none; peers that ``train`` starts ignore it.
         checkpoint_interval: With ``storage``, how often a table that has changed is checkpointed.
         restore_delay: With ``storage``, how long a cluster that has fewer shards than a table had
             waits for the next shard to join before it restores the table.
-        zookeeper: An external coordinator.
         generation: Increase this after wiping the coordinator, so that leader terms keep increasing.
     """
 

@@ -1,8 +1,7 @@
 """Generates the tables and plots of the README and of the page on performance from recorded results.
 
 ``results/tables.toml`` lists the rows of each table. In a document, the table NAME stands between the
-lines ``<!-- results NAME -->`` and ``<!-- end of results -->``. Unlike the reference tables of
-``scripts/docs_tables.py``, these are committed, because the README is read without MkDocs.
+lines ``<!-- results NAME -->`` and ``<!-- end of results -->``.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""Lists the public API: Python's names and arguments, the commands' options, and the settings.
+"""Lists the stable API: Python's names and arguments, the commands' options, and a peer's settings.
 
+The stable names and commands are those that the reference describes above its heading "Experimental".
 The Python API is read from the source, because importing it would need every optional dependency.
 """
 
@@ -11,28 +12,28 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-import yaml
-
-from nodes.builtin.recipe.config import Recipe
 from nodes.cli.main import PARAMSERVER
-from nodes.frameworks.settings import ScriptConfig
 from paramserver.config import PeerConfig
 from tests.harness.process import ROOT
 from tests.harness.releases.lists import ANY_DEFAULT, Entries, Sections
 from tests.harness.releases.schemas import list_fields
 
-REFERENCE_PAGES = ("training-api.md", "client-api.md")
+API_PAGES = ("training-api.md", "client-api.md", "script-api.md")
 ERROR_MODULES = ("paramserver.errors", "nodes.errors")
 INTERNAL_MEMBERS = (
-    r"(Client|SyncClient|TrainedModel|TorchRun|JaxRun)\.__init__",
-    r"(Graph|Sequential|Layer|Spark\w+)\.(output_configs|output_names|reads_ids|rows_spec|window)",
+    r"(Client|SyncClient|TorchRun|JaxRun)\.__init__",
     r"TrainResult\.(update|describe_version|write)",
-    r"TrainedModel\.(model|schema|rows)",
     r"TableClient\.(router|me)",
-    r"Embedding(Bag)?\.(anchor|source|attach|register_parameter)",
-    r"Strategy\.[a-z]\w*",
 )
-"""Members of public classes that only this project, or the library that it extends, may use."""
+"""Members of stable classes that only this project may use."""
+EXPERIMENTAL_ARGUMENTS = (
+    "paramserver train.--follow",
+    "paramserver predict.--version",
+    "paramserver.Client.create_table.versioned",
+    "paramserver.SyncClient.create_table.versioned",
+    "paramserver.torch.prepare.row_slices",
+)
+"""The arguments of stable commands and functions that belong to an experimental feature."""
 _OPTIONAL = f" = {ANY_DEFAULT}"
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 Definition = tuple[str, Any]
@@ -40,33 +41,41 @@ Definition = tuple[str, Any]
 
 
 def list_api() -> Sections:
-    settings: Entries = {}
-    for name, cls in {"recipe": Recipe, "script": ScriptConfig, "peer": PeerConfig}.items():
-        settings |= list_fields(name, cls, with_defaults=False)
-    commands = dict(_commands("paramserver", PARAMSERVER))
-    return {"python": dict(_python()), "commands": commands, "settings": settings}
+    sections: dict[str, Entries] = {"python": dict(_python()), "commands": dict(_commands())}
+    for name in EXPERIMENTAL_ARGUMENTS:
+        (section,) = (entries for entries in sections.values() if name in entries)
+        del section[name]
+    return sections | {"settings": list_fields("peer", PeerConfig, with_defaults=False)}
 
 
-def _commands(path: str, command: Any) -> Iterator[tuple[str, str]]:
-    yield path, "command"
-    if hasattr(command, "commands"):
-        for name, inner in command.commands.items():
-            yield from _commands(f"{path} {name}", inner)
-        return
-    for parameter in command.load(path).params:
-        if parameter.param_type_name == "option" and not parameter.hidden:
-            for option in (*parameter.opts, *parameter.secondary_opts):
-                yield f"{path}.{option}", "option" + ("" if parameter.required else _OPTIONAL)
+def _stable_entries(page: str) -> list[str]:
+    """Return the entries of a reference page's generated blocks, up to its experimental part."""
+    text, _ = (ROOT / "docs/reference" / page).read_text().split("\n## Experimental\n")
+    blocks = re.findall(r"<!-- generated \w+\s(.*?)-->", text, re.DOTALL)
+    return [entry for block in blocks for entry in block.strip().splitlines()]
+
+
+def _commands() -> Iterator[tuple[str, str]]:
+    for name in _stable_entries("options.md"):
+        path = f"paramserver {name}"
+        yield path, "command"
+        command: Any = PARAMSERVER
+        for word in name.split():
+            command = command.commands[word]
+        for parameter in command.load(path).params:
+            if parameter.param_type_name == "option" and not parameter.hidden:
+                for option in (*parameter.opts, *parameter.secondary_opts):
+                    yield f"{path}.{option}", "option" + ("" if parameter.required else _OPTIONAL)
 
 
 def _python() -> Iterator[tuple[str, str]]:
-    documented = dict(_documented())
+    stable = dict(_stable_definitions())
     for path in sorted((ROOT / "paramserver").glob("*.py")):
         module = f"paramserver.{path.stem}".removesuffix(".__init__")
         for name in _exported(module):
-            if (found := _find(module, name)) is not None:
-                yield from _describe(f"{module}.{name}", found, documented.pop(found, None))
-    for found, members in documented.items():  # the classes of the objects that those return
+            if (found := _find(module, name)) in stable:
+                yield from _describe(f"{module}.{name}", found, stable.pop(found))
+    for found, members in stable.items():  # the classes of the objects that those return
         yield from _describe(found[1].name, found, members)
     for module in ERROR_MODULES:
         for node in _parse(module).body:
@@ -74,17 +83,15 @@ def _python() -> Iterator[tuple[str, str]]:
                 yield f"{module}.{node.name}", "error"
 
 
-def _documented() -> Iterator[tuple[Definition, list[str] | None]]:
-    """Yield what the reference pages show, each with the methods that they show; None for all."""
-    for page in REFERENCE_PAGES:
-        text = (ROOT / "docs/reference" / page).read_text()
-        for module, name, block in re.findall(
-            r"^::: (\S+)\.(\w+)\n((?: +.*\n)*)", text, re.MULTILINE
-        ):
-            members = yaml.safe_load(block)["options"].get("members") if block else None
+def _stable_definitions() -> Iterator[tuple[Definition, list[str] | None]]:
+    """Yield each stable class and function, with the methods that its page shows; None for all."""
+    for page in API_PAGES:
+        for entry in _stable_entries(page):
+            path, colon, members = entry.partition(":")
+            module, _, name = path.rpartition(".")
             found = _find(module, name)
             assert found is not None, f"{module} has no {name}"
-            yield found, [] if members is False else members
+            yield found, members.split() if colon else None
 
 
 def _exported(module: str) -> list[str]:

@@ -16,7 +16,7 @@ from tests.harness.skips import ALLOWED_SKIPS
 
 IS_ROOT = os.geteuid() == 0
 SYSTEM_POCL = Path("/etc/OpenCL/vendors/pocl.icd").exists()
-EVERYWHERE = "<tests><scripts/benchmarks/tests>"
+EVERYWHERE = "<tests><scripts/benchmarks/tests><scripts/reference/tests>"
 TOOLS = (
     "awk bash cat chmod cksum cp dirname env find flock grep head mkdir mktemp mv readlink rm "
     "git nice tail touch"

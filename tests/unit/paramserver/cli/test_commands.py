@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -57,12 +56,6 @@ def test_help_fits_80_columns(name: str) -> None:
     assert not re.search(r"--[\w-]*…", out), "an option's name is cut off"
     examples = out.partition(" Examples:")[2].strip().splitlines()
     assert all(line.strip().startswith(f"paramserver {name}") for line in examples), "it is wrapped"
-
-
-@pytest.mark.parametrize("name", ALL)
-def test_the_reference_names_every_command(name: str) -> None:
-    text = (Path(__file__).parents[4] / "docs/reference/commands.md").read_text()
-    assert re.search(rf"^\| `paramserver {name}[ `]", text, re.MULTILINE)
 
 
 def test_results_are_printed_as_json() -> None:
