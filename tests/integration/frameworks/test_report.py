@@ -12,7 +12,7 @@ import pytest
 
 from nodes.frameworks.check.report import TOLERANCES
 from paramserver.monitor.doctor.report import REPORT_FILE
-from tests.harness.documents import readme_commands
+from tests.harness.documents import readme_sections
 from tests.harness.managers.ssh_runs import open_lab
 from tests.harness.process import ROOT, run
 
@@ -56,7 +56,7 @@ def assert_trained(training: Any, precisions: list[str]) -> None:
 
 
 def test_the_report_passes_on_a_cpu(tmp_path: Path) -> None:
-    assert readme_commands("Test your GPU") == ["paramserver doctor --report"]
+    assert "`paramserver doctor --report`" in readme_sections()["paramserver"]
     document = report(tmp_path, "", code=0)
     assert_trained(document["pytorch"], list(TOLERANCES))
     assert [list(one["plain"]) for one in document["pytorch"]["workers"]] == 2 * [list(TOLERANCES)]

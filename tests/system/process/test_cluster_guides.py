@@ -16,7 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.numpy_scripts.runs import ENV, assert_trained, copy_script
+from tests.harness.documents import code_blocks, readme_sections
+from tests.harness.numpy_scripts.runs import assert_trained, copy_script
 from tests.harness.process import (
     POLL_SECONDS,
     ROOT,
@@ -98,24 +99,48 @@ def bash_blocks(text: str) -> list[str]:
 
 
 def test_cluster_of_the_readme(tmp_path: Path) -> None:
-    section = (ROOT / "README.md").read_text().split("## A cluster\n")[1].split("\n## ")[0]
-    (zookeeper,) = re.findall(r"`(\./scripts/zookeeper.*?)`", section)
+    section = readme_sections()["A cluster"].replace("--epochs 1000", "--epochs 30")
     (commands,) = bash_blocks(section)
-    (kill,) = re.findall(r"`(kill .*?)`", section)
-    with open_terminal(copy_script(tmp_path), **ENV, **WITH_SPARES) as terminal:
-        terminal.enter(f"(TMPDIR=$PWD {zookeeper} &)", until="serving")  # no job of this shell
-        output = terminal.enter(commands)
-        assert re.search(r"^test accuracy 0\.9", output, re.MULTILINE)
-        assert '"kind":"zookeeper"' in output
+    zookeeper, status, kill_leader, stop = re.findall(
+        r"`((?:\./scripts/|paramserver status|kill )[^`]*)`", section
+    )
+    (election,) = code_blocks("README.md", "text")
+    hold = Hold(tmp_path, gradients=40)
+    env = {**THROTTLED_ENV, **hold.env, **WITH_SPARES}
+    with open_terminal(copy_script(tmp_path), **env) as terminal:
+        terminal.enter(f"TMPDIR=$PWD {zookeeper}", until="serving")
+        # In the background, the training leaves this shell free to stand in for the second terminal.
+        output = terminal.enter(f"{commands.strip()} & run=$!", until=" step ")
+        assert "pushing deltas" in output
         assert re.search(r"must stay on: .* no shard has cluster.storage", output)
+        assert "listening on" not in output, "the peers' logs would garble the progress bar"
+
+        def is_balanced() -> bool:
+            output = terminal.enter(status)
+            assert re.search(r"shard-1 .*, leader ", output)
+            return len(re.findall(r"shard \([1-9] primary slices?, [1-9] backup", output)) == 2
+
+        terminal.wait_until(is_balanced)
+        assert '"kind":"zookeeper"' in terminal.enter("curl -sS 127.0.0.1:8082/status")
+
+        # Any peer may be elected. The README shows the usual one, which has joined first.
+        output = terminal.enter(kill_leader, until="was elected leader")
+        assert election.strip() in re.sub(r"worker-\d was elected", "shard-2 was elected", output)
+        hold.release()
+        assert re.search(r"^test accuracy 0\.9", terminal.enter("wait $run"), re.MULTILINE)
+        (path,) = tmp_path.glob("runs/digits-*/result.json")
+        assert json.loads(path.read_text())["restarts"] == 0
+
+        (tmp_path / "task.py").write_text(*code_blocks("docs/how-to/custom-task.md", "python"))
+        assert "weights [3.0, -2.0, 1.0]" in terminal.enter("python task.py")
 
         # A script's run takes the same file, even if a peer has the port that it names.
-        terminal.enter("echo 'status.port = 8081' >> cluster.toml")
-        terminal.enter("paramserver run --config cluster.toml --workers 1 code/fit.py")
-        assert re.search(r"run fit-\S+ started", terminal.output), "the peers must see it"
+        terminal.enter("printf '[status]\\nport = 8082\\n' >> cluster.toml")
+        terminal.enter("paramserver run --config cluster.toml --workers 2 code/fit.py")
         assert re.search(r"must stay on: .* script, even with cluster.storage", terminal.output)
         assert_trained(tmp_path)
-        terminal.enter(f"{kill}; wait")
+        assert re.search(r"run fit-\S+ started", (tmp_path / "shard-2.log").read_text())
+        terminal.enter(f"{stop}; wait")
 
 
 def test_operations_guide(tmp_path: Path) -> None:

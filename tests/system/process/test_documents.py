@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from tests.harness.documents import code_blocks, readme_commands, readme_sections
+from tests.harness.documents import code_blocks, readme_commands, readme_output, readme_sections
 from tests.harness.process import ROOT, Running, environment, run
 from tests.harness.wheels import PACKAGES, Environment, build
 from tests.harness.zookeeper.server import LocalEnsemble
@@ -102,14 +102,35 @@ def test_shell_examples(tmp_path: Path, python: str, document: str) -> None:
         assert [float(value) > 0.8 for value in accuracies] == [True]
 
 
+@also_with_the_wheel
+def test_the_first_command_of_the_readme_prints_what_it_shows(tmp_path: Path, python: str) -> None:
+    def without_figures(text: str) -> str:
+        return re.sub(r"\d{8}-\d{6}-\w{4}|\d[\d.,]*", "N", text)
+
+    (command,) = readme_commands("paramserver")
+    done = subprocess.run(
+        shlex.split(command),
+        cwd=tmp_path,
+        env=environment(**activated(python)),
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=110,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout
+    assert re.search(r"^test accuracy 0\.9", done.stdout, re.MULTILINE)
+    for line in readme_output():
+        assert without_figures(line) in without_figures(done.stdout)
+
+
 def test_each_section_of_the_readme_with_commands_has_a_test() -> None:
     assert [heading for heading in readme_sections() if readme_commands(heading)] == [
-        "paramserver",  # integration/managers/ssh/test_readme.py
+        "paramserver",  # this file
         "Set up",  # which CI itself follows
-        "A script on several machines",  # test_readme.py too
-        "A built-in model",  # this file
         "A cluster",  # test_cluster_guides.py
-        "Test your GPU",  # integration/frameworks/test_report.py
+        "A built-in model",  # this file
+        "A script on several machines",  # integration/managers/ssh/test_readme.py
     ]
     assert code_blocks("docs/index.md", "bash")[0].splitlines() == readme_commands("paramserver")
 
@@ -136,14 +157,12 @@ def test_readme_training_example(tmp_path: Path, python: str) -> None:
     assert float(out.split()[0]) > 0.8
 
 
-LINE = re.escape("weights [3.0, -2.0, 1.0]")
 ROW = re.escape("[7] [[0.5, 1.0]]")
 
 
 @pytest.mark.parametrize(
     ("python", "document", "instances", "result"),
     [
-        pytest.param("checkout", "docs/how-to/custom-task.md", 1, LINE, marks=pytest.mark.long),
         ("checkout", "docs/how-to/rows.md", 1, ROW),
         pytest.param("wheel", "docs/how-to/rows.md", 1, ROW, marks=WHEEL),
         pytest.param(

@@ -1,4 +1,4 @@
-"""The README's commands for a script work as written, and print what it shows."""
+"""The README's commands for a script work as written."""
 
 import re
 import shlex
@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.harness.documents import readme_commands, readme_output, readme_sections
+from tests.harness.documents import readme_commands
 from tests.harness.managers.laptop import TIMEOUT, Laptop
 from tests.harness.managers.ssh_runs import open_lab
 from tests.harness.process import ROOT
@@ -27,10 +27,6 @@ def execute(laptop: Laptop, command: str) -> str:
     return running.stderr + output.decode()
 
 
-def without_figures(text: str) -> str:
-    return re.sub(r"\d{8}-\d{6}-\w{4}|\d[\d.,]*", "N", text)
-
-
 def test_the_commands_for_a_script() -> None:
     with open_lab(2) as lab:
         laptop = lab.laptop
@@ -38,18 +34,12 @@ def test_the_commands_for_a_script() -> None:
         laptop.variables["PARAMSERVER_LAUNCH__SSH__PYTHON"] = sys.executable  # they have no index
         saved = laptop.project / "digits.pt"
 
-        (first,) = readme_commands("paramserver")
-        printed = execute(laptop, first)
-        for line in readme_output():
-            assert without_figures(line.replace("box", "host")) in without_figures(printed)
-        saved.unlink()
-
-        commands = readme_commands(SECTION)
-        checked, _, attached = (execute(laptop, command) for command in commands)
-        assert checked.count("bit for bit (disturbed after step") == 3
-        assert float(re.findall(r"accuracy ([\d.]+)", attached)[0]) > 0.88
-        saved.unlink()
-
-        (local,) = re.findall(r"`(paramserver [^`]+)`", readme_sections()[SECTION])
+        local, check, detach, attach = readme_commands(SECTION)
         execute(laptop, local)
+        saved.unlink()
+
+        assert execute(laptop, check).count("bit for bit (disturbed after step") == 3
+
+        assert "host1: ready" in execute(laptop, detach)
+        assert float(re.findall(r"accuracy ([\d.]+)", execute(laptop, attach))[0]) > 0.88
         assert saved.exists()
