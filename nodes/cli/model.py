@@ -57,7 +57,9 @@ Sql = Annotated[
 Device = Annotated[str, typer.Option(help="auto, cpu, gpu, numpy, or a device index or name.")]
 ModelVersion = Annotated[
     int | None,
-    typer.Option("--version", min=1, help="A version of `train --follow`. Default: the newest."),
+    typer.Option(
+        "--version", min=1, help="Experimental. A version of `train --follow`. Default: the newest."
+    ),
 ]
 HostOrDevice = Annotated[
     str, typer.Option(help="numpy (float64), or auto, cpu, gpu, a device index or name (float32).")

@@ -40,7 +40,10 @@ def train(
     data: options.Data = None,
     label: options.Label = None,
     follow: Annotated[
-        bool, typer.Option("--follow", help="Keep learning from each new file of a folder.")
+        bool,
+        typer.Option(
+            "--follow", help="Experimental. Keep learning from each new file of a folder."
+        ),
     ] = False,
 ) -> None:
     """Train a model on peers that this command starts, or on a running cluster.

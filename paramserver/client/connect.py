@@ -154,8 +154,8 @@ class Client:
             microbatches: If None, each push is applied as it arrives (ASP). Otherwise the table is
                 synchronous (BSP): each update uses the mean gradient of this many
                 `TableClient.push_microbatch` calls.
-            versioned: If True, the table takes no gradients. A writer sets its weights with
-                `TableClient.publish`, and ``initial`` is version 0, which fixes the dtypes.
+            versioned: Experimental. If True, the table takes no gradients. A writer sets its weights
+                with `TableClient.publish`, and ``initial`` is version 0, which fixes the dtypes.
             min_slice_bytes: The minimum size of a slice, by default 500 kB or more. Smaller slices
                 spread a small table over more shards.
             exist_ok: Open the table if it exists with the same shapes and settings, so
@@ -438,6 +438,7 @@ async def connect(
         Unreachable: No peer responds at ``address``.
         NotReady: ZooKeeper is unreachable, or knows no peer of this cluster.
         AuthenticationFailed: The cluster has a different name, secret or certificate authority.
+        VersionMismatch: This client is too new or too old for the cluster.
         PermissionDenied: The cluster does not accept the credential, which may have expired.
 
     Example:

@@ -484,7 +484,7 @@ class SyncClient:
             optimizer: Applies pushed gradients. Defaults to plain SGD with learning rate 0.1.
             microbatches: The number of microbatches per BSP step; if None, pushes are applied as they
                 arrive.
-            versioned: If True, a writer sets the weights with `SyncTable.publish`.
+            versioned: Experimental. If True, a writer sets the weights with `SyncTable.publish`.
             min_slice_bytes: The minimum size of a slice, by default 500 kB or more.
             exist_ok: Open the table if it exists with the same shapes and settings.
 
@@ -605,6 +605,7 @@ def connect_sync(
         Unreachable: No peer responds at ``address``.
         NotReady: ZooKeeper is unreachable, or knows no peer of this cluster.
         AuthenticationFailed: The cluster has a different name, secret or certificate authority.
+        VersionMismatch: This client is too new or too old for the cluster.
         PermissionDenied: The cluster does not accept the credential, which may have expired.
 
     Example:

@@ -55,7 +55,7 @@ class TableClient:
 
     Get one from `Client.create_table` or `Client.open_table`. Weights and gradients have the
     structure and shapes of the value that the table was created with: an array, or nested dicts,
-    lists and tuples of arrays (see `paramserver.client.values`).
+    lists and tuples of arrays.
 
     On a cluster with ``cluster.storage``, a table that loses all replicas of a slice goes back to its
     last `checkpoint`. All calls of its handles then raise `RolledBack`: open the table again. The
@@ -63,8 +63,6 @@ class TableClient:
 
     Attributes:
         name: The table's name.
-        router: Sends the handle's requests.
-        me: The name under which the handle numbers its pushes; no other handle may push under it.
 
     Example:
         ```python

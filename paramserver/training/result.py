@@ -76,8 +76,8 @@ class Result:
             model of an earlier attempt.
         rows: The number of rows in each sparse table of that model; empty for a dense model.
         checkpoint: Directory of the final checkpoint, or None.
-        version: The newest version of a follow run, or None. The test metrics are then the score of
-            its file before that was learned.
+        version: Experimental. The newest version of a follow run, or None. The test metrics are then
+            the score of its file before that was learned.
         resume: Command that resumes an unfinished run, or None without a checkpoint.
         stopped_because: Why training ended before the last epoch, or None.
         validation: The ``last`` and the ``best`` validation, or None without validation.

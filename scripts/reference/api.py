@@ -32,9 +32,9 @@ def describe_objects(entries: list[str]) -> str:
     """Describe functions, classes and methods.
 
     Args:
-        entries: The full path of each; a module stands for its public classes. A class is followed by
-            its own public members. If the entry has a colon, it is instead followed by the members
-            that are listed after that, which may be inherited.
+        entries: The full path of each; a module stands for its public classes, with their bases.
+            A class is followed by its own public members. If the entry has a colon, it is instead
+            followed by the members that are listed after that, which may be inherited.
     """
     parts: list[str] = []
     for entry in entries:
@@ -43,13 +43,20 @@ def describe_objects(entries: list[str]) -> str:
         objects = [one for one in _public(found) if one.is_class] if found.is_module else [found]
         for one in objects:
             members = [one.all_members[name] for name in names.split()] if colon else _public(one)
-            parts += _describe_with_members(one, members)
+            parts += _describe_with_members(one, members, shows_bases=found.is_module)
     return "\n\n".join(parts)
 
 
 def quote_docstrings(entries: list[str]) -> str:
     """Return the docstrings of the modules or classes with these full paths, without headings."""
     return "\n\n".join(part for path in entries for part in _sections(_find(path)))
+
+
+def list_attributes(entries: list[str]) -> str:
+    """List only the attributes of the classes with these full paths, such as of an internal base."""
+    sections = [section for path in entries for section in _find(path).docstring.parsed]
+    items = [item for one in sections if one.kind.value == "attributes" for item in one.value]
+    return "\n".join(map(_list_item, items))
 
 
 @functools.cache
@@ -84,10 +91,12 @@ def _public(parent: Any) -> list[Any]:
     ]
 
 
-def _describe_with_members(found: Any, members: list[Any]) -> Iterator[str]:
+def _describe_with_members(found: Any, members: list[Any], *, shows_bases: bool) -> Iterator[str]:
     """Yield the paragraphs about an object, and then those about some of its members."""
     name = f"{found.parent.name}.{found.name}" if found.parent.is_class else found.name
     yield f"### `{name}`"
+    if shows_bases and found.bases:
+        yield f"Derived from {', '.join(f'`{base}`' for base in found.bases)}."
     yield from _describe(found)
     for member in members:
         yield f"#### `{name}.{member.name}`"
@@ -108,16 +117,23 @@ def _signature(found: Any) -> str:
     """
     if found.is_function:
         keyword = "async def" if "async" in found.labels else "def"
-        words = list(_parameters(found))
-    elif found.is_class:
+    elif found.is_class and any(one.kind.value == "parameters" for one in found.docstring.parsed):
         keyword = "class"
-        words = [str(base) for base in found.bases]
-        if any(section.kind.value == "parameters" for section in found.docstring.parsed):
-            words = list(_parameters(found))
     else:
         return ""
-    text = f"{keyword} {found.name}({', '.join(words)})" if words or found.is_function else ""
-    return textwrap.fill(text, LINE_LENGTH, subsequent_indent="    ")
+    text = f"{keyword} {found.name}({', '.join(_parameters(found))})"
+    # A decorator such as `asynccontextmanager` changes how a function is called.
+    decorators = [f"@{one.value}" for one in found.decorators] if found.is_function else []
+    return "\n".join([*decorators, textwrap.fill(text, LINE_LENGTH, subsequent_indent="    ")])
+
+
+def _value(default: Any) -> str:
+    """Return the source of a default, with the value in place of one of our constants."""
+    if isinstance(default, griffe.ExprName) and default.canonical_path.startswith(PACKAGES):
+        constant = _find(default.canonical_path)
+        if constant.is_attribute:
+            return _value(constant.value)
+    return str(default)
 
 
 def _parameters(found: Any) -> Iterator[str]:
@@ -133,7 +149,7 @@ def _parameters(found: Any) -> Iterator[str]:
             if parameter.kind is griffe.ParameterKind.keyword_only and not has_star:
                 has_star = True
                 yield "*"
-            default = "" if parameter.default is None else f"={parameter.default}"
+            default = "" if parameter.default is None else f"={_value(parameter.default)}"
             yield f"{parameter.name}{default}"
 
 
@@ -153,6 +169,7 @@ def _sections(found: Any) -> Iterator[str]:
             yield f"**{LIST_TITLES[kind]}**"
             yield "\n".join(map(_list_item, section.value))
         elif kind == "examples":
+            yield "**Example**"
             for part, text in section.value:
                 yield prose(text) if part.value == "text" else f"```pycon\n{text}\n```"
         elif kind == "admonition":

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from nodes.cli.main import PARAMSERVER
-from scripts.reference.markdown import prose, table
+from scripts.reference.markdown import one_line, prose
 
 
 def describe_commands(entries: list[str]) -> str:
@@ -13,7 +13,7 @@ def describe_commands(entries: list[str]) -> str:
     return "\n\n".join(map(_describe, entries))
 
 
-def load_command(name: str) -> Any:
+def _load(name: str) -> Any:
     """Return the Click command for the words after ``paramserver``."""
     command: Any = PARAMSERVER
     for word in name.split():
@@ -23,13 +23,13 @@ def load_command(name: str) -> Any:
 
 def _describe(name: str) -> str:
     """Describe one command."""
-    command = load_command(name)
+    command = _load(name)
     context = command.context_class(command)
     usage = " ".join(["paramserver", name, *command.collect_usage_pieces(context)])
     parts = [f"### {name}", f"```\n{usage}\n```", prose(command.help)]
     records = filter(None, (parameter.get_help_record(context) for parameter in command.params))
-    if rows := [[f"`{spelling}`", text] for spelling, text in records]:
-        parts.append(table(["Argument or option", "Description"], rows))
+    if items := [f"- `{spelling}`: {one_line(text)}" for spelling, text in records]:
+        parts.append("\n".join(items))
     if examples := command.epilog.removeprefix("Examples:").strip():
         parts.append(f"```\n{examples}\n```")
     return "\n\n".join(parts)

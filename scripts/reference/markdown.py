@@ -17,13 +17,19 @@ def one_line(text: str) -> str:
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Return a table.
-
-    A bar would end a cell. GitHub and MkDocs disagree on how it is escaped inside backticks, so the
-    alternatives that it separates are written with "or".
-    """
+    """Return a table."""
     lines = [f"| {' | '.join(headings)} |", f"{'|---' * len(headings)}|"]
-    for row in rows:
-        cells = (one_line(cell.replace("|", " or ")) for cell in row)
-        lines.append(f"| {' | '.join(cells)} |")
+    lines += [f"| {' | '.join(map(_cell, row))} |" for row in rows]
     return "\n".join(lines)
+
+
+def _cell(text: str) -> str:
+    """Return the text of a cell, in which a bar must not end the cell.
+
+    GitHub and MkDocs disagree on how a bar is escaped between backticks, so such code becomes HTML.
+    """
+
+    def as_html(code: re.Match[str]) -> str:
+        return f"<code>{code[1]}</code>" if "|" in code[1] else code[0]
+
+    return re.sub(r"`([^`]*)`", as_html, one_line(text)).replace("|", "&#124;")

@@ -31,15 +31,22 @@ GENERATORS: dict[str, Callable[[list[str]], str]] = {
     "metrics": tables.describe_metrics,
     "commands": commands.describe_commands,
     "api": api.describe_objects,
+    "attributes": api.list_attributes,
     "docstring": api.quote_docstrings,
 }
 
 
 def stale_pages() -> dict[Path, str]:
-    """Return the new text of each page whose generated text is out of date."""
+    """Return the new text of each page whose generated text is out of date.
+
+    Raises:
+        ValueError: A block lacks its end, so that filling it would delete the text up to the next one.
+    """
     stale = {}
     for page in sorted((ROOT / "docs").rglob("*.md")):
         old = page.read_text(encoding="utf-8")
+        if len(BLOCK.findall(old)) != old.count("<!-- generated "):
+            raise ValueError(f"{page}: a generated block has no end")
         new = BLOCK.sub(_fill, old)
         if new != old:
             stale[page] = new

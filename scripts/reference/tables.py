@@ -17,7 +17,7 @@ def describe_keys(entries: list[str]) -> str:
         entries: One entry, ``package.module:Model``, which may follow a prefix for its keys.
 
     Raises:
-        ValueError: The docstring lacks a key.
+        ValueError: The docstring lacks a key, or has one that the model lacks.
     """
     (entry,) = entries
     prefix, _, path = entry.rpartition(" ")
@@ -25,8 +25,8 @@ def describe_keys(entries: list[str]) -> str:
     introduction, _, attributes = (inspect.getdoc(model) or "").partition("\nAttributes:\n")
     attributes = re.split(r"\n(?=\S)", attributes)[0]  # up to the next section
     described = dict(re.findall(r"^    (\w+): (.*(?:\n {8}.*)*)", attributes, re.MULTILINE))
-    if missing := model.model_fields.keys() - described.keys():
-        raise ValueError(f"the docstring of {path} does not describe {sorted(missing)}")
+    if names := model.model_fields.keys() ^ described.keys():
+        raise ValueError(f"{path} and its docstring differ in the keys {sorted(names)}")
     rows = []
     for name, description in described.items():
         field = model.model_fields[name]

@@ -56,8 +56,8 @@ def load_model(model: torch.nn.Module, path: str | os.PathLike[str]) -> list[str
         path: The file.
 
     Returns:
-        The names in the model's state dict that the file lacks, and that keep their values: frozen
-        parameters, frozen rows and constant buffers.
+        The names in the model's state dict that the file lacks, and that keep their values. Those are
+        frozen parameters, frozen rows and constant buffers.
 
     Raises:
         BadCheckpoint: The file is corrupt, holds a different model, or lacks a parameter that

@@ -1,6 +1,7 @@
 """Lists the stable API: Python's names and arguments, the commands' options, and a peer's settings.
 
-The stable names and commands are those that the reference describes above its heading "Experimental".
+The stable names and commands are those that the reference describes above its heading "Experimental",
+except for the arguments, options and attributes whose description begins with that word.
 The Python API is read from the source, because importing it would need every optional dependency.
 """
 
@@ -15,25 +16,12 @@ from typing import Any
 from nodes.cli.main import PARAMSERVER
 from paramserver.config import PeerConfig
 from tests.harness.process import ROOT
-from tests.harness.releases.lists import ANY_DEFAULT, Entries, Sections
+from tests.harness.releases.lists import ANY_DEFAULT, Sections
 from tests.harness.releases.schemas import list_fields
 
 API_PAGES = ("training-api.md", "client-api.md", "script-api.md")
 ERROR_MODULES = ("paramserver.errors", "nodes.errors")
-INTERNAL_MEMBERS = (
-    r"(Client|SyncClient|TorchRun|JaxRun)\.__init__",
-    r"TrainResult\.(update|describe_version|write)",
-    r"TableClient\.(router|me)",
-)
-"""Members of stable classes that only this project may use."""
-EXPERIMENTAL_ARGUMENTS = (
-    "paramserver train.--follow",
-    "paramserver predict.--version",
-    "paramserver.Client.create_table.versioned",
-    "paramserver.SyncClient.create_table.versioned",
-    "paramserver.torch.prepare.row_slices",
-)
-"""The arguments of stable commands and functions that belong to an experimental feature."""
+EXPERIMENTAL = "Experimental"
 _OPTIONAL = f" = {ANY_DEFAULT}"
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 Definition = tuple[str, Any]
@@ -41,34 +29,50 @@ Definition = tuple[str, Any]
 
 
 def list_api() -> Sections:
-    sections: dict[str, Entries] = {"python": dict(_python()), "commands": dict(_commands())}
-    for name in EXPERIMENTAL_ARGUMENTS:
-        (section,) = (entries for entries in sections.values() if name in entries)
-        del section[name]
-    return sections | {"settings": list_fields("peer", PeerConfig, with_defaults=False)}
+    """Return the stable names of Python, of the command line and of a peer's configuration."""
+    return {
+        "python": dict(_python()) | dict(_errors()),
+        "commands": dict(_commands()),
+        "settings": list_fields("peer", PeerConfig, with_defaults=False),
+    }
 
 
-def _stable_entries(page: str) -> list[str]:
-    """Return the entries of a reference page's generated blocks, up to its experimental part."""
-    text, _ = (ROOT / "docs/reference" / page).read_text().split("\n## Experimental\n")
-    blocks = re.findall(r"<!-- generated \w+\s(.*?)-->", text, re.DOTALL)
+def _stable_text(page: str) -> str:
+    """Return a page of the reference, up to its experimental part."""
+    text = (ROOT / "docs/reference" / page).read_text()
+    stable, heading, _ = text.partition(f"\n## {EXPERIMENTAL}\n")
+    assert heading, f"{page} has no heading {EXPERIMENTAL}"
+    return stable
+
+
+def _stable_entries(page: str, kind: str) -> list[str]:
+    """Return the entries of those generated blocks of one kind that are in a page's stable part."""
+    blocks = re.findall(rf"<!-- generated {kind}\s(.*?)-->", _stable_text(page), re.DOTALL)
     return [entry for block in blocks for entry in block.strip().splitlines()]
 
 
+def _is_experimental(name: str, node: Any) -> bool:
+    """Return True if the docstring of a definition marks this argument or attribute."""
+    return f" {name}: {EXPERIMENTAL}." in (ast.get_docstring(node) or "")
+
+
 def _commands() -> Iterator[tuple[str, str]]:
-    for name in _stable_entries("options.md"):
+    """Yield the stable commands and their options."""
+    for name in _stable_entries("options.md", "commands"):
         path = f"paramserver {name}"
         yield path, "command"
         command: Any = PARAMSERVER
         for word in name.split():
             command = command.commands[word]
         for parameter in command.load(path).params:
-            if parameter.param_type_name == "option" and not parameter.hidden:
+            is_shown = parameter.param_type_name == "option" and not parameter.hidden
+            if is_shown and not parameter.help.startswith(EXPERIMENTAL):
                 for option in (*parameter.opts, *parameter.secondary_opts):
                     yield f"{path}.{option}", "option" + ("" if parameter.required else _OPTIONAL)
 
 
 def _python() -> Iterator[tuple[str, str]]:
+    """Yield the stable functions and classes, under the names by which users import them."""
     stable = dict(_stable_definitions())
     for path in sorted((ROOT / "paramserver").glob("*.py")):
         module = f"paramserver.{path.stem}".removesuffix(".__init__")
@@ -77,16 +81,25 @@ def _python() -> Iterator[tuple[str, str]]:
                 yield from _describe(f"{module}.{name}", found, stable.pop(found))
     for found, members in stable.items():  # the classes of the objects that those return
         yield from _describe(found[1].name, found, members)
-    for module in ERROR_MODULES:
-        for node in _parse(module).body:
-            if isinstance(node, ast.ClassDef):
+
+
+def _errors() -> Iterator[tuple[str, str]]:
+    """Yield the errors that the stable part of the API names, and their bases."""
+    named = set(re.findall(r"`(\w+)`", "".join(map(_stable_text, API_PAGES))))
+    for module in reversed(ERROR_MODULES):
+        for node in reversed(
+            _parse(module).body
+        ):  # a base precedes the classes that derive from it
+            if isinstance(node, ast.ClassDef) and node.name in named:
+                named.update(map(ast.unparse, node.bases))
                 yield f"{module}.{node.name}", "error"
 
 
 def _stable_definitions() -> Iterator[tuple[Definition, list[str] | None]]:
     """Yield each stable class and function, with the methods that its page shows; None for all."""
     for page in API_PAGES:
-        for entry in _stable_entries(page):
+        models = [f"{entry.replace(':', '.')}:" for entry in _stable_entries(page, "keys")]
+        for entry in _stable_entries(page, "api") + models:
             path, colon, members = entry.partition(":")
             module, _, name = path.rpartition(".")
             found = _find(module, name)
@@ -126,13 +139,8 @@ def _describe(path: str, found: Definition, methods: list[str] | None) -> Iterat
         yield from _signature(path, node)
         return
     yield path, "class"
-    is_importable = "." in path
     for name, member in dict(_members(found)).items():
-        if any(re.fullmatch(pattern, f"{node.name}.{name}") for pattern in INTERNAL_MEMBERS):
-            continue
-        if name == "__init__" and is_importable:
-            yield from _signature(f"{path}.{name}", member)
-        elif name.startswith("_"):
+        if name.startswith("_"):
             continue
         elif member is None:
             yield f"{path}.{name}", "attribute" + _OPTIONAL
@@ -148,11 +156,14 @@ def _members(found: Definition) -> Iterator[tuple[str, Any]]:
             yield from _members(parent)
     attributes = (ast.get_docstring(cls) or "").partition("Attributes:\n")[2].partition("\n\n")[0]
     for name in re.findall(r"^    (\w+):", attributes, re.MULTILINE):
-        yield name, None
+        if not _is_experimental(name, cls):
+            yield name, None
     for node in cls.body:
         if isinstance(node, _FUNCTIONS):
             yield node.name, node
-        elif isinstance(node, ast.AnnAssign):
+        elif isinstance(node, ast.AnnAssign) and not _is_experimental(
+            ast.unparse(node.target), cls
+        ):
             yield ast.unparse(node.target), None
 
 
@@ -171,7 +182,8 @@ def _signature(path: str, function: Any) -> Iterator[tuple[str, str]]:
         default = "" if index < required else _OPTIONAL
         yield f"{path}.{argument.arg}", f"position {index}{keyword}{default}"
     for argument, value in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True):
-        yield f"{path}.{argument.arg}", "keyword" + ("" if value is None else _OPTIONAL)
+        if not _is_experimental(argument.arg, function):
+            yield f"{path}.{argument.arg}", "keyword" + ("" if value is None else _OPTIONAL)
     for stars, argument in {"*": arguments.vararg, "**": arguments.kwarg}.items():
         if argument is not None:
             yield f"{path}.{stars}", "further arguments" + _OPTIONAL

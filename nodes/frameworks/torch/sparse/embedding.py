@@ -248,7 +248,7 @@ class Embedding(RowModule):
     """
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:
-        """Return the rows, [*, embedding_dim], of int64 or int32 ids of any shape [*]."""
+        """Return the rows, ``[*, embedding_dim]``, of int64 or int32 ids of any shape ``[*]``."""
         positions, rows, _ = self._gather(input)
         return functional.embedding(positions, rows)
 
