@@ -131,6 +131,9 @@ class _Stream:
     def issued(self) -> int:
         return self.finished + len(self.pending)
 
+    def is_capturing(self) -> bool:
+        return False  # PyTorch's optimizers ask whether a graph is being recorded
+
     def finish(self, count: int) -> None:
         while self.finished < count:
             self.finished += 1

@@ -111,7 +111,7 @@ def test_apple_chips_are_different_kinds(device: str, monkeypatch: pytest.Monkey
     ("gpus", "accelerator", "text"),
     [
         (None, None, "^$"),
-        (["0"], None, 'says ".*CUDA.*Install'),
+        (["0"], None, 'says ".*(CUDA|NVIDIA).*Install'),
         (["0"], "cuda", "Move it to the GPU"),
     ],
 )
