@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from itertools import cycle, islice
@@ -279,7 +280,9 @@ def plan_peers(
     for name in (f"shard-{index}" for index in range(shards)):
         options = ("start", *to_options({"--name": name, "device.select": on_shards}), *common)
         commands[name] = PeerCommand("paramserver", options, environment(1))
-    workers = _worker_commands(settings, run, count, slot, script, common)
+    # An existing cluster may have a worker-1 of its own, or the workers of another script.
+    suffix = "" if join is None else f"-{zlib.crc32(run.encode()) % 16**6:06x}"
+    workers = _worker_commands(settings, run, count, slot, script, common, suffix=suffix)
     commands |= workers
     least = cluster.worker_count + shards
     cpus = settings.device.cores or 1
@@ -310,10 +313,13 @@ def _worker_commands(
     slot: int,
     script: Sequence[str],
     common: Sequence[str],
+    *,
+    suffix: str,
 ) -> dict[str, PeerCommand]:
     """Return the commands of ``count`` workers by name, each with its own cores and device.
 
-    ``common`` are the options of all peers. `plan_peers` describes the other arguments.
+    ``common`` are the options of all peers, and ``suffix`` ends each name. `plan_peers` describes the
+    other arguments.
     """
     launch = settings.launch
     if settings.cluster.dedicated or script:
@@ -334,7 +340,7 @@ def _worker_commands(
 
     commands = {}
     for index, cores in enumerate(partition_cores(count) if local else [set()] * count):
-        name = f"{prefix}-{index}"
+        name = f"{prefix}-{index}{suffix}"
         threads = settings.device.cores or max(len(cores), 1)
         variables = environment(threads)
         if script:

@@ -70,6 +70,13 @@ def test_the_shards_of_a_script_open_no_device(tmp_path: Path) -> None:
     assert "device.select=numpy" in job.commands["shard-0"].arguments
 
 
+def test_the_workers_of_two_scripts_on_one_cluster_have_different_names(tmp_path: Path) -> None:
+    def names(run: str) -> set[str]:
+        return set(plan_peers(digits(), run, tmp_path, script=["train.py"], join=[]).job.commands)
+
+    assert names("first").isdisjoint({*names("second"), "worker-0", "worker-1"})
+
+
 def test_gpus_are_assigned_round_robin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cards = [DeviceInfo(index, "A card", "A platform", "gpu", 4, 8 << 30, "1") for index in (1, 2)]
     monkeypatch.setattr(peers, "select_gpus", lambda *_: cards)
