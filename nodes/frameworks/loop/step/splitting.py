@@ -83,7 +83,13 @@ class StepSplitter:
     @property
     def max_probe_examples(self) -> int | None:
         """The most examples in a probe of this worker, if a larger one did not fit in memory."""
-        return self._limit.probe_examples if self._limit and self._may_shrink else None
+        limit = self._limit
+        if limit is None or self.keeps_batches_whole:
+            return None
+        # A restart may repeat the first split check, which has fitted, and fails on too few examples.
+        if self.is_fixed and self._script.progress.steps < limit.step:
+            return None
+        return limit.probe_examples
 
     @property
     def keeps_batches_whole(self) -> bool:
@@ -317,6 +323,14 @@ class StepSplitter:
         if may_retry and is_probe and is_checkable and self._backend.has_uncompiled_probes():
             return Shortage(
                 f"{problem} in an uncompiled check, so it starts again and checks at most {size}",
+                limit._replace(probe_examples=size),
+            )
+        # Fixed microbatches cannot shrink, but a later check need not end a run in which they fit. It
+        # may take two examples for one, and unlike the first it competes with the optimizer's state.
+        is_later_check = is_probe and step > 0 and script.rehearsal is None
+        if is_later_check and self.is_fixed and not self.keeps_batches_whole:
+            return Shortage(
+                f"{problem} in a check, so it starts again and checks at most {size}",
                 limit._replace(probe_examples=size),
             )
         if may_retry and size != self._found_size:

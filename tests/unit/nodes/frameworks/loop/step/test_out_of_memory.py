@@ -142,6 +142,21 @@ def test_a_loop_is_stopped_if_no_worker_has_the_memory_for_its_check() -> None:
     assert search_for_size(lambda: train(fits=1), 'warn_only=["split"]')[0] == [16] * 4
 
 
+def test_the_second_check_does_not_end_a_run_whose_fixed_microbatches_fit() -> None:
+    def script() -> int:
+        run = NumpyRun(Model(1), microbatches=16)
+        for batch in run.steps([X] * 18):
+            for x in batch:
+                if len(x) > 1 and run.step > 0:  # the optimizer has allocated its state
+                    raise MemoryError
+                run.backward(x.mean(), x.mean(0))
+        return len(batch.outputs)
+
+    microbatches, messages = search_for_size(script)
+    assert microbatches == 16
+    assert "in step 16 with 2 examples at a time in a check" in messages[-1]
+
+
 def test_limit_outlives_a_resume_unless_the_script_sets_its_own(tmp_path: Path) -> None:
     first = SavingGroup(tmp_path)
     first.memory.found = [SizeLimit(first.name, "numpy", 4, 0)]
