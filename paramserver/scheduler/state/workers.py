@@ -302,7 +302,7 @@ class Workers:
             closed = worker.disconnected_at
             suspected = worker.suspected
             if closed is not None and now - closed > (0 if suspected else grace):
-                yield peer, "connection closed"
+                yield peer, "connection closed, no heartbeat since"
             elif now - worker.last_seen > (grace if suspected else self.heartbeat_timeout):
                 yield peer, f"no heartbeat for {now - worker.last_seen:.1f} s"
 
