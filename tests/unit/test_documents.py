@@ -13,7 +13,7 @@ from paramserver.config.sections import PeerConfig
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
-FILE_SUFFIXES = (".json", ".py", ".safetensors", ".npz", ".parquet")
+FILE_SUFFIXES = (".json", ".py", ".safetensors", ".npz", ".parquet", ".toml")
 
 
 def anchors(document: Path) -> set[str]:

@@ -223,7 +223,7 @@ class TrainedModel:
         version: The number of that version; None for a model file.
         model: The network architecture.
         schema: The input shape, columns, preprocessing and class names.
-        weights: All dense parameters as a flat float32 vector, in the order of `model.layout`.
+        weights: All dense parameters as a flat float32 vector, in the order of the model's layout.
         rows: The sparse table of each sparse layer. A table's `lookup(ids)` returns rows, and
             `len(table)` is its number of rows.
         data_fingerprint: Identifies the data that it was trained on; None if that is unknown.

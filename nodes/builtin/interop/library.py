@@ -31,7 +31,7 @@ def import_keras(
     model, such as a regularizer that is not carried over, is printed to stderr.
 
     Args:
-        model: A ``.keras`` or ``.h5`` file that ``model.save`` of Keras 1, 2 or 3 wrote. Nothing in
+        model: A ``.keras`` or ``.h5`` file that ``Model.save`` of Keras 1, 2 or 3 wrote. Nothing in
             it is executed.
         output: The directory for ``model.safetensors``, and for ``recipe.toml``, which trains the
             model further.
