@@ -334,7 +334,7 @@ class SummingCompute(CheckedCompute, Protocol):
     The worker passes the microbatches of a `MicrobatchInfo.subtree` to `Compute.gradient` in order,
     with no other gradient in between. It may abandon a subtree after any microbatch. Only the call for
     the last microbatch writes or announces ``out``, which receives the subtree's sum. That sum must
-    have the same bits as if the host had added in the order of `paramserver.config.spec.reduction`.
+    be bit-identical to one that the host adds in the order of `paramserver.config.spec.reduction`.
     Each call returns the metrics and rows of its own microbatch. The last also checks the sum for NaN
     and infinity.
 

@@ -2,7 +2,7 @@
 
 lists        the text form of a list, and the rules by which it may change
 schemas      lists the fields of the messages and of the stored formats
-api          lists the public API
+api          lists the stable API
 runs         writes the files of models and runs, and uses them again
 storage      does the same for a cluster's storage
 cases        names all cases and lists

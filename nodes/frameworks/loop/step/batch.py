@@ -188,10 +188,10 @@ class Batch:
         history: LoopHistory,
         checks: LoopChecks,
     ) -> Generator[Any, None, bool]:
-        """Execute the loop after its checks; return False if it needs larger microbatches.
+        """Execute the loop after its checks; return False if it must be executed again.
 
-        That happens when a script turns batch statistics on, or if ``accepts`` says so. It is also
-        False the first time that the workers turn out to have started from unequal running statistics.
+        It needs larger microbatches when a script turns batch statistics on, or if ``accepts`` says so.
+        It is also repeated the first time that the workers have begun with unequal running statistics.
         Such a try leaves no trace in the model.
         """
         context = self._context
