@@ -1,7 +1,9 @@
 """Requests and replies over real sockets, on asyncio's loop and on uvloop."""
 
 import asyncio
+import gc
 import itertools
+import socket
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
@@ -475,6 +477,18 @@ async def test_connection_opened_during_pool_close_is_closed() -> None:
         with pytest.raises(ConnectionLost):
             await asked
         await until(lambda: server.connections == [])
+
+
+@pytest.mark.parametrize("iterations", range(5))
+@both_loops
+async def test_server_that_closes_while_it_accepts_leaks_no_socket(iterations: int) -> None:
+    with socket.socket() as client:
+        async with serving(reply_with_size) as server:
+            client.connect(("127.0.0.1", int(server.address.rpartition(":")[2])))
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+        await until(lambda: asyncio.all_tasks() == {asyncio.current_task()})
+        gc.collect()  # a leaked socket warns, which fails the test
 
 
 @both_loops

@@ -273,12 +273,12 @@ class Server:
             timer.cancel()
         if self._stop_watching is not None:
             self._stop_watching()
-        for server in self._servers:
-            server.close()
         if self._path is not None:
             self._path.unlink(missing_ok=True)
         connections = self.connections
         try:
+            await self._stop_listening()
+            connections = self.connections
             async with asyncio.timeout(timeout):
                 await asyncio.gather(*(connection.close() for connection in connections))
         except TimeoutError:
@@ -288,3 +288,19 @@ class Server:
                 connection.abort()
             if self._gateway is not None:
                 await self._gateway.close()
+
+    async def _stop_listening(self) -> None:
+        """Close the listening sockets, once every accepted socket has its `Connection`.
+
+        asyncio creates a transport one iteration after it has accepted the socket. If the server closes
+        in between, that fails and the socket leaks (CPython issue 109564).
+        """
+        loop = asyncio.get_running_loop()
+        try:
+            for server in self._servers:
+                for listener in server.sockets or ():
+                    loop.remove_reader(listener.fileno())
+            await asyncio.sleep(0)
+        finally:
+            for server in self._servers:
+                server.close()
