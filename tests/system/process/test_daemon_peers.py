@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -16,6 +17,7 @@ from paramserver.launch import LOOPBACK, BootstrapInfo, SurveyedHost
 from paramserver.monitor import ProgressDisplay
 from paramserver.remote.daemon import launcher
 from paramserver.remote.daemon.job import PeersJob
+from paramserver.remote.daemon.launcher import DaemonLauncher
 from paramserver.remote.daemon.messages import DriverEndpoint
 from paramserver.remote.daemon.peers import run_peers
 from paramserver.training import Event, Result
@@ -39,6 +41,13 @@ async def test_run_starts_without_a_dead_host_and_others_come_and_go(
     templates = plan_templates(recipe, plan, script=False)
     endpoints: asyncio.Queue[DriverEndpoint] = asyncio.Queue()
     workers: list[str] = []
+    launchers: list[DaemonLauncher] = []
+
+    def create_launcher(*arguments: Any, **options: Any) -> DaemonLauncher:
+        launchers.append(DaemonLauncher(*arguments, **options))
+        return launchers[-1]
+
+    monkeypatch.setattr("nodes.run.driver.hosts.DaemonLauncher", create_launcher)
 
     def observe(event: Event) -> None:
         if event["kind"] == "progress":
@@ -64,6 +73,8 @@ async def test_run_starts_without_a_dead_host_and_others_come_and_go(
             staying = start(box, asyncio.Event())
             awake = start(laptop, asyncio.Event())
             await until(lambda: workers == ["a-peer-0", "localhost-peer-1"], 60)
+            # The laptop is about to vanish, and its daemon reports output only twice a second.
+            await until(lambda: "(roles: worker)" in launchers[0].logs("localhost-peer-1"), 60)
 
             await cancel_and_wait(awake)
             leaving = asyncio.Event()
