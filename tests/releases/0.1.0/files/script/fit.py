@@ -2,9 +2,10 @@
 
 ``slow`` delays each microbatch from step 5 on, and more with every step, so that the run outlasts the
 disturbances of a test even on a busy machine. ``start`` holds every worker before it joins, and
-``finish`` holds the main worker after the loop. While ``bug`` exists, step 20 raises. Each main worker
-that passes the loop adds its PID to ``passed``, and each worker that sets up adds its hash of a string
-and its first random number to ``set_up``. The main worker of each epoch adds its PID to ``main``.
+``finish`` holds the main worker after the loop. While ``bug`` exists, step 20 raises. ``flip`` flips a
+bit in the main worker's weights just before a comparison. Each main worker that passes the loop adds
+its PID to ``passed``, and each worker that sets up adds its hash of a string and its first random
+number to ``set_up``. The main worker of each epoch adds its PID to ``main``.
 """
 
 import argparse
@@ -82,6 +83,9 @@ def main() -> None:
                     run.log(loss=0.0)
             run.state.velocity = MOMENTUM * run.state.velocity + model.gradient
             model.weights -= RATE * run.state.velocity
+            if run.step == 7 and Path("flip").exists() and run.is_main:
+                Path("flip").unlink()
+                model.weights.view(np.int32)[0] ^= 1 << 22
         run.log(val_norm=float(np.linalg.norm(model.weights)))
         if run.is_main:
             with Path("main").open("a") as file:
