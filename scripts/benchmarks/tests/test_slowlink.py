@@ -13,10 +13,10 @@ import psutil
 import pytest
 
 from paramserver.errors import UserError
+from scripts.benchmarks.harness.journal import Journal, Record
+from scripts.benchmarks.harness.network import equal_links, open_network
 from scripts.benchmarks.harness.results import geomean
 from scripts.benchmarks.suites.slowlink.link_check import measure_link
-from scripts.benchmarks.suites.slowlink.network import equal_links, open_network
-from scripts.benchmarks.suites.slowlink.runner import Journal, Record
 from scripts.benchmarks.suites.slowlink.time_to_loss import crossing, time_row
 
 pytestmark = pytest.mark.usefixtures("no_orphans")

@@ -24,6 +24,7 @@ from nodes.builtin.recipe.loading import load_recipe
 from scripts.benchmarks.harness.commands import Command
 from scripts.benchmarks.harness.comparison import alternate
 from scripts.benchmarks.harness.frameworks import is_installed
+from scripts.benchmarks.harness.network import Link, Network, equal_links, open_network
 from scripts.benchmarks.harness.pauses import pausing
 from scripts.benchmarks.harness.processes import BenchProcess, Children
 from scripts.benchmarks.harness.reporter import Reporter
@@ -41,8 +42,7 @@ from scripts.benchmarks.suites.lan.throughput import (
     TITLES,
     start_ranks,
 )
-from scripts.benchmarks.suites.slowlink.cluster import BOTH, Cluster
-from scripts.benchmarks.suites.slowlink.network import Link, Network, equal_links, open_network
+from scripts.benchmarks.suites.network_cluster import BOTH, Cluster
 from scripts.benchmarks.suites.slowlink.time_to_loss import crossing, time_row
 from scripts.benchmarks.suites.steady_run import EPOCHS, Period, Periods, steady_state
 

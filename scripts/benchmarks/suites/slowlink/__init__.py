@@ -1,9 +1,7 @@
 """Benchmarks training between hosts with a slow link.
 
 settings       the link, the recipe keys of every case, and the targets
-network        hosts as network namespaces, with shaped links
-cluster        real peers and a driver on those hosts
-runner         the runs that cases share, and the journal that remembers them
+runner         the runs that cases share
 link_check     the rate and the round trip that a link achieves
 traffic        traffic against quality
 time_to_loss   two hosts against one, and against PyTorch

@@ -11,6 +11,7 @@ from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NotReady
+from scripts.benchmarks.harness.journal import Record
 from scripts.benchmarks.harness.results import Case
 from scripts.benchmarks.suites.scaling.emulated import Cluster, Scenario
 from scripts.benchmarks.suites.scaling.emulated_task import (
@@ -18,7 +19,7 @@ from scripts.benchmarks.suites.scaling.emulated_task import (
     UNIT_SECONDS,
     EmulatedTask,
 )
-from scripts.benchmarks.suites.slowlink.runner import Record, Runner
+from scripts.benchmarks.suites.slowlink.runner import Runner
 from scripts.benchmarks.suites.slowlink.settings import (
     QUICK_LOCAL_STEPS,
     STRAGGLER_LOCAL_STEPS,

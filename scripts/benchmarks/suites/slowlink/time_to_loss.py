@@ -14,14 +14,14 @@ from tempfile import mkdtemp
 
 from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.frameworks import is_installed
+from scripts.benchmarks.harness.journal import Record
 from scripts.benchmarks.harness.machine import MAX_CPU_LOAD
+from scripts.benchmarks.harness.network import INTERFACE, Link, equal_links, open_network
 from scripts.benchmarks.harness.results import Row
 from scripts.benchmarks.suites import ddp
 from scripts.benchmarks.suites.jobs import set_options
-from scripts.benchmarks.suites.slowlink.network import INTERFACE, Link, equal_links, open_network
 from scripts.benchmarks.suites.slowlink.runner import (
     SUITE,
-    Record,
     Runner,
     cost_row,
     describe,
