@@ -17,13 +17,14 @@ from paramserver.base.wording import echo
 from paramserver.cli.console import run_app
 from paramserver.cli.signals import Signals
 from paramserver.errors import NotReady, UserError
+from scripts.benchmarks.harness.journal import Journal
 from scripts.benchmarks.harness.machine import MAX_CPU_LOAD, cpu_load, cpu_name
 from scripts.benchmarks.harness.records import (
-    MIN_ROUNDS,
     ROOT,
     Recorder,
     measured_commit,
     published_cases,
+    required_rounds,
 )
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.suite import Settings, Suite
@@ -79,7 +80,7 @@ def bench(
     reuse: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="slowlink: reuse the runs in this file, and add new ones."
+            metavar="FILE", help="paced, slowlink: reuse the runs in this file, and add new ones."
         ),
     ] = None,
     record: Annotated[
@@ -103,8 +104,6 @@ def bench(
         return
     if repeat and not record:
         raise UserError("--repeat needs --record")
-    if record and rounds is None:
-        rounds = MIN_ROUNDS
     if record and not suites:
         suites = list(published_cases(ROOT))
     if not suites:
@@ -124,8 +123,8 @@ def bench(
         raise UserError(
             "--record runs the published cases: omit --quick, --case, --no-compile and --device"
         )
-    if settings.rounds < MIN_ROUNDS:
-        raise UserError(f"--record needs at least {MIN_ROUNDS} rounds")
+    if rounds is not None and rounds < (least := max(map(required_rounds, selected))):
+        raise UserError(f"--record needs at least {least} rounds")
     recorder = Recorder(ROOT, cpu_name(), len(cores), measured_commit(ROOT), repeats=repeat)
     record_suites(selected, settings, recorder, as_json=json)
 
@@ -187,9 +186,11 @@ async def run_suite(
     if load > MAX_CPU_LOAD:
         notes.append(f"NOT IDLE: other processes use {load:.0%} CPU; results are unreliable")
         caveats.append("busy machine")
-    if settings.reuse is not None:
-        caveats.append("may reuse earlier runs")
     if recorder is not None:
+        if Journal(settings.reuse).commits - {recorder.commit}:
+            caveats.append("may reuse earlier runs")
+        rounds = settings.requested_rounds or required_rounds(suite.name)
+        settings = replace(settings, requested_rounds=rounds)
         recorder = replace(recorder, caveats=tuple(caveats))
     with reporter.open(suite.name, suite.summary, recorder):
         cores = ", ".join(map(str, settings.cores))

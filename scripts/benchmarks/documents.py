@@ -19,7 +19,7 @@ BLOCK = re.compile(r"(<!-- results (\S+) -->\n).*?(<!-- end of results -->)", re
 SUMMARY = "summary"
 """The README's table, which has fewer columns."""
 CONDITIONS = "conditions"
-"""The block that states the processor, the commit and the rounds instead of a table."""
+"""The block that states the processor, the commits and the rounds instead of a table."""
 MAX_DIFFERENCE = 0.15
 """If the ratios of two runs differ by more than this fraction, a table shows both."""
 
@@ -63,12 +63,22 @@ def fill_tables(root: Path, markdown: str) -> str:
 
 
 def _conditions(records: Mapping[str, Record]) -> str:
-    shortest = min(records.values(), key=lambda record: record.rounds)
-    cpu = re.sub(r"\((R|TM)\)", "", shortest.cpu)
-    return (
-        f"All results are from commit {shortest.commit}, on {pluralize(shortest.cores, 'core')} "
-        f"of one machine ({cpu}). Each is the median of at least {shortest.rounds} rounds."
-    )
+    """State the machine, and for each suite its commit and its least number of rounds."""
+    by_suite: dict[str, list[Record]] = {}
+    for key, record in sorted(records.items()):
+        by_suite.setdefault(key.split()[0], []).append(record)
+    groups: dict[tuple[str, int], list[str]] = {}
+    for suite, results in by_suite.items():
+        rounds = min(record.rounds for record in results)
+        groups.setdefault((results[0].commit, rounds), []).append(f"`{suite}`")
+    first = next(iter(records.values()))
+    cpu = re.sub(r"\((R|TM)\)", "", first.cpu)
+    lines = [f"All results are from {pluralize(first.cores, 'core')} of one machine ({cpu}).", ""]
+    for (commit, rounds), suites in groups.items():
+        lines.append(
+            f"- {', '.join(suites)}: commit {commit}, medians of at least {rounds} rounds."
+        )
+    return "\n".join(lines)
 
 
 def _summary_table(table: Table, records: Mapping[str, Record]) -> str:

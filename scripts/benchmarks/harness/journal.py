@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 from paramserver.errors import UserError
+from scripts.benchmarks.harness.records import ROOT, measured_commit
 
 VERSION = 1
 
@@ -19,11 +21,13 @@ class Journal:
     """Records by the description of their run. Changed settings are thus measured anew.
 
     Args:
-        path: A JSON Lines file to read and to append to, or None. It does not know the version of
-            the code that it measured.
+        path: A JSON Lines file to read and to append to, or None. A run in it is reused even if
+            another version of the code has measured it.
 
     Attributes:
         reused: The descriptions of the runs that came from the file and were asked for.
+        commits: The commits at which the file's runs were measured, with None for uncommitted code.
+            A run does not count if its description says that it is not ``timed``.
 
     Raises:
         UserError: The file is not writable, or has other content.
@@ -33,7 +37,11 @@ class Journal:
         self._path = path
         self._records: dict[str, Record] = {}
         self.reused: set[str] = set()
+        self.commits: set[str | None] = set()
+        self._commit: str | None = None
         if path is not None:
+            with contextlib.suppress(UserError):
+                self._commit = measured_commit(ROOT)
             try:
                 path.touch()
                 lines = path.read_bytes().splitlines()
@@ -45,6 +53,8 @@ class Journal:
                     if entry["version"] != VERSION:
                         raise ValueError
                     self._records[_key(entry["run"])] = dict(entry["record"])
+                    if dict(entry["run"]).get("timed", True):
+                        self.commits.add(entry.get("commit"))
                 except (ValueError, KeyError, TypeError):
                     raise UserError(f"--reuse {path}: line {number} is not a run") from None
         self._loaded = set(self._records)
@@ -57,10 +67,9 @@ class Journal:
         if key not in self._records:
             record = self._records[key] = await measure()
             if self._path is not None:
+                entry = {"version": VERSION, "commit": self._commit, "run": run, "record": record}
                 with self._path.open("a") as file:
-                    file.write(
-                        json.dumps({"version": VERSION, "run": run, "record": record}) + "\n"
-                    )
+                    file.write(json.dumps(entry) + "\n")
         return self._records[key]
 
 

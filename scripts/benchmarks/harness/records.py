@@ -12,7 +12,7 @@ from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from paramserver.errors import UserError
+from paramserver.errors import NotReady, UserError
 from scripts.benchmarks.harness.results import Row, Timeline
 
 ROOT = Path(__file__).parents[3]
@@ -20,6 +20,8 @@ RESULTS = Path("scripts/benchmarks/results")
 """The directory of the result files, relative to the root of a checkout."""
 PLOTS = Path("docs/assets")
 MIN_ROUNDS = 5
+FEWER_ROUNDS = {"paced": 3}
+"""The rounds of the suites that may have fewer, because each of their rounds is many whole runs."""
 GIT_TIMEOUT = 60.0
 
 Table = dict[str, list[str]]
@@ -64,6 +66,11 @@ class Record(BaseModel):
     other_timelines: tuple[Timeline, ...] = ()
 
 
+def required_rounds(suite: str) -> int:
+    """Return the least number of rounds that a suite's published results must have."""
+    return FEWER_ROUNDS.get(suite, MIN_ROUNDS)
+
+
 def read_tables(root: Path) -> dict[str, Table]:
     """Return the tables that the checkout at ``root`` publishes, by name."""
     return tomllib.loads((root / RESULTS / "tables.toml").read_text(encoding="utf-8"))
@@ -83,21 +90,22 @@ def published_records(root: Path) -> dict[str, Record]:
     """Return the result of each published case, by "SUITE CASE".
 
     Raises:
-        UserError: A result is missing or has too few rounds, or the commits or machines differ.
+        UserError: A result is missing or has too few rounds, the results of one suite are of several
+            commits, or the machines differ.
     """
     records = {}
     for suite, cases in published_cases(root).items():
         recorded = {record.case: record for record in read_records(root, suite)}
+        rounds = required_rounds(suite)
+        remedy = f"run scripts/bench --record {suite}"
         for case in sorted(cases):
-            if case not in recorded or recorded[case].rounds < MIN_ROUNDS:
-                raise UserError(
-                    f"{suite} {case} has no result of {MIN_ROUNDS} rounds: run scripts/bench --record"
-                )
+            if case not in recorded or recorded[case].rounds < rounds:
+                raise UserError(f"{suite} {case} has no result of {rounds} rounds: {remedy}")
             records[f"{suite} {case}"] = recorded[case]
-    if len({(record.commit, record.cpu, record.cores) for record in records.values()}) > 1:
-        raise UserError(
-            "the results are of several commits or machines: run scripts/bench --record"
-        )
+        if len({recorded[case].commit for case in cases}) > 1:
+            raise UserError(f"the results of {suite} are of several commits: {remedy}")
+    if len({(record.cpu, record.cores) for record in records.values()}) > 1:
+        raise UserError("the results are of several machines: run scripts/bench --record")
     return records
 
 
@@ -155,7 +163,13 @@ class Recorder:
         return {case for case in cases if recorded[case].second_ratio is None}
 
     def add(self, row: Row) -> None:
-        """Record a row at once, so that an interrupted suite keeps its finished cases."""
+        """Record a row at once, so that an interrupted suite keeps its finished cases.
+
+        Raises:
+            NotReady: Our side has no value, because it never finished.
+        """
+        if row.ours is None:
+            raise NotReady(f"{row.suite} {row.case} never finished, so it cannot be published")
         rounded = row.dump()
         record = Record(
             cpu=self.cpu,

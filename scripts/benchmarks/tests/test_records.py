@@ -56,7 +56,7 @@ def test_committed_tables_are_current(document: str) -> None:
     assert fill_tables(ROOT, text) == text, "run scripts/bench --update-docs"
 
 
-def test_committed_results_are_complete_and_of_one_commit() -> None:
+def test_committed_results_are_complete() -> None:
     suites = [path.stem for path in (ROOT / RESULTS).glob("*.jsonl")]
     stored = {f"{suite} {each.case}" for suite in suites for each in read_records(ROOT, suite)}
     assert stored == published_records(ROOT).keys(), "delete the results that no table lists"
@@ -74,8 +74,8 @@ def test_committed_plots_are_current() -> None:
     [
         ({"case": "another"}, "wire push has no result"),
         ({"case": "push", "rounds": 4}, "wire push has no result of 5 rounds"),
-        ({"case": "push", "commit": "4567abcd"}, "several commits or machines"),
-        ({"case": "push", "cpu": "B"}, "several commits or machines"),
+        ({"case": "push", "commit": "4567abcd"}, "wire are of several commits"),
+        ({"case": "push", "cpu": "B"}, "several machines"),
     ],
 )
 def test_only_a_whole_recording_is_published(
@@ -88,6 +88,18 @@ def test_only_a_whole_recording_is_published(
     record(root, "push", rounds=7)
     assert "| a push<br>`wire push` | a socket | 1 | 2 | s | 2.00 | 0 % |" in table(root, "full")
     assert "at least 5 rounds" in table(root, "conditions")
+
+
+def test_each_suite_states_its_own_commit_and_rounds(root: Path) -> None:
+    rows = '"wire pull" = ["a pull", "a socket"]\n"paced mean" = ["a run", "one host"]\n'
+    (root / RESULTS / "tables.toml").write_text(f"[full]\n{rows}")
+    record(root, "pull")
+    reporter = Reporter(io.StringIO(), as_json=False)
+    with reporter.open("paced", "", Recorder(root, "A", 2, "4567abcd")):
+        reporter.add_costs(Case("mean", "s"), [1.0] * 3, [2.0] * 3)
+    conditions = table(root, "conditions")
+    assert "`paced`: commit 4567abcd, medians of at least 3 rounds" in conditions
+    assert "`wire`: commit 0123abcd, medians of at least 5 rounds" in conditions
 
 
 def test_recording_continues_with_the_missing_rows(
