@@ -34,7 +34,7 @@ MODULES = (
     *(f"kernels.{name}" for name in KERNEL_SUITES),
     *("wire", "scheduler", "local", "train", "scaling", "checkpoint", "durability", "memory"),
     *("sparse", "billion", "start", "tables", "data", "managers", "serving", "torch"),
-    *("live", "lan", "hosts", "slowlink"),
+    *("live", "lan", "hosts", "slowlink", "paced"),
 )
 SUITES: dict[str, Suite] = {
     module.rpartition(".")[2]: importlib.import_module(f"{__package__}.suites.{module}").SUITE

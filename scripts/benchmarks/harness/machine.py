@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from pathlib import Path
 
 MAX_CPU_LOAD = 0.1
@@ -57,8 +57,13 @@ def _cpu_time(pid: int) -> float:
 
 async def cpu_load(cores: Sequence[int]) -> float:
     """Return the utilization (0 to 1) of the given CPU cores by other processes."""
+    return await cpu_load_during(asyncio.sleep(SAMPLE_DURATION), cores)
+
+
+async def cpu_load_during(period: Awaitable[object], cores: Sequence[int]) -> float:
+    """Await ``period``, and return the utilization (0 to 1) of the given CPU cores meanwhile."""
     before = _cpu_ticks(cores)
-    await asyncio.sleep(SAMPLE_DURATION)
+    await period
     after = _cpu_ticks(cores)
     elapsed = [b - a for a, b in zip(before, after, strict=True)]
     return 1 - elapsed[0] / max(elapsed[1], 1)

@@ -13,12 +13,10 @@ import shutil
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from subprocess import PIPE, STDOUT
 from tempfile import TemporaryDirectory
-
-import psutil
 
 from paramserver.errors import NotReady
 from scripts.benchmarks.harness import environments
@@ -67,12 +65,14 @@ class Host:
         address: The IPv4 address of its interface, `INTERFACE`.
         cores: The CPU cores of its processes.
         pid: A process that keeps its namespaces alive.
+        variables: Further environment variables of its processes.
     """
 
     name: str
     address: str
     cores: tuple[int, ...]
     pid: int
+    variables: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     @property
     def prefix(self) -> list[str]:
@@ -84,7 +84,7 @@ class Host:
     ) -> AbstractAsyncContextManager[Command]:
         """Run a Python module on this host, by default with the environment of a peer."""
         env = env or environments.for_ours(len(self.cores))
-        return running(arguments, self.cores, env, prefix=self.prefix)
+        return running(arguments, self.cores, {**env, **self.variables}, prefix=self.prefix)
 
     @property
     def sent(self) -> int:
@@ -136,11 +136,6 @@ class Network:
     def traffic(self) -> int:
         """Bytes sent between all hosts so far, in both directions; each is counted at its sender."""
         return sum(host.sent for host in self.hosts)
-
-    @property
-    def delay_cpu_seconds(self) -> float:
-        """The CPU time that the delay processes have used so far."""
-        return sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in self.delays)
 
 
 @asynccontextmanager

@@ -212,6 +212,12 @@ def geomean(rows: Sequence[Row]) -> Row:
     )
 
 
+def describe(values: Sequence[float], spec: str) -> str:
+    """Format a median, with the minimum and the maximum if they differ."""
+    spread = f" ({min(values):{spec}} to {max(values):{spec}})" if len(set(values)) > 1 else ""
+    return f"{statistics.median(values):{spec}}{spread}"
+
+
 def _geometric_mean(ratios: Iterable[float]) -> float:
     """Return the geometric mean; 0 if a case has the ratio 0, because it never finished."""
     values = list(ratios)

@@ -168,11 +168,8 @@ def test_lan_counts_the_traffic_of_a_ring_all_reduce() -> None:
 @pytest.mark.usefixtures("_namespaces")
 def test_lan_compares_asp_with_ddp() -> None:
     pytest.importorskip("torch")
-    cases = "--case=asp/1gbit/ddp", "--case=accuracy/100mbit/ddp"
-    speed, accuracy, _ = parse_rows(bench("lan", "--quick", "--json", *cases))
-    assert (speed["unit"], accuracy["unit"]) == ("examples/s", "s")
-    assert speed["against"] == accuracy["against"] == "torch DDP"
-    assert accuracy["ratio"] > 0
+    speed, _ = parse_rows(bench("lan", "--quick", "--json", "--case=asp/1gbit/ddp"))
+    assert (speed["unit"], speed["against"]) == ("examples/s", "torch DDP")
 
 
 @pytest.mark.long

@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import math
 import signal
 import subprocess
 import sys
@@ -15,9 +14,7 @@ import pytest
 from paramserver.errors import UserError
 from scripts.benchmarks.harness.journal import Journal, Record
 from scripts.benchmarks.harness.network import equal_links, open_network
-from scripts.benchmarks.harness.results import geomean
 from scripts.benchmarks.suites.slowlink.link_check import measure_link
-from scripts.benchmarks.suites.slowlink.time_to_loss import crossing, time_row
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -30,24 +27,6 @@ def bench(*arguments: str) -> tuple[dict[str, dict[str, Any]], str]:
     result = subprocess.run([*SLOWLINK, *arguments], capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
     return {row["case"]: row for row in map(json.loads, result.stdout.splitlines())}, result.stderr
-
-
-def test_time_to_the_target_is_that_of_the_first_crossing() -> None:
-    curve = [(10.0, 3.0), (20.0, 2.0), (30.0, 2.5), (40.0, 1.5)]
-    assert [crossing(curve, loss) for loss in (4, 2.25, 2, 1.75, 1)] == [
-        10,
-        17.5,
-        20,
-        37.5,
-        math.inf,
-    ]
-
-
-def test_run_that_never_reaches_the_loss_misses_its_target() -> None:
-    assert time_row("a", [10, math.inf, 20], "one host", [30], 1.25).ratio == 1.5
-    never = time_row("a", [10, math.inf, math.inf], "one host", [30], 1.25)
-    assert (never.ours, never.ratio, geomean([never]).ratio) == (None, 0, 0)
-    json.dumps(never.dump(), allow_nan=False)
 
 
 async def test_journal_measures_each_run_once(tmp_path: Path) -> None:
@@ -129,18 +108,3 @@ def test_diloco_survives_a_straggler_and_a_kill() -> None:
     assert 0 < rows["straggler"]["ours"] <= 3 / 0.06 * 1.05, "no faster than the devices"
     assert "kills: 1 per run" in notes
     assert rows["kills"]["ours"] == pytest.approx(rows["kills"]["other"], rel=0.2)
-
-
-@pytest.mark.long
-@pytest.mark.integration
-@pytest.mark.usefixtures("_namespaces")
-def test_pytorch_trains_the_same_model_on_the_same_data(tmp_path: Path) -> None:
-    pytest.importorskip("torch")
-    cases = (f"--case=time-to-loss/r1/{row}" for row in ("compute", "ddp", "powersgd", "local-sgd"))
-    rows, _ = bench("--reuse=runs.jsonl", *cases)
-    assert 0 < rows["time-to-loss/r1/compute"]["ratio"] <= 1
-    entries = map(json.loads, (tmp_path / "runs.jsonl").read_text().splitlines())
-    curves = [entry["record"]["curve"] for entry in entries if "curve" in entry["record"]]
-    one_host, _, ddp, *others = ([loss for _, loss in curve] for curve in curves)
-    assert ddp == pytest.approx(one_host, abs=0.002)
-    assert [last < first for first, last in others] == [True, True]

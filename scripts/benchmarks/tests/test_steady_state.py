@@ -1,7 +1,5 @@
 """Tests of how the training benchmarks derive a throughput from a run."""
 
-import itertools
-import math
 from pathlib import Path
 from typing import Any
 
@@ -11,8 +9,7 @@ from nodes.builtin.data import load_dataset
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.loading import load_recipe
 from scripts.benchmarks.suites.jobs import Job, image_keys, set_options, text_keys
-from scripts.benchmarks.suites.lan.throughput import MLP, scenarios
-from scripts.benchmarks.suites.lan.time_to_accuracy import arrival, stalls
+from scripts.benchmarks.suites.lan import MLP, scenarios
 from scripts.benchmarks.suites.scaling.emulated import seconds_per_step
 from scripts.benchmarks.suites.steady_run import (
     Period,
@@ -59,18 +56,6 @@ def test_incomplete_window_has_no_result(points: list[tuple[float, int]]) -> Non
 def test_speed_of_asp_does_not_depend_on_when_the_workers_push(lag: int, pushes: int) -> None:
     points = [(10 * (step // 2) + lag * (step % 2), step) for step in range(2, 2 + pushes)]
     assert seconds_per_example_in_turns(progress(*points)[1:], 2) == pytest.approx(0.5)
-
-
-def test_accuracy_is_reached_between_two_tests_or_never() -> None:
-    curve = [(10.0, 0.96), (30.0, 0.98)]
-    assert arrival(curve, 0.97) == pytest.approx((1.5, 20))
-    assert arrival(curve, 0.9) == (1, 10)
-    assert arrival(curve, 0.99) == (math.inf, math.inf)
-
-
-def test_stalls_depend_only_on_the_seed() -> None:
-    first, again, other = (list(itertools.islice(stalls(seed), 5)) for seed in (1, 1, 2))
-    assert first == again != other
 
 
 def test_emulated_steps_are_timed_from_the_first_steady_step() -> None:

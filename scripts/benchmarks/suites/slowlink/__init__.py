@@ -4,7 +4,6 @@ settings       the link, the recipe keys of every case, and the targets
 runner         the runs that cases share
 link_check     the rate and the round trip that a link achieves
 traffic        traffic against quality
-time_to_loss   two hosts against one, and against PyTorch
 straggler      one slow worker of four
 kills          the loss when workers are killed
 """
@@ -17,16 +16,10 @@ from tempfile import TemporaryDirectory
 from paramserver.base.wording import pluralize
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.slowlink import (
-    kills,
-    link_check,
-    straggler,
-    time_to_loss,
-    traffic,
-)
+from scripts.benchmarks.suites.slowlink import kills, link_check, straggler, traffic
 from scripts.benchmarks.suites.slowlink.runner import Runner
 
-TRAINING_PARTS = (traffic.run, time_to_loss.run, straggler.run, kills.run)
+TRAINING_PARTS = (traffic.run, straggler.run, kills.run)
 """The parts whose runs are in the journal."""
 
 

@@ -96,7 +96,7 @@ class Runner:
             model: A key of `RECIPES`.
             keys: The recipe's overrides.
             seed: The run's seed.
-            links: With only one, the run is a plain `paramserver train --peers 1`.
+            links: Those of the hosts.
             roles: Those of each host's peer; by default both.
             kill_interval: Seconds between two kills of the peers that are only workers, in turn.
 
@@ -121,23 +121,17 @@ class Runner:
                 kills += 1
 
         async def measure() -> Record:
-            async with open_network(links, self.settings.pair) as network:
-                if len(links) == 1:
-                    command = job.command("--peers=1", f"--device={device}")
-                    async with network.hosts[0].running(*command) as run:
-                        return _summarize(await run.result())
-                async with Cluster(network, roles, device, values) as cluster:
-                    await cluster.start()
-                    run = await cluster.enter_async_context(cluster.training(job))
-                    cluster.push_async_callback(
-                        cancel_and_wait, asyncio.create_task(kill(cluster, run))
-                    )
-                    record = _summarize(await run.result())
-                    costs = {
-                        "traffic": network.traffic,
-                        "delay_cpu_seconds": network.delay_cpu_seconds,
-                    }
-                    return {**record, **costs, "kills": kills}
+            async with (
+                open_network(links, self.settings.pair) as network,
+                Cluster(network, roles, device, values) as cluster,
+            ):
+                await cluster.start()
+                run = await cluster.enter_async_context(cluster.training(job))
+                cluster.push_async_callback(
+                    cancel_and_wait, asyncio.create_task(kill(cluster, run))
+                )
+                record = _summarize(await run.result())
+                return {**record, "traffic": network.traffic, "kills": kills}
 
         description = {
             "recipe": RECIPES[model],
@@ -151,25 +145,15 @@ class Runner:
 
 
 def _summarize(result: Mapping[str, Any]) -> Record:
-    """Return the parts of a run's result that the cases use.
-
-    ``curve`` has the training seconds and the loss of each validation, and ``compute`` the seconds
-    that each worker spent in training steps.
-    """
-    history = result["history"]
-    workers = result["time_breakdown"]["workers"]
-    curve = zip(history["seconds"], history.get("val_loss", ()), strict=False)
-    names = "accuracy", "examples", "repeated_examples", "seconds", "total_seconds"
-    return {
-        **{name: result[name] for name in names},
-        "curve": [[seconds, loss] for seconds, loss in curve if loss is not None],
-        "compute": [worker["compute"] for worker in workers.values()],
-    }
+    """Return the parts of a run's result that the cases use."""
+    losses = [loss for loss in result["history"].get("val_loss", ()) if loss is not None]
+    names = "accuracy", "examples", "repeated_examples"
+    return {**{name: result[name] for name in names}, "losses": losses}
 
 
 def final_loss(record: Record) -> float:
     """Return the loss of a run's last validation."""
-    return float(record["curve"][-1][1])
+    return float(record["losses"][-1])
 
 
 def cost_row(
@@ -186,9 +170,3 @@ def cost_row(
     ratios = tuple(theirs / value for value in ours)
     spread = {"ours_min": min(ours), "ours_max": max(ours)}
     return Row(SUITE, case, mine, theirs, against, unit, theirs / mine, ratios, {}, spread, target)
-
-
-def describe(values: Sequence[float], spec: str) -> str:
-    """Format a median, with the minimum and the maximum if they differ."""
-    spread = f" ({min(values):{spec}} to {max(values):{spec}})" if len(set(values)) > 1 else ""
-    return f"{statistics.median(values):{spec}}{spread}"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import Any
 
 Keys = Mapping[str, Any]
@@ -60,56 +59,6 @@ ACCURACY_TOLERANCE = 0.5
 LOSS_TOLERANCE = 0.03
 """The fraction by which a setting may raise the validation loss."""
 
-# time-to-loss/*, all with charlm
-
-
-def schedule(steps: int, validations: int, batch_size: int = 12, rate: float = 0.001) -> Keys:
-    """Return the recipe's schedule for another number of minibatches, counted over all workers."""
-    cosine = {"kind": "cosine", "start": rate, "end": rate / 10, "steps": steps}
-    return {
-        "train.batch_size": batch_size,
-        "train.epochs": validations,
-        "data.windows_per_epoch": steps // validations * batch_size,
-        "train.learning_rate": cosine,
-        "train.warmup": steps // 20,
-    }
-
-
-ONE_HOST: Keys = {**schedule(2000, 20), "train.microbatches": 1}
-_TWO_HOSTS = {**DILOCO["charlm"], **INT4, **schedule(2000, 5), "train.local_steps": 20}
-TWO_HOSTS: dict[str, Keys] = {"r1": _TWO_HOSTS, "r2": {**_TWO_HOSTS, **TWO_REPLICAS}}
-SPEEDUP_TARGET = 1.25
-COMPUTE_TARGET = 0.85
-HOOK_TARGET = 3.0
-
-
-@dataclass(frozen=True)
-class TorchSetting:
-    """One way to train with PyTorch on two hosts.
-
-    Attributes:
-        method: "ddp", "fp16", "powersgd" or "local".
-        keys: The schedule; ``train.batch_size`` is that of both ranks together.
-        options: Keyword arguments of `PowerSGDState` or `PeriodicModelAverager`.
-    """
-
-    method: str
-    keys: Keys
-    options: Keys = field(default_factory=dict)
-
-
-POWERSGD = {"matrix_approximation_rank": 4, "start_powerSGD_iter": 2}
-LARGE_BATCH = schedule(700, 14, batch_size=48, rate=0.002)
-"""A step on the slow link is mostly round trips, so fewer and larger ones are faster."""
-TORCH = {
-    "ddp": TorchSetting("ddp", LARGE_BATCH),
-    "fp16": TorchSetting("fp16", LARGE_BATCH),
-    "powersgd": TorchSetting("powersgd", LARGE_BATCH, POWERSGD),
-    "local-sgd": TorchSetting("local", schedule(1400, 14, batch_size=24), {"period": 50}),
-}
-HOOKS = ("fp16", "powersgd")
-TORCH_SEEDS = 1
-
 # straggler and kills
 
 STRAGGLER_WORKERS = 4
@@ -126,7 +75,6 @@ KILL_TOLERANCE = 0.02
 QUICK: dict[str, Keys] = {
     "mnist": {"train.epochs": 1},
     "charlm": {
-        **schedule(2000, 20),  # on every side, so that DDP's losses must equal those of one host
         "train.epochs": 2,
         "data.windows_per_epoch": 240,
         "data.validation": 0.002,

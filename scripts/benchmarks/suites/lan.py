@@ -1,4 +1,4 @@
-"""The speed and the traffic of training in its steady state, against PyTorch DDP and one host."""
+"""Benchmarks the steady speed and traffic of hosts on Ethernet, against PyTorch DDP and one host."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from scripts.benchmarks.harness.pauses import pausing
 from scripts.benchmarks.harness.processes import BenchProcess, Children
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case
-from scripts.benchmarks.harness.suite import Settings
-from scripts.benchmarks.suites.ddp import Ranks
+from scripts.benchmarks.harness.suite import Settings, Suite
+from scripts.benchmarks.suites.ddp import Ranks, rank_role
 from scripts.benchmarks.suites.jobs import Job, prepare_jobs, set_options
 from scripts.benchmarks.suites.network_cluster import BOTH, Cluster
 from scripts.benchmarks.suites.steady_run import (
@@ -261,8 +261,8 @@ async def _report(
         reporter.add_costs(scenario.case(side), costs[ours], costs[other], TITLES[other])
 
 
-async def start_ranks(
-    children: Children, network: Network, *, compiled: bool = False
+async def _start_ranks(
+    children: Children, network: Network, *, compiled: bool
 ) -> list[BenchProcess]:
     """Start one rank of DDP on each host; ``compiled`` lets them try `torch.compile`."""
     settings = children.settings
@@ -285,7 +285,7 @@ async def _start_ddp(
     children: Children, reporter: Reporter, scenario: Scenario, network: Network
 ) -> Measure:
     """Start and tune one rank per host; return the function that measures a round."""
-    processes = await start_ranks(children, network, compiled=scenario.compiled)
+    processes = await _start_ranks(children, network, compiled=scenario.compiled)
     ranks = Ranks(processes)
     async with _slowed(scenario, processes[-1].pid):
         prepared = await ranks.prepare(scenario.case(DDP))
@@ -338,3 +338,17 @@ def _slowed(scenario: Scenario, *groups: int) -> AbstractAsyncContextManager[Non
     """If the scenario has a host at half speed, stop its process groups for half of the time."""
     halves = itertools.repeat((RUN_SECONDS, RUN_SECONDS))
     return pausing(halves if scenario.half_speed else (), *groups)
+
+
+SUITE = Suite(
+    "lan",
+    "BSP and ASP between hosts on Ethernet, excluding startup, vs. PyTorch DDP and vs. one host",
+    (
+        "hosts are network namespaces of one core; ours has its defaults: two replicas and TLS",
+        "DDP: Gloo without TLS, fused optimizer, bucket views, static graph; its fastest bucket size",
+        "asp: the MLP with consistency=asp, timed from each worker's pushes to its later ones",
+    ),
+    run,
+)
+
+ROLES = {"rank": rank_role}

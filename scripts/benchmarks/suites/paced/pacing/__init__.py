@@ -1,0 +1,1 @@
+"""The directory that the workers of paced hosts get in their PYTHONPATH."""

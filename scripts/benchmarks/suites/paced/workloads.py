@@ -1,0 +1,189 @@
+"""The models that the suite trains, the quality that each must reach, and their runs of any length."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from importlib.resources import files
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+
+from nodes.builtin.data.arrays.mnist import CHECKSUMS, find_mnist
+from nodes.builtin.data.readers.idx import read_idx
+from nodes.builtin.recipe.loading import load_recipe
+from scripts.benchmarks.suites.jobs import ROWS, Job, image_keys, text_keys
+
+TEXT_RECIPE = "charlm-transformer"
+HELD_OUT_TEXT = {"data.validation": 0.0, "data.test": 0.1}
+"""Makes the recipe's validation text its test text, which is scored only at the end."""
+
+
+@dataclass(frozen=True)
+class Workload:
+    """A model, and the quality at which it counts as trained.
+
+    Attributes:
+        recipe: The name of a bundled recipe.
+        parameters: The number of its weights.
+        steps: The minibatches for which the recipe's schedule is written.
+        epoch_examples: The examples in one of its epochs.
+        quality: The value of ``metric`` to reach.
+        needed_steps: About how many minibatches one host needs for that.
+        pace: The seconds of one minibatch on a paced host. Four such hosts keep two cores of a 2 GHz
+            Xeon about 60 % busy.
+        metric: The held-out "loss", or the fraction of "error".
+        keys: Overrides of the recipe.
+    """
+
+    recipe: str
+    parameters: int
+    steps: int
+    epoch_examples: int
+    quality: float
+    needed_steps: int
+    pace: float
+    metric: Literal["loss", "error"] = "loss"
+    keys: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def train(self) -> dict[str, Any]:
+        """The section ``train`` of the bundled recipe."""
+        path = files("nodes.builtin.recipe") / "bundled" / f"{self.recipe}.toml"
+        return dict(tomllib.loads(path.read_text(encoding="utf-8"))["train"])
+
+    @property
+    def batch_size(self) -> int:
+        """The examples in a minibatch."""
+        return int(self.train["batch_size"])
+
+    def schedule(self, steps: int) -> dict[str, Any]:
+        """Return the keys that stretch the recipe's learning rate to ``steps``.
+
+        The warm-up keeps its length. With half of it, `lenet` diverges with two of the three seeds.
+        """
+        rate = self.train["learning_rate"]
+        if isinstance(rate, dict):
+            rate = {**rate, "steps": steps}
+        else:
+            rate = [[round(update * steps / self.steps), value] for update, value in rate]
+        return {"train.learning_rate": rate}
+
+    def epochs(self, steps: int) -> tuple[int, int]:
+        """Return the number of epochs in a run of ``steps`` minibatches, and the examples in each.
+
+        The remainder lengthens the whole epochs, so that a run that is long enough sees all data.
+        """
+        examples = steps * self.batch_size
+        count = max(examples // self.epoch_examples, 1)
+        return count, examples // count
+
+    def job(self, steps: int, seed: int) -> Job:
+        """Return a run of ``steps`` minibatches, counted over all workers, without its data."""
+        count, _ = self.epochs(steps)
+        keys = {**self.keys, **self.schedule(steps), "train.epochs": count, "seed": seed}
+        return Job(self.recipe, keys)
+
+    def data(self, steps: int, directory: Path, *, quick: bool) -> dict[str, Any]:
+        """Return the keys of such a run's data, which may be written to ``directory``."""
+        _, examples = self.epochs(steps)
+        if self.recipe == TEXT_RECIPE:
+            return {"data.windows_per_epoch": examples, **(text_keys(directory) if quick else {})}
+        if quick:
+            return image_keys(directory, quick=True)
+        return {"data.path": str(_resize_mnist(examples, directory))}
+
+
+def _resize_mnist(rows: int, parent: Path) -> Path:
+    """Return a copy of MNIST whose training set is cut or repeated to have this many ``rows``."""
+    directory = parent / f"mnist-{rows}"
+    if directory.exists():
+        return directory
+    directory.mkdir()
+    source = find_mnist(load_recipe("mnist").config.data)
+    for name in CHECKSUMS:
+        values = read_idx(min(source.glob(f"{name}*")), 3 if "images" in name else 1)
+        if name.startswith("train"):
+            values = np.resize(values, (rows, *values.shape[1:]))
+        header = bytes((0, 0, 0x08, values.ndim)) + np.array(values.shape, ">u4").tobytes()
+        (directory / name).write_bytes(header + values.tobytes())
+    return directory
+
+
+def _shrunk_transformer(blocks: int, width: int, heads: int, context: int) -> dict[str, Any]:
+    """Return the keys that give `TEXT_RECIPE` a smaller model of the same form."""
+    block = [
+        {"type": "layer_norm"},
+        {"type": "self_attention", "num_heads": heads, "causal": True},
+        {"type": "add", "name": "attended", "inputs": ["input", "1"]},
+        {"type": "layer_norm"},
+        {"units": 4 * width, "activation": "gelu", "time_distributed": True},
+        {"units": width, "activation": "identity", "time_distributed": True},
+        {"type": "add", "inputs": ["attended", "5"]},
+    ]
+    layers = [
+        {"type": "embedding", "units": width},
+        {"type": "position_embedding"},
+        {"type": "block", "repeat": blocks, "layers": block},
+        {"type": "layer_norm"},
+        {"time_distributed": True},
+    ]
+    return {**HELD_OUT_TEXT, "model.layers": layers, "data.context_length": context}
+
+
+# The loss of each paced workload is what one host reaches in half of its ``steps``, as the median of
+# the seeds 1 to 3. A parameter count of the transformers is that for Tiny Shakespeare.
+
+MNIST = Workload(
+    "mnist",
+    parameters=669_706,
+    steps=1407,
+    epoch_examples=ROWS,
+    quality=0.0972,
+    needed_steps=704,
+    pace=0.048,
+)
+LENET = Workload(
+    "lenet",
+    parameters=431_080,
+    steps=1112,
+    epoch_examples=ROWS,
+    quality=0.0468,
+    needed_steps=556,
+    pace=0.08,
+)
+TRANSFORMER = Workload(
+    TEXT_RECIPE,
+    parameters=112_577,
+    steps=2000,
+    epoch_examples=6000,
+    quality=2.276,
+    needed_steps=1000,
+    pace=0.06,
+    keys=_shrunk_transformer(blocks=2, width=64, heads=4, context=64),
+)
+LONG = Workload(
+    TEXT_RECIPE,
+    parameters=18_017,
+    steps=13_000,
+    epoch_examples=39_000,
+    quality=2.066,
+    needed_steps=6500,
+    pace=0.01,
+    keys=_shrunk_transformer(blocks=1, width=32, heads=2, context=32),
+)
+"""A transformer so small that its recipe can be stretched to many steps."""
+MNIST_ACCURACY = replace(MNIST, metric="error", quality=0.03)
+CHARLM = Workload(
+    TEXT_RECIPE,
+    parameters=818_241,
+    steps=2000,
+    epoch_examples=6000,
+    quality=2.3,
+    needed_steps=500,
+    pace=0.0,
+    keys=HELD_OUT_TEXT,
+)
+"""The whole bundled transformer, for real hosts only. One core reaches its loss in about 40 s."""

@@ -1,0 +1,85 @@
+"""Tests of ``bench paced``: its search, its runs of any length, and its rows."""
+
+import json
+import math
+import subprocess
+import sys
+
+import pytest
+
+from nodes.builtin.recipe.loading import load_recipe
+from paramserver.errors import NotReady
+from scripts.benchmarks.suites.jobs import set_options
+from scripts.benchmarks.suites.paced import mean_row, time_row
+from scripts.benchmarks.suites.paced.scenarios import paced_hosts
+from scripts.benchmarks.suites.paced.search import Outcome, time_to_quality
+from scripts.benchmarks.suites.paced.workloads import LENET, MNIST, TRANSFORMER, Workload
+
+
+async def power_law(index: int) -> Outcome:
+    seconds = 10 * 2 ** (index / 2)
+    return Outcome(seconds, 1 / seconds)
+
+
+@pytest.mark.parametrize("first", [-1, 2, 5])
+async def test_search_finds_the_same_time_from_either_side(first: int) -> None:
+    assert await time_to_quality(power_law, 1 / 25, first) == pytest.approx(25)
+
+
+async def test_search_is_bounded() -> None:
+    assert await time_to_quality(power_law, 1 / 41, 0) == math.inf
+    with pytest.raises(NotReady, match="shortest run"):
+        await time_to_quality(power_law, 1.0, 0)
+
+
+async def test_time_is_not_interpolated_from_a_run_that_diverged() -> None:
+    async def train(index: int) -> Outcome:
+        return await power_law(index) if index > 1 else Outcome(1.0, math.inf)
+
+    assert await time_to_quality(train, 1 / 15, 0) == pytest.approx(20)
+
+
+@pytest.mark.parametrize("workload", [MNIST, LENET, TRANSFORMER])
+def test_schedule_is_the_recipes_own_stretched_to_the_length(workload: Workload) -> None:
+    original = load_recipe(workload.recipe).config.train.build_optimizer()
+    sets = set_options(workload.job(2 * workload.steps, seed=1).overrides)
+    stretched = load_recipe(workload.recipe, sets=sets).config.train.build_optimizer()
+    for step in range(110, workload.steps, 70):
+        assert stretched.rate_at(2 * step) == pytest.approx(original.rate_at(step), rel=0.02)
+
+
+def test_epochs_are_shorter_than_the_data_only_if_the_run_is() -> None:
+    assert [MNIST.epochs(steps) for steps in (100, 704, 1407)] == [
+        (1, 12_800),
+        (1, 90_112),
+        (3, 60_032),
+    ]
+
+
+@pytest.mark.parametrize("count", [4, 8])
+def test_link_sends_the_model_in_r_steps(count: int) -> None:
+    hosts = paced_hosts(MNIST, (1.0,) * count, r=10)
+    assert hosts.pace == MNIST.pace * count / 4
+    assert 32 * MNIST.parameters / hosts.rate == pytest.approx(10 * hosts.pace)
+
+
+def test_side_that_never_reaches_the_quality_has_the_ratio_zero() -> None:
+    mostly = time_row("a", [10, math.inf, 20], [30, 30, 30], None)
+    never = time_row("b", [10, math.inf, math.inf], [30, 30, 30], None)
+    assert (mostly.ratio, never.ratio, mean_row([mostly, never]).ratio) == (1.5, 0, 0)
+    json.dumps(never.dump(), allow_nan=False)
+    mean = mean_row([mostly, time_row("c", [5, 5, 5], [30, 30, 30], None)])
+    assert (mean.ours, mean.other, mean.ratio) == pytest.approx((10, 30, 3))
+
+
+@pytest.mark.integration
+@pytest.mark.long
+@pytest.mark.usefixtures("_namespaces", "no_orphans")
+def test_paced_hosts_are_no_faster_than_their_pace() -> None:
+    options = "--quick", "--json", "--device=numpy", "--case=4-hosts/r1/mnist"
+    command = [sys.executable, "-m", "scripts.benchmarks", "paced", *options]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    row = json.loads(result.stdout.splitlines()[0])
+    assert 0 < row["ratio"] <= 4
+    assert "overran their pace" in result.stderr
