@@ -48,6 +48,7 @@ class NumberedPush:
     rules: Callable[[], RoundRules] | None
     sets_rows: bool
     is_delta: bool
+    pace: int
     result: PushResult = field(default_factory=PushResult)
     refusals: dict[int, str] = field(default_factory=dict)
     _tickets: dict[int, int] = field(default_factory=dict)  # of the slices that it was sent to
@@ -111,7 +112,7 @@ class NumberedPush:
         encoded = isinstance(self.values, EncodedGradient)
         if self.rules is not None:
             return JoinRound(*header, slices, self.rules(), ticket, encoded)
-        flags = encoded, self.sets_rows, self.is_delta
+        flags = encoded, self.sets_rows, self.is_delta, self.pace
         return Push(*header, self.scale, slices, ticket, self.learning_rate, rows, *flags)
 
     async def _await_round(self, call: GroupCall, rules: Callable[[], RoundRules]) -> None:

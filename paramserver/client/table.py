@@ -440,10 +440,11 @@ class TableClient:
         """Add the change that your own optimizer has made to pulled weights, and wait until done.
 
         Each slice divides the delta by one plus the number of pushes that it has applied since this
-        handle's previous delta, or at first since its last `pull`. The deltas of N equal workers are
-        thus averaged, and those of a lone worker are added in full. Each worker therefore needs its own
-        handle, also if the workers are threads or tasks. To add up values exactly, use `push` with
-        ``scale=-1`` and ``learning_rate=1``.
+        handle's previous delta. The deltas of N equal workers are thus averaged, and those of a lone
+        worker are added in full. Each worker therefore needs its own handle, also if the workers are
+        threads or tasks. A handle's first delta counts from its last `pull`, and is divided at least by
+        about the largest count of recent deltas, so short tasks may each open a new handle. To add up
+        values exactly, use `push` with ``scale=-1`` and ``learning_rate=1``.
 
         Only trainable weights belong in the table: deltas can overshoot, and so make a running variance
         negative. As with `push`, one call applies its delta at most once.
@@ -488,6 +489,7 @@ class TableClient:
         rows: Rows = (),
         sets_rows: bool = False,
         is_delta: bool = False,
+        pace: int = 0,
         computed_from: Sequence[int] | None = None,
         timeout: float | None = None,
         slices: Sequence[int] | None = None,
@@ -505,6 +507,7 @@ class TableClient:
             rows: The finite gradients of the sparse tables, if the table has any.
             sets_rows: True if ``rows`` are new weights, or NaN to delete a row.
             is_delta: True if ``values`` are a delta, which the shards divide; see `push_delta`.
+            pace: For a delta of a run's worker, the least number by which they divide it.
             computed_from: The version of each slice in the weights that the gradient is based on,
                 for measuring staleness. Defaults to those of the last `pull`.
             timeout: Seconds for which failed requests are retried; defaults to the client's timeout.
@@ -535,6 +538,7 @@ class TableClient:
             rules,
             sets_rows,
             is_delta,
+            pace,
         )
         deadline = Deadline(timeout or self.router.timeout, lambda: window.progressed_at)
         try:

@@ -163,6 +163,7 @@ if TYPE_CHECKING:
         MAX_LOCAL_STEPS,
         MAX_STEPS_PER_CALL,
         MAX_WEIGHT,
+        MIN_LOCAL_STEPS,
         OVERFLOW_LOSS,
         RECIPE_TASK,
         SCRIPT_TASK,

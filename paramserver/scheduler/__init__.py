@@ -25,7 +25,12 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
-    from paramserver.scheduler.advice import check_pushes, check_rounds, microbatches_option
+    from paramserver.scheduler.advice import (
+        check_pushes,
+        check_rounds,
+        epochs_factor,
+        microbatches_option,
+    )
     from paramserver.scheduler.dispatch.evaluation import Split, evaluation_ranges
     from paramserver.scheduler.dispatch.ranges import MAX_RESERVED
     from paramserver.scheduler.gaps import Gap, describe_gaps, merge_gaps

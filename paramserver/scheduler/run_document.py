@@ -153,6 +153,14 @@ class MicrobatchesEvent(JournalEntry):
     microbatches: int
 
 
+class LocalStepsEvent(JournalEntry):
+    """The automatic number of local steps has settled."""
+
+    kind: Literal["local_steps"]
+    message: str
+    local_steps: int
+
+
 class SparesEvent(JournalEntry):
     """The run has set workers aside or uses some again, and now has `spares` of them."""
 
@@ -174,6 +182,7 @@ Notice = (
     | BatchSizeEvent
     | LearningRateEvent
     | MicrobatchesEvent
+    | LocalStepsEvent
     | SparesEvent
     | HintEvent
     | HeldEvent
@@ -399,6 +408,7 @@ class RunDocument(TypedDict):
         waits_for: What the run is blocked on, or None.
         curves: The "training" and "validation" curves.
         events: The most recent events of this attempt, ordered by sequence number.
+        local_steps: The minibatches per push of a table run; None if its workers push each gradient.
         crash_risk: What the loss of the only host in use would cost, if the others are spare hosts.
         spares: The workers that are set aside, by name. They may also be among the `workers`.
         stragglers: Why each straggling worker is making no progress, by name.
@@ -452,6 +462,7 @@ class RunDocument(TypedDict):
     events: list[JournalEvent]
     batch_size: int
     microbatches: int
+    local_steps: int | None
     checkpoint: CheckpointDocument
     crash_risk: str | None
     workers: dict[str, WorkerDocument]

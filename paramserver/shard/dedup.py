@@ -15,7 +15,7 @@ finds 7 in the window, and is acknowledged without a second update. Then w1 send
 it is below the window, and is rejected with `StaleSequence`.
 
 The windows are replicated with the weights; see `DedupLog.apply_entry`. The log also fences evicted
-workers (`DedupLog.evict`), and knows when each worker last pushed a delta (`DedupLog.delta_version`).
+workers (`DedupLog.evict`), and has what the divisor of a delta depends on (`DedupLog.record_delta`).
 
 To bound its memory, the log expires the windows of the least recently active workers. A delayed retry
 from such a worker must not be mistaken for a new push, so pushes are dated by a logical clock (Lamport
@@ -93,6 +93,7 @@ class DedupLog:
         self._unticketed: dict[PeerId, None] = {}  # the workers that have pushed with the ticket 0
         self._requires_tickets = False  # of all other workers
         self._evicted: dict[PeerId, None] = {}
+        self._recent_divisors: dict[int, float] = {}  # by slice
         self.ticket = 1
 
     def __repr__(self) -> str:
@@ -224,8 +225,12 @@ class DedupLog:
         elif window.highest == NEVER and not window.seen:
             del self._windows[worker]  # its only push failed
 
-    def record_delta(self, worker: PeerId, index: int, version: int) -> None:
-        """Record that a push which the log knows was a delta, and update ``version`` of a slice."""
+    def record_delta(self, worker: PeerId, index: int, version: int, recent: float) -> None:
+        """Record that a push which the log knows was a delta, and update ``version`` of a slice.
+
+        ``recent`` is the slice's recent divisor; see `paramserver.shard.dense.deltas`.
+        """
+        self._recent_divisors[index] = recent
         if (window := self._windows.get(worker)) is not None:
             window.delta_versions[index] = version
 
@@ -233,6 +238,10 @@ class DedupLog:
         """Return the update count of slice ``index`` after a worker's latest delta, or 0 if unknown."""
         window = self._windows.get(worker)
         return window.delta_versions.get(index, 0) if window is not None else 0
+
+    def recent_divisor(self, index: int) -> float:
+        """Return the recent divisor of slice ``index``, or 0 if it has applied no delta."""
+        return self._recent_divisors.get(index, 0.0)
 
     # Replication
 
@@ -249,7 +258,7 @@ class DedupLog:
         applying it. Had A died before sending the batch, B would have neither the update nor the
         entry, and would apply the retry.
         """
-        name, incarnation, sequence, acknowledged_below, kind, ticket, delta_version = entry
+        name, incarnation, sequence, acknowledged_below, kind, ticket, *_ = entry
         worker = PeerId(name, incarnation)
         bit = 1 << index
         if kind is EntryKind.WATERMARK:
@@ -260,8 +269,8 @@ class DedupLog:
             self.evict(worker)
         else:
             self.record(worker, sequence, acknowledged_below, bit, ticket)
-            if delta_version:
-                self.record_delta(worker, index, delta_version)
+            if entry.delta_version:
+                self.record_delta(worker, index, entry.delta_version, entry.recent_divisor)
 
     def entries(self, index: int) -> list[DedupEntry]:
         """Export the entries that another replica of slice ``index`` needs to recognize retries."""
@@ -277,9 +286,9 @@ class DedupLog:
             sequences += [
                 number for number, seen in window.seen.items() if seen.applied >> index & 1
             ]
-            version = window.delta_versions.get(index, 0)
+            deltas = window.delta_versions.get(index, 0), self.recent_divisor(index)
             entries += [
-                DedupEntry(*worker, sequence, below, ticket=window.ticket, delta_version=version)
+                DedupEntry(*worker, sequence, below, EntryKind.PUSH, window.ticket, *deltas)
                 for sequence in sequences
             ]
         return entries
@@ -298,6 +307,7 @@ class DedupLog:
 
     def drop(self, index: int) -> None:
         """Forget the pushes to slice ``index``, which this shard no longer holds."""
+        self._recent_divisors.pop(index, None)
         for window in self._windows.values():
             window.delta_versions.pop(index, None)
             for sequence, seen in window.seen.items():

@@ -286,7 +286,8 @@ class Push(RequestMessage[PushReply]):
         sets_rows: True if the rows in the body are new weights, not gradients. A row that is all NaN
             then deletes its key. The table must have no dense weights.
         is_delta: True if the body is the result of a worker's own optimizer steps, which each slice
-            weights as `paramserver.shard.dense.pushes` describes. The table must have no rows.
+            divides as `paramserver.shard.dense.deltas` describes. The table must have no rows.
+        pace: For a delta of a run's worker, the floor of that divisor; 0 for a client's.
     """
 
     table: str
@@ -302,6 +303,7 @@ class Push(RequestMessage[PushReply]):
     encoded: bool = False
     sets_rows: bool = False
     is_delta: bool = False
+    pace: Count = 0
 
 
 @message(2013)

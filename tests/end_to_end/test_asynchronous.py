@@ -23,7 +23,7 @@ async def test_eight_workers_converge_with_ordinary_momentum(tmp_path: Path) -> 
     settings = {"epochs": 30, "batch_size": 32, "learning_rate": 0.1, "momentum": 0.9}
     recipe = recipe_of(consistency="asp", train=settings)
     result, _ = await train(recipe, tmp_path, shards=2, workers=8)
-    assert (result.status, result.steps) == ("done", 150)
+    assert (result.status, result.examples) == ("done", 30 * 1438)
     assert result.accuracy is not None
     assert result.accuracy > 0.9
 
@@ -62,7 +62,7 @@ async def test_a_delta_that_diverges_by_chance_is_trained_again(
 ) -> None:
     numbers: list[int] = []
     wrap = {"worker-1": partial(Unlucky, loss=loss, numbers=numbers)}
-    recipe = recipe_of(consistency="asp")
+    recipe = recipe_of(consistency="ssp")
     result, _ = await train(recipe, tmp_path, shards=1, workers=1, wrap=dict(wrap))
     assert (result.status, result.examples, result.repeated_examples) == ("done", 2 * 1438, 0)
     assert numbers == [1, 11, 21, 1, 4, 14, 24]

@@ -31,6 +31,7 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "workers": {"worker-0": {}, "worker-1": {}},
         "time_breakdown": {"total": {"compute": 0, "network": 0, "waiting": 0}, "workers": {}},
         "checkpoint": {"requested": 0, "number": 0, "directory": None, "error": None},
+        "local_steps": None,
         "crash_risk": None,
         "speed": None,
         "spares": {},

@@ -141,6 +141,7 @@ class FakeShard:
         ticket: int = 0,
         *,
         is_delta: bool = False,
+        pace: int = 0,
         pulled: int = 0,
     ) -> SequencedPush:
         to = self.slices if slices is None else slices
@@ -155,6 +156,7 @@ class FakeShard:
             slices=[PushedSlice(slice_.index, 7, pulled) for slice_ in to],
             ticket=ticket,
             is_delta=is_delta,
+            pace=pace,
         )
         return SequencedPush(self.table, message, to, np.full(size, value, np.float32))
 

@@ -130,7 +130,8 @@ def test_livelock_is_reported_as_the_failure_of_its_seed(monkeypatch: pytest.Mon
 def test_deltas_are_divided_by_the_rule_through_failovers() -> None:
     results = [simulate(seed, deltas=True) for seed in DELTA_SEEDS]
     assert [result.failure for result in results] == [None] * len(results)
-    assert any(result.events.get("deltas after a failover") for result in results)
+    for event in ("deltas after a failover", "deltas divided by their pace"):
+        assert any(result.events.get(event) for result in results), event
 
 
 @pytest.mark.long

@@ -36,7 +36,7 @@ from paramserver.training import Plan
 
 DERIVED_FIELDS = (
     *("seed", "table", "staleness", "local_steps", "local_optimizer", "pull_every"),
-    *("diloco", "examples", "test_examples", "validation_examples"),
+    *("auto_local_steps", "diloco", "examples", "test_examples", "validation_examples"),
 )
 """Fields of `TableRunSpec` that follow from the recipe and the data, and are checked against them."""
 
@@ -164,9 +164,11 @@ def recipe_of(
         BadCheckpoint: Its recipe is corrupt.
         ConfigurationError: An immutable key was overridden; one line per key.
     """
-    stored = stored_recipe(checkpoint).dump()
+    saved = stored_recipe(checkpoint)
+    stored = saved.dump()
     rate = checkpoint.run["learning_rate"]
     if rate is not None:  # from `paramserver runs set`
+        rate = saved.unscaled_rate(rate, checkpoint.spec.workers)
         stored["train"] |= {"learning_rate": rate, "warmup": 0}
     stored["data"] = _with_moved_data(checkpoint, stored["data"])
     loaded = restore_settings(Recipe, checkpoint, stored, sets, flags, peer_file, ENV_ALIASES)

@@ -15,10 +15,10 @@ from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.forward import HostForward
 from nodes.builtin.models.layer_config import SPARSE_TYPES
 from nodes.builtin.models.pretraining.config import PretrainConfig
-from nodes.builtin.recipe.config import TrainConfig
+from nodes.builtin.recipe.config import Recipe, TrainConfig
 from nodes.errors import DataError
 from paramserver.base import Floats, join_first, pluralize
-from paramserver.config import CosineDecay, Ids
+from paramserver.config import MOMENTUM_OPTIMIZERS, CosineDecay, Ids
 from paramserver.scheduler import RunDocument, epoch_ends, exploded, exploded_since_pretraining
 from paramserver.training import MAX_PROBED_PARAMETERS, RowReader
 
@@ -176,6 +176,18 @@ def check_schedule(train: TrainConfig, examples: int) -> list[str]:
     return [
         f"the learning rate stays at {rate.end:g} after {rate.steps:,} of {steps:,} steps: "
         f"--set train.learning_rate.steps={steps} stretches its schedule"
+    ]
+
+
+def check_stale_momentum(recipe: Recipe) -> list[str]:
+    """Return a warning if a sparse model, which must push stale gradients, was given a momentum."""
+    train = recipe.train
+    has_momentum = train.optimizer in MOMENTUM_OPTIMIZERS and train.momentum
+    if recipe.consistency == "bsp" or not recipe.model.reads_ids or not has_momentum:
+        return []
+    return [
+        f"a sparse model pushes stale gradients in {recipe.consistency.upper()}, with which a momentum "
+        "can ruin it: use --set train.momentum=0, or --consistency bsp"
     ]
 
 

@@ -19,7 +19,12 @@ from nodes.builtin.driver.resume import (
     resume_plan,
     stored_recipe,
 )
-from nodes.builtin.driver.sanity_checks import check_data, check_schedule, suggest_learning_rate
+from nodes.builtin.driver.sanity_checks import (
+    check_data,
+    check_schedule,
+    check_stale_momentum,
+    suggest_learning_rate,
+)
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import read_pretrained
 from nodes.builtin.models.warm_start import warm_start
@@ -87,8 +92,11 @@ def _describe_method(recipe: Recipe) -> str:
     if recipe.mode == "diloco" or (recipe.mode, recipe.consistency) == ("gradient", "bsp"):
         return method
     pushed = {"delta": "deltas", "average": "weights"}.get(recipe.mode, "gradients")
-    interval = f"{train.local_steps} minibatches" if train.local_steps > 1 else "minibatch"
-    reason = f" (no deltas with {recipe.delta_obstacle})" if recipe.delta_obstacle else ""
+    steps = train.first_local_steps
+    interval = f"{steps} minibatches" if steps > 1 else "minibatch"
+    if train.local_steps == "auto":
+        interval = f"{steps} or more minibatches"
+    reason = " (no deltas with sparse layers)" if recipe.model.reads_ids else ""
     return f"{method}, pushing {pushed} every {interval}{reason}"
 
 
@@ -386,6 +394,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         else:
             warnings = check_data(dataset, dataset.examples if solves else recipe.train.batch_size)
             warnings += check_schedule(recipe.scheduled_train, dataset.examples)
+        warnings += check_stale_momentum(recipe)
         if checkpoint is None:  # else the local steps cannot change
             warnings += self._check_local_steps(recipe, dataset)
         if solves:
@@ -403,9 +412,9 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         workers = len(launched.peers.workers) if launched else recipe.cluster.min_workers
         validations = train.epochs if len(dataset.validation) else 0
         if recipe.mode == "diloco":
-            return check_rounds(train.epochs * steps, train.local_steps, workers, validations)
+            return check_rounds(train.epochs * steps, train.first_local_steps, workers, validations)
         if recipe.has_async_deltas and validations:
-            return check_pushes(steps, train.local_steps, workers)
+            return check_pushes(steps, train.first_local_steps, workers)
         return []
 
     def _announce_run(self, task: RecipeTask) -> None:
@@ -469,6 +478,10 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         await self._connect_and_drive(plan, stream, page)
         if result.failed_with(Diverged) and stream.run is not None:
             key, rate = suggest_learning_rate(stream.run, task.untrained_loss, recipe.pretrain)
+            if key == "train.learning_rate" and recipe.has_async_deltas:
+                # The rates of deltas vary with their workers' pace, so a lower one may not be safer.
+                workers = max(len(stream.run["time_breakdown"]["workers"]), 1)
+                rate = recipe.unscaled_rate(min(rate, stream.run["learning_rate"] / 10), workers)
             self._remedy = ("--set", f"{key}={rate:.3g}")
             if task.model.sparse_tables and result.error and key == "train.learning_rate":
                 result.error += (

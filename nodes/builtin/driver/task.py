@@ -141,7 +141,7 @@ class RecipeTask:
             combine = "solver"
         elif recipe.mode == "average":
             combine = "mean"
-        pull_every = train.pull_every or train.local_steps
+        pull_every = train.pull_every or train.first_local_steps
         stopping = recipe.early_stopping  # restored weights are tested by the driver
         table = {
             "size": self.model.size,
@@ -163,7 +163,9 @@ class RecipeTask:
             batch_size=batch_size,
             min_examples=self.min_examples,
             elastic_microbatches=train.microbatches is None and self._may_change_microbatches,
-            local_steps=train.local_steps if not solves else 1,
+            local_steps=train.first_local_steps if not solves else 1,
+            auto_local_steps=train.local_steps == "auto",
+            tuned_for_workers=train.tuned_for_workers,
             local_optimizer=optimizer if trains_locally else None,
             diloco=diloco,
             pull_every=pull_every if recipe.mode == "downpour" else None,

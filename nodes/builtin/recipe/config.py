@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from numbers import Real
 from operator import attrgetter
-from typing import Annotated, Any, ClassVar, Literal, Self, get_args
+from typing import Annotated, Any, ClassVar, Literal, Self, cast, get_args
 
 from pydantic import BeforeValidator, Field, model_validator
 
@@ -25,6 +25,7 @@ from paramserver.config import (
     MAX_EPOCHS,
     MAX_LOCAL_STEPS,
     MAX_SLICES,
+    MIN_LOCAL_STEPS,
     Hyperparameters,
     Limit,
     MetricName,
@@ -36,14 +37,18 @@ from paramserver.config import (
     check_metric_mode,
     field_error,
 )
+from paramserver.shard import rate_factor
 from paramserver_kernels.optimizer import OptimizerName
 
 MAX_BATCH_SIZE = 1 << 20
 DEFAULT_BATCH_SIZE = 128
 MAX_CLASS_WEIGHT = 1e9
 DEFAULT_ROW_SLICES = 4
-DEFAULT_DELTA_STEPS = 10
-"""The default number of local steps in a delta in SSP and ASP."""
+STALE_MOMENTUM = {"momentum": 0.0, "beta1": 0.5}
+"""The defaults of a sparse model in SSP and ASP, whose stale gradients act as a momentum themselves.
+
+See Mitliagkas et al. 2016, "Asynchrony begets momentum".
+"""
 DEFAULT_SOLVER_EPOCHS = 500
 DEFAULT_SOLVER_LOCAL_STEPS = 20
 SolverName = Literal["lbfgs", "cg", "line_gradient_descent"]
@@ -115,6 +120,19 @@ ClassWeights = Annotated[
 ]
 
 
+def _local_steps(value: object) -> object:
+    """Check the form of `train.local_steps`, so that a wrong value gets one message and not two."""
+    is_number = isinstance(value, int) and not isinstance(value, bool)
+    if value != "auto" and not (is_number and 0 < cast(int, value) <= MAX_LOCAL_STEPS):
+        raise ValueError(
+            f'must be "auto", or a whole number from 1 to {MAX_LOCAL_STEPS:,}, not {value!r:.80}'
+        )
+    return value
+
+
+LocalSteps = Annotated[int | Literal["auto"], BeforeValidator(_local_steps)]
+
+
 class TrainConfig(RunTrainConfig, Hyperparameters):
     """The `train` section of a recipe.
 
@@ -131,9 +149,14 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
             for any number of workers, and after failures.
         epochs: The number of passes over the training data. With a `solver` it defaults to 500.
         local_steps: In the modes `"delta"`, `"average"` and `"downpour"`, the number of minibatches
-            between pushes; for deltas in SSP and ASP, 10 by default. With a `solver`, the maximum
-            number of passes over each of several minibatches, 20 by default. In the mode `"diloco"`,
-            the steps of the fastest worker between two synchronizations of each weight, 100 by default.
+            between pushes. For deltas, the default is 10 in SSP, and `"auto"` in ASP: the run then
+            chooses the number from measured times. With a `solver`, the maximum number of passes over
+            each of several minibatches, 20 by default. In the mode `"diloco"`, the steps of the fastest
+            worker between two synchronizations of each weight, 100 by default.
+        tuned_for_workers: The number of asynchronous workers for which `epochs` and the schedule were
+            chosen. From four workers on, N of them need about N/2 times the epochs of one, and a run
+            warns if it has at most half of that. A recipe that is inferred from a data file chooses
+            its epochs for this number, which defaults to the workers that the run starts or waits for.
         compression: Compresses the workers' pushes and pulls, with error feedback: `"bf16"` (2 times),
             `"int8"` (3.9 times), `"int4"` (7.5 times) or `"top_k"`. Results are then not bit-identical.
         top_k_density: The fraction of the elements that `"top_k"` sends, in 4 bytes each.
@@ -142,7 +165,8 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
         gradient_chunks: Computes each gradient in this many sequential chunks to save
             device memory. It does not change the batch size. In SSP and ASP, clipping applies to
             each chunk. Batch normalization uses the statistics of each chunk, which therefore needs
-            at least 2 examples. Requires the mode `"gradient"`.
+            at least 2 examples. Requires the mode `"gradient"`, which SSP and ASP use only if you
+            name it.
         class_weights: Weights each example's loss by its class: `"balanced"` (inversely to the
             class's number of training rows), or a mapping by class name, such as `{ fraud = 20 }`, in
             which other classes have weight 1. The weights are scaled to a mean of 1 over the
@@ -157,10 +181,11 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
             `"step"` or `"exponential"` (with `start`, `factor`, `every`), or `"cosine"` (with
             `start`, `end`, `steps`).
         warmup: The number of updates over which the learning rate ramps up linearly. A worker that
-            pushes deltas in SSP or ASP counts its own minibatches.
+            pushes deltas in SSP or ASP counts its own minibatches, up to an eighth of them.
         momentum: For `"momentum"` and `"nesterov"`: a number, or a list of `[update, momentum]`
-            pairs.
-        beta1: Adam's decay rate for the first moment.
+            pairs. For a sparse model in SSP and ASP, the default is 0.
+        beta1: Adam's decay rate for the first moment. For a sparse model in SSP and ASP, the default is
+            0.5.
         beta2: Adam's decay rate for the second moment.
         decay: RMSProp's decay rate for the squared gradient.
         epsilon: Added to the denominator of the adaptive optimizers for numerical stability.
@@ -188,6 +213,8 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
 
     batch_size: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = DEFAULT_BATCH_SIZE
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
+    local_steps: LocalSteps = 1  # type: ignore[assignment]
+    tuned_for_workers: PositiveInt = 1
     pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
     gradient_chunks: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = 1
     class_weights: ClassWeights = None
@@ -219,9 +246,14 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
             )
         return self
 
+    @property
+    def first_local_steps(self) -> int:
+        """The number of local steps with which a run starts, and which it keeps unless it is "auto"."""
+        return MIN_LOCAL_STEPS if self.local_steps == "auto" else self.local_steps
+
     def updates_per_epoch(self, examples: int) -> int:
         """Return the number of updates in one pass over ``examples`` training examples."""
-        return -(-examples // (self.batch_size * self.local_steps))
+        return -(-examples // (self.batch_size * self.first_local_steps))
 
     def build_optimizer(self) -> Optimizer:
         """Return the specification of the optimizer and its schedule, for shards and workers."""
@@ -267,8 +299,8 @@ class Recipe(RunSettings, _LeadingKeys):
             steps (local SGD; requires BSP). `"downpour"`: the summed gradients of local plain SGD
             steps (Dean et al. 2012; implies ASP). `"diloco"`: the change of the weights, which the
             shards merge in rounds (Douillard et al. 2023; implies ASP). The default is `"gradient"` in
-            BSP. In SSP and ASP it is `"delta"`, unless sparse layers or `train.gradient_chunks` rule
-            that out. Aliases: `"hogwild"` is `"gradient"` with ASP,
+            BSP. In SSP and ASP it is `"delta"`, unless the model has sparse layers.
+            Aliases: `"hogwild"` is `"gradient"` with ASP,
             `"iterative_reduce"` is `"average"` with BSP, and `"sandblaster"` is `"gradient"` with
             BSP and `train.solver`, by default L-BFGS.
         model: The architecture, loss and initialization.
@@ -291,7 +323,7 @@ class Recipe(RunSettings, _LeadingKeys):
         rf"{RunSettings.MUTABLE_KEYS}|early_stopping\.|staleness$|pretrain\.(learning_rate|momentum)$"
         r"|follow\.(poll|settle|guard|fail_on_data_loss|max_bad_fraction|ignored_columns)$"
         r"|data\.on_error$"
-        r"|train\.(epochs|batch_size|learning_rate|warmup|momentum|beta1|beta2|decay|epsilon"
+        r"|train\.(epochs|tuned_for_workers|batch_size|learning_rate|warmup|momentum|beta1|beta2|decay|epsilon"
         r"|weight_decay|l1|reset_every|pull_every|clip_value|clip_norm)(\.|$)"
     )
 
@@ -329,27 +361,33 @@ class Recipe(RunSettings, _LeadingKeys):
             is_tabular = not data.needs_listing and data.kind in TABULAR_FORMATS
             if is_tabular and "sparse" not in data.model_fields_set:
                 self.__dict__["data"] = data.model_copy(update={"sparse": True})
-        if self.consistency != "bsp" and self.delta_obstacle is None:
-            self._set_default("mode", "delta")
-        if self.has_async_deltas:
-            self.__dict__["train"] = self.train.model_copy()  # another recipe may share the section
-            self.train._set_default("local_steps", DEFAULT_DELTA_STEPS)
+        if self.consistency != "bsp":
+            self._set_asynchronous_defaults()
         for key, broken, text in self._rules():
             if broken:
                 raise field_error(key, text)
         return self
 
-    @property
-    def delta_obstacle(self) -> str | None:
-        """The part of the recipe that works only if workers push gradients, or None."""
+    def _set_asynchronous_defaults(self) -> None:
+        """Let workers push deltas, or let the optimizer bear stale gradients if they cannot."""
+        self.__dict__["train"] = self.train.model_copy()  # another recipe may share the section
         if self.model.reads_ids:
-            return "sparse layers"
-        return "train.gradient_chunks" if self.train.gradient_chunks != 1 else None
+            for key, value in STALE_MOMENTUM.items():
+                self.train._set_default(key, value)
+            return
+        self._set_default("mode", "delta")
+        if self.has_async_deltas:
+            steps = "auto" if self.consistency == "asp" else MIN_LOCAL_STEPS
+            self.train._set_default("local_steps", steps)
 
     @property
     def has_async_deltas(self) -> bool:
         """True if workers push deltas in SSP or ASP."""
         return self.mode == "delta" and self.consistency != "bsp"
+
+    def unscaled_rate(self, rate: float, workers: int) -> float:
+        """Return the `train.learning_rate` with which equal ``workers`` end up training at ``rate``."""
+        return rate / rate_factor(self.train.optimizer, workers) if self.has_async_deltas else rate
 
     def _rules(self) -> Iterator[tuple[str, object, str]]:
         """Yield each rule for combining keys as (key at fault, whether the rule is broken, message)."""
@@ -377,11 +415,17 @@ class Recipe(RunSettings, _LeadingKeys):
             yield "pretrain.persistent", pretrain.persistent and other, f"{requires}: {remedy}"
         yield "train.solver", train.solver and pretrain.method, f"{excludes} pretrain.method"
         yield "train.compression", train.compression and train.solver, f"{excludes} train.solver"
+        if (mode, self.consistency) != ("delta", "asp"):
+            text = '"auto" requires deltas in ASP: use --consistency asp, in its default mode'
+            yield "train.local_steps", train.local_steps == "auto", text
         if mode == "gradient":
             text = 'more than 1 requires mode "delta", "average", "downpour" or "diloco"'
             yield "train.local_steps", train.local_steps != 1 and not train.solver, text
         else:
-            yield "train.gradient_chunks", train.gradient_chunks != 1, 'requires mode = "gradient"'
+            text = 'requires mode = "gradient"'
+            if self.has_async_deltas:
+                text += ", whose stale gradients can ruin a model: lower train.batch_size instead"
+            yield "train.gradient_chunks", train.gradient_chunks != 1, text
         if mode == "average":
             text = f'{excludes} mode "average": use "delta" or "diloco"'
             yield "train.compression", train.compression, text

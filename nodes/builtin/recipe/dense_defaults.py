@@ -124,7 +124,9 @@ def default_training(size: DataSize, given: TrainConfig, *, own_model: bool) -> 
     batch_size = min(batch_size, max(size.rows, given.microbatches or 1))
     chosen = {"batch_size": batch_size, "epochs": epochs}
     chosen |= given.model_dump(include=given.model_fields_set & chosen.keys())
-    steps = chosen["epochs"] * math.ceil(size.rows / (chosen["batch_size"] * given.local_steps))
+    steps = chosen["epochs"] * math.ceil(
+        size.rows / (chosen["batch_size"] * given.first_local_steps)
+    )
     # Adam moves every weight by about the rate, and so a unit's input in proportion to the row norm.
     rate = min(RATE_SCALE / math.sqrt(max(size.row_norm, 1.0)), MAX_RATE)
     # With many classes, each weight has fewer rows that speak for it.

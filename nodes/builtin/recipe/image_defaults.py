@@ -40,10 +40,10 @@ PATIENCE = 5
 Layer = dict[str, Any]
 
 
-def infer_directory_recipe(
+def load_directory(
     config: DataConfig, given: Collection[str], base: Pretrained | None
-) -> dict[str, Any]:
-    """Prepare a directory of images or videos, and return a recipe document that fits it."""
+) -> tuple[Dataset, dict[str, Any]]:
+    """Prepare a directory of images or videos, and return it with its inferred `data` keys."""
     assert config.path is not None
     data: dict[str, Any] = {"source": "images"}
     has_choice = not {"data.validation", "data.validation_path", "train.solver"} & set(given)
@@ -51,7 +51,7 @@ def infer_directory_recipe(
         data["validation"] = 0.1
     with suppress_echo():  # the notes are printed when the data is loaded for training
         dataset = load_dataset(config.model_copy(update=data), base)
-    return image_recipe(dataset, given, data)
+    return dataset, data
 
 
 def image_recipe(dataset: Dataset, given: Collection[str], data: dict[str, Any]) -> dict[str, Any]:

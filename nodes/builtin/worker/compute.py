@@ -23,7 +23,7 @@ from nodes.builtin.models import Model
 from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.models.row_buffers import SparseInput
 from nodes.builtin.worker.accumulation import ALONE, Accumulation
-from nodes.builtin.worker.learner import Learner, Minibatch
+from nodes.builtin.worker.learner import MAX_ENQUEUED_STEPS, Learner, Minibatch
 from nodes.builtin.worker.options import BatchPosition, GradientClip, LocalTraining
 from nodes.builtin.worker.read_ahead import ReadAhead
 from paramserver.base import Floats, Span
@@ -38,8 +38,6 @@ log = logging.getLogger(__name__)
 EVAL_BATCH_SIZE = 1024
 MAX_STAGED_BYTES = 16 << 20
 """The maximum host memory for minibatches that wait for the device during local steps."""
-MAX_ENQUEUED_STEPS = 64
-"""Maximum number of local steps enqueued before the host waits for the device."""
 
 Examples = tuple[Floats, Labels, Floats, SparseInput | None]
 """The inputs, targets, sample weights and sparse input of one pass of `Learner.gradient`."""
@@ -122,7 +120,8 @@ class ModelCompute:
         staged_rows = 0
         if local is not None:
             row_bytes = 4 * dataset.features
-            staged_rows = min(max_batch * local.local_steps, MAX_STAGED_BYTES // row_bytes)
+            steps = min(local.local_steps, MAX_ENQUEUED_STEPS)
+            staged_rows = min(max_batch * steps, MAX_STAGED_BYTES // row_bytes)
         self._x, self._y, self._w = self._buffers(max(self._rows, staged_rows))
 
     def _buffers(self, rows: int) -> tuple[Floats, Labels, Floats]:
@@ -319,13 +318,11 @@ class ModelCompute:
         device has finished reading that part.
         """
         used = 0
-        enqueued = 0
         for span in batches:
             rows = len(span)
-            if used + rows > len(self._x) or enqueued == MAX_ENQUEUED_STEPS:
+            if used + rows > len(self._x):
                 self._learner.wait()
                 used = 0
-                enqueued = 0
             if rows > len(self._x):
                 self._x, self._y, self._w = self._buffers(rows)
             part = slice(used, used + rows)
@@ -334,7 +331,6 @@ class ModelCompute:
             w = self._w[part]
             self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y, w)
             used += rows
-            enqueued += 1
             yield x, y, BatchPosition(self._seed, epoch, span.start), w
 
     def evaluate(

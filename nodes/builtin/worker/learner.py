@@ -49,9 +49,16 @@ Minibatch = (
     | tuple[Floats, npt.NDArray[Any], BatchPosition, Floats]
 )
 """The inputs, targets, position and any sample weights of a minibatch; see `Learner.gradient`."""
+StepStats = list[list[float]]
+"""One step's summed loss and correct predictions, [heads, 2]."""
 
 MAX_REPLAYS = 256
 """The maximum number of cached recordings of kernel launches. A full cache is cleared."""
+MAX_ENQUEUED_STEPS = 16
+"""The most local steps that are enqueued before the host waits for the device, and reads their metrics.
+
+Each of them has its own slot for metrics, and so its own recording. Later steps use the slots again.
+"""
 MIN_SIZE_CHECKED_ON_DEVICE = 1 << 21
 """The smallest model, in parameters, whose gradient is checked for NaN and infinity on the device.
 
@@ -120,7 +127,7 @@ class Learner:
         self._row_bytes = (free - engine.free_memory()) / max_batch
         steps = 1
         if local is not None:
-            steps = local.local_steps
+            steps = min(local.local_steps, MAX_ENQUEUED_STEPS)
             self._trained = Parameters(model, engine.empty((model.size,)))
             self._optimizer = LocalOptimizer(engine, local.optimizer, model.size, model.state)
             if local.mode == "downpour":
@@ -256,7 +263,7 @@ class Learner:
 
         Args:
             weights: float32 [size], or None if the worker has pulled no new weights.
-            minibatches: Between one and ``local_steps`` minibatches.
+            minibatches: At least one minibatch.
             optimizer_steps: The hyperparameters for each minibatch.
             out: float32 [size]; receives what `LocalTraining.mode` selects.
             add: In the mode "downpour", add to the previous call's sum instead of overwriting it.
@@ -277,13 +284,17 @@ class Learner:
             vectors.fill(engine, result.flat, 0.0)
         current = self._trained if is_downpour and weights is None else given
         examples = 0
-        steps = 0
+        slot = 0
+        earlier: list[StepStats] = []
         for minibatch, optimizer_step in zip(minibatches, optimizer_steps, strict=True):
-            rows = self._local_step(current, gradient, steps, minibatch, optimizer_step)
+            if slot == len(self._streams):
+                earlier += self._read_stats(slot)
+                slot = 0
+            rows = self._local_step(current, gradient, slot, minibatch, optimizer_step)
             if is_downpour:
                 vectors.affine(engine, gradient.flat, result.flat, scale=1 / rows, accumulate=True)
             examples += rows
-            steps += 1
+            slot += 1
             current = self._trained
         if local.mode == "delta":
             factor = examples if local.weighted else 1.0
@@ -292,7 +303,7 @@ class Learner:
             self._host.download(result, out)
         else:
             self._host.download(result, out, current.flat)
-        return self._finish(examples, steps, out, minibatch[2])
+        return self._finish(examples, slot, out, minibatch[2], earlier=earlier)
 
     def evaluate(
         self,
@@ -425,10 +436,8 @@ class Learner:
         """Enqueue one local step from the weights ``current``, and return its number of examples.
 
         The step computes the minibatch's gradient, and writes the updated weights to ``_trained``.
+        ``step`` is its slot for metrics and random numbers.
         """
-        assert self._local is not None
-        if step == self._local.local_steps:
-            raise ModelError(f"more minibatches than local_steps ({step})")
         x, y, position = minibatch[:3]
         rows = self._load(x, y, minibatch[3] if len(minibatch) == 4 else None)
         stage = self._stage_at(position)
@@ -611,6 +620,15 @@ class Learner:
         heads = len(self._model.heads)
         return self._stats.array.view(2 * heads * step, (heads, 2))
 
+    def _read_stats(self, steps: int) -> list[StepStats]:
+        """Wait for the device, and return the metrics in the first ``steps`` slots."""
+        self._stats.fetch()
+        self._engine.wait()
+        stats: list[StepStats] = self._stats.host[
+            :steps
+        ].tolist()  # NumPy is slow on so few numbers
+        return stats
+
     def _finish(
         self,
         examples: int,
@@ -618,19 +636,19 @@ class Learner:
         pushed: Floats | None = None,
         position: BatchPosition | None = None,
         square_sum: StagingArray | None = None,
+        earlier: Sequence[StepStats] = (),
     ) -> StepResult:
         """Wait for the device, sum the steps' metrics, and check that the result is finite.
 
         ``pushed`` is the host array that the worker will push. If the device computed its
         ``square_sum`` and that sum is finite, every element is finite too. Otherwise the host checks
-        the elements, because the sum may merely have overflowed.
+        the elements, because the sum may merely have overflowed. ``earlier`` has the metrics of any
+        steps before the last ``steps``.
         """
-        self._stats.fetch()
         if square_sum is not None:
             square_sum.fetch()
         self._host.release_weights()
-        self._engine.wait()
-        stats = self._stats.host[:steps].tolist()  # NumPy is slow on so few numbers
+        stats = [*earlier, *self._read_stats(steps)]
         loss = sum(head[0] for step in stats for head in step)
         norm = None
         if square_sum is not None and math.isfinite(square_sum.host[0]):

@@ -52,7 +52,7 @@ class LocalTraining:
 
     Attributes:
         optimizer: The optimizer of the local steps.
-        local_steps: Maximum number of steps per call.
+        local_steps: The steps per call for which buffers are sized. A call may have more.
         mode: The training mode, which determines what the local steps produce for the push; see
             `paramserver.training.task.LocalCompute.train_locally`.
         weighted: Multiply the result of the mode "delta" by the number of examples.

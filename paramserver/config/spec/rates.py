@@ -91,20 +91,19 @@ _KINDS: dict[str, type[_DecaySchedule]] = {
 }
 
 
-def rate_at(rate: Rate, update: int, warmup: int = 0, warmed: int | None = None) -> float:
+def rate_at(rate: Rate, update: int, warmup: int = 0) -> float:
     """Return the learning rate of server update ``update``, counted from 0.
 
     During the first ``warmup`` updates, the scheduled rate is multiplied by a factor that grows
     linearly from ``1 / warmup`` to 1 (Goyal et al. 2017, section 2.2). The warm-up does not delay the
-    schedule. If ``warmed`` is given, it is the position in the warm-up, in place of ``update``.
+    schedule.
     """
     value = (
         piecewise_value_at(rate, update)
         if isinstance(rate, (float, int, tuple))
         else rate.at(update)
     )
-    warmed = update if warmed is None else warmed
-    return value * (warmed + 1) / warmup if warmed < warmup else value
+    return value * (update + 1) / warmup if update < warmup else value
 
 
 def piecewise_value_at(schedule: float | Pairs, update: int) -> float:

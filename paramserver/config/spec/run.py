@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Final, Literal, NamedTupl
 
 from pydantic import Discriminator, Field, Tag, model_validator
 
-from paramserver.base import HEARTBEATS_PER_TIMEOUT, MIN_TIMEOUT
+from paramserver.base import HEARTBEATS_PER_TIMEOUT, MIN_TIMEOUT, Span
 from paramserver.config.spec.metrics import MetricName
 from paramserver.config.spec.models import FrozenModel
 from paramserver.config.spec.rates import MAX_SAFE_INTEGER
@@ -33,6 +33,11 @@ Mode = Literal["gradient", "delta", "average", "downpour", "diloco"]
 
 MAX_EXAMPLES = 1 << 31
 MAX_LOCAL_STEPS = 10_000
+MIN_LOCAL_STEPS = 10
+"""The usual length of an asynchronous delta, and the least that a run chooses by itself.
+
+Shorter deltas learn less from an example if the optimizer has a momentum, which then outlasts them.
+"""
 MAX_STEPS_PER_CALL = 16
 """In DiLoCo, the most local steps in one call of `LocalCompute.train_locally`."""
 MAX_ATTEMPTS = 1 << 30
@@ -256,6 +261,9 @@ class TableRunSpec(RunSpec):
         batch_size: Examples per global minibatch in BSP, and per worker minibatch in SSP and ASP.
         min_examples: The fewest examples in a BSP microbatch, unless the whole step has fewer.
         local_steps: The number of minibatches that one step or push covers.
+        auto_local_steps: True if ``local_steps`` is only the number with which the run starts. It
+            requires deltas in ASP; see `paramserver.scheduler.dispatch.local_steps`.
+        tuned_for_workers: The number of asynchronous workers for which ``epochs`` was chosen.
         local_optimizer: The optimizer that workers apply between pushes; None if they push gradients.
             Its schedule counts pushes in BSP, and the minibatches of all workers otherwise.
         pull_every: If set (ASP only), workers push the sum of ``local_steps`` gradients and pull only
@@ -284,6 +292,8 @@ class TableRunSpec(RunSpec):
     batch_size: Count = 128
     min_examples: Count = 1
     local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
+    auto_local_steps: bool = False
+    tuned_for_workers: Count = 1
     local_optimizer: Optimizer | None = None
     pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
     diloco: DilocoSpec | None = None
@@ -311,6 +321,8 @@ class TableRunSpec(RunSpec):
             self.table.consistency != "asp" or not has_optimizer or self.pretraining
         ):
             raise ValueError("diloco requires ASP and a local optimizer, without pretraining")
+        if self.auto_local_steps and (self.mode, self.table.consistency) != ("delta", "asp"):
+            raise ValueError('auto_local_steps requires ASP and the mode "delta"')
         is_plain = self.mode == "gradient" and not self.uses_solver
         if self.follows and (
             self.table.consistency != "bsp" or not is_plain or self.early_stopping.max_seconds
@@ -360,7 +372,7 @@ class TableRunSpec(RunSpec):
 
     @property
     def has_async_deltas(self) -> bool:
-        """True if workers push deltas in SSP or ASP; see `paramserver.shard.dense.pushes`."""
+        """True if workers push deltas in SSP or ASP; see `paramserver.shard.dense.deltas`."""
         return self.mode == "delta" and self.table.consistency != "bsp"
 
     @property
@@ -393,6 +405,15 @@ class TableRunSpec(RunSpec):
                 return layer
             epoch -= layer.epochs
         return None
+
+    def stage_epochs(self, epoch: int) -> Span:
+        """Return the epochs that pretrain the same layer as ``epoch``, or train the whole model too."""
+        start = 0
+        for layer in self.pretraining:
+            if epoch < start + layer.epochs:
+                return Span(start, start + layer.epochs)
+            start += layer.epochs
+        return Span(start, self.epochs)
 
     @property
     def uses_solver(self) -> bool:

@@ -205,20 +205,20 @@ class Optimizer(Hyperparameters, FrozenModel):
         return self.hyperparameters_at(update, fixed_rate)[0]
 
     def hyperparameters_at(
-        self, update: int, fixed_rate: float | None = None, warmed: int | None = None
+        self, update: int, fixed_rate: float | None = None, *, warms_up: bool = True
     ) -> tuple[float, float, int]:
         """Return the learning rate, momentum and optimizer step of a server update (counted from 0).
 
         The optimizer step counts from 1 since the state was last zeroed, as Adam's bias correction
-        needs. A ``fixed_rate`` replaces the scheduled rate and its warm-up. If ``warmed`` is given,
-        it is the position in the warm-up.
+        needs. A ``fixed_rate`` replaces the scheduled rate and its warm-up. If ``warms_up`` is
+        False, the warm-up is left to the caller.
         """
         phase = self.phase_at(update) if self.phases else None
         schedule = self if phase is None else phase
         since = update if phase is None else update - phase.first
         rate = fixed_rate
         if rate is None:
-            rate = rate_at(schedule.learning_rate, since, schedule.warmup, warmed)
+            rate = rate_at(schedule.learning_rate, since, schedule.warmup if warms_up else 0)
         taken = since + (self.initial_step if phase is None else 0)
         step = 1 + (taken if self.reset_every is None else taken % self.reset_every)
         return rate, piecewise_value_at(schedule.momentum, since), step

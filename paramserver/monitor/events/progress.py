@@ -84,6 +84,8 @@ class EventLines:
                 self._write(event["message"])
             case "disabled" | "enabled" | "deferred" | "promoted" | "learning_rate" | "hint":
                 self._write(event["message"])
+            case "local_steps":
+                self._write(event["message"])
             case "version":
                 self.flush()
                 self._write(event["message"])

@@ -220,6 +220,8 @@ def _progress(state: RunDocument) -> str:
     if not is_training(state):
         return format_activity(state) or str(state["status"])
     parts = [format_epoch(state), f"step {state['steps']:,}", *format_metrics(state)]
+    if state["local_steps"] is not None:
+        parts.append(pluralize(state["local_steps"], "local step"))
     speed = f"{format_rate(state['samples_per_second'])} examples/s on average"
     return ", ".join([*parts, speed, format_workers(state)])
 

@@ -22,9 +22,9 @@ import xxhash
 
 from paramserver.errors import BadFrame, TooLarge, VersionMismatch
 
-PROTOCOL = 35
+PROTOCOL = 36
 """The version of the messages and their meanings. The handshake negotiates it."""
-OLDEST_CLIENT_PROTOCOL = 35
+OLDEST_CLIENT_PROTOCOL = 36
 """The oldest protocol in which a peer serves clients: that of the first release."""
 FRAME_VERSION = 31
 """The version of the header's layout. Changing it would lock out every older client."""

@@ -145,7 +145,33 @@ class RangeAssigner:
                 return None
             assignment = worker.assignment = self.grant(*work)
             self._enter(worker)
-        return _train_range(assignment, stride, worker.step, statistics)
+        return self._train_range(assignment, stride, worker.step, statistics)
+
+    def _train_range(
+        self, work: Assignment, stride: int, step: int, statistics: TableStatistics
+    ) -> TrainRange:
+        """Return the task that trains on the unreported part of an assignment, starting at `step`."""
+        span = work.remaining
+        schedule = statistics.fixed_rate, statistics.minibatches, self.spec.local_steps
+        return TrainRange(work.number, work.epoch, span.start, span.stop, stride, step, *schedule)
+
+    def in_next_range(self) -> int:
+        """Return the most examples that the next assignment can have, as it never spans two epochs."""
+        queue = self.queue
+        if queue.requeued:
+            return len(queue.requeued[0][1])
+        return self.spec.examples - queue.epochs.get(queue.next_epoch, Epoch()).assigned
+
+    def until_barrier(self, epochs_done: int) -> int:
+        """Return the unassigned examples before the next validation, the next stage or the end."""
+        spec = self.spec
+        queue = self.queue
+        barrier = (
+            epochs_done + 1 if spec.validation_examples else spec.stage_epochs(epochs_done).stop
+        )
+        assigned = queue.epochs.get(queue.next_epoch, Epoch()).assigned
+        new = max((barrier - queue.next_epoch) * spec.examples - assigned, 0)
+        return new + sum(len(span) for _, span in queue.requeued)
 
     def _enter(self, worker: Worker) -> None:
         """Start including a worker when the SSP staleness bound is enforced.
@@ -181,7 +207,7 @@ class RangeAssigner:
             if (work := self._next_range(worker, stride, workers, statistics)) is None:
                 return None
             worker.reserved.append(self.grant(*work))
-        return _train_range(worker.reserved[0], stride, step, statistics)
+        return self._train_range(worker.reserved[0], stride, step, statistics)
 
     def extend(
         self,
@@ -254,14 +280,20 @@ class RangeAssigner:
         """Return the next (epoch, range) for a worker, or None if there is none now.
 
         Requeued ranges go first. A new range is a whole number of pushes, and a single push until
-        the worker's speed is known. Epochs must not overlap if the run validates, which needs the
-        weights at the end of an epoch, or if the next epoch starts a new pretraining stage.
+        the worker's speed is known. Every delta is a range of its own, because each is sized for its
+        worker. Epochs must not overlap if the run validates, which needs the weights at the end of an
+        epoch, or if the next epoch starts a new pretraining stage.
         """
         queue = self.queue
         examples = self.spec.examples
         number = self.queue.next_epoch
+        is_delta = self.spec.has_async_deltas
         if queue.requeued:
-            return queue.requeued.popleft()
+            number, span = queue.requeued.popleft()
+            if is_delta and len(span) > stride:
+                queue.requeued.appendleft((number, Span(span.start + stride, span.stop)))
+                span = Span(span.start, span.start + stride)
+            return number, span
         blocked = statistics.epochs_done < number and (
             self.spec.validation_examples > 0 or statistics.starts_new_stage(number)
         )
@@ -270,7 +302,8 @@ class RangeAssigner:
         epoch = queue.epochs.get(number) or queue.epochs.setdefault(number, Epoch())
         by_share = examples // (8 * workers * stride)
         by_time = int(TARGET_ASSIGNMENT_SECONDS / worker.push_seconds) if worker.push_seconds else 1
-        pushes = pushes or max(min(by_share, by_time, MAX_ASSIGNMENT_PUSHES), 1)
+        most = 1 if is_delta else MAX_ASSIGNMENT_PUSHES
+        pushes = pushes or max(min(by_share, by_time, most), 1)
         start = epoch.assigned
         epoch.assigned = min(start + pushes * stride, examples)
         if epoch.assigned == examples:
@@ -375,15 +408,3 @@ class RangeAssigner:
         ranges = [(x.epoch, x.remaining) for x in held if not x.evaluate and x.remaining]
         ranges = sorted([*self.queue.requeued, *ranges], key=lambda pair: (pair[0], pair[1].start))
         return replace(self.queue, requeued=deque(ranges))
-
-
-def _train_range(
-    work: Assignment, stride: int, step: int, statistics: TableStatistics
-) -> TrainRange:
-    """Return the task that trains on the unreported part of an assignment, starting at `step`."""
-    start = work.position
-    stop = work.span.stop
-    rate = statistics.fixed_rate
-    return TrainRange(
-        work.number, work.epoch, start, stop, stride, step, rate, statistics.minibatches
-    )

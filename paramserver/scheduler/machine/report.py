@@ -120,6 +120,7 @@ def describe(run: BaseRun, now: float) -> RunDocument:
         "events": run.journal.dump(),
         "batch_size": run.batch_size,
         "microbatches": run.microbatches,
+        "local_steps": details.local_steps,
         "checkpoint": cast(CheckpointDocument, asdict(run.checkpoints)),
         "crash_risk": describe_risk(run),
         "workers": {

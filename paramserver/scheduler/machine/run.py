@@ -53,6 +53,7 @@ class Details:
     pretraining: str | None = None
     test_metrics: Metrics = field(default_factory=dict)
     pushes: PushTotals = field(default_factory=PushTotals)
+    local_steps: int | None = None
     follow: FollowDocument | None = None
     waits_for: str | None = None
     deferred: list[str] = field(default_factory=list)

@@ -6,7 +6,7 @@ from dataclasses import field
 from typing import NamedTuple
 
 from paramserver.base import Stall
-from paramserver.config import Sums
+from paramserver.config import RateValue, Sums
 from paramserver.rpc import RequestMessage, message
 from paramserver.scheduler.messages.common import Ack, Duration, Increment, Weight
 from paramserver.scheduler.messages.scripts import MemberProgress
@@ -157,6 +157,7 @@ class Report(RequestMessage[Ack | SyncState | Work]):
         sync: The worker's position in DiLoCo, to which the reply is a `SyncState`.
         host: The host part of the worker's address.
         member: The position of a script's worker.
+        learning_rate: The rate of the last local step in `ranges`, if they are deltas.
     """
 
     control = True  # reports must not queue behind pushes and pulls
@@ -189,6 +190,7 @@ class Report(RequestMessage[Ack | SyncState | Work]):
     full_shard: str | None = None
     host: str = ""
     member: MemberProgress | None = None
+    learning_rate: RateValue | None = None
 
 
 @message(3012)

@@ -67,6 +67,8 @@ class TrainRange:
         learning_rate: The rate that an operator has set, or None to follow the schedule.
         minibatches: The number of minibatches that the run has trained on. The schedule of a worker
             that pushes deltas goes on from there.
+        local_steps: Minibatches per push.
+        workers: The number of workers that push deltas.
     """
 
     assignment: int
@@ -77,6 +79,8 @@ class TrainRange:
     step: int
     learning_rate: float | None = None
     minibatches: int = 0
+    local_steps: int = 1
+    workers: int = 1
 
 
 @message(3005)

@@ -216,6 +216,15 @@ class Journal:
             {**self.stamp(now), "kind": "microbatches", "message": message, "microbatches": count}
         )
 
+    def record_local_steps(self, steps: int, computing: float, now: float) -> None:
+        """Record that the run has settled at `steps` local steps, with this share of `computing`."""
+        message = (
+            f"settled at {steps} local steps; workers compute for {computing:.0%} of their time"
+        )
+        self.notices.append(
+            {**self.stamp(now), "kind": "local_steps", "message": message, "local_steps": steps}
+        )
+
     def record_spares(self, count: int, message: str, now: float) -> None:
         """Record that the run has changed its spares, and now has `count` of them."""
         self.notices.append(

@@ -240,6 +240,29 @@ class Assignment:
         return Span(self.position, self.span.stop)
 
 
+@dataclass(frozen=True, slots=True)
+class DeltaTiming:
+    """The times of a worker's last delta, in seconds.
+
+    Attributes:
+        step: The computation of one minibatch.
+        exchange: Everything else: the pull, the push and the report.
+        expires_at: The time from which these figures are too old to keep the worker idle.
+    """
+
+    step: float
+    exchange: float
+    expires_at: float = math.inf
+
+    def seconds(self, steps: int) -> float:
+        """Return the duration of a delta of ``steps`` minibatches."""
+        return steps * self.step + self.exchange
+
+    def steps_within(self, seconds: float) -> int:
+        """Return the number of minibatches in the longest delta that takes at most ``seconds``."""
+        return max(int((seconds - self.exchange) / self.step), 0)
+
+
 @dataclass(slots=True)
 class Worker:
     """The scheduler's record of an active worker. Times are in seconds.
@@ -268,6 +291,7 @@ class Worker:
             a task or for other workers.
         transferred_at: Time at which its heartbeat last reported progress of a slow transfer.
         push_seconds: Time per push in its last SSP or ASP task.
+        timing: The times of its last delta in SSP or ASP; None before the first.
         speed: Its speed in BSP; None until it is measured.
         planned_speed: The speed that decides its share of a step; None if it counts as typical.
         overloads: Consecutive reviews that have found its share too large, weighted by the delay.
@@ -303,6 +327,7 @@ class Worker:
     assigned_at: float | None = None
     transferred_at: float | None = None
     push_seconds: float | None = None
+    timing: DeltaTiming | None = None
     speed: Speed | None = None
     planned_speed: Speed | None = None
     overloads: float = 0.0

@@ -9,6 +9,7 @@ for SSP and ASP.
     payloads     turns a step's total into new weights, rows, a mean or a solver's gradient
     transaction  applies several BSP steps at once for a peer that trains alone
     pushes       applies an SSP or ASP push exactly once
+    deltas       the rule by which asynchronous workers combine their deltas
     versions     writes the versions that a client publishes
     update_ops   turns a gradient into optimizer operations, for all consistency models
 """

@@ -3,30 +3,19 @@
 A push is identified by (worker, sequence) and updates the weights on its own. For BSP, see
 `paramserver.shard.dense.steps`.
 
-A push is a gradient or a *delta*, which is the change that a worker's own optimizer has made to the
-weights that it pulled. Workers that start from about the same weights make about the same progress, so
-the sum of N deltas would overshoot N times. A slice therefore divides a delta by one plus the number of
-pushes that it has applied since that worker's previous delta, or at first since its pull.
-
-For example, four equal workers take turns, so each delta is divided by 4, and a round of them is their
-mean. A lone worker's deltas are applied in full. If worker A pushes nine times for each push of B, then
-B's deltas are divided by 10, and eight of A's nine are not divided at all.
-
-Counting from the pull, as staleness-aware SGD does (Zhang et al. 2016), would not do. After a barrier,
-N workers pull the same weights, and their deltas would add up to 1 + 1/2 + ... + 1/N times their mean.
-
-Of a table's non-trainable state, a delta carries the new values, and the slice moves the same fraction
-of the way to them. The result lies between two valid values, so a variance cannot become negative.
+A push is a gradient, which is applied in full, or a *delta*, which a slice divides by the rule of
+`paramserver.shard.dense.deltas`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from paramserver.base import Floats, PeerId
 from paramserver.config import Rows
 from paramserver.errors import NonFinite, OutOfMemory, ParamserverError, Rejected, ShardFull
 from paramserver.shard.dedup import UNSEEN
+from paramserver.shard.dense.deltas import Divisor, choose_divisor
 from paramserver.shard.dense.update_ops import Change, plan_rows, update_ops
 from paramserver.shard.jobs import Job, Op
 from paramserver.shard.messages import Push
@@ -38,24 +27,28 @@ from paramserver_kernels.engine.magnitude import is_bounded
 from paramserver_kernels.errors import HostOutOfMemory, NotFinite
 from paramserver_kernels.optimizer import OptimizerRunner, Update
 
+UNDIVIDED = Divisor(1, 0.0)
+"""The divisor of a gradient."""
 
-def _share_of(table: ShardTable, message: Push, slice_: Slice, pulled: int) -> float:
-    """Return the fraction of a push that a slice applies now; its worker pulled update ``pulled``."""
+
+def _divisor_of(table: ShardTable, message: Push, slice_: Slice, pulled: int) -> Divisor:
+    """Return the divisor of a push that a slice applies now; its worker pulled update ``pulled``."""
     if not message.is_delta:
-        return 1.0
-    worker = PeerId(message.worker, message.incarnation)
-    since = table.dedup.delta_version(worker, slice_.index) or pulled
-    return 1 / (1 + max(slice_.n - since, 0))
+        return UNDIVIDED
+    previous = table.dedup.delta_version(PeerId(message.worker, message.incarnation), slice_.index)
+    missed = max(slice_.n - (previous or pulled), 0)
+    recent = table.dedup.recent_divisor(slice_.index)
+    return choose_divisor(missed, message.pace, recent, is_first=not previous)
 
 
-def _log_push(table: ShardTable, message: Push, slices: Iterable[Slice]) -> None:
-    """Record a push that the slices have just published, for their backups and for later deltas."""
+def _log_push(table: ShardTable, message: Push, divisors: Mapping[Slice, Divisor]) -> None:
+    """Record a push that slices have just published, for their backups and for later deltas."""
     worker = PeerId(message.worker, message.incarnation)
     entry = DedupEntry(*worker, message.sequence, message.acknowledged_below, ticket=message.ticket)
-    for slice_ in slices:
+    for slice_, divisor in divisors.items():
         if message.is_delta and table.holds(slice_):
-            table.dedup.record_delta(worker, slice_.index, slice_.n)
-            entry = entry._replace(delta_version=slice_.n)
+            table.dedup.record_delta(worker, slice_.index, slice_.n, divisor.recent)
+            entry = entry._replace(delta_version=slice_.n, recent_divisor=divisor.recent)
         if table.replication is not None:
             table.replication.record((slice_,), entry)
 
@@ -91,13 +84,14 @@ def apply_directly(
     rate, momentum, step = spec.optimizer.hyperparameters_at(slice_.n, message.learning_rate)
     if step == 1 and slice_.state:
         return None
+    divisor = _divisor_of(table, message, slice_, message.slices[0].n)
     try:
         state = slice_.writable_state()
         out = table.buffers.empty(slice_.size)
         # For a stateless optimizer, checking the result costs no more than checking the gradient.
         safe = slice_.bounded and bool(state) and is_bounded(gradient)
         weights = current.array
-        scale = message.scale * _share_of(table, message, slice_, message.slices[0].n)
+        scale = message.scale / divisor.value
         update = Update(weights, out, state, gradient, scale, rate, step, safe, momentum)
         bounded = runner.apply((update,))
     except (NotFinite, OutOfMemory, HostOutOfMemory):
@@ -109,7 +103,7 @@ def apply_directly(
     table.applied += 1
     slice_.publish(out, bounded=bounded)
     table.dedup.record(worker, sequence, below, 1 << slice_.index, message.ticket)
-    _log_push(table, message, (slice_,))
+    _log_push(table, message, {slice_: divisor})
     return staleness
 
 
@@ -156,6 +150,7 @@ class SequencedPush(Work):
         self.duplicates = self.in_flight_mask = start = 0
         self.staleness: list[int] = []
         self._changes: list[Change] = []
+        self._divisors: dict[Slice, Divisor] = {}
         self._rows = dict(zip(slices, rows, strict=False))
         self._row_update: RowUpdate | None = None
         if table.has_steps:
@@ -209,7 +204,9 @@ class SequencedPush(Work):
     def _plan_change(self, slice_: Slice, gradient: Floats) -> Change:
         """Plan the update of one slice's dense elements, which no other work may precede any more."""
         message = self._message
-        share = _share_of(self.table, message, slice_, self._pulled[slice_.index])
+        divisor = _divisor_of(self.table, message, slice_, self._pulled[slice_.index])
+        self._divisors[slice_] = divisor
+        share = 1 / divisor.value
         return Change(
             slice_,
             gradient,
@@ -232,7 +229,7 @@ class SequencedPush(Work):
             self._row_update.apply()
         for change in self._changes:
             change.slice.publish(change.out, bounded=job.bounded)
-        _log_push(table, self._message, self.new)
+        _log_push(table, self._message, self._divisors)
         self._end([slice_ for slice_ in self.new if table.holds(slice_)])
 
     def fail(self, error: Exception) -> ParamserverError:

@@ -39,6 +39,7 @@ MUTABLE_ON_RESUME = (
     "waits_for_main",
     "lossless_compression",
     "min_in_use",
+    "tuned_for_workers",
     "progress_timeout",
 )
 """Fields of a specification that a resumed run takes from its task instead of from its checkpoint."""

@@ -2,8 +2,25 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from paramserver.config import OptimizerPhase, TableRunSpec
+from paramserver.shard import RATE_RAMP_STEPS, rate_factor, warmup_steps
 from paramserver.training.task import OptimizerStep
+
+
+class Sharing(NamedTuple):
+    """How a worker that pushes deltas shares a run with the others.
+
+    Attributes:
+        pace: The pushes between its last two pulls.
+        workers: The number of workers.
+        minibatches: How many they train together in the current phase.
+    """
+
+    pace: int
+    workers: int
+    minibatches: int
 
 
 class LocalSchedule:
@@ -17,17 +34,21 @@ class LocalSchedule:
     state starts afresh when the worker joins, in each phase of pretraining, and after ``reset_every``
     of the worker's own steps.
 
-    A worker that pushes deltas counts the warm-up in its own steps too. The deltas of N workers are
-    averaged, so after 50 minibatches on each of them the model has advanced by only 50 steps. Counting
-    all their minibatches would end the warm-up N times too early.
+    A worker that pushes deltas counts the warm-up in its own steps too, and raises Adam's rate with
+    its pace; see `paramserver.shard.dense.deltas`. Neither applies to a rate that an operator has set.
+
+    Attributes:
+        sharing: How the worker shares the run with others; None unless it pushes asynchronous deltas.
+        last_rate: The learning rate of the last step that was planned.
     """
 
     def __init__(self, spec: TableRunSpec) -> None:
         self._optimizer = spec.optimizer
         self._keeps_state = spec.local_optimizer is not None and spec.table.consistency != "bsp"
-        self._warms_up_alone = spec.has_async_deltas
         self._phase: OptimizerPhase | None = None
         self._taken = 0  # steps in this phase
+        self.sharing: Sharing | None = None
+        self.last_rate: float | None = None
 
     def plan(self, update: int, count: int, fixed_rate: float | None) -> list[OptimizerStep]:
         """Return the next ``count`` steps. Call `record` once they have been taken.
@@ -48,11 +69,24 @@ class LocalSchedule:
         steps = []
         for offset in range(count):
             taken = self._taken + offset
-            warmed = taken if self._warms_up_alone else None
-            rate, momentum, _ = optimizer.hyperparameters_at(update + offset, fixed_rate, warmed)
+            rate, momentum, _ = optimizer.hyperparameters_at(update + offset, fixed_rate)
+            if self.sharing is not None and fixed_rate is None:
+                rate = self._shared_rate(self.sharing, update + offset, taken + 1)
             since_reset = taken if optimizer.reset_every is None else taken % optimizer.reset_every
             steps.append(OptimizerStep(rate, momentum, 1 + since_reset))
+            self.last_rate = rate
         return steps
+
+    def _shared_rate(self, sharing: Sharing, update: int, own_step: int) -> float:
+        """Return the rate at the position ``update``, for the worker's ``own_step``, from 1."""
+        optimizer = self._optimizer
+        pace, workers, minibatches = sharing
+        warmup = (self._phase or optimizer).warmup
+        rate, *_ = optimizer.hyperparameters_at(update, warms_up=False)
+        if warmup:
+            rate *= min(own_step / warmup_steps(warmup, minibatches, workers), 1.0)
+        ramp = own_step / warmup_steps(RATE_RAMP_STEPS, minibatches, workers)
+        return rate * rate_factor(optimizer.name, pace, ramp)
 
     def restart(self) -> None:
         """Let the next step start the optimizer and its warm-up afresh."""

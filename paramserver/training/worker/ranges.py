@@ -10,14 +10,17 @@ Two orderings keep the guarantees of a loop without overlap:
   pushed under an assignment that a report has ended.
 
 A worker that takes local steps does not overlap: it pulls, trains, pushes and reports in turn.
+`paramserver.shard.dense.deltas` has the rule that its deltas follow.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import Iterator
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from paramserver.base import Floats, Span, aligned, cancel_and_wait
@@ -26,10 +29,11 @@ from paramserver.config import Rows
 from paramserver.errors import DeadlineExceeded, NonFinite
 from paramserver.scheduler import exploded
 from paramserver.scheduler.messages import Ack, RangeDone, TrainRange
-from paramserver.shard import EncodedGradient
+from paramserver.shard import EncodedGradient, LookAhead
 from paramserver.training.task import StepResult
 from paramserver.training.worker.compute_thread import SparseExamples
 from paramserver.training.worker.downpour import Downpour
+from paramserver.training.worker.local_schedule import Sharing
 from paramserver.training.worker.trainer import Trainer
 
 log = logging.getLogger(__name__)
@@ -47,6 +51,13 @@ class Minibatch(NamedTuple):
 
     def __str__(self) -> str:
         return f"positions {self.span.start} to {self.span.stop} of epoch {self.work.epoch}"
+
+    @property
+    def batches(self) -> list[Span]:
+        """The examples of each local step."""
+        size = max(self.work.batch_size // self.work.local_steps, 1)
+        stop = self.span.stop
+        return [Span(at, min(at + size, stop)) for at in range(self.span.start, stop, size)]
 
 
 class PreparedPush(NamedTuple):
@@ -80,13 +91,18 @@ class RangeTrainer(Trainer):
             )
         # Local steps rule out prefetching: from weights that lack its last push, a worker would
         # compute that push again.
-        self._prefetches = spec.local_optimizer is None and self._downpour is None
         allows_stale = spec.table.consistency == "asp" or spec.staleness > 0
-        self._overlaps = self._prefetches and allows_stale
+        self._overlaps = spec.mode == "gradient" and allows_stale
         self._buffers: dict[int, Floats] = {}
         self._pushing = False
         self._push_timeout: asyncio.Timeout | None = None
         self._leaving = False
+        self._stage: Span | None = None
+
+    @cached_property
+    def _look_ahead(self) -> LookAhead:
+        """The previous pull of a worker that pushes deltas, which takes as much memory as the model."""
+        return LookAhead(self.spec.table.size, self.spec.table.state)
 
     def leave(self) -> None:
         """Make `train` return after the push in progress, or after the next push if there is none."""
@@ -157,7 +173,7 @@ class RangeTrainer(Trainer):
         out = self._buffers[index]
         rows: Rows = ()
         if self.spec.has_async_deltas:
-            result = await self._train_delta(minibatch, out, group)
+            result = await self._train_delta(minibatch, out)
         else:
             result, rows = await self._train(minibatch, out, group)
         values: Floats | EncodedGradient = out
@@ -166,9 +182,7 @@ class RangeTrainer(Trainer):
                 values = await self.thread.run(self.table.encode, out)
         return PreparedPush(result, values, self.prefetcher.front.versions.tolist(), rows)
 
-    async def _train_delta(
-        self, minibatch: Minibatch, out: Floats, group: asyncio.TaskGroup
-    ) -> StepResult:
+    async def _train_delta(self, minibatch: Minibatch, out: Floats) -> StepResult:
         """Write a delta to ``out``, and take its local steps a second time if they diverge.
 
         With a high learning rate, any optimizer has a small chance to diverge. N workers take that
@@ -176,16 +190,46 @@ class RangeTrainer(Trainer):
         discards such a delta, and starts over from newly pulled weights with a fresh optimizer. If that
         diverges too, the cause is not chance, and the result goes on to the run's usual checks.
         """
-        result, _ = await self._train(minibatch, out, group)
+        stage = self.spec.stage_epochs(minibatch.work.epoch)
+        if stage != self._stage:
+            self._stage = stage
+            self._look_ahead.forget()
+        result = await self._attempt_delta(minibatch, out)
         if self._has_diverged(result, minibatch.work.epoch):
             log.warning(
                 "local training on %s diverged: repeating it with a fresh optimizer", minibatch
             )
             self.thread.schedule.restart()
-            result, _ = await self._train(minibatch, out, group)
-        if result.finite:  # the shards average the non-trainable state, so they need its new values
-            state = slice(self.spec.table.size - self.spec.table.state, None)
-            out[state] = self.prefetcher.front.weights[state] - out[state]
+            self._look_ahead.forget()
+            result = await self._attempt_delta(minibatch, out)
+        self.reporter.pending.learning_rate = self.thread.schedule.last_rate
+        return result
+
+    async def _attempt_delta(self, minibatch: Minibatch, out: Floats) -> StepResult:
+        """Pull the weights, take local steps from a point ahead of them, and write the delta."""
+        spec = self.spec
+        thread = self.thread
+        look_ahead = self._look_ahead
+        work = minibatch.work
+        batches = minibatch.batches
+        phase = spec.optimizer.phase_at(work.minibatches)
+        trainable = None if phase is None else phase.trainable
+        per_epoch = math.ceil(spec.examples * work.local_steps / work.batch_size)
+        total = per_epoch * len(spec.stage_epochs(work.epoch))
+        self.reporter.compute_timeout = max(spec.compute_timeout, spec.timeout * len(batches))
+
+        await self.prefetcher.next(minibatch.step)
+        pulled = self.prefetcher.front.weights
+        versions = self.prefetcher.front.versions.tolist()
+        with self.stopwatch.measure("compute"):
+            start = await thread.run(look_ahead.start, pulled, versions, work.workers, trainable)
+            thread.schedule.sharing = Sharing(look_ahead.pace, work.workers, total)
+            result = await thread.train_locally(
+                start, work.epoch, batches, work.minibatches, out, work.learning_rate
+            )
+            result = await thread.verified(result, out)
+            if result.finite:
+                await thread.run(look_ahead.finish, pulled, out)
         return result
 
     def _has_diverged(self, result: StepResult, epoch: int) -> bool:
@@ -199,19 +243,17 @@ class RangeTrainer(Trainer):
     async def _train(
         self, minibatch: Minibatch, out: Floats, group: asyncio.TaskGroup
     ) -> tuple[StepResult, Rows]:
-        """Wait for the weights that a minibatch needs, and write its gradient or delta to ``out``."""
+        """Wait for the weights that a minibatch needs, and write its gradient to ``out``."""
         work, span, step = minibatch
         prefetcher = self.prefetcher
-        size = max(work.batch_size // self.spec.local_steps, 1)
-        batches = [Span(at, min(at + size, span.stop)) for at in range(span.start, span.stop, size)]
+        batches = minibatch.batches
         rows: Rows = ()
         if self._downpour is not None:
             result = await self._downpour.train(work.epoch, batches, out, work.learning_rate)
         else:
             await prefetcher.next(step)
-            if self._prefetches and not self._pushing:  # otherwise `train` starts it after the push
+            if not self._pushing:  # otherwise `train` starts it after the push
                 prefetcher.prefetch(group, step + 1)
-            update = work.minibatches + (span.start - work.start) // size
             call = None
             if self.spec.table.rows:
                 with self.stopwatch.measure("network"):
@@ -222,7 +264,7 @@ class RangeTrainer(Trainer):
             rate = work.learning_rate
             with self.stopwatch.measure("compute"):
                 result, rows = await self.thread.train(
-                    weights, work.epoch, span, batches, update, out, rate, call=call
+                    weights, work.epoch, span, batches, step, out, rate, call=call
                 )
         return await self.thread.verified(result, out), rows
 
@@ -263,12 +305,14 @@ class RangeTrainer(Trainer):
         Giving up while the update is still replicating over a slow link would train its examples
         twice. A worker that is leaving waits for only one request timeout.
         """
+        is_delta = self.spec.has_async_deltas
         try:
             async with asyncio.timeout(None) as self._push_timeout:
                 return await self.table.push_checked(
                     update.values,
                     scale=1.0 / examples if self.spec.mode == "gradient" else 1.0,
-                    is_delta=self.spec.has_async_deltas,
+                    is_delta=is_delta,
+                    pace=self._look_ahead.pace if is_delta else 0,
                     computed_from=update.versions,
                     rows=update.rows,
                     learning_rate=self.spec.shard_rate(fixed_rate),

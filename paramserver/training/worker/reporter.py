@@ -80,6 +80,7 @@ class PendingReport:
     sync: SyncProgress | None = None
     full_shard: str | None = None
     member: MemberProgress | None = None
+    learning_rate: float | None = None
 
     def record_fatal_error(self, error: Exception) -> None:
         """Record for the next report that ``error`` keeps this worker from working on the run."""
@@ -137,6 +138,7 @@ class Reporter:
         pending: The next report, which the worker fills in.
         activity: What the worker is preparing; None once it trains.
         has_reported_work: True once the scheduler has acknowledged completed work.
+        compute_timeout: The seconds after which heartbeats report a call of the device as a stall.
     """
 
     spec: RunSpec
@@ -152,6 +154,7 @@ class Reporter:
         self.pending = PendingReport()
         self.activity: str | None = None
         self.has_reported_work = False
+        self.compute_timeout = self.spec.compute_timeout
         now = asyncio.get_running_loop().time()
         self._clock = PauseAwareClock(now, 2 * self.spec.timeout)
         self._last_reply = now
@@ -259,7 +262,7 @@ class Reporter:
             progress = transferred()
             if transferring:
                 watchdog.record_progress()
-            stall = watchdog.check(asyncio.get_running_loop().time(), self.spec.compute_timeout)
+            stall = watchdog.check(asyncio.get_running_loop().time(), self.compute_timeout)
             try:
                 await self._request(
                     Heartbeat(self.spec.name, *self.me, self.activity, transferring, stall)

@@ -33,7 +33,9 @@ def check_solver(recipe: Recipe, model: Model, dataset: Dataset) -> list[str]:
             "or remove train.solver"
         )
     full_batch = train.batch_size >= examples
-    key, passes = ("epochs", train.epochs) if full_batch else ("local_steps", train.local_steps)
+    key, passes = (
+        ("epochs", train.epochs) if full_batch else ("local_steps", train.first_local_steps)
+    )
     if passes < 2:
         raise ConfigurationError(
             f"train.{key}: the first pass of a solver only measures the loss: set 2 or more"

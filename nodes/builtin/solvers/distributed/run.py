@@ -135,7 +135,7 @@ class RecipeSolver:
                 solver = Solver.load(state.values, vectors, objective, self._method())
         full_batch = spec.batch_size >= spec.examples
         passes = pass_budget(spec)
-        local_steps = passes if full_batch else self._train.local_steps
+        local_steps = passes if full_batch else self._train.first_local_steps
         while True:
             if solver is None:
                 prefix = f"{self._passes} "

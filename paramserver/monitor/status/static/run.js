@@ -313,6 +313,7 @@ function renderDetails(run) {
     ["Steps", count(run.steps)],
     ["Examples", `${count(run.examples)}${total}${repeated}`],
     ["Batch size", `${count(run.batch_size)} examples`],
+    ...(isNumber(run.local_steps) ? [["Local steps", count(run.local_steps)]] : []),
     ["Consistency", text(run.consistency).toUpperCase()],
     ["Staleness", isNumber(staleness.mean) ? `mean ${mean(staleness.mean)} steps, max ${count(staleness.max)}` : DASH],
     ["Pushes", `${count(pushes.applied)}, ${count(pushes.duplicate)} duplicate, ${count(pushes.rejected)} rejected`],

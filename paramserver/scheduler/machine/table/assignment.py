@@ -22,6 +22,7 @@ from collections.abc import Iterable
 from paramserver.base import STRAGGLER_FACTOR, PeerId
 from paramserver.config import Phase
 from paramserver.scheduler.machine.instructions import Assign, PermitPull
+from paramserver.scheduler.machine.table import deltas
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import Calibrate, Finished, InitWeights, StepProgress, Work
 from paramserver.scheduler.state.records import Worker
@@ -36,14 +37,9 @@ MAX_CALIBRATION_INTERVAL = 60.0
 
 
 def assign_tasks(run: TableRun, idle: Iterable[PeerId], now: float) -> None:
-    """Assign a task to each of the `idle` workers for which one is available.
-
-    Deltas go first to the workers that have trained the most. If an epoch has fewer deltas than there
-    are workers, the same workers then get them in every epoch. If all workers took turns, the shards
-    would divide each delta by their number, although few of them ever train at the same time.
-    """
+    """Assign a task to each of the `idle` workers for which one is available."""
     if run.spec.has_async_deltas:
-        idle = sorted(idle, key=lambda peer: -run.workers.active[peer].examples)
+        idle = deltas.in_order(run, idle, now)
     for peer in idle:
         worker = run.workers.active[peer]
         if (task := _next_task(run, worker, now)) is None:
@@ -167,6 +163,8 @@ def _next_task(run: TableRun, worker: Worker, now: float) -> Work | None:
             return _next_bsp_task(run, worker, now)
         worker.straggling = None  # no other worker duplicates its task now, so start afresh
         stopping = run.stopped_because is not None or workers.is_disabled(worker)
+        if run.spec.has_async_deltas:
+            return deltas.next_delta(run, worker, now, stopping=stopping)
         count = workers.enabled_count
         return run.ranges.task_for(worker, run.stride, count, run.statistics, stopping=stopping)
     if run.finished:
@@ -210,6 +208,8 @@ def _task_timeout(run: TableRun) -> float:
     """Return the seconds that a task may take before its worker counts as a straggler."""
     seconds = run.workers.task_seconds
     slowest = max((seconds.get(peer.name, 0.0) for peer in run.workers.eligible()), default=0.0)
+    if run.spec.has_async_deltas:  # a delta may be far longer than any before it
+        slowest = max([slowest, *(deltas.expected_seconds(run, one) for one in run.workers.in_use)])
     least = run.spec.compute_timeout if run.phase is Phase.TRAIN else run.spec.timeout
     return max(least, STRAGGLER_FACTOR * slowest)
 

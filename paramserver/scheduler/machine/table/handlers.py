@@ -25,7 +25,7 @@ from paramserver.scheduler.machine.handlers import (
 )
 from paramserver.scheduler.machine.instructions import Answer, QueryResult, SnapshotDue
 from paramserver.scheduler.machine.stragglers import record_stragglers
-from paramserver.scheduler.machine.table import assignment, controls, follow
+from paramserver.scheduler.machine.table import assignment, controls, deltas, follow
 from paramserver.scheduler.machine.table.review import review_speed
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
@@ -253,6 +253,9 @@ def _record(run: TableRun, worker: Worker, report: Report, now: float) -> None:
     """Apply the results and errors in a report that is not a duplicate."""
     calibrated = report.speed is not None and report.progress is None
     pushed = report.ranges and run.spec.diloco is None  # DiLoCo reports them a round late
+    if pushed and run.spec.has_async_deltas:
+        deltas.record_delta(run, worker, report.seconds.compute, now)
+        run.statistics.delta_rate = report.learning_rate
     if report.initialized or calibrated or pushed or report.evaluated:
         range_pushes = sum(-(-examples // run.stride) for _, _, examples, _ in report.ranges)
         assignment.record_completion(run, worker, range_pushes, now)

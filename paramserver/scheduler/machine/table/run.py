@@ -15,8 +15,9 @@ from typing import Any
 from paramserver.base import PeerId, report_interval
 from paramserver.config import MAX_TABLE_MICROBATCHES, Phase, TableRunSpec
 from paramserver.errors import Diverged, UserError
-from paramserver.scheduler.advice import learning_rate_key, stale_gradient_advice
+from paramserver.scheduler.advice import check_epochs, learning_rate_key, stale_gradient_advice
 from paramserver.scheduler.dispatch.evaluation import Evaluations, Split
+from paramserver.scheduler.dispatch.local_steps import LocalStepsTuner
 from paramserver.scheduler.dispatch.ranges import EpochQueue, RangeAssigner
 from paramserver.scheduler.dispatch.staleness import StalenessBound
 from paramserver.scheduler.dispatch.step import BspSteps
@@ -46,6 +47,7 @@ class TableRun(BaseRun):
     Attributes:
         step: Training progress in BSP.
         ranges: Training progress in SSP and ASP.
+        tuner: The current number of local steps.
         evaluations: Validation and test passes.
         early_stopping: Validation history and stopping criteria.
         idle: Workers that wait for a task, in request order.
@@ -61,6 +63,7 @@ class TableRun(BaseRun):
     statistics: TableStatistics
     step: BspSteps
     ranges: RangeAssigner
+    tuner: LocalStepsTuner
     evaluations: Evaluations
     early_stopping: EarlyStopping
     idle: dict[Peer, None]
@@ -77,11 +80,14 @@ class TableRun(BaseRun):
         self.batch_size = spec.batch_size
         self.step = BspSteps(spec, spec.table.microbatches)
         self.ranges = RangeAssigner(spec, StalenessBound(spec.staleness))
+        self.tuner = LocalStepsTuner(spec.local_steps)
         self.evaluations = Evaluations()
         self.early_stopping = EarlyStopping(spec)
         self.idle = {}
         message = f"{'restoring' if spec.resumed else 'initializing'} the weights"
         self.journal.record_phase(self.phase, message, now)
+        for warning in check_epochs(spec):
+            self.journal.record_hint(f"warning: {warning}", now)
 
     @property
     def microbatches(self) -> int:
@@ -125,7 +131,7 @@ class TableRun(BaseRun):
         """The number of examples in one BSP step, one SSP or ASP push, or one local step of DiLoCo."""
         if self.spec.diloco is not None:
             return self.batch_size
-        return self.batch_size * self.spec.local_steps
+        return self.batch_size * self.tuner.steps
 
     @property
     def final_step(self) -> int | None:
@@ -180,6 +186,7 @@ class TableRun(BaseRun):
             pretraining=layer.name if layer is not None else None,
             test_metrics=self.statistics.test.means(),
             pushes=self.statistics,
+            local_steps=None if self.spec.mode == "gradient" else self.tuner.steps,
             follow=self.follow.dump(self.step.file) if self.follow is not None else None,
             save_best=save_best,
         )
@@ -555,6 +562,7 @@ class TableRun(BaseRun):
             examples_per_epoch=self.spec.examples,
             total_epochs=self.spec.epochs,
             batch_size=self.batch_size,
+            local_steps=self.tuner.steps,
             learning_rate=self.step.learning_rate,
             step=self.step.number,
             epoch=self.step.epoch,
@@ -593,13 +601,16 @@ class TableRun(BaseRun):
         step.epoch_sums = convert(saved.epoch_sums, MetricSums)
         self.ranges.queue = convert(saved.queue, EpochQueue)
         self.batch_size = saved.batch_size
+        if self.spec.auto_local_steps:
+            self.tuner.steps = saved.local_steps
         stopping.history = convert(saved.early_stopping, ValidationHistory)
         stopping.previous = stopping.history
         if self.spec.epochs <= saved.total_epochs:  # raising the epochs restarts a stopped run
             stopping.reason = stopping.check_patience()
             self.solver_ended = saved.solver_ended
         counts_pushes = not self.in_bsp and self.spec.diloco is None
-        uncounted = (updates - saved.steps) * self.stride if counts_pushes else 0
+        longest = 2 * self.stride if self.spec.auto_local_steps else self.stride  # see `size_delta`
+        uncounted = (updates - saved.steps) * longest if counts_pushes else 0
         statistics.repeated_examples = max(saved.repeated_examples, uncounted)
         if self.spec.resumed:  # the user may change the batch size between attempts
             self.batch_size = self.spec.batch_size
@@ -679,6 +690,8 @@ class TableRun(BaseRun):
             self.evaluations.requeue(assignment)
         else:
             if highest >= pushes and self.spec.diloco is None:
-                self.statistics.repeated_examples += min(self.stride, len(assignment.remaining))
+                remaining = len(assignment.remaining)
+                pushed = remaining if self.spec.has_async_deltas else min(self.stride, remaining)
+                self.statistics.repeated_examples += pushed
             self.ranges.requeue(assignment)
         self.reschedule()

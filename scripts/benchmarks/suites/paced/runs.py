@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -25,8 +24,6 @@ from scripts.benchmarks.suites.paced.workloads import Workload
 
 ASP = {"consistency": "asp"}
 PACING = Path(__file__).with_name("pacing")
-ADVICE = re.compile(r"^(?:paramserver: )?(?:hint|warning)\b:? *(.*)", re.MULTILINE)
-"""Finds the advice in a driver's log."""
 WARM_UP_STEPS = 40
 """The length of a cluster's untimed first run, in which its peers import modules and load kernels."""
 
@@ -96,7 +93,9 @@ class Trainer(AsyncExitStack):
 
     async def together(self, steps: int, seed: int) -> Record:
         """Return the record of an asynchronous run on all hosts, with otherwise default settings."""
-        job = self._workload.job(steps, seed).with_keys(ASP)
+        # The search chooses the length, so the run need not warn about its epochs.
+        keys = {**ASP, "train.tuned_for_workers": len(self._hosts.speeds)}
+        job = self._workload.job(steps, seed).with_keys(keys)
 
         async def measure() -> Record:
             cluster = self._cluster or await self._start_cluster()
@@ -181,14 +180,13 @@ class Trainer(AsyncExitStack):
             result = json.loads((run.output / RESULT_FILE).read_text())
         times = result["time_breakdown"]["total"]
         accuracy = result["accuracy"]
-        events = [event["message"] for event in run.events if event["kind"] in ("hint", "warning")]
         return {
             "seconds": result["seconds"],
             "examples": result["examples"],
             "pushes": result["steps"],
             "loss": result["test_loss"],
             "error": None if accuracy is None else 1 - accuracy,
-            "advice": list(dict.fromkeys([*events, *ADVICE.findall(run.log.read_text())])),
+            "advice": [event["message"] for event in run.events if event["kind"] == "hint"],
             "computing": times["compute"] / sum(times.values()),
             "cpu": cpu,
         }

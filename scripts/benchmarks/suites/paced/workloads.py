@@ -161,7 +161,7 @@ TRANSFORMER = Workload(
     epoch_examples=6000,
     quality=2.276,
     needed_steps=1000,
-    pace=0.06,
+    pace=0.075,
     keys=_shrunk_transformer(blocks=2, width=64, heads=4, context=64),
 )
 LONG = Workload(

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from nodes.builtin.data import load_dataset, permutation
+from nodes.builtin.driver.sanity_checks import check_stale_momentum
 from nodes.builtin.models import Model
 from nodes.builtin.recipe.config import MAX_BATCH_SIZE, Recipe
 from nodes.builtin.recipe.loading import bundled_recipes, load_recipe
@@ -171,19 +172,48 @@ def test_missing_model_is_inferred_from_data(
     [
         ([], ("bsp", "gradient", 1)),
         (["mode=delta"], ("bsp", "delta", 1)),
-        (["consistency=async"], ("asp", "delta", 10)),
+        (["consistency=async"], ("asp", "delta", "auto")),
         (["consistency=ssp", "mode=delta"], ("ssp", "delta", 10)),
         (["consistency=ssp", "train.local_steps=1"], ("ssp", "delta", 1)),
-        (["consistency=asp", "train.reset_every=5"], ("asp", "delta", 10)),
+        (["consistency=asp", "train.reset_every=5"], ("asp", "delta", "auto")),
         (["consistency=asp", "mode=gradient"], ("asp", "gradient", 1)),
         (["consistency=async", "mode=hogwild"], ("asp", "gradient", 1)),
-        (["consistency=asp", "train.gradient_chunks=2"], ("asp", "gradient", 1)),
+        (["mode=hogwild", "train.gradient_chunks=2"], ("asp", "gradient", 1)),
     ],
 )
 def test_ssp_and_asp_push_deltas_if_they_can(sets: list[str], expected: tuple[object, ...]) -> None:
     recipe = load("digits", sets=sets)
     for one in (recipe, *map(Recipe.model_validate, (recipe.dump(), recipe.dump_explicit()))):
         assert (one.consistency, one.mode, one.train.local_steps) == expected
+
+
+@pytest.mark.parametrize(
+    ("sets", "reason"),
+    [
+        (["train.local_steps=auto"], "requires deltas in ASP"),
+        (["mode=delta", "train.local_steps=auto"], "requires deltas in ASP"),
+        (["consistency=ssp", "train.local_steps=auto"], "requires deltas in ASP"),
+        (["mode=diloco", "train.local_steps=auto"], "requires deltas in ASP"),
+        (["consistency=asp", "train.local_steps=0"], 'must be "auto", or a whole number'),
+        (["consistency=asp", "train.local_steps=automatic"], 'must be "auto", or a whole number'),
+        (["consistency=asp", "train.gradient_chunks=2"], "stale gradients"),
+        (["consistency=ssp", "train.gradient_chunks=2"], "stale gradients"),
+    ],
+)
+def test_settings_that_do_not_suit_the_consistency_are_refused(
+    sets: list[str], reason: str
+) -> None:
+    (line,) = error_lines("digits", sets=sets)
+    assert sets[-1].partition("=")[0] in line
+    assert reason in line
+
+
+def test_a_sparse_model_has_little_momentum_by_default_if_its_gradients_are_stale() -> None:
+    document = {"model": {"layers": [{"type": "sparse_linear"}]}, "data": {"path": "a.csv"}}
+    trains = [load(document, sets=[f"consistency={one}"]).train for one in ("bsp", "asp")]
+    assert [(one.momentum, one.beta1) for one in trains] == [(0.9, 0.9), (0.0, 0.5)]
+    assert not check_stale_momentum(load(document, sets=["consistency=ssp"]))
+    assert check_stale_momentum(load(document, sets=["consistency=ssp", "train.momentum=0.9"]))
 
 
 def test_a_restarted_run_goes_on_pushing_gradients() -> None:
@@ -267,7 +297,10 @@ def test_solver_deerrors_to_full_batch() -> None:
             ["mode=downpour", "consistency=ssp"],
             '--set consistency: mode "downpour" requires "asp", not "ssp"',
         ),
-        (["mode=delta", "train.local_steps=0"], "--set train.local_steps: must be positive, not 0"),
+        (
+            ["mode=delta", "train.local_steps=0"],
+            '--set train.local_steps: must be "auto", or a whole number from 1 to 10,000, not 0',
+        ),
     ],
 )
 def test_conflicting_keys_are_rejected(sets: list[str], line: str) -> None:

@@ -18,7 +18,6 @@ from nodes.builtin.worker.options import (
     GradientClip,
     LocalTraining,
 )
-from nodes.errors import ModelError
 from paramserver.base.spans import Span
 from paramserver_kernels.device.discovery import numpy_device
 from paramserver_kernels.engine.interface import Engine
@@ -181,8 +180,6 @@ def test_accumulated_gradients_sum_over_local_steps(
     np.testing.assert_allclose(out, sums[3], rtol=1e-4, atol=1e-6)
     learner.local_steps(None, pairs[1:], fresh_steps(2, RATE), out, add=True)
     np.testing.assert_allclose(out, sum(sums[3:]), rtol=1e-4, atol=1e-6)
-    with pytest.raises(ModelError, match="more minibatches than local_steps \\(3\\)"):
-        learner.local_steps(None, pairs * 2, fresh_steps(6, RATE), out, add=False)
 
 
 @pytest.mark.parametrize(
@@ -222,8 +219,21 @@ def test_local_steps_report_overflow_and_too_many_minibatches(
     )
     with np.errstate(all="ignore"):
         assert not learner.local_steps(weights, pairs, fresh_steps(3, 1e38), out).finite
-    with pytest.raises(ModelError, match="more minibatches than local_steps \\(3\\)"):
-        learner.local_steps(weights, pairs * 2, fresh_steps(6, RATE), out)
+
+
+def test_a_long_delta_records_no_more_steps_than_a_short_one(digits: Dataset, model: Model) -> None:
+    local = LocalTraining(OptimizerSpec("sgd"), local_steps=10)
+    one = ModelCompute(NumpyEngine(numpy_device()), model, digits, seed=1, max_batch=4, local=local)
+    out = np.empty(model.size, np.float32)
+    weights = model.initial_weights(1)
+    recordings = []
+    for count in (20, 300):
+        pieces = [Span(at, at + 4) for at in range(0, 4 * count, 4)]
+        result = one.train_locally(weights, local_steps(0, pieces, 0.0), out)
+        assert result.sums == pytest.approx(one.gradient(weights, 0, 0, 4 * count, out).sums, 1e-4)
+        one.train_locally(weights, local_steps(0, pieces, 0.0), out)
+        recordings.append(sum(key[0] == "local" for key in one._learner._replays))
+    assert recordings == [11, 11]
 
 
 @pytest.mark.system  # like every test of a whole model on an OpenCL device
@@ -238,7 +248,8 @@ def test_staging_limits_do_not_change_the_result(
     monkeypatch.setattr(computes, "EVAL_BATCH_SIZE", 20)
     for held, ahead, largest in ((16 << 20, 64, 30), (1, 64, 30), (16 << 20, 7, 30), (1, 64, 3)):
         monkeypatch.setattr(computes, "MAX_STAGED_BYTES", held)
-        monkeypatch.setattr(computes, "MAX_ENQUEUED_STEPS", ahead)
+        for module in ("compute", "learner"):
+            monkeypatch.setattr(f"nodes.builtin.worker.{module}.MAX_ENQUEUED_STEPS", ahead)
         one = ModelCompute(engine, model, digits, seed=1, max_batch=largest, local=local)
         before = engine.waits
         out = np.empty(model.size, np.float32)
@@ -247,7 +258,7 @@ def test_staging_limits_do_not_change_the_result(
         seen.append((result, out.tobytes()))
         waits.append(engine.waits - before)
     assert seen[1:] == seen[:1] * 3
-    assert waits == [1, 40, 6, 42]
+    assert waits == [1, 40, 11, 42]
     engine.close()
 
 

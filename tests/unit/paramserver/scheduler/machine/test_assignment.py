@@ -23,6 +23,7 @@ from paramserver.scheduler.messages import (
     StepProgress,
     TrainRange,
 )
+from paramserver.scheduler.state.records import DeltaTiming
 from tests.harness.runs import (
     SUMS,
     A,
@@ -268,6 +269,8 @@ def run_with_one_delta_per_epoch() -> TableRun:
         spec("asp", microbatches=1, timeout=TIMEOUT, examples=64, epochs=3, **settings), 0.0
     )
     start_run(run, A, B)
+    for worker in run.workers.in_use:
+        worker.timing = DeltaTiming(step=0.1, exchange=0.1)
     return run
 
 

@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 35, "03904dca478b92d4a360c3f1966cf0431d02e033f340b1e5c1daebdc0bf9e03f"
+STATES = 36, "d79eaff8b73eb1a3eef82491beb0507c0595473dfb58b9c4240458be70bf9b67"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 

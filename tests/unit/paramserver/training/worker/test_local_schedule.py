@@ -6,7 +6,7 @@ from typing import Any
 
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import Optimizer, TableSpec
-from paramserver.training.worker.local_schedule import LocalSchedule
+from paramserver.training.worker.local_schedule import LocalSchedule, Sharing
 
 
 def schedule_of(consistency: Any, **settings: Any) -> LocalSchedule:
@@ -36,8 +36,17 @@ def test_asp_follows_the_schedule_in_each_step_and_keeps_the_optimizer() -> None
 
 def test_each_worker_warms_up_in_its_own_steps() -> None:
     schedule = schedule_of("asp", warmup=4)
+    schedule.sharing = Sharing(pace=4, workers=4, minibatches=1000)
     assert take(schedule, 0, 2) == [(0.125, 1), (0.25, 2)]
     assert take(schedule, 40, 3) == [(0.1875, 3), (0.25, 4), (0.25, 5)]
+
+
+def test_adams_rate_grows_with_the_pace_unless_an_operator_has_set_it() -> None:
+    schedule = schedule_of("asp", name="adam")
+    schedule.sharing = Sharing(pace=4, workers=4, minibatches=100_000)
+    rates = [rate for rate, _ in take(schedule, 10, 120)]
+    assert (rates[49], rates[99], rates[119], schedule.last_rate) == (0.375, 0.5, 0.5, 0.5)
+    assert [step.rate for step in schedule.plan(200, 1, 0.125)] == [0.125]
 
 
 def test_steps_that_have_failed_do_not_count() -> None:
