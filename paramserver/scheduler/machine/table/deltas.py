@@ -12,9 +12,9 @@ from dataclasses import replace
 
 from paramserver.base import PeerId
 from paramserver.config import MIN_LOCAL_STEPS
-from paramserver.scheduler.advice import StepsLimit, waiting_advice
+from paramserver.scheduler.advice import ASYNC_SPEEDUP, StepsLimit, waiting_advice
 from paramserver.scheduler.dispatch.deltas import SLOW_FACTOR, InFlight, Unassigned, size_delta
-from paramserver.scheduler.dispatch.local_steps import WAITING_SHARE, computing_share, most_steps
+from paramserver.scheduler.dispatch.local_steps import computing_share, most_steps
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import TrainRange
 from paramserver.scheduler.state.records import DeltaTiming, Worker
@@ -140,9 +140,9 @@ def _review(run: TableRun, exchange: float, limit: StepsLimit, now: float) -> No
             return
         if tuner.is_news():
             run.journal.record_local_steps(tuner.steps, computing_share(exchange, tuner.steps), now)
-    # N workers learn about twice as fast as one, so at twice the intended wait little of that is left.
     computing = computing_share(exchange, limit.steps)
-    if computing < 1 - 2 * WAITING_SHARE and run.workers.enabled_count > 1 and not run.has_advised:
+    is_no_sooner = computing * ASYNC_SPEEDUP < 1
+    if is_no_sooner and run.workers.enabled_count > 1 and not run.has_advised:
         run.has_advised = True
         hosts = len({worker.host for worker in run.workers.in_use})
         run.journal.record_hint(waiting_advice(run.spec, computing, limit, hosts), now)
