@@ -24,7 +24,7 @@ from paramserver.errors import BadFrame, TooLarge, VersionMismatch
 
 PROTOCOL = 36
 """The version of the messages and their meanings. The handshake negotiates it."""
-OLDEST_CLIENT_PROTOCOL = 36
+OLDEST_CLIENT_PROTOCOL = 35
 """The oldest protocol in which a peer serves clients: that of the first release."""
 FRAME_VERSION = 31
 """The version of the header's layout. Changing it would lock out every older client."""
