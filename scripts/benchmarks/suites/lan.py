@@ -17,7 +17,6 @@ from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.commands import OUTPUT, Command, Event
 from scripts.benchmarks.harness.comparison import alternate
 from scripts.benchmarks.harness.frameworks import is_installed
-from scripts.benchmarks.harness.network import INTERFACE, Network, equal_links, open_network
 from scripts.benchmarks.harness.pauses import pausing
 from scripts.benchmarks.harness.processes import BenchProcess, Children
 from scripts.benchmarks.harness.reporter import Reporter
@@ -25,7 +24,8 @@ from scripts.benchmarks.harness.results import Case
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.ddp import Ranks, rank_role
 from scripts.benchmarks.suites.jobs import Job, prepare_jobs, set_options
-from scripts.benchmarks.suites.network_cluster import BOTH, Cluster
+from scripts.benchmarks.suites.slowlink.cluster import BOTH, Cluster
+from scripts.benchmarks.suites.slowlink.network import INTERFACE, Network, equal_links, open_network
 from scripts.benchmarks.suites.steady_run import (
     EPOCHS,
     PERIODS,

@@ -10,7 +10,7 @@ import pytest
 
 from paramserver.errors import NotReady
 from scripts.benchmarks.harness.gradients import SyntheticGradients
-from scripts.benchmarks.harness.network import Link, open_network
+from scripts.benchmarks.suites.slowlink.network import Link, open_network
 
 SIZE = 100_000
 

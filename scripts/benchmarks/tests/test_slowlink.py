@@ -13,8 +13,8 @@ import pytest
 
 from paramserver.errors import UserError
 from scripts.benchmarks.harness.journal import Journal, Record
-from scripts.benchmarks.harness.network import equal_links, open_network
 from scripts.benchmarks.suites.slowlink.link_check import measure_link
+from scripts.benchmarks.suites.slowlink.network import equal_links, open_network
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 

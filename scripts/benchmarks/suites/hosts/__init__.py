@@ -11,7 +11,6 @@ from statistics import median
 
 from scripts.benchmarks.harness.comparison import alternate
 from scripts.benchmarks.harness.frameworks import is_installed
-from scripts.benchmarks.harness.network import Link
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case
 from scripts.benchmarks.harness.suite import Settings, Suite
@@ -25,6 +24,7 @@ from scripts.benchmarks.suites.hosts.runs import (
     training,
 )
 from scripts.benchmarks.suites.hosts.script import BATCH_SIZE
+from scripts.benchmarks.suites.slowlink.network import Link
 from scripts.benchmarks.suites.steady_run import Period
 from scripts.benchmarks.suites.torch.runs import DDP
 

@@ -21,9 +21,9 @@ import psutil
 
 from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.commands import Command, running
-from scripts.benchmarks.harness.network import Host, Link, Network, open_network
 from scripts.benchmarks.harness.records import ROOT
 from scripts.benchmarks.suites.hosts import forward
+from scripts.benchmarks.suites.slowlink.network import Host, Link, Network, open_network
 
 SSH = """#!/bin/sh
 while [ "$1" != -- ]; do

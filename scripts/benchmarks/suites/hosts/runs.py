@@ -20,13 +20,13 @@ from paramserver.errors import NotReady
 from paramserver.training.events import EVENTS_FILE
 from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.commands import OUTPUT, Command, Event, running
-from scripts.benchmarks.harness.network import INTERFACE, Host, Link
 from scripts.benchmarks.harness.records import ROOT
 from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.hosts import script
 from scripts.benchmarks.suites.hosts.machines import Machines, open_machines
 from scripts.benchmarks.suites.hosts.script import BATCH_SIZE
 from scripts.benchmarks.suites.jobs import SGD, Job, image_keys
+from scripts.benchmarks.suites.slowlink.network import INTERFACE, Host, Link
 from scripts.benchmarks.suites.steady_run import EPOCHS, Period, Periods, slope, steady_progress
 from scripts.benchmarks.suites.torch.hosts import TORCHRUN_PORT
 from scripts.benchmarks.suites.torch.runs import TORCHRUN_ENVIRONMENT, advances

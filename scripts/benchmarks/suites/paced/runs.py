@@ -16,11 +16,11 @@ from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.commands import Command, running
 from scripts.benchmarks.harness.journal import Journal, Record
 from scripts.benchmarks.harness.machine import cpu_load_during
-from scripts.benchmarks.harness.network import Host, equal_links, open_network
 from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.jobs import Job
-from scripts.benchmarks.suites.network_cluster import BOTH, Cluster
 from scripts.benchmarks.suites.paced.workloads import Workload
+from scripts.benchmarks.suites.slowlink.cluster import BOTH, Cluster
+from scripts.benchmarks.suites.slowlink.network import Host, equal_links, open_network
 
 ASP = {"consistency": "asp"}
 PACING = Path(__file__).with_name("pacing")

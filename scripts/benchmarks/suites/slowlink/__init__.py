@@ -1,6 +1,8 @@
 """Benchmarks training between hosts with a slow link.
 
 settings       the link, the recipe keys of every case, and the targets
+network        hosts as network namespaces, with shaped links
+cluster        real peers and a driver on those hosts
 runner         the runs that cases share
 link_check     the rate and the round trip that a link achieves
 traffic        traffic against quality

@@ -13,10 +13,10 @@ import sys
 import time
 from dataclasses import dataclass
 
-from scripts.benchmarks.harness.network import Network, equal_links, open_network
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case
 from scripts.benchmarks.harness.suite import Settings
+from scripts.benchmarks.suites.slowlink.network import Network, equal_links, open_network
 from scripts.benchmarks.suites.slowlink.settings import RATE, RTT
 
 PORT = 7100

@@ -14,12 +14,12 @@ from paramserver.base.waiting import cancel_and_wait
 from scripts.benchmarks.harness.commands import Command
 from scripts.benchmarks.harness.journal import Journal, Record
 from scripts.benchmarks.harness.machine import cpu_load
-from scripts.benchmarks.harness.network import Link, open_network
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Row
 from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.jobs import Job, image_keys, text_keys
-from scripts.benchmarks.suites.network_cluster import BOTH, Cluster
+from scripts.benchmarks.suites.slowlink.cluster import BOTH, Cluster
+from scripts.benchmarks.suites.slowlink.network import Link, open_network
 from scripts.benchmarks.suites.slowlink.settings import (
     QUICK,
     QUICK_LOCAL_STEPS,

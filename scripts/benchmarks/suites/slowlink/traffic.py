@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from paramserver.errors import NotReady
 from scripts.benchmarks.harness.journal import Record
-from scripts.benchmarks.harness.network import equal_links
 from scripts.benchmarks.harness.results import describe
+from scripts.benchmarks.suites.slowlink.network import equal_links
 from scripts.benchmarks.suites.slowlink.runner import Runner, cost_row, final_loss
 from scripts.benchmarks.suites.slowlink.settings import (
     ACCURACY_TOLERANCE,

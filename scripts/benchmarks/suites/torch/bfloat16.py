@@ -14,11 +14,11 @@ from paramserver.errors import NotReady
 from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.commands import OUTPUT, Command, running
 from scripts.benchmarks.harness.comparison import alternate
-from scripts.benchmarks.harness.network import equal_links, open_network
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case
 from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.jobs import PEERS, text_keys
+from scripts.benchmarks.suites.slowlink.network import equal_links, open_network
 from scripts.benchmarks.suites.torch import bfloat16_script, hosts
 from scripts.benchmarks.suites.torch.bfloat16_script import Training
 from scripts.benchmarks.suites.torch.runs import DDP, OURS, TORCHRUN_ENVIRONMENT

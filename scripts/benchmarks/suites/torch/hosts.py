@@ -15,11 +15,11 @@ from collections.abc import AsyncIterator, Sequence
 from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.commands import OUTPUT, Command
 from scripts.benchmarks.harness.frameworks import load
-from scripts.benchmarks.harness.network import INTERFACE, Host, Network
 from scripts.benchmarks.suites.ddp import fused_optimizer, load_task, use_one_thread
 from scripts.benchmarks.suites.jobs import Job, set_options
 from scripts.benchmarks.suites.kernels.torch_network import build_network
-from scripts.benchmarks.suites.network_cluster import Cluster
+from scripts.benchmarks.suites.slowlink.cluster import Cluster
+from scripts.benchmarks.suites.slowlink.network import INTERFACE, Host, Network
 from scripts.benchmarks.suites.steady_run import EPOCHS
 
 MINIBATCHES = 16

@@ -11,8 +11,8 @@ from typing import Any
 
 from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.commands import Command
-from scripts.benchmarks.harness.network import Network
 from scripts.benchmarks.suites.jobs import Job, set_options
+from scripts.benchmarks.suites.slowlink.network import Network
 
 BOTH = "shard,worker"
 COORDINATOR_PORT = 7000
