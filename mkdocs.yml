@@ -58,6 +58,7 @@ nav:
       - how-to/tracking.md
       - how-to/bottlenecks.md
       - how-to/slow-networks.md
+      - how-to/local-steps.md
   - Operating a cluster:
       - how-to/operations.md
       - how-to/health.md

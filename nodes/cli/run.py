@@ -23,11 +23,35 @@ EXCLUDE_HELP = "Do not send this file or directory; repeatable."
 DETACH_HELP = "With --on ssh, hand the run to its hosts, print its name, and exit."
 LISTEN_HELP = "Let workers on other machines join at this address; needs a secret file."
 WARN_ONLY_HELP = "Only warn if this check fails: admission, repeat, split or drift; repeatable."
+LOCAL_STEPS_HELP = (
+    "Let workers synchronize only after this many steps, or as often as suits the network. "
+    "That is much faster on Ethernet, but changes what is learned."
+)
+
+
+def _check_local_steps(value: str | None) -> str | None:
+    """Refuse a value at once, because it may be the script, which would otherwise seem missing."""
+    if value is not None and value != "auto" and not value.isdecimal():
+        raise typer.BadParameter(f"must be auto or a number, not {value!r}")
+    return value
+
+
+def _local_steps_flags(local_steps: str | None) -> dict[str, object]:
+    """Return the keys that ``--local-steps`` sets. One local step is a synchronous step."""
+    if local_steps is None:
+        return {}
+    steps = int(local_steps) if local_steps.isdecimal() else local_steps
+    return {"mode": "gradient" if steps == 1 else "diloco", "train.local_steps": steps}
 
 
 def run(
     given: options.RunOptions,
     script: Annotated[list[str], typer.Argument(metavar="SCRIPT [ARGS]...", hidden=True)],
+    local_steps: Annotated[
+        str | None,
+        typer.Option(help=LOCAL_STEPS_HELP, metavar="auto|N", callback=_check_local_steps),
+    ] = None,
+    consistency: Annotated[str | None, typer.Option(hidden=True)] = None,  # only to answer it
     include: Annotated[list[str] | None, options.peer_option(INCLUDE_HELP, "PATH")] = None,
     exclude: Annotated[list[str] | None, options.peer_option(EXCLUDE_HELP, "PATH")] = None,
     listen: Annotated[str | None, options.peer_option(LISTEN_HELP, "HOST:PORT")] = None,
@@ -45,10 +69,11 @@ def run(
         paramserver run --peers 4 train.py --lr 0.01
         paramserver run -m package.train --lr 0.01
         paramserver run --on ssh --hosts localhost,gpu-box train.py
+        paramserver run --on ssh --hosts box1,box2,box3 --local-steps auto train.py
         paramserver run --on slurm --peers 2:8 --gpus 1 train.py
         paramserver run --resume runs/NAME train.py --lr 0.01
         paramserver run --output /shared/runs/first --resume auto train.py
-        paramserver run --set mode=diloco --set train.compression=int8 train.py
+        paramserver run --set train.compression=int8 train.py
     """
     from nodes.frameworks import (
         ScriptCommand,
@@ -62,7 +87,12 @@ def run(
     name = sanitize_name(ScriptCommand.parse(script).name)
     result = Result(run=new_run_name(name), recipe=name)
     with foreground(result, json_=given.json_, progress=given.progress) as command:
-        flags = listener_flags(listen, insecure) | given.flags()
+        if consistency is not None:
+            raise UserError(
+                "--consistency applies only to `train`: to let a script's workers train without "
+                "waiting for each other in every step, use --local-steps auto"
+            )
+        flags = listener_flags(listen, insecure) | given.flags() | _local_steps_flags(local_steps)
         flags |= {"project.include": include or None, "project.exclude": exclude or None}
         flags["warn_only"] = warn_only or None
         if command.rejoin(given, detach=detach):

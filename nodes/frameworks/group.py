@@ -25,6 +25,7 @@ from paramserver.errors import TryAgain
 from paramserver.scheduler.messages import Cursor as Cursor
 from paramserver.scheduler.messages import Place as Place
 from paramserver.scheduler.messages import Readiness as Readiness
+from paramserver.scheduler.messages import RoundReport as RoundReport
 from paramserver.shard import Elements
 from paramserver.shard.reducer.messages import FloatType, Weighting
 
@@ -330,6 +331,9 @@ class Group(Protocol):
     def report_length(self, steps: int | None, epochs: int | None) -> None:
         """Report the numbers of steps and epochs at which the current loops will end, if known."""
 
+    def report_rounds(self, rounds: RoundReport) -> None:
+        """Report the length of the rounds of local steps, without blocking."""
+
     def report_inexact(self, reason: str) -> None:
         """Make the result say that the run is not bit-identical to others, without blocking.
 
@@ -418,6 +422,7 @@ class LocalGroup:
     report_epoch = _ignore
     report_metrics = _ignore
     report_length = _ignore
+    report_rounds = _ignore
     report_cursor = _ignore
     report_seeking = _ignore
     report_inexact = _ignore

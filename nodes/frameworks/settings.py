@@ -16,7 +16,6 @@ from nodes.run import RunSettings, check_fixed_keys, restore_settings, stored_se
 from paramserver.base import PATIENCE, content_hash, open_file
 from paramserver.checkpoint import Checkpoint
 from paramserver.config import (
-    DilocoSpec,
     FilePath,
     ScriptRunSpec,
     Section,
@@ -31,6 +30,9 @@ LISTENER_KEYS = ("host", "port", "advertise", "insecure")
 
 They are never restored from a checkpoint, so that only the user's own options can open a run.
 """
+
+ROUND_CODEC = "int8"
+"""The default compression of a round's changes, whose error is far below the noise of local steps."""
 
 CheckName = Literal["admission", "repeat", "split", "drift"]
 """A check that `ScriptConfig.warn_only` can turn into a warning."""
@@ -62,7 +64,8 @@ class ScriptConfig(RunSettings):
 
     Attributes:
         mode: With `"gradient"`, the shards add the workers' gradients in every step. With `"diloco"`,
-            each worker takes steps by itself, and the workers merge their changes in rounds.
+            each worker takes steps by itself, and the workers merge their changes in rounds. The
+            option `--local-steps` sets it.
         seed: Seeds the global generators of Python, NumPy and PyTorch before the script starts, and
             the random numbers of each microbatch.
         wait_for_main: Whether the workers wait for the main worker, and for its replacement if it is
@@ -88,6 +91,7 @@ class ScriptConfig(RunSettings):
     MUTABLE_KEYS: ClassVar[str] = (
         rf"{RunSettings.MUTABLE_KEYS}|wait_for_main$|warn_only$|lossless_compression$"
     )
+    DILOCO_STEPS: ClassVar[int | str] = "auto"
 
     mode: Literal["gradient", "diloco"] = "gradient"
     seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
@@ -118,12 +122,12 @@ class ScriptConfig(RunSettings):
     def _check(self) -> Self:
         if self.mode != "diloco" and self.train.local_steps != 1:
             raise field_error("train.local_steps", f'requires mode "diloco", not "{self.mode}"')
-        for key in self.diloco.model_dump(
-            include=set(DilocoSpec.model_fields), exclude_defaults=True
-        ):
-            raise field_error(
-                f"diloco.{key}", "applies only to recipes: a script's rounds wait for all workers"
-            )
+        if self.mode == "diloco":
+            self.__dict__["train"] = self.train.model_copy()
+            self.train._set_default("compression", ROUND_CODEC)
+            # Every round would wait for a worker without a share, even if the user has asked for it.
+            self.__dict__["cluster"] = self.cluster.model_copy()
+            self.cluster._set_default("min_in_use", 1)
         return self
 
 
@@ -150,6 +154,8 @@ def load_script_config(
             del stored["cluster"][key]
         if checkpoint.spec.recipe.get("follows_gpus"):
             stored["cluster"].pop("peers", None)
+        if stored["mode"] == "diloco" and stored["cluster"]["min_in_use"] == 1:
+            del stored["cluster"]["min_in_use"]  # or a new number of workers would raise it
         del stored["project"]  # a checkpoint must not choose which files are sent
         loaded = restore_settings(ScriptConfig, checkpoint, stored, sets, flags, peer_file)
     return loaded.config.with_absolute_paths()

@@ -100,7 +100,7 @@ class ScriptTask:
                 f"pass microbatches={fixed} in the script, or start a new run without --microbatches"
             )
         if script.rows and settings.mode == "diloco":
-            raise UserError(f'the mode "diloco" cannot train the sparse table {min(script.rows)}')
+            raise UserError(f"local steps cannot train the sparse table {min(script.rows)}")
         microbatches = fixed or microbatches or workers
         return ScriptRunSpec(
             name=name,

@@ -108,6 +108,9 @@ if TYPE_CHECKING:
     from nodes.run.settings import (
         AUTH_FILE,
         CheckpointConfig,
+        DilocoConfig,
+        LocalSteps,
+        OuterOptimizerConfig,
         RunSettings,
         RunTrainConfig,
         TrackingConfig,

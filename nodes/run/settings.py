@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from operator import attrgetter
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Self, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar, cast
 
-from pydantic import Field, ValidationInfo, field_validator, model_validator
+from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
 
 from paramserver.config import (
     DEFAULT_DENSITY,
@@ -15,6 +15,7 @@ from paramserver.config import (
     MAX_MICROBATCHES,
     MAX_SAFE_INTEGER,
     MAX_SLICES,
+    MIN_LOCAL_STEPS,
     ClusterConfig,
     CodecName,
     Compression,
@@ -31,8 +32,6 @@ from paramserver.config import (
     field_error,
 )
 from paramserver.errors import ConfigurationError
-
-DEFAULT_DILOCO_STEPS = 100
 
 AUTH_FILE = "cluster.zookeeper.auth_file"
 COMMAND_KEYS = (
@@ -101,7 +100,22 @@ class TrackingConfig(Section):
         return None if value == "" else value
 
 
-class DilocoConfig(Section):
+Momentum = Annotated[float, Field(ge=0, lt=1)]
+
+
+class OuterOptimizerConfig(Section):
+    """The keys of `DilocoConfig` that a script has too. Its momentum is None to follow the workers."""
+
+    learning_rate: Annotated[float, Field(gt=0, le=100)] = 1.0
+    momentum: Momentum | None = None
+    momentum_warmup: bool = True
+
+    def momentum_limit(self, rounds: int) -> float:
+        """Return the most momentum that the warm-up allows after this many rounds."""
+        return rounds / (rounds + 3) if self.momentum_warmup else 1.0
+
+
+class DilocoConfig(OuterOptimizerConfig):
     """The `diloco` section, for the mode `"diloco"`. `train` has the inner optimizer.
 
     Attributes:
@@ -109,6 +123,7 @@ class DilocoConfig(Section):
             weights. At 1, without momentum, it averages their weights.
         momentum: The outer optimizer's Nesterov momentum. 0.9 is better for a language model that is
             far from convergence, and worse for a model that converges at a constant learning rate.
+            A script's default is `(1 - 1/sqrt(N)) * (1 - 10/H)`, for N workers and H local steps.
         momentum_warmup: Whether round `n` limits the momentum to about `n / (n + 3)`, as in Nesterov's
             method. The first rounds' changes are the largest, and full momentum overshoots them.
         fragments: The number of parts of the model that synchronize in turn. This key and the
@@ -119,9 +134,7 @@ class DilocoConfig(Section):
             that arrives later joins the next round.
     """
 
-    learning_rate: Annotated[float, Field(gt=0, le=100)] = 1.0
-    momentum: Annotated[float, Field(ge=0, lt=1)] = 0.7
-    momentum_warmup: bool = True
+    momentum: Momentum = 0.7
     fragments: Annotated[int, Field(gt=0, le=MAX_SLICES)] = 4
     overlap: bool = True
     quorum: Annotated[float, Field(gt=0, le=1)] = 0.5
@@ -131,10 +144,7 @@ class DilocoConfig(Section):
         """Return DiLoCo's outer optimizer, with which the shards apply the workers' mean update."""
         schedule = []
         n = 0
-        while self.momentum_warmup:
-            limit = n / (n + 3)
-            if limit >= self.momentum:
-                break
+        while (limit := self.momentum_limit(n)) < self.momentum:
             schedule.append((n, round(limit, 3)))
             n += 1 + n // 3  # a short list, because the cluster map contains it
         momentum = (*schedule, (n, self.momentum)) if schedule else self.momentum
@@ -145,22 +155,41 @@ class DilocoConfig(Section):
         return DilocoSpec(**self.model_dump(include=set(DilocoSpec.model_fields)))
 
 
+def _local_steps(value: object) -> object:
+    """Check the form of `train.local_steps`, so that a wrong value gets one message and not two."""
+    is_number = isinstance(value, int) and not isinstance(value, bool)
+    if value != "auto" and not (is_number and 0 < cast(int, value) <= MAX_LOCAL_STEPS):
+        raise ValueError(
+            f'must be "auto", or a whole number from 1 to {MAX_LOCAL_STEPS:,}, not {value!r:.80}'
+        )
+    return value
+
+
+LocalSteps = Annotated[int | Literal["auto"], BeforeValidator(_local_steps)]
+
+
 class RunTrainConfig(Section):
     """The keys of the `train` section that recipes and scripts share.
 
     Attributes:
         microbatches: The number of microbatches per step, unless the script sets it.
-        local_steps: In the mode `"diloco"`, the steps between two synchronizations, 100 by default.
-        compression: Compresses the workers' gradients and their total, with a recipe's codecs.
+        local_steps: In the mode `"diloco"`, the steps between two synchronizations, or `"auto"`.
+        compression: Compresses the workers' gradients and their total, with a recipe's codecs. With
+            local steps, the default is `"int8"`, and workers that are all on one host do not compress.
         top_k_density: The fraction of the elements that `"top_k"` sends.
         max_restarts: The number of automatic restarts from the latest checkpoint, as in a recipe.
     """
 
     microbatches: Annotated[int, Field(gt=0, le=MAX_MICROBATCHES)] | None = None
-    local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
+    local_steps: LocalSteps = 1
     compression: CodecName | None = None
     top_k_density: Annotated[float, Field(ge=1e-4, le=0.5)] = DEFAULT_DENSITY
     max_restarts: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 3
+
+    @property
+    def first_local_steps(self) -> int:
+        """The number of local steps with which a run starts, and which it keeps unless it is "auto"."""
+        return MIN_LOCAL_STEPS if self.local_steps == "auto" else self.local_steps
 
     def build_compression(self) -> Compression | None:
         """Return the specification of the compression, if any."""
@@ -174,7 +203,7 @@ class RunSettings(Section):
     Attributes:
         mode: What workers push.
         train: Microbatches, local steps, compression and restarts.
-        diloco: The outer optimizer and the rounds of the mode `"diloco"`.
+        diloco: The outer optimizer of the mode `"diloco"`.
         cluster: The peers, replication and timeouts.
         launch: The cluster manager that starts the peers, and their resources.
         device: The OpenCL device.
@@ -187,10 +216,12 @@ class RunSettings(Section):
     """Matches the keys that say where a run trains. A resumed run may change them without notice."""
     MUTABLE_KEYS: ClassVar[str] = r"(checkpoint|diloco)\.|train\.max_restarts$"
     """Matches the other keys that a resumed run may change; see `nodes.run.driver.resume`."""
+    DILOCO_STEPS: ClassVar[int | str] = 100
+    """The default of `train.local_steps` in the mode `"diloco"`."""
 
     mode: Mode = "gradient"
     train: RunTrainConfig = Field(default_factory=RunTrainConfig)
-    diloco: DilocoConfig = Field(default_factory=DilocoConfig)
+    diloco: OuterOptimizerConfig = Field(default_factory=OuterOptimizerConfig)
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
     launch: LaunchConfig = Field(default_factory=LaunchConfig)
     device: DeviceConfig = Field(default_factory=DeviceConfig)
@@ -205,7 +236,7 @@ class RunSettings(Section):
             return values
         train = values.get("train", {})
         if isinstance(train, dict):
-            return {**values, "train": {"local_steps": DEFAULT_DILOCO_STEPS, **train}}
+            return {**values, "train": {"local_steps": cls.DILOCO_STEPS, **train}}
         return values
 
     @model_validator(mode="after")

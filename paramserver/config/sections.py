@@ -236,7 +236,8 @@ class ClusterConfig(Section):
             by default, the slices follow the model's size and the number of hosts.
         min_in_use: The fewest workers that a run keeps in use, even if it would be faster with more
             spares. With 2 or more, it also keeps two hosts. Defaults to the largest of ``peers``,
-            ``workers``, ``replicas`` and ``min_workers`` that you have set, or else to 1.
+            ``workers``, ``replicas`` and ``min_workers`` that you have set, or else to 1. For a
+            script with local steps, the default is always 1.
         max_workers: The most workers that a run gets. A run that starts its own peers requests this
             many, begins as soon as ``peers`` or ``workers`` of them are ready, and grows as the others
             arrive; ``--peers 2:8`` sets both keys. On a standing cluster the default is no limit.

@@ -32,6 +32,11 @@ if TYPE_CHECKING:
         microbatches_option,
     )
     from paramserver.scheduler.dispatch.evaluation import Split, evaluation_ranges
+    from paramserver.scheduler.dispatch.local_steps import (
+        LocalStepsTuner,
+        computing_share,
+        most_steps,
+    )
     from paramserver.scheduler.dispatch.ranges import MAX_RESERVED
     from paramserver.scheduler.gaps import Gap, describe_gaps, merge_gaps
     from paramserver.scheduler.host import SchedulerHost

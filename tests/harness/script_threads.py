@@ -16,6 +16,7 @@ import numpy as np
 
 from nodes.frameworks.group import Collective, LocalGroup, Place, SaveState, Total
 from nodes.frameworks.loop.script import Script
+from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.state import NUMPY, Generators
 from paramserver.base import Span
 from paramserver.errors import UserError
@@ -47,6 +48,13 @@ class Threads:
         self.collectives: dict[int, _Shared] = {}
         self.computed: dict[str, list[str]] = {name: [] for name in self.workers}
         self.confirmed: set[str] = set()
+
+    def take_local_steps(self, *sets: str) -> None:
+        """Give the workers local steps with these further settings, and equal shares of each step."""
+        count = len(self.workers)
+        for rank, worker in enumerate(self.workers.values()):
+            worker.settings = load_script_config(["mode=diloco", *sets], {})
+            worker.own_parts = slice(rank, None, count)
 
     def run(self, script: Callable[[str], Any]) -> dict[str, Future[Any]]:
         """Call ``script`` with each worker's name, and return how the calls have ended."""
@@ -96,6 +104,7 @@ class _Worker(LocalGroup):
         self._threads = threads
         self.name = name
         self.members = [name]
+        self.own_parts = slice(None)
         self._number = 0
         self._places = list[Place]()
         self._wants_step_barriers = False
@@ -104,6 +113,9 @@ class _Worker(LocalGroup):
     @property
     def is_main(self) -> bool:  # type: ignore[override]
         return self.name == self._oldest
+
+    def share(self, parts: int) -> Sequence[int]:
+        return range(parts)[self.own_parts]
 
     def join(self, description: object) -> Path | None:
         return None if self.name == "a" else self._threads.directory / self.name

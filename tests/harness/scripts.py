@@ -7,7 +7,7 @@ import json
 import os
 import re
 import signal
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -72,12 +72,6 @@ def train_with_faults(
     assert stopped["status"] == "stopped", running.stderr
     assert 13 <= stopped["steps"] < 50
     return train(directory, "--peers", "1", "--resume", "disturbed", *command)
-
-
-def outer_momenta(sets: Sequence[str], rounds: int) -> list[float]:
-    """Return the momentum that DiLoCo's settings ask for in each of the first rounds."""
-    outer = load_script_config(sets, {}).diloco.build_optimizer()
-    return [outer.hyperparameters_at(index)[1] for index in range(rounds)]
 
 
 class SavingGroup(LocalGroup):

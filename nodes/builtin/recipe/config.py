@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from numbers import Real
 from operator import attrgetter
-from typing import Annotated, Any, ClassVar, Literal, Self, cast, get_args
+from typing import Annotated, Any, ClassVar, Literal, Self, get_args
 
 from pydantic import BeforeValidator, Field, model_validator
 
@@ -19,7 +19,7 @@ from nodes.builtin.data.following.config import FollowConfig
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.layer_config import SPARSE_TYPES
 from nodes.builtin.models.pretraining.config import PretrainConfig
-from nodes.run import RunSettings, RunTrainConfig
+from nodes.run import DilocoConfig, LocalSteps, RunSettings, RunTrainConfig
 from paramserver.base import Consistency
 from paramserver.config import (
     MAX_EPOCHS,
@@ -120,19 +120,6 @@ ClassWeights = Annotated[
 ]
 
 
-def _local_steps(value: object) -> object:
-    """Check the form of `train.local_steps`, so that a wrong value gets one message and not two."""
-    is_number = isinstance(value, int) and not isinstance(value, bool)
-    if value != "auto" and not (is_number and 0 < cast(int, value) <= MAX_LOCAL_STEPS):
-        raise ValueError(
-            f'must be "auto", or a whole number from 1 to {MAX_LOCAL_STEPS:,}, not {value!r:.80}'
-        )
-    return value
-
-
-LocalSteps = Annotated[int | Literal["auto"], BeforeValidator(_local_steps)]
-
-
 class TrainConfig(RunTrainConfig, Hyperparameters):
     """The `train` section of a recipe.
 
@@ -213,7 +200,7 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
 
     batch_size: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = DEFAULT_BATCH_SIZE
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
-    local_steps: LocalSteps = 1  # type: ignore[assignment]
+    local_steps: LocalSteps = 1
     tuned_for_workers: PositiveInt = 1
     pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
     gradient_chunks: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = 1
@@ -245,11 +232,6 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
                 "microbatches", f"must not exceed train.batch_size ({self.batch_size})"
             )
         return self
-
-    @property
-    def first_local_steps(self) -> int:
-        """The number of local steps with which a run starts, and which it keeps unless it is "auto"."""
-        return MIN_LOCAL_STEPS if self.local_steps == "auto" else self.local_steps
 
     def updates_per_epoch(self, examples: int) -> int:
         """Return the number of updates in one pass over ``examples`` training examples."""
@@ -329,6 +311,7 @@ class Recipe(RunSettings, _LeadingKeys):
 
     mode: Annotated[Mode, BeforeValidator(_check_mode)] = "gradient"
     train: TrainConfig = Field(default_factory=TrainConfig)
+    diloco: DilocoConfig = Field(default_factory=DilocoConfig)
     pretrain: PretrainConfig = Field(default_factory=PretrainConfig)
     early_stopping: EarlyStoppingConfig = Field(default_factory=EarlyStoppingConfig)
     follow: FollowConfig = Field(default_factory=FollowConfig)

@@ -388,7 +388,8 @@ class ScriptSession(Session[ScriptPlan]):
         counts = [pluralize(description.parameters, "trainable parameter")]
         if description.rows:
             counts.append(pluralize(len(description.rows), "sparse table"))
-        echo(f"run {run}: {' and '.join(counts)}")
+        steps = f", local steps: {config.train.local_steps}" if config.mode == "diloco" else ""
+        echo(f"run {run}: {' and '.join(counts)}{steps}")
         if checkpoint is not None:
             done = pluralize(checkpoint.run["steps"], "step")
             echo(f"resuming from {checkpoint.directory}, after {done}")

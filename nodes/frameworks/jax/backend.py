@@ -147,7 +147,9 @@ class JaxBackend(FrameworkBackend):
         trained = {id(one) for one in self._parameters().values()}
         tensors = ModelTensors()
         if not trained:
-            raise UserError("DiLoCo needs the parameters in run.state.params, or in an NNX module")
+            raise UserError(
+                "local steps need the parameters in run.state.params, or in an NNX module"
+            )
         for name, leaf in named_leaves(self._tree).items():
             value = value_of(leaf)
             if not JAX.is_tensor(value) or is_kind(leaf, "OptState", "RngState"):

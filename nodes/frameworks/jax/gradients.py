@@ -225,11 +225,12 @@ class JaxGradients:
             self._changes.assign(self._variables.means(total.arrays[-2], sum(examples)))
         if self.structure is None:
             return
-        # The arrays may be borrowed, so the device must have read them before this method returns.
         leaves = _unflatten(
             self.structure.leaves, list(total.arrays[: self._leaves]), np.float32(scale)
         )
-        grads = self.structure.grads.unflatten([leaf.block_until_ready() for leaf in leaves])
+        if total.is_borrowed:  # the device must have read the arrays before this method returns
+            jax.block_until_ready(leaves)
+        grads = self.structure.grads.unflatten(leaves)
         weights = [count for count, aux in zip(examples, auxes, strict=True) if aux is not None]
         columns = zip(*(aux for aux in auxes if aux is not None), strict=True)
         means = [_mean(column, weights) for column in columns]

@@ -60,7 +60,7 @@ def mean_of(values: Sequence[Any], weights: Sequence[float]) -> Any:
 
 def are_equal(values: Sequence[Any]) -> bool:
     """Return True if some small trees are bit-identical."""
-    return len({encode(value, JAX) for value in values}) == 1
+    return len(values) == 1 or len({encode(value, JAX) for value in values}) == 1
 
 
 class Changes:

@@ -15,7 +15,7 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 - `reading` opens a loop's data at the right batch.
 - `newcomer` gets a worker ready while the others train, and `pace` tells whether it can catch up.
 - `workers` passes values between the workers, and `main_worker` passes on the main one's decisions.
-- `rounds` has DiLoCo, in which the workers take local steps, and average their changes in rounds.
+- `rounds/` has DiLoCo, in which the workers take local steps, and average their changes in rounds.
 """
 
 from nodes.frameworks.loop.backend import AdapterOptions, FrameworkBackend, ModelTensors

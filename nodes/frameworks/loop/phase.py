@@ -59,6 +59,7 @@ class PhaseState:
         seed: The root of `derive_seed`.
         seeds: The roots of the global generators' seeds; see `Script.seed`.
         step: The number of finished steps.
+        local_steps: The number of steps from one boundary to the next, which is 1 except in DiLoCo.
         loops: The history of each loop over microbatches, by its place in the script.
         whole_batches: True if each batch is one microbatch, since one of them could not be split.
         has_failed_split_check: True if a failed split check keeps the batches whole.
@@ -73,6 +74,7 @@ class PhaseState:
     seed: int
     seeds: Seeds
     step: int = 0
+    local_steps: int = 1
     loops: dict[str, LoopHistory] = field(default_factory=dict)
     whole_batches: bool = False
     has_failed_split_check: bool = False

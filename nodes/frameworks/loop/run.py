@@ -126,7 +126,7 @@ class Run:
         outer = None
         if script.takes_local_steps:
             backend.tensors()  # which refuses what DiLoCo cannot train
-            outer = OuterOptimizer(script.settings.diloco.build_optimizer())
+            outer = OuterOptimizer(script.settings.diloco)
             objects.append(outer)
         script.scaling = backend.scaling
         phase = script.prepare(objects, backend.description, seed)
@@ -444,7 +444,7 @@ class Run:
         if source.length:
             left = source.length * self._epochs_left - loop.index
             total_steps = progress.steps + left if left else 0
-        self._script.group.report_length(total_steps, progress.epochs + self._epochs_left)
+        self._script.report_length(total_steps, progress.epochs + self._epochs_left)
 
     def _take_steps(
         self, loop: Loop, source: BatchSource, until: Callable[[], bool]
@@ -461,7 +461,7 @@ class Run:
             script.main.begin_step()
             script.seed(script.iteration)
             if self._rounds:
-                self._rounds.open()
+                self._rounds.begin_step()
             compares = not loop.index or self.step % COMPARE_DATA_EVERY == 0
             try:
                 if isinstance(drawn, int):
@@ -506,8 +506,7 @@ class Run:
         """Return True if the boundary before step ``index`` is the last one in its loop."""
         if length is None or self._context.options.saves_after_last_step:
             return False
-        steps_per_boundary = self._script.settings.train.local_steps if self._rounds else 1
-        return 0 < length - index <= steps_per_boundary
+        return 0 < length - index <= self._context.phase.local_steps
 
     def _check_after_step(self) -> None:
         """Compare the workers' state if that is due, and admit the newcomers that are still here."""
@@ -540,7 +539,7 @@ class Run:
         if self._rounds:
             self._rounds.synchronize()
             if self._context.in_step:
-                self._rounds.open()
+                self._rounds.reopen()
 
     def _end_epoch(self) -> None:
         if self._context.in_microbatches:  # the script has failed, and the others finish the epoch

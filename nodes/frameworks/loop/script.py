@@ -101,6 +101,7 @@ class Script:
         takes_local_steps: True if the run trains with DiLoCo.
         loops: The open loops, outermost first, after one entry for the script itself.
         skipped_steps: The number of steps that the run had taken when this worker joined.
+        planned_steps: The number of steps at which the current loops will end, if that is known.
         kind: This worker's `Description.kind`.
         drift: Compares the workers' state, and reports where they were resynchronized.
         scaling: The loss scale of the latest ``prepare``.
@@ -128,6 +129,7 @@ class Script:
         self.takes_local_steps = self.settings is not None and self.settings.mode == "diloco"
         self.loops = [Loop(())]
         self.skipped_steps = 0
+        self.planned_steps: int | None = None
         self._speed = 0.0
         self._saved_suspects: dict[str, int] = {}
         self._phase_position: Position = ()
@@ -163,6 +165,16 @@ class Script:
     def has_joined(self) -> bool:
         """True from the first call of ``prepare``."""
         return self._position is not None
+
+    @property
+    def local_steps(self) -> int:
+        """See `PhaseState.local_steps`."""
+        return self.progress.phases[self._phase_position].local_steps
+
+    def report_length(self, steps: int | None, epochs: int | None) -> None:
+        """See `Group.report_length`."""
+        self.planned_steps = steps
+        self.group.report_length(steps, epochs)
 
     def begin_setup(self) -> None:
         """Make ``is_main`` valid before the next ``prepare``, for scripts that read it that early.
@@ -203,6 +215,8 @@ class Script:
         phases = self.progress.phases
         if not self.is_catching_up:
             phase = PhaseState(seed, self.generators.new_seeds())
+            if self.takes_local_steps:
+                phase.local_steps = self.settings.train.first_local_steps
             if not is_first and not self.is_local:
                 phase = self.main.begin_phase(phase)
             phases[position] = phase
@@ -573,9 +587,16 @@ class Script:
         if not self.is_catching_up:
             checkpoint |= self._precedes_shortage(place)
             # A new main worker has skipped the last step's code, so a step must precede any barrier.
-            if self.group.must_switch and place in ("step", "loop_end") and not ends_loop:
+            may_switch = place in ("step", "loop_end") and not ends_loop
+            if may_switch and self.group.must_switch:
                 self.main.switch()
             self.group.boundary(self._save, checkpoint=checkpoint, place=place)
+            # The plan that was just adopted may have spares, for which a whole round would wait. A
+            # newcomer arrives only once at this boundary, so it could not take part in their switch.
+            is_urgent = self.takes_local_steps and not self.has_newcomers
+            if may_switch and self.group.must_switch and is_urgent:
+                self.main.switch()
+                self.group.boundary(self._save, place=place)
         elif position == self.target and self.joining is None:
             self._arrive()
 
@@ -584,7 +605,7 @@ class Script:
 
         That step may need several more tries. With a checkpoint here, those repeat no earlier step.
         """
-        stride = self.settings.train.local_steps if self.takes_local_steps else 1
+        stride = self.local_steps
         # After the last boundary of a loop, the next checkpoint follows the next loop's first step.
         reach = {"step": stride, "loop_end": 2 * stride}.get(place, 0)
         return self.memory.has_run_out(range(self.progress.steps, self.progress.steps + reach))

@@ -37,6 +37,7 @@ from paramserver.scheduler.messages import (
     Place,
     Readiness,
     RoleNote,
+    RoundReport,
     ScriptRecord,
 )
 from paramserver.shard.reducer.messages import MAX_PARTS, FloatType
@@ -681,7 +682,13 @@ class ScriptMember:
         """Return a stream's accumulated compression error, or None if nothing is compressed."""
         residuals = self._residuals
         key = (stream, sizes)
-        if self.spec.compression is None or len(self._session.live(self._plan)) == 1:
+        # Rounds are compressed by default, which on a single host would only cost time.
+        is_on_one_host = self.spec.uses_diloco and len(set(self._plan.hosts)) == 1
+        if (
+            self.spec.compression is None
+            or is_on_one_host
+            or len(self._session.live(self._plan)) == 1
+        ):
             residuals.clear()
             return None
         if key in residuals:
@@ -748,6 +755,10 @@ class ScriptMember:
     def report_length(self, steps: int | None, epochs: int | None) -> None:
         """Report the numbers of steps and epochs at which the current loops will end, if known."""
         self._session.news["length"] = steps, epochs
+
+    def report_rounds(self, rounds: RoundReport) -> None:
+        """Report the length of the rounds of local steps."""
+        self._session.rounds = rounds
 
     def report_inexact(self, reason: str) -> None:
         """Report why the run is not bit-identical to others. A repeated reason counts once."""

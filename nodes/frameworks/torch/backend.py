@@ -302,20 +302,20 @@ class TorchBackend(FrameworkBackend):
     def tensors(self) -> ModelTensors:
         """Return the parameters and buffers that DiLoCo synchronizes."""
         self._buffers.warn_of_partial_counts(
-            list(self._buffers.counters()), "DiLoCo", "pass the counts to run.log() instead"
+            list(self._buffers.counters()), "local steps", "pass the counts to run.log() instead"
         )
         groups = [group for one in self._optimizers for group in one.param_groups]
         optimized = {parameter for group in groups for parameter in group["params"]}
         tensors: ModelTensors = {}
         for number, (parameter, name) in enumerate(self._names.items()):
-            is_trained = parameter in optimized if groups else parameter.requires_grad
+            is_trained = parameter.requires_grad and (parameter in optimized or not groups)
             if name in tensors:
                 name += f" ({number})"
             if TORCH.is_tensor(parameter):
                 tensors[name] = parameter, "trained" if is_trained else "averaged"
             elif parameter.requires_grad:
                 raise UserError(
-                    f"DiLoCo cannot train {name}, a {type(parameter).__name__}: freeze it"
+                    f"local steps cannot train {name}, a {type(parameter).__name__}: freeze it"
                 )
             else:
                 parts = Packer(TORCH).leaves(parameter, name)

@@ -223,6 +223,7 @@ class TorchGradients:
         self._buffers.apply(changes)
         kinds = np.array([np.frombuffer(zlib.decompress(one), np.uint8) for one in used])
         indices = np.flatnonzero(kinds.any(axis=0)).tolist()
+        is_dense = (kinds == DENSE).any(axis=0).tolist()
         applied_gradients.note_loop(self._names, {self._parameters[index] for index in indices})
         for index in indices:
             parameter = self._parameters[index]
@@ -239,7 +240,7 @@ class TorchGradients:
             elif loss_scale != 1:
                 grad /= loss_scale
             grad = grad.view(parameter.shape)
-            if DENSE not in kinds[:, index]:
+            if not is_dense[index]:
                 grad = grad.to(parameter.dtype).to_sparse(1)
             elif grad.dtype != parameter.dtype or not parameter.is_contiguous():
                 grad = torch.empty_like(parameter).copy_(grad)

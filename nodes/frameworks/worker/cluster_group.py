@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import os
 import threading
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
@@ -20,7 +21,7 @@ from pathlib import Path
 from typing import NoReturn, TypeVar
 
 from nodes.frameworks.description import Description
-from nodes.frameworks.group import Cursor, Joining, Place, SaveState
+from nodes.frameworks.group import Cursor, Joining, Place, RoundReport, SaveState
 from nodes.frameworks.member.collective import MemberCollective
 from nodes.frameworks.member.interface import StepSummary, Total
 from nodes.frameworks.member.member import ScriptMember
@@ -31,7 +32,7 @@ from nodes.frameworks.worker.identity import UserCode
 from nodes.frameworks.worker.joining import ClusterJoining
 from nodes.frameworks.worker.open_files import flush_open_files
 from nodes.frameworks.worker.peer import WorkerPeer
-from paramserver.base import Floats, Span
+from paramserver.base import MIN_REPORT_INTERVAL, Floats, Span
 from paramserver.config import Keys, RowBlock, Rows
 from paramserver.errors import NotReady, RunEnded, TryAgain, UserError
 from paramserver.shard import Elements
@@ -76,6 +77,7 @@ class ClusterGroup:
         self.watchdog = worker.watchdog
         self._calls: deque[Callable[[], object]] = deque()
         self._is_awake = False
+        self._drained_at = 0.0
         self.is_exiting = False
         self._unsent = 0  # the elements that were posted since the event loop last ran
         self._error: BaseException | None = None  # of a call for which nobody has waited
@@ -394,7 +396,9 @@ class ClusterGroup:
         """See `Group.report_step`."""
         self.erasures.end_setup()  # a worker that is alone sends no gradient
         self._output.step = summary.step + 1
-        self._post(partial(self._member.report_step, summary), wake=False)
+        # After a local step, nothing else may wake the event loop until the round ends.
+        is_due = any(summary.local) and time.monotonic() > self._drained_at + MIN_REPORT_INTERVAL
+        self._post(partial(self._member.report_step, summary), wake=is_due)
 
     def report_cursor(self, cursor: Cursor) -> None:
         """See `Group.report_cursor`."""
@@ -416,6 +420,10 @@ class ClusterGroup:
         """See `Group.report_length`."""
         self._post(partial(self._member.report_length, steps, epochs))
 
+    def report_rounds(self, rounds: RoundReport) -> None:
+        """See `Group.report_rounds`."""
+        self._post(partial(self._member.report_rounds, rounds))
+
     def report_inexact(self, reason: str) -> None:
         """See `Group.report_inexact`."""
         self._post(partial(self._member.report_inexact, reason))
@@ -430,6 +438,7 @@ class ClusterGroup:
 
     def _drain(self) -> None:
         self._is_awake = False  # first, so that a call that is posted meanwhile is not left behind
+        self._drained_at = time.monotonic()
         self._unsent = 0
         while self._calls:
             try:

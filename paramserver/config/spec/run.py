@@ -456,8 +456,8 @@ class ScriptRunSpec(RunSpec):
         """Why the run's results are not bit-identical; see `RunSpec.approximation`."""
         if self.uses_diloco:
             return (
-                "DiLoCo is not bit-identical: its result depends on the workers and their shares, "
-                "and a lost worker's examples of the current round are not trained again"
+                "local steps are not bit-identical: their result depends on the workers and on timing, "
+                "and if a worker fails, its examples of that round are not trained again"
             )
         if self.compression is not None:
             return _COMPRESSION_NOTE

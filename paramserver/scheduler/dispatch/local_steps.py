@@ -8,6 +8,8 @@ example. It has *settled* when it would change by less than `TOLERANCE`, and the
 
 For example, a step takes 5 ms, and a pull and a push together 150 ms, which is 30 steps. The number
 goes from 10 to 120. The links are now less busy, so an exchange takes 26 steps, and 120 has settled.
+
+The scheduler applies this rule to deltas, and a script's workers apply it to their rounds.
 """
 
 from __future__ import annotations
@@ -27,6 +29,12 @@ MIN_SAMPLES = 4
 def most_steps(steps_per_worker: float) -> int:
     """Return the most local steps that leave enough exchanges in ``steps_per_worker`` steps."""
     return int(min(max(steps_per_worker / ENOUGH_ROUNDS, MIN_LOCAL_STEPS), MAX_LOCAL_STEPS))
+
+
+def suited_steps(exchange: float, most: int) -> int:
+    """Return the local steps for exchanges that last ``exchange`` steps, but at most ``most``."""
+    wanted = exchange * (1 - WAITING_SHARE) / WAITING_SHARE
+    return round(min(max(wanted, MIN_LOCAL_STEPS), most))
 
 
 def computing_share(exchange: float, steps: int) -> float:
@@ -59,11 +67,10 @@ class LocalStepsTuner:
 
     def adapt(self, exchange: float, most: int) -> bool:
         """Fit the number to exchanges that last ``exchange`` steps; return True if it has settled."""
-        wanted = exchange * (1 - WAITING_SHARE) / WAITING_SHARE
-        wanted = max(min(wanted, most), MIN_LOCAL_STEPS)
+        wanted = suited_steps(exchange, max(most, MIN_LOCAL_STEPS))
         if self.steps <= most and abs(wanted - self.steps) < TOLERANCE * self.steps:
             return True
-        self.steps = round(wanted)
+        self.steps = wanted
         return False
 
     def is_news(self) -> bool:

@@ -332,7 +332,7 @@ class WorkerGroup:
         The workers' shares follow their `planned_speeds`.
         """
         assert self.plan is not None
-        if count != self.plan.microbatches:
+        if count != self.plan.microbatches and not workers.spec.uses_diloco:  # never bit-identical
             message = (
                 f"a step now has {pluralize(count, 'microbatch', 'microbatches')}, which changes the "
                 f"rounding; set {microbatches_option()} for bit-identical results"

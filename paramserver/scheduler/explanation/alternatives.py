@@ -16,6 +16,7 @@ from paramserver.config import (
 )
 from paramserver.scheduler.advice import microbatches_option, most_local_steps
 from paramserver.scheduler.dispatch.balancing import suggest_microbatches
+from paramserver.scheduler.dispatch.local_steps import most_steps
 from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.spares.choice import SpareLimits
 from paramserver.scheduler.spares.model import StepModel
@@ -30,6 +31,7 @@ BATCH_PREFERENCES = {2: 1.25, 4: 1.0, 8: 0.75}
 MIN_STEPS = 200
 """A larger batch must leave a run this many steps."""
 MAX_ADVISED_LOCAL_STEPS = 100
+LOCAL_STEPS_CAVEAT = "local steps learn somewhat less from each example, so compare the loss"
 CODEC_SECONDS_PER_BYTE = 2e-9
 """A rough CPU time for compressing and restoring a byte of gradient, which a plain run cannot measure.
 
@@ -62,6 +64,8 @@ class Alternative:
         caveat: How it changes what is learned; None if only by rounding.
         limits: What the run would have to keep in use, if the setting changes that.
         local_steps: The number of steps after which the workers communicate.
+        is_auto: True for a script's rounds, which have at most ``local_steps``, and wait for no worker
+            without a share.
         codec_seconds: The time of a step that compression takes.
     """
 
@@ -71,6 +75,7 @@ class Alternative:
     caveat: str | None = None
     limits: SpareLimits | None = None
     local_steps: int = 1
+    is_auto: bool = False
     codec_seconds: float = 0.0
 
 
@@ -88,7 +93,10 @@ def list_alternatives(
     has_rows = spec.table is not None and spec.table.rows
     if len(model.hosts(model.workers)) > 1 and not has_rows:
         yield from _compression(spec, model)
-        yield from _diloco(spec, model, bounds)
+        if isinstance(spec, ScriptRunSpec):
+            yield from _script_rounds(spec, model, bounds)
+        elif isinstance(spec, TableRunSpec):
+            yield from _diloco(spec, model, bounds)
 
 
 def _microbatches(spec: RunSpec, model: StepModel, bounds: RunBounds) -> Iterator[Alternative]:
@@ -153,24 +161,31 @@ def _compression(spec: RunSpec, model: StepModel) -> Iterator[Alternative]:
     )
 
 
-def _diloco(spec: RunSpec, model: StepModel, bounds: RunBounds) -> Iterator[Alternative]:
-    batches = 1
-    compression = spec.compression if isinstance(spec, ScriptRunSpec) else None
-    longest_round = bounds.epoch_steps  # a script's rounds end with each of its loops
-    if isinstance(spec, TableRunSpec):
-        if spec.pretraining or spec.follows:
-            return
-        # Each worker takes whole minibatches, at its own pace.
-        batches = len(model.workers)
-        model = replace(_with_batch(model, batches), microbatches=batches * model.examples)
-        compression = spec.table.compression
-        if not spec.validation_examples:
-            longest_round = bounds.steps
+def _script_rounds(
+    spec: ScriptRunSpec, model: StepModel, bounds: RunBounds
+) -> Iterator[Alternative]:
+    is_refused = spec.compression is not None and spec.compression.codec == "top_k"
+    if is_refused or most_local_steps(bounds.steps) is None:
+        return
+    steps = int(min(most_steps(bounds.steps), bounds.epoch_steps))  # each loop ends a round
+    if steps > 1:
+        yield Alternative(
+            "--local-steps auto", model, 1.0, LOCAL_STEPS_CAVEAT, local_steps=steps, is_auto=True
+        )
+
+
+def _diloco(spec: TableRunSpec, model: StepModel, bounds: RunBounds) -> Iterator[Alternative]:
+    if spec.pretraining or spec.follows:
+        return
+    # Each worker takes whole minibatches, at its own pace.
+    batches = len(model.workers)
+    model = replace(_with_batch(model, batches), microbatches=batches * model.examples)
+    compression = spec.table.compression
+    longest_round = bounds.epoch_steps if spec.validation_examples else bounds.steps
     steps = most_local_steps(bounds.steps / batches)
     if steps is None or (compression is not None and compression.codec == "top_k"):
         return
     steps = int(min(steps, longest_round / batches, MAX_ADVISED_LOCAL_STEPS))
     if steps > 1:
         setting = f"--set mode=diloco --set train.local_steps={steps}"
-        caveat = "that changes what is learned, so compare the loss"
-        yield Alternative(setting, model, 1.0, caveat, local_steps=steps)
+        yield Alternative(setting, model, 1.0, LOCAL_STEPS_CAVEAT, local_steps=steps)

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_low
 
 from paramserver.base import pluralize
+from paramserver.scheduler.dispatch.local_steps import suited_steps
 from paramserver.scheduler.explanation.alternatives import Alternative
 from paramserver.scheduler.messages import LinkSpeed
 from paramserver.scheduler.run_document import AdviceDocument, HostGain, SpeedDocument, StepLimit
@@ -138,7 +139,8 @@ def _advise(
             continue
         best_rank = rank
         message = (
-            f"with {alternative.setting}, it would be an estimated {speedup:.1f} times as fast"
+            f"with {alternative.setting}, it would reach an estimated "
+            f"{speedup:.1f} times the examples/s"
         )
         if len(names) != len(in_use):
             message += f", on {pluralize(len(names), 'worker')}"
@@ -160,11 +162,15 @@ def _estimate(
     model = alternative.model
     estimates = StepEstimates(model, timed)
     everyone = frozenset(model.workers)
-    if alternative.local_steps > 1:  # DiLoCo sets nobody aside
-        cost = model.predict(everyone)
+    if alternative.local_steps > 1:
+        names = model.sharing(everyone) if alternative.is_auto else everyone
+        cost = model.predict(names)
         own = cost.compute + cost.fixed
-        exchange = max(estimates.longest(everyone) - own, cost.network)
-        return everyone, model.examples / (own + exchange / alternative.local_steps)
+        exchange = max(estimates.longest(names) - own, cost.network)
+        steps = alternative.local_steps
+        if alternative.is_auto:
+            steps = suited_steps(exchange / own, steps)
+        return names, model.examples / (own + exchange / steps)
 
     def seconds(names: Names) -> float:
         step = _likely_step(model, estimates, names)

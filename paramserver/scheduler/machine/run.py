@@ -209,7 +209,7 @@ class BaseRun(ABC):
     @property
     def may_have_spares(self) -> bool:
         """False if the number of workers is part of the run's algorithm."""
-        return not self.spec.uses_diloco
+        return True
 
     def set_spares(self, spares: dict[str, str], now: float) -> None:
         """Replace the run's spares. ``spares`` has the reason for each, by the worker's name."""

@@ -33,12 +33,10 @@ def review_spares(run: BaseRun, now: float) -> None:
     """Set workers aside or use them again, or else advise the user to. Call this on every tick."""
     if run.finished:
         return
-    has_lost_host = _follow_workers(run, now)
-    if run.workers.spares:
-        _keep_limits(run, now, has_lost_host=has_lost_host)
+    follow_membership(run, now)
     if not _take_sample(run, now):
         return
-    _record_speeds(run)
+    record_speeds(run)
     model = step_model(run)
     if model is None or len(model.workers) < 2:
         run.explanations = ()
@@ -57,10 +55,17 @@ def review_spares(run: BaseRun, now: float) -> None:
     if is_lone and not may_train_alone(run, min(hosts), now):
         return
     policy.begin(switch, situation, seconds)
-    _use(run, model, names, describe_switch(switch), now)
+    use_only(run, model, names, describe_switch(switch), now)
 
 
-def _in_use(run: BaseRun) -> Names:
+def follow_membership(run: BaseRun, now: float) -> None:
+    """Note which workers have come or gone, and recall spares if too few are left in use."""
+    has_lost_host = _follow_workers(run, now)
+    if run.workers.spares:
+        _keep_limits(run, now, has_lost_host=has_lost_host)
+
+
+def names_in_use(run: BaseRun) -> Names:
     """Return the names of the workers in use, including those that are restarting."""
     return frozenset(run.spare_review.seen.keys() - run.workers.spares.keys())
 
@@ -69,7 +74,7 @@ def _follow_workers(run: BaseRun, now: float) -> bool:
     """Update the workers that the policy can choose from; return True if a host in use has gone."""
     review = run.spare_review
     workers = run.workers
-    previous = _in_use(run)
+    previous = names_in_use(run)
     hosts = {review.seen[name][0] for name in previous}
     seen = {worker.id.name: (worker.host, now) for worker in workers.enabled}
     absent = review.seen.keys() - seen.keys() - workers.disabled
@@ -83,7 +88,7 @@ def _follow_workers(run: BaseRun, now: float) -> bool:
             elif name not in workers.spares:
                 review.costs.pop(name, None)
     review.seen = seen
-    in_use = _in_use(run)
+    in_use = names_in_use(run)
     if in_use != previous:
         review.policy.interrupt(run.statistics.steps)
     if previous - in_use:
@@ -94,7 +99,7 @@ def _follow_workers(run: BaseRun, now: float) -> bool:
 def _keep_limits(run: BaseRun, now: float, *, has_lost_host: bool) -> None:
     """Put the best spares back to work at once if too few workers or hosts are in use."""
     model = assumed_model(run)
-    in_use = _in_use(run)
+    in_use = names_in_use(run)
     limits = spare_limits(run)
     if has_lost_host:  # nothing has shown that the host that is left is faster alone
         limits = replace(limits, lone_hosts=frozenset())
@@ -104,10 +109,10 @@ def _keep_limits(run: BaseRun, now: float, *, has_lost_host: bool) -> None:
     everyone = frozenset(model.workers)
     names = best_subset(model, everyone, in_use, limits, lambda one: model.predict(one).seconds)
     run.spare_review.policy.interrupt(run.statistics.steps)
-    _use(run, model, names, "too few workers or hosts are in use", now)
+    use_only(run, model, names, "too few workers or hosts are in use", now)
 
 
-def _use(run: BaseRun, model: StepModel, names: Names, why: str, now: float) -> None:
+def use_only(run: BaseRun, model: StepModel, names: Names, why: str, now: float) -> None:
     """Make spares of all workers but ``names``, and tell the user."""
     old = {name: reason for name, reason in run.workers.spares.items() if name in model.workers}
     spares = {
@@ -131,7 +136,7 @@ def _take_sample(run: BaseRun, now: float) -> bool:
         policy.forget(statistics.steps)
     if not workers:
         return False
-    if run.is_switching or len(workers) < len(_in_use(run)):
+    if run.is_switching or len(workers) < len(names_in_use(run)):
         policy.timer.disturbed_at = run.seconds(now)
         if policy.trial is not None and run.seconds(now) > policy.trial.began + MAX_SWITCH_SECONDS:
             policy.trial = None
@@ -144,7 +149,8 @@ def _take_sample(run: BaseRun, now: float) -> bool:
     )
 
 
-def _record_speeds(run: BaseRun) -> None:
+def record_speeds(run: BaseRun) -> None:
+    """Add the workers' latest speeds to their moving averages."""
     costs = run.spare_review.costs
     usage = run.statistics.time_usage.workers
     for worker in run.workers.enabled:
@@ -157,7 +163,7 @@ def _record_speeds(run: BaseRun) -> None:
 
 
 def _situation(run: BaseRun, model: StepModel) -> Situation:
-    in_use = _in_use(run)
+    in_use = names_in_use(run)
     limits = spare_limits(run)
     if not run.may_have_spares:
         return Situation(model, in_use, replace(limits, workers=len(model.workers)))

@@ -84,6 +84,7 @@ from paramserver.scheduler.messages.scripts import (
     ReasonsByWorker,
     Rejection,
     RoleNote,
+    RoundReport,
     ScriptRecord,
 )
 from paramserver.scheduler.messages.speeds import LinkSpeed, ReportLink, ReportLinkReply, Speed
@@ -163,6 +164,7 @@ __all__ = [
     "RequestPull",
     "ResumeRun",
     "RoleNote",
+    "RoundReport",
     "RunStatus",
     "ScriptRecord",
     "SetBatchSize",

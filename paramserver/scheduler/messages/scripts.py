@@ -9,7 +9,7 @@ from typing import Annotated, Literal, NamedTuple
 from pydantic import Field
 
 from paramserver.base import PeerId
-from paramserver.config import METRIC_LIMIT, MetricName, RateValue, encoded_size
+from paramserver.config import MAX_LOCAL_STEPS, METRIC_LIMIT, MetricName, RateValue, encoded_size
 from paramserver.rpc import RequestMessage, message
 from paramserver.scheduler.gaps import MAX_GAPS
 from paramserver.scheduler.messages.common import Duration, Increment
@@ -194,6 +194,19 @@ class RoleNote(NamedTuple):
     wants_step_barriers: bool = False
 
 
+class RoundReport(NamedTuple):
+    """How long the rounds of a script with local steps are.
+
+    Attributes:
+        local_steps: The steps of a round.
+        computing: If the run has chosen that number, and it has settled, the part of their time for
+            which the workers compute.
+    """
+
+    local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)]
+    computing: Annotated[float, Field(ge=0, le=1)] | None = None
+
+
 class MemberProgress(NamedTuple):
     """The part of a `Report` that tells the scheduler how far a script's worker is, and what it does.
 
@@ -234,6 +247,7 @@ class MemberProgress(NamedTuple):
         switch_obstacle: Why it must not start its script again in that switch.
         delivers_files: False if the files that it would write as the main worker stay on another host.
         has_main_code: True if its script has code that only the main worker runs.
+        rounds: The length of its rounds, if it takes local steps.
     """
 
     generation: Increment
@@ -270,6 +284,7 @@ class MemberProgress(NamedTuple):
     switch_obstacle: str | None = None
     delivers_files: bool = True
     has_main_code: bool = False
+    rounds: RoundReport | None = None
 
 
 @message(3008)

@@ -98,10 +98,7 @@ class StepModel:
     def predict(self, names: Collection[str]) -> StepCost:
         """Return the cost of a step that uses only the workers ``names``, which are at least one."""
         speeds = [self.workers[name].speed for name in sorted(names)]
-        times = self._compute_times(speeds, self.microbatches)
-        if self.max_equal_shares:
-            count = min(len(speeds), self.max_equal_shares)
-            times = min(times, self._compute_times(speeds, count), key=max)
+        times = self._best_times(speeds)
         compute = max(times)
         busy = max(time + speed.fixed for time, speed in zip(times, speeds, strict=True))
         fixed = busy - compute + max(speed.periodic for speed in speeds)
@@ -113,6 +110,12 @@ class StepModel:
         transfer = sent * max(link.byte for link in links)
         latency = ROUND_TRIPS * max(link.round_trip for link in links)
         return StepCost(compute, fixed, transfer, latency)
+
+    def sharing(self, names: Collection[str]) -> Names:
+        """Return those of the workers ``names`` that would get a share of a step."""
+        ordered = sorted(names)
+        times = self._best_times([self.workers[name].speed for name in ordered])
+        return frozenset(name for name, time in zip(ordered, times, strict=True) if time)
 
     def costs_of(self, name: str) -> list[float]:
         """Return three costs of a worker, in seconds per step.
@@ -145,6 +148,23 @@ class StepModel:
         round_trip = _leveled([link.round_trip for link in self.links.values()])
         links = {host: LinkSpeed(byte[i], round_trip[i]) for i, host in enumerate(self.links)}
         return replace(self, workers=workers, links=links)
+
+    def with_leveled_speeds(self) -> StepModel:
+        """Return a model in which workers that compute at similar speeds are equally fast."""
+        times = _leveled([cost.speed.example for cost in self.workers.values()])
+        workers = {
+            name: WorkerCost(cost.host, cost.speed._replace(example=time))
+            for time, (name, cost) in zip(times, self.workers.items(), strict=True)
+        }
+        return replace(self, workers=workers)
+
+    def _best_times(self, speeds: Sequence[Speed]) -> list[float]:
+        """Return the seconds for which each worker computes, with the best number of microbatches."""
+        times = self._compute_times(speeds, self.microbatches)
+        if self.max_equal_shares:
+            count = min(len(speeds), self.max_equal_shares)
+            times = min(times, self._compute_times(speeds, count), key=max)
+        return times
 
     def _compute_times(self, speeds: Sequence[Speed], microbatches: int) -> list[float]:
         """Return the seconds for which each worker computes, if the shares suit the speeds."""

@@ -134,6 +134,30 @@ def test_a_gradient_crosses_to_the_host_once_each_way(dtype: Any, tmp_path: Path
     assert used["waits"] < 10
 
 
+def test_a_local_step_waits_for_the_device_only_to_read_its_batch_and_its_loss(
+    tmp_path: Path,
+) -> None:
+    def script(device: str) -> Any:
+        model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4)).to(device)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        run = prepare(model, optimizer)
+        for batch in run.steps([torch.randn(32, 4).to(device)] * 6):
+            if run.step == 4:
+                before = COUNTS.copy()
+            if run.step == 5:
+                used = COUNTS - before
+            optimizer.zero_grad()
+            for x in batch:
+                run.backward(model(x).exp().mean())
+            optimizer.step()
+        return used
+
+    threads = UnlikeThreads(tmp_path, b=("prepare", 1))
+    threads.take_local_steps()
+    used, _ = threads.results(script, "sim", "sim")
+    assert (used["waits"], used["uploaded bytes"]) == (2, 0)
+
+
 def test_a_large_gradient_passes_through_little_pinned_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

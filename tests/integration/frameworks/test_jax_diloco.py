@@ -14,6 +14,12 @@ from paramserver.errors import UserError
 from tests.harness.scripts import script_with
 
 HALVING = ("mode=diloco", "train.local_steps=2", "diloco.learning_rate=0.5", "diloco.momentum=0")
+MOMENTUM = (
+    "mode=diloco",
+    "train.local_steps=2",
+    "diloco.momentum=0.5",
+    "diloco.momentum_warmup=false",
+)
 BATCHES = [np.ones((2, 1), np.float32)] * 3
 
 
@@ -27,7 +33,21 @@ def test_a_round_changes_the_parameters_but_not_the_other_state(dtype: type) -> 
             run.state.params = jax.tree.map(jnp.subtract, run.state.params, run.grads)
             run.state.count += 1
     (weights,) = run.state.params["w"]
-    assert (weights.tolist(), weights.dtype, run.state.count) == ([-1.5, -1.5], dtype, 3)
+    assert (weights.tolist(), weights.dtype, run.state.count) == ([-2, -2], dtype, 3)
+
+
+@pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16])
+def test_the_script_sees_the_mean_and_its_microbatches_the_momentum(dtype: type) -> None:
+    validated = []
+    with script_with(*MOMENTUM):
+        run = paramserver.jax.prepare(params=jnp.zeros((), dtype))
+        for _ in run.epochs(3):
+            for batch in run.steps(BATCHES[:2]):
+                for _ in batch:
+                    run.accumulate(0.0, jnp.ones((), dtype))
+                run.state.params -= run.grads
+            validated.append(float(run.state.params))
+    assert validated == [-2, -5, -8.5]
 
 
 def test_a_copy_of_the_weights_in_an_optimizer_is_refused_under_any_name() -> None:

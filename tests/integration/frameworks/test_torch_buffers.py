@@ -150,7 +150,7 @@ def test_a_counter_that_misses_examples_is_a_warning(caplog: pytest.LogCaptureFi
         train(model).evaluate(BATCHES, model)
     with script_with("mode=diloco"):
         train(Layer(COUNTERS["in place"]))
-    for text in ("in run.evaluate(),", "in DiLoCo,"):
+    for text in ("in run.evaluate(),", "in local steps,"):
         assert caplog.text.count(f"{text} the buffer Layer.load") == 1
     assert "Layer.alias" not in caplog.text
 

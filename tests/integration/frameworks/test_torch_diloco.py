@@ -21,7 +21,7 @@ import paramserver.torch
 from paramserver.errors import UserError
 from tests.harness.gate import Gate
 from tests.harness.process import Running
-from tests.harness.scripts import PATIENCE, THREADS, outer_momenta, script_with, train
+from tests.harness.scripts import PATIENCE, THREADS, script_with, train
 
 DILOCO = ("mode=diloco", "train.local_steps=6")
 
@@ -42,18 +42,19 @@ def test_the_outer_optimizer_matches_a_reference(create: Callable[[Any], Any]) -
     model = nn.Sequential(nn.Linear(5, 9, False), nn.BatchNorm1d(9), nn.Tanh(), nn.Linear(9, 3))
     model[0].weight.data = model[0].weight.data.T.contiguous().T
     model[3].bias.requires_grad_(False)
-    sets = (*DILOCO, "diloco.learning_rate=0.7")
+    sets = (*DILOCO, "diloco.learning_rate=0.7", "diloco.momentum=0.4")
     plain = copy.deepcopy(model)
     shared = copy.deepcopy(model)
 
     optimizer = create(plain.parameters())
-    momenta = iter(outer_momenta(sets, 5))
+    momenta = iter([0, 0.25, 0.4, 0.4, 0.4])
     velocities = [torch.zeros_like(parameter) for parameter in shared.parameters()]
     for step, (x, y) in enumerate(batches * 2, 1):
         optimizer.zero_grad()
         cross_entropy(plain(x), y).backward()
         optimizer.step()
-        if step in (6, 10, 13, 19, 20):
+        if step in (6, 10, 13, 16, 20):
+            mean = copy.deepcopy(plain.state_dict())
             momentum = next(momenta)
             local = plain.parameters()
             for old, new, velocity in zip(shared.parameters(), local, velocities, strict=True):
@@ -71,7 +72,37 @@ def test_the_outer_optimizer_matches_a_reference(create: Callable[[Any], Any]) -
                 for x, y in batch:
                     run.backward(cross_entropy(model(x), y))
                 optimizer.step()
-    torch.testing.assert_close(model.state_dict(), plain.state_dict(), atol=1e-5, rtol=1e-4)
+    torch.testing.assert_close(model.state_dict(), mean, atol=1e-5, rtol=1e-4)
+
+
+def test_models_that_take_turns_at_being_frozen_keep_their_momentum() -> None:
+    weights = [torch.zeros((), requires_grad=True) for _ in range(2)]
+    with script_with(*DILOCO, "diloco.momentum=0.5", "diloco.momentum_warmup=false"):
+        run = paramserver.torch.prepare(*weights, optimizer := optim.SGD(weights, 1.0))
+        for batch in run.steps([torch.ones(1)] * 12):
+            for trained, frozen in (weights, weights[::-1]):
+                optimizer.zero_grad()
+                trained.requires_grad_(True)
+                frozen.requires_grad_(False)
+                for x in batch:
+                    run.backward((trained * x).mean())
+                optimizer.step()
+    assert [weight.item() for weight in weights] == [-15, -15]
+
+
+def test_a_layer_that_is_frozen_between_two_rounds_stays_exact() -> None:
+    model = nn.Linear(4, 3)
+    with script_with(*DILOCO, "diloco.momentum=0.5", "diloco.momentum_warmup=false"):
+        run = paramserver.torch.prepare(model, optimizer := optim.SGD(model.parameters(), 0.1))
+        for epoch in run.epochs(3):
+            if epoch == 1:
+                frozen = model.weight.requires_grad_(False).clone()
+            for batch in run.steps([torch.randn(8, 4)]):
+                optimizer.zero_grad()
+                for x in batch:
+                    run.backward(model(x).mean())
+                optimizer.step()
+    assert torch.equal(model.weight, frozen)
 
 
 class WithMasterWeights(optim.SGD):
@@ -94,7 +125,8 @@ def test_an_optimizer_with_master_weights_is_refused(steps: int) -> None:
                 run.backward(model(x).mean())
             optimizer.step()
 
-    with script_with(*DILOCO), pytest.raises(UserError, match="'master' of WithMasterWeights"):
+    sets = (*DILOCO, "diloco.momentum=0.5")
+    with script_with(*sets), pytest.raises(UserError, match="'master' of WithMasterWeights"):
         script()
 
 
@@ -163,5 +195,5 @@ def test_diloco_survives_a_worker_that_dies_within_a_round(tmp_path: Path) -> No
         _, result = running.finish(PATIENCE)
     assert (result["status"], result["steps"]) == ("done", 85), running.stderr
     assert "examples of steps 20 to 25 were lost" in running.stderr
-    assert result["approximation"].startswith("DiLoCo is not bit-identical")
+    assert result["approximation"].startswith("local steps are not bit-identical")
     assert_trained(tmp_path, 1)

@@ -214,7 +214,7 @@ def test_diloco_gives_all_workers_the_base_that_a_merge_has_rounded(
                     run.backward(model(x).mean())
         return model[0].weight
 
-    monkeypatch.setattr("nodes.frameworks.loop.rounds.MAX_COPIED_BYTES", 0)
+    monkeypatch.setattr("nodes.frameworks.loop.rounds.merging.MAX_COPIED_BYTES", 0)
     threads = Threads(tmp_path, b=("prepare", 1))
     for worker in threads.workers.values():
         worker.settings = ScriptConfig(mode="diloco")

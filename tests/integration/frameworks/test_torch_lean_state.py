@@ -170,7 +170,7 @@ def test_diloco_averages_a_base_of_which_it_has_no_copy(
 
         return train(before_step, frozen=True)
 
-    monkeypatch.setattr(rounds, "MAX_COPIED_BYTES", 0)
+    monkeypatch.setattr(rounds.merging, "MAX_COPIED_BYTES", 0)
     # Within a round, one thread steps while the other's run, which lacks that optimizer, is in a step.
     monkeypatch.setattr(TorchBackend, "check_optimizer", lambda *_: None)
     threads = Threads(tmp_path, b=("prepare", 1))

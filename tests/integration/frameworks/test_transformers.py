@@ -373,6 +373,43 @@ def test_diloco(tmp_path: Path) -> None:
     assert sorted(result["seen"]) == sorted([*range(EXAMPLES)] * 2)
 
 
+@pytest.mark.usefixtures("several_runs")
+def test_local_steps_evaluate_and_save_the_mean_of_the_workers(tmp_path: Path) -> None:
+    own: dict[int, list[Any]] = {}
+    evaluated = {}
+    trained_from = {}
+
+    class Watch(TrainerCallback):
+        def on_pre_optimizer_step(
+            self, _: Any, state: Any, __: Any, model: Any, **___: Any
+        ) -> None:
+            trained_from[state.global_step] = model.lm_head.weight.detach().clone()
+
+        def on_step_end(self, _: Any, state: Any, __: Any, model: Any, **___: Any) -> None:
+            own.setdefault(state.global_step, []).append(model.lm_head.weight.detach().clone())
+
+        def on_evaluate(self, _: Any, state: Any, __: Any, model: Any, **___: Any) -> None:
+            evaluated[state.global_step] = model.lm_head.weight.detach().clone()
+
+    def work(_: str) -> None:
+        options = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps"}
+        args = cases.arguments(tmp_path / "out", max_steps=3, save_steps=2, **options)
+        trainer = Trainer(cases.llama(), args, cases.pad, cases.texts(), cases.texts(4))
+        trainer.add_callback(Watch())
+        prepare(trainer).train()
+
+    threads = Threads(tmp_path, b=("prepare", 1))
+    threads.take_local_steps("diloco.momentum=0.5", "diloco.momentum_warmup=false")
+    for worker in threads.run(work).values():
+        worker.result()
+    assert not torch.equal(*own[2])
+    mean = sum(own[2]) / 2
+    torch.testing.assert_close(evaluated[2], mean)
+    saved = load_file(tmp_path / "out/checkpoint-2/model.safetensors")
+    torch.testing.assert_close(saved["lm_head.weight"], mean)
+    torch.testing.assert_close(trained_from[2], mean + (mean - trained_from[0]) / 2)
+
+
 class Counting(Trainer):
     calls = 0
 

@@ -89,6 +89,15 @@ def test_spare_waits_in_silence_and_ends_with_the_run() -> None:
     assert history.exits == [ScriptEnd(0)] * 2
 
 
+@pytest.mark.parametrize("spare", [MAIN, OTHERS])
+def test_spare_of_local_steps_leaves_a_boundary_sooner(spare: str) -> None:
+    def steps_with_both(*, at_once: bool) -> int:
+        members = train(spares=((1, (spare,)),), switches_at_once=at_once).members
+        return [*members.values()].count(2)
+
+    assert steps_with_both(at_once=True) == steps_with_both(at_once=False) - 1
+
+
 def test_spare_returns() -> None:
     history = train(spares=((0, (OTHERS,)), (5, ())))
     assert (history.members[5], history.members[LAST]) == (1, 2)

@@ -228,7 +228,7 @@ class Fit:
         left = min(epochs * length - ready, steps * trainer.accumulate_grad_batches / accumulate)
         epochs = min(epochs, -(-(left + ready) // length))
         totals = progress.steps + left, progress.epochs + epochs
-        self._script.group.report_length(*(int(n) if math.isfinite(n) else None for n in totals))
+        self._script.report_length(*(int(n) if math.isfinite(n) else None for n in totals))
 
     # The state
 

@@ -179,7 +179,7 @@ class _Hooks:
         if internals.validates_by_time(trainer):
             yield "a time as val_check_interval: pass a number of batches"
         if settings is not None and settings.mode == "diloco":
-            yield "DiLoCo: write the loop with paramserver.torch"
+            yield "--local-steps: write the loop with paramserver.torch"
         for callback in trainer.callbacks:
             if is_kind(callback, *REFUSED_CALLBACKS):
                 yield f"{type(callback).__name__}, whose changes a joining worker would miss"

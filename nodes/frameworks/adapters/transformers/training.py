@@ -322,7 +322,7 @@ class Training:
             return []
         if self._progress is None:
             steps = script.progress.steps + self._max_steps - trainer.state.global_step
-            script.group.report_length(steps, None)
+            script.report_length(steps, None)
         batches = trainer.args.gradient_accumulation_steps
         used = min(len(batch.sizes), self._batches_left())
         self._progress = self._epoch + (batch.index * batches + used) / self._length

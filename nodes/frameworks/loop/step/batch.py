@@ -166,8 +166,10 @@ class Batch:
         context = self._context
         self._metrics = None
         context.begin_microbatches(self._step, place)
-        # All workers add the same change to their statistics, so a difference would never decay.
-        if context.phase.shares_statistics and not self._rounds:
+        if self._rounds:
+            self._rounds.apply_momentum()
+        elif context.phase.shares_statistics:
+            # All workers add the same change to their statistics, so a difference would never decay.
             self._script.share_statistics()
         history = context.phase.loops.setdefault(place, LoopHistory())
         probes = Probes(self._body)
@@ -333,13 +335,13 @@ class Batch:
         stream = f"{len(script.progress.phases)} {place} {context.passes}"
         for _ in range(MAX_TRIES):
             collective = self._begin_sum(label, stream, parts, own, gradients)
-            total = yield from self._compute(collective, history, parts, own, gradients)
+            total, records = yield from self._compute(collective, history, parts, own, gradients)
             examples = {name: note.examples for name, note in self._notes(total).items()}
             if examples and not compare_examples(context, examples):
                 continue  # a worker with other data has left, and its gradient must not count
-            records = [
-                _Record(*one) for part in total.parts for one in decode(part, script.framework)
-            ]
+            if not self._rounds:
+                parts_records = (decode(part, script.framework) for part in total.parts)
+                records = [_Record(*one) for part in parts_records for one in part]
             if not gradients.can_apply([record.tree for record in records]):
                 history.sums_statistics = False
             elif any(record.is_invalid for record in records):
@@ -383,7 +385,7 @@ class Batch:
         that total is returned. Otherwise the workers that do get it leave the run.
         """
         collective = LocalGroup().begin(label, parts, gradients.sizes)
-        total = yield from self._compute(
+        total, _ = yield from self._compute(
             collective, replace(history, sends_early=False), parts, range(parts), gradients
         )
         is_finite_here = self._is_finite(total)
@@ -402,14 +404,16 @@ class Batch:
         parts: int,
         indices: Sequence[int],
         gradients: Gradients,
-    ) -> Generator[Any, None, Total]:
-        """Compute the parts of a collective that are assigned to this worker, and return the total.
+    ) -> Generator[Any, None, tuple[Total, list[_Record]]]:
+        """Compute this worker's parts of a collective, and return the total and its own records.
 
-        The collective's parts are the microbatches ``indices`` of the step's ``parts``.
+        The collective's parts are the microbatches ``indices`` of the step's ``parts``. In a local
+        step, no other worker needs the records, so they stay out of the total, and on their device.
         """
         context = self._context
         framework = self._script.framework
         expected_calls = history.calls if history.sends_early else 0
+        computed = []
         work = next_work(collective)
         while not isinstance(work, Total):
             pieces = [
@@ -454,10 +458,11 @@ class Batch:
                     with context.splitter.allocating(done.examples):  # JAX fails only on reading
                         output = encode(done.output, framework, "the value of run.output()")
                         records.append(_record(done, tree, output))
-                notes.append(encode(records, framework))
+                computed += records
+                notes.append(b"" if self._rounds else encode([*map(tuple, records)], framework))
             collective.finish(notes, pieces[-1][-1].stop - pieces[0][0].start)
             work = next_work(collective)
-        return work
+        return work, computed
 
     def load(self, part: Part) -> Any:
         """Return some of the step's examples, collated. The script may change them in place."""
@@ -519,7 +524,7 @@ def _with_losses(records: Sequence[_Record]) -> Sequence[_Record]:
     return [record for record in records if record.calls] or records
 
 
-def _record(done: Microbatch, tree: Any, output: bytes) -> tuple[Any, ...]:
+def _record(done: Microbatch, tree: Any, output: bytes) -> _Record:
     metrics = {
         name: (float(to_scalar(mean)), checked_weight(terms))
         for name, (mean, terms) in done.metrics.items()
@@ -527,10 +532,11 @@ def _record(done: Microbatch, tree: Any, output: bytes) -> tuple[Any, ...]:
     weight = done.weight if done.weight is not None else done.examples
     # If this worker has taken over from one that died, that one may have sent an array too early.
     is_invalid = done.is_invalid or done.calls > done.expected_calls > 0
-    losses = float(done.means), float(done.sums)
-    return (
+    # Reading the loss waits for the device, without which a worker's speed could not be measured.
+    return _Record(
         weight,
-        *losses,
+        float(done.means),
+        float(done.sums),
         done.is_sum,
         metrics,
         done.calls,

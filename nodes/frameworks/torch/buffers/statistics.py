@@ -70,11 +70,12 @@ class RunningStatistics:
             return None, (None, [])
         after = self._gather()
         self._scatter(self._before)
-        counts = after[-1].cpu().numpy()
-        calls = (counts - self._counts()).astype(np.int64)
-        microbatch.normalizes |= bool(calls.any())  # the body may have ended with `model.eval()`
+        if not microbatch.normalizes:  # the body may have ended with `model.eval()`
+            microbatch.normalizes = not torch.equal(after[-1], self._before[-1])
         if microbatch.following is None:
             return None, (None, [new - old for new, old in zip(after, self._before, strict=True)])
+        counts = after[-1].cpu().numpy()
+        calls = (counts - self._counts()).astype(np.int64)
         tree = microbatch.following, zlib.compress(calls.tobytes())
         decay = self._decay(calls)
         if (decay == 1).all():
@@ -132,6 +133,9 @@ class RunningStatistics:
         ``results`` has each microbatch's changes. Its new values would not do: if the main worker has
         moved its own statistics, each further step would multiply the difference.
         """
+        if len(results) == 1:  # as in most local steps, which then need nothing from the device
+            pairs = zip(self._before, results[0], strict=True)
+            return [old + change.to(old.device) for old, change in pairs]
         *before, counts = (vector.cpu() for vector in self._before)
         on_host = partial(torch.tensor, device="cpu")  # the script may have another default device
         sizes = on_host([len(tensor) for tensor in self._statistics("running_mean")])

@@ -10,13 +10,13 @@ any other value. If a loop is about to add to it instead, the script is stopped.
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
-from torch.utils.weak import WeakIdKeyDictionary
 
 from paramserver.errors import UserError
 
@@ -49,12 +49,16 @@ class _History:
         return self.is_applied and bool(self.is_always_cleared)
 
 
-_histories = WeakIdKeyDictionary()
+_histories: dict[int, _History] = {}
+"""The history of each live parameter, by its id. A weak dictionary's lookups would slow a step down."""
 
 
 def _history_of(parameter: Any) -> _History:
-    history: _History = _histories.setdefault(parameter, _History())
-    return history
+    key = id(parameter)
+    if key not in _histories:
+        _histories[key] = _History()
+        weakref.finalize(parameter, _histories.pop, key)
+    return _histories[key]
 
 
 def _after_step(optimizer: Any, *_: object) -> None:
@@ -81,7 +85,7 @@ def note_loop(names: Mapping[Any, str], used: Collection[Any]) -> None:
     Raises:
         UserError: The loop would add to a gradient that this worker's state has left out.
     """
-    histories = {parameter: _histories[parameter] for parameter in names if parameter in _histories}
+    histories = {one: _histories[id(one)] for one in names if id(one) in _histories}
     # All tests are queued before the first is read, so that a GPU is waited for only once.
     has_values = {
         parameter: parameter.grad.any()
@@ -105,7 +109,7 @@ def note_loop(names: Mapping[Any, str], used: Collection[Any]) -> None:
 
 def capture_gradient(parameter: Any) -> tuple[Any, bool, bool | None]:
     """Return a parameter's gradient or `LEFT_OUT`, and the part of its history that is saved."""
-    history = _histories.get(parameter, _History())
+    history = _histories.get(id(parameter), _History())
     grad = parameter.grad
     # Zeros are saved, because the script has already cleared them, and will not do so again.
     if history.is_spent and grad is not None and grad.any():

@@ -8,5 +8,6 @@ Start reading at `paramserver.scheduler.machine.script.handlers.dispatch`.
     succession      chooses the main worker, and replaces a lost one
     switching       takes spares out of the plan, and moves the main role off them
     review          adapts the microbatches to unequal workers
+    idle            with local steps, sets aside the workers that have no share
     saved           what a checkpoint stores
 """

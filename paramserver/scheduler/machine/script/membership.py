@@ -22,6 +22,7 @@ from paramserver.scheduler.messages import (
     MemberProgress,
     PlanState,
     Preview,
+    RoundReport,
     ScriptRecord,
     SnapshotAt,
 )
@@ -84,6 +85,8 @@ def record(run: ScriptRun, worker: Worker, progress: MemberProgress, now: float)
     _record_position(run, worker.id, progress)
     if progress.length is not None:
         statistics.planned_steps, statistics.planned_epochs = progress.length
+    if progress.rounds is not None and group.plan is not None and worker.id == group.plan.source:
+        _record_rounds(run, progress.rounds, now)
     succession.record_gaps(run, progress.main_gaps)  # before a record can take a snapshot
     reasons = dict.fromkeys(run.not_bit_identical + progress.not_bit_identical)
     run.not_bit_identical = list(reasons)[:MAX_REASONS]
@@ -101,6 +104,14 @@ def record(run: ScriptRun, worker: Worker, progress: MemberProgress, now: float)
         reason = f"{worker.id.name} cannot restart ({progress.restart_obstacle})"
         succession.give_up(run, reason, now)
     _record_outcome(run, worker.id, progress, now)
+
+
+def _record_rounds(run: ScriptRun, rounds: RoundReport, now: float) -> None:
+    """Record the number of local steps, and tell the user if it has settled."""
+    run.tuner.steps = rounds.local_steps
+    if rounds.computing is not None and run.tuner.is_news():
+        run.journal.record_local_steps(rounds.local_steps, rounds.computing, now)
+        run.revision += 1
 
 
 def _record_position(run: ScriptRun, peer: PeerId, progress: MemberProgress) -> None:

@@ -15,6 +15,7 @@ from paramserver.scheduler.machine.review import (
     most_microbatches,
     review_shares,
 )
+from paramserver.scheduler.machine.script.idle import review_idle_workers
 from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.machine.spare_review import review_spares
 from paramserver.scheduler.messages import Speed
@@ -24,11 +25,22 @@ MERGED_MICROBATCHES = 16
 
 
 def review_speed(run: ScriptRun, now: float) -> None:
-    """Rebalance the microbatches among unequal workers. Call this periodically."""
+    """Adapt the shares and the spares to the workers' speeds. Call this periodically."""
+    if run.spec.uses_diloco:
+        # While the others wait for it at the end of a round, only the slowest worker takes steps.
+        steps = min((worker.step for worker in run.group.usable(run.workers)), default=0)
+        _review_shares(run, steps, now)
+        review_idle_workers(run, now)
+        return
     retries = run.spare_review.policy.retries
     review_spares(run, now)
     if run.spare_review.policy.retries > retries:
         _retry_idle(run, now)
+    _review_shares(run, run.statistics.steps, now)
+
+
+def _review_shares(run: ScriptRun, steps: int, now: float) -> None:
+    """Rebalance the microbatches among unequal workers, whose speeds are those after ``steps``."""
     plan = run.group.plan
     if not begin_review(run, now) or plan is None:
         return
@@ -38,9 +50,9 @@ def review_speed(run: ScriptRun, now: float) -> None:
         run.group.publish(plan, fitting, run.workers, now)
         run.reschedule()
         return
-    if not has_new_speeds(run, workers, run.statistics.steps, run.first_step):
+    if not has_new_speeds(run, workers, steps, run.first_step):
         return
-    run.reviewed_step = run.statistics.steps
+    run.reviewed_step = steps
     count = plan.microbatches
     examples = run.batch_size or count
     # Each worker sends one sum and receives one total, so its link does not affect its share.

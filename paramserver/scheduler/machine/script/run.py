@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from paramserver.config import MAX_TABLE_MICROBATCHES, ScriptRunSpec
+from paramserver.scheduler.dispatch.local_steps import LocalStepsTuner
 from paramserver.scheduler.dispatch.worker_group import WorkerGroup
 from paramserver.scheduler.gaps import Gap
 from paramserver.scheduler.machine.run import BaseRun, Details
@@ -31,6 +32,7 @@ class ScriptRun(BaseRun):
             checkpoint repeats the later steps, and so forgets their gaps.
         not_bit_identical: Why the script's result is not bit-identical to that of other runs.
         turned_away: Why each of the script's workers that was turned away had to go, by name.
+        tuner: The number of local steps, which the workers choose, or 0 until they have reported one.
     """
 
     spec: Spec[ScriptRunSpec]
@@ -41,6 +43,7 @@ class ScriptRun(BaseRun):
     main_gaps: list[Gap]
     not_bit_identical: list[str]
     turned_away: dict[str, str]
+    tuner: LocalStepsTuner
 
     def __init__(self, spec: ScriptRunSpec, now: float) -> None:
         command = "paramserver worker --join ADDRESS script.py"
@@ -50,6 +53,7 @@ class ScriptRun(BaseRun):
         self.main_gaps = []
         self.not_bit_identical = []
         self.turned_away = {}
+        self.tuner = LocalStepsTuner(0)
         self.first_microbatches = spec.microbatches
         self.journal.record_phase(self.phase, "waiting for the script's workers", now)
 
@@ -102,6 +106,7 @@ class ScriptRun(BaseRun):
             step=self.statistics.steps,
             final_step=self.statistics.steps,
             validation={"last": self.statistics.last_validation, "best": None},
+            local_steps=self.tuner.steps or None,
             waits_for="a main worker" if self.group.lacks_main else None,
             deferred=sorted(peer.name for peer in self.group.deferred),
             main_gaps=self.main_gaps,

@@ -72,7 +72,7 @@ def _choose_switch(run: ScriptRun, now: float) -> PlanSwitch | None:
         able = [worker for worker in staying if group.progress[worker.id].delivers_files]
         if not able:
             reason = "it is the main worker, and the others would return no files"
-            _keep_in_use(run, plan.main, reason, now)
+            keep_in_use(run, plan.main, reason, now)
             return None
         new_main = min(able, key=lambda w: (w.is_tunneled, group.progress[w.id].skipped_setup)).id
     current = group.switch
@@ -93,7 +93,7 @@ def _make_switch(run: ScriptRun, switch: PlanSwitch, now: float) -> None:
         if obstacle is None:
             leaving.append(peer)
         else:
-            _keep_in_use(run, peer, obstacle, now)
+            keep_in_use(run, peer, obstacle, now)
     if switch.new_main is not None and main in leaving:
         if group.progress[switch.new_main].skipped_setup:
             # The other spares stay too, because a script that starts now might claim the role.
@@ -116,7 +116,7 @@ def _restart_new_main(run: ScriptRun, main: PeerId, new_main: PeerId, now: float
         obstacle = "the loop is about to end"
     if obstacle is not None:
         reason = f"{new_main.name} cannot restart as the main worker ({obstacle})"
-        _keep_in_use(run, main, reason, now)
+        keep_in_use(run, main, reason, now)
         return
     group.handover = Handover(main, new_main.name, now, heard_at=now)
     run.journal.record_worker("promoted", new_main.name, now)
@@ -146,17 +146,18 @@ def _review_handover(run: ScriptRun, handover: Handover, now: float) -> None:
     )
     if has_failed:
         reason = f"{handover.new_main} has failed to start as the main worker"
-        _keep_in_use(run, handover.old_main, reason, now, seconds=math.inf)
+        keep_in_use(run, handover.old_main, reason, now, seconds=math.inf)
     if has_failed or run.stop_reason is not None:
         group.appointed = handover.old_main
         group.handover = None
 
 
-def _keep_in_use(
+def keep_in_use(
     run: ScriptRun, peer: PeerId, reason: str, now: float, seconds: float = OBSTACLE_SECONDS
 ) -> None:
     """Tell the user and the policy that a worker cannot be set aside for ``seconds``."""
     run.group.required_until[peer] = now + seconds
-    run.journal.record_hint(f"{peer.name} slows the run down, but stays in use: {reason}", now)
+    harm = "gets no examples, and sets the pace" if run.spec.uses_diloco else "slows the run down"
+    run.journal.record_hint(f"{peer.name} {harm}, but stays in use: {reason}", now)
     spares = {name: why for name, why in run.workers.spares.items() if name != peer.name}
     run.set_spares(spares, now)

@@ -119,7 +119,7 @@ class TableRun(BaseRun):
     @property
     def may_have_spares(self) -> bool:
         """True in plain BSP, and False with averaging, DiLoCo, SSP or ASP."""
-        return super().may_have_spares and self.in_bsp and self.spec.local_steps == 1
+        return self.in_bsp and self.spec.local_steps == 1
 
     @property
     def stopped_because(self) -> str | None:

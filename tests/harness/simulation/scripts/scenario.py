@@ -104,6 +104,7 @@ class ScriptScenario:
         has_barriers: True if the workers read the main worker's files after a barrier in each step.
         spares: The steps in which the spares change, each with the new ones. `MAIN` stands for the
             main worker, and `OTHERS` for all other workers.
+        switches_at_once: True if spares leave at the boundary that announces it, as with local steps.
         hangs_in: Where the main worker hangs, or in the set-up any worker.
         hangs: How often that happens.
     """
@@ -151,6 +152,7 @@ class ScriptScenario:
     rolls_back_in: int | None = None
     has_barriers: bool = False
     spares: tuple[tuple[int, tuple[str, ...]], ...] = ()
+    switches_at_once: bool = False
     hangs_in: HangPlace | None = None
     hangs: int = 1
     progress_timeout: float = 1800.0
@@ -205,7 +207,8 @@ class ScriptScenario:
         for step in (rng.randrange(2), *sorted(rng.sample(range(2, steps), 2))):
             some = tuple(rng.sample(names, rng.randrange(len(names))))
             spares.append((step, rng.choice(((MAIN,), (OTHERS,), some, some))))
-        return replace(self, steps=steps, work=max(self.work, 0.05), spares=tuple(spares))
+        scenario = replace(self, steps=steps, work=max(self.work, 0.05), spares=tuple(spares))
+        return replace(scenario, switches_at_once=rng.random() < 0.5)
 
     @classmethod
     def _with_host_losses(cls, seed: int, rng: Random) -> ScriptScenario:

@@ -257,11 +257,18 @@ class Script:
     def _pass_boundary(self, place: Place) -> None:
         self._state.place = place
         is_last = self._state.step == self._scenario.steps
+        members = set(self._group.members)
         if self._group.must_switch and place in MID_EPOCH and not is_last:
             self._run.events["switches"] += self._group.is_main
             self._group.switch()
         self._group.boundary(self._save, checkpoint=is_last, place=place)
         self._run.invariants.after_boundary(self._worker, place)
+        is_urgent = self._scenario.switches_at_once and set(self._group.members) <= members
+        if self._group.must_switch and place in MID_EPOCH and not is_last and is_urgent:
+            self._run.events["immediate switches"] += self._group.is_main
+            self._group.switch()
+            self._group.boundary(self._save, place=place)
+            self._run.invariants.after_boundary(self._worker, place)
 
     def _close_epoch(self) -> None:
         wait_for(self._run.before_closing(self._member))

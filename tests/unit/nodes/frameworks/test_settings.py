@@ -14,9 +14,9 @@ from tests.harness.checkpoints import unwritten
     ("sets", "message"),
     [
         (["train.local_steps=5"], 'train.local_steps.*requires mode "diloco"'),
-        (["diloco.grace=9"], 'diloco.grace.*requires mode "diloco"'),
+        (["diloco.momentum=0"], 'diloco.momentum.*requires mode "diloco"'),
         (["train.compression=int8", "train.top_k_density=0.2"], "requires train.compression"),
-        (["mode=diloco", "diloco.overlap=false"], "diloco.overlap.*only to recipes"),
+        (["mode=diloco", "diloco.overlap=false"], "diloco.overlap.*unknown key"),
         (["cluster.peers=2", "cluster.shards=1"], "either peers, or shards and workers"),
         (["mode=average"], "mode.*diloco"),
         (['warn_only=["all"]'], "warn_only.*admission"),
@@ -48,6 +48,15 @@ def test_settings_survive_a_resume() -> None:
 def test_the_method_cannot_change_on_resume(change: str) -> None:
     with pytest.raises(ConfigurationError, match=f"{change.partition('=')[0]}: cannot change"):
         load_script_config([change], {}, checkpoint_with())
+
+
+def test_local_steps_keep_workers_in_use_only_if_told_to(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PARAMSERVER_CLUSTER__MIN_IN_USE")
+    sets = ["mode=diloco", "cluster.workers=3"]
+    assert load_script_config(sets, {}).cluster.min_in_use == 1
+    assert load_script_config([*sets, "cluster.min_in_use=2"], {}).cluster.min_in_use == 2
+    resumed = load_script_config([], {"cluster.workers": 4}, checkpoint_with(*sets))
+    assert resumed.cluster.min_in_use == 1
 
 
 def test_a_resume_can_turn_a_check_into_a_warning() -> None:

@@ -114,6 +114,8 @@ def test_both_programs_print_the_version() -> None:
             "unknown option --mode (use --set mode=VALUE): see",
         ),
         ("run --compression int8", "unknown option --compression (use --set train.compression="),
+        ("run --local-steps a.py", "Invalid value for '--local-steps': must be auto or a number"),
+        ("run --consistency asp a.py", "--consistency applies only to `train`: to let a script's"),
         ("recipes lenett", "unknown recipe 'lenett' (did you mean lenet?); available: "),
         (
             "config check digits --set epochs=3",

@@ -13,15 +13,19 @@ import numpy as np
 import pytest
 
 from nodes.frameworks.group import LocalGroup, Place, SaveState, Total
+from nodes.frameworks.loop.rounds import OuterOptimizer
+from nodes.frameworks.loop.rounds.length import RoundLength, RoundTimes
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.settings import load_script_config
 from paramserver.base.spans import Span
 from paramserver.errors import ParamserverError, UserError
 from paramserver.shard.reducer.messages import FloatType, Weighting
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
+from tests.harness.script_threads import Threads
+from tests.harness.scripts import SavingGroup, new_script, script_with
 
 SETTINGS = load_script_config(
-    ["mode=diloco", "train.local_steps=3", "diloco.learning_rate=0.8"], {}
+    ["mode=diloco", "train.local_steps=3", "diloco.learning_rate=0.8", "diloco.momentum=0.45"], {}
 )
 BATCHES = list(np.random.default_rng(0).standard_normal((7, 6, 2)).astype(np.float32))
 SHARES = {"a": [0, 1], "b": [2], "idle": []}
@@ -156,20 +160,21 @@ def train(after_step: Callable[[NumpyRun, Any], object] = lambda *_: False) -> A
 
 
 def reference(steps: int = 7, rows: Sequence[slice] = (slice(0, 4), slice(4, 6))) -> Any:
-    """Return the result of two epochs of ``steps``, for workers that have these rows of each batch."""
+    """Return the last mean of two epochs of ``steps``, for workers with these rows of each batch."""
     weights = np.zeros(2)
     velocity = np.zeros(2)
-    outer = SETTINGS.diloco.build_optimizer()
+    shares = np.array([own.stop - own.start for own in rows])
     for number, first in enumerate([*range(0, steps, 3)] * 2):
         copies = [weights.copy() for _ in rows]
         for batch in BATCHES[first : min(first + 3, steps)]:
             for own, local in zip(rows, copies, strict=True):
                 local -= 0.1 * (local - batch[own].mean(0))
-        change = weights - np.average(copies, 0, [own.stop - own.start for own in rows])
-        momentum = outer.hyperparameters_at(number)[1]
+        mean = np.average(copies, 0, shares)
+        change = weights - mean
+        momentum = min(0.45, number / (number + 3))
         velocity = momentum * velocity + change
         weights = weights - 0.8 * (change + momentum * velocity)
-    return weights
+    return mean
 
 
 def assert_all_have(results: dict[str, Future[Any]], expected: Any) -> None:
@@ -287,3 +292,169 @@ def test_all_workers_get_the_main_workers_variables(tmp_path: Path) -> None:
         return run.state.best
 
     assert {one.result() for one in Cluster(tmp_path).run(script).values()} == {"a"}
+
+
+HALF = ["mode=diloco", "train.local_steps=2", "diloco.momentum=0.5", "diloco.momentum_warmup=false"]
+
+
+def descend(
+    before: Callable[[NumpyRun], object] = lambda _: None,
+    after: Callable[[NumpyRun], object] = lambda _: None,
+) -> tuple[list[float], list[float]]:
+    """Lower a weight by 1 in six steps; return its values at their starts, and in the microbatches."""
+    outside = []
+    inside = []
+    with script_with(*HALF):
+        run = NumpyRun(model := Model(1))
+        for batch in run.steps([np.zeros((1, 1))] * 6):
+            before(run)
+            outside.append(float(model.weights[0]))
+            for _ in batch:
+                run.backward(0.0, np.ones(1, np.float32))
+                weight = float(model.weights[0])
+            inside.append(weight)
+            model.weights -= model.gradient
+            after(run)
+    return [*outside, float(model.weights[0])], inside
+
+
+def test_only_the_microbatches_see_the_outer_momentum() -> None:
+    outside, inside = descend()
+    assert outside == [0, -1, -2, -4, -5, -7.5, -8.5]
+    assert inside == [0, -1, -3, -4, -6.5, -7.5]
+
+
+def test_a_validation_within_a_step_sees_the_mean_and_keeps_the_momentum() -> None:
+    seen = []
+
+    def validate(run: NumpyRun) -> None:
+        seen.extend(run.evaluate([np.zeros((1, 1))], lambda _: float(run._model.weights[0])))
+
+    expected = descend()
+    assert descend(before=lambda run: run.step in (2, 4) and validate(run)) == expected
+    assert descend(after=lambda run: run.step in (1, 3) and validate(run)) == expected
+    assert seen == [-2, -5] * 2
+
+
+@pytest.mark.parametrize("is_within_step", [False, True])
+def test_a_tensor_that_the_script_has_changed_loses_its_momentum(is_within_step: bool) -> None:
+    with script_with(*HALF):
+        run = NumpyRun(model := Model(1))
+        for epoch in run.epochs(4):
+            if epoch == 1 and not is_within_step:
+                model.weights[:] = 100
+            for batch in run.steps([np.zeros((1, 1))] * 2):
+                if run.step == 2 and is_within_step:
+                    model.weights[:] = 100
+                for _ in batch:
+                    run.backward(0.0, np.ones(1, np.float32))
+                model.weights -= model.gradient
+    assert model.weights == 100 - 3 * 2 - 1  # only the last round follows a velocity
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_frequent_validations_do_not_prevent_boundaries(when: str, tmp_path: Path) -> None:
+    group = SavingGroup(tmp_path)
+    group.settings = load_script_config(HALF, {})
+    with new_script(group):
+        run = NumpyRun(Model(2))
+        for batch in run.steps(BATCHES):
+            if when == "before":
+                run.evaluate(BATCHES[:1], len)
+            for x in batch:
+                run.backward(0.0, x.mean(0))
+            if when == "after":
+                run.evaluate(BATCHES[:1], len)
+    assert len(group.saved) == {"before": 2 + 3, "after": 2 + 6}[when]
+
+
+@pytest.mark.parametrize(
+    ("weights", "steps", "momentum"),
+    [
+        ([1.0], 100, 0.0),
+        ([0.25] * 4, 100, 0.45),
+        ([0.25] * 4, 20, 0.25),
+        ([0.25] * 4, 10, 0.0),
+        ([0.25] * 4, 1, 0.0),
+        ([0.99, 0.01], 100, 0.009),
+    ],
+)
+def test_the_default_momentum_follows_the_workers_and_the_length_of_the_round(
+    weights: list[float], steps: int, momentum: float
+) -> None:
+    outer = OuterOptimizer(load_script_config(["mode=diloco"], {}).diloco)
+    outer.rounds = 10
+    assert outer.momentum(weights, steps) == pytest.approx(momentum, abs=1e-3)
+
+
+def test_a_round_of_twenty_steps_gets_half_of_the_default_momentum(tmp_path: Path) -> None:
+    def script(_: str) -> float:
+        run = NumpyRun(model := Model(1))
+        for batch in run.steps([np.ones((2, 1), np.float32)] * 21):
+            for x in batch:
+                run.backward(0.0, x.mean(0))
+            model.weights -= model.gradient
+        return float(model.weights[0])
+
+    threads = Threads(tmp_path, b=("prepare", 1))
+    threads.take_local_steps("train.local_steps=20", "diloco.momentum_warmup=false")
+    assert threads.run(script)["a"].result() == pytest.approx(-21 - 20 * (1 - 0.5**0.5) / 2)
+
+
+def test_a_lone_worker_that_resumes_takes_the_pending_step_of_several(tmp_path: Path) -> None:
+    def script(_: str) -> float:
+        run = NumpyRun(model := Model(1))
+        for batch in run.steps([np.ones((2, 1), np.float32)] * 42):
+            for x in batch:
+                run.backward(0.0, x.mean(0))
+            model.weights -= model.gradient
+            if run.step == 20:
+                break
+        return float(model.weights[0])
+
+    threads = Threads(tmp_path, b=("prepare", 1), c=("step", 2))
+    threads.take_local_steps("train.local_steps=20", "diloco.momentum_warmup=false")
+    expected = threads.run(script)["a"].result()
+    group = SavingGroup(start=tmp_path / "c")
+    group.settings = threads.workers["a"].settings
+    with new_script(group):
+        assert script("") == pytest.approx(expected)
+    assert expected < -22
+
+
+def test_a_lone_worker_learns_exactly_what_it_does_in_synchronous_steps() -> None:
+    with script_with():
+        expected = train()
+    with script_with("mode=diloco", "train.local_steps=2"):
+        assert train().tobytes() == expected.tobytes()
+
+
+def test_workers_agree_on_a_length_that_suits_the_slowest_and_begin_anew_after_a_join(
+    tmp_path: Path,
+) -> None:
+    seconds = {"a": 0.1, "b": 1.0, "c": 0.1}
+
+    def pop_times(length: RoundLength) -> RoundTimes:
+        return measure(length)._replace(
+            step=seconds[length._context.script.group.name], exchange=5.0
+        )
+
+    def script(_: str) -> list[int]:
+        run = NumpyRun(Model(2))
+        lengths = []
+        for step in run.steps(24 * 25):
+            for x in run.split(BATCHES[0]):
+                run.backward(0.0, x.mean(0))
+            lengths.append(run._script.local_steps)
+            if step == 89:
+                break
+        return lengths
+
+    measure = RoundLength.pop_times
+    threads = Threads(tmp_path, b=("prepare", 1), c=("step", 5))
+    for worker in threads.workers.values():
+        worker.settings = load_script_config(["mode=diloco"], {})
+    with mock.patch.object(RoundLength, "pop_times", pop_times):
+        a, b, c = (worker.result() for worker in threads.run(script).values())
+    assert a == b == [10] * 20 + [20] * 40 + c
+    assert c == [10] * 20 + [20] * 10

@@ -77,7 +77,8 @@ def test_largest_part_of_a_step_is_named(run: dict[str, Any], limit: str, words:
     ("run", "setting", "speedup"),
     [
         ({"mbit": 200}, "--set train.compression=int8", 0.9 / 0.62),
-        ({"mbit": 20, "in_use": "a"}, "--set mode=diloco --set train.local_steps=100", 1 / 0.54),
+        ({"mbit": 20, "in_use": "a"}, "--local-steps auto", 2 * 0.8),
+        ({"mbit": 20, "in_use": "a", "steps": 480}, "--local-steps auto", 1 / (0.5 + 4 / 20)),
         (
             {"mbit": 20, "in_use": "a", "steps": 2400, "script": False},
             "--set mode=diloco --set train.local_steps=50",
@@ -112,6 +113,23 @@ def test_nothing_is_advised_that_would_not_help_or_not_work(run: dict[str, Any])
     assert explain(**run)["advice"] is None
 
 
+def test_estimate_for_local_steps_leaves_out_a_worker_without_a_share() -> None:
+    workers = {name: WorkerCost(name, Speed(0.01)) for name in "ab"}
+    workers["slow"] = WorkerCost("slow", Speed(0.2, fixed=5.0))
+    model = StepModel(workers, dict.fromkeys(workers, LinkSpeed(8e-6 / 20)), 100, 2, 1e7)
+    limits = SpareLimits(lone_hosts=frozenset(workers))
+    alone = frozenset("a")
+    timed = TimedSubset.of(model, alone, 1.0)
+    bounds = RunBounds(math.inf, math.inf, 50)
+    alternatives = list_alternatives(ScriptRunSpec(name="run"), model, limits, bounds)
+    advice = explain_speed(Situation(model, alone, limits), [timed], alternatives)["advice"]
+    assert advice is not None
+    assert (
+        "1.6 times the examples/s, on 2 workers; local steps learn somewhat less"
+        in advice["message"]
+    )
+
+
 def test_summary_names_the_host_that_a_minimum_keeps() -> None:
     run = started("abs", min_in_use=3)
     train(run, 50, slow_third)
@@ -120,7 +138,8 @@ def test_summary_names_the_host_that_a_minimum_keeps() -> None:
     assert summary(run) == [
         "estimated speed that each host adds: w0 -5 %, w1 -5 %, w2 -56 %",
         "a step takes 1.47 s, about 73 % of it for transfers at 50 Mbit/s to w2",
-        "with --set cluster.min_in_use=1, it would be an estimated 2.3 times as fast, on 2 workers",
+        "with --set cluster.min_in_use=1, it would reach an estimated 2.3 times the examples/s, "
+        "on 2 workers",
     ]
     assert loads(TableRun, dumps(run), run.spec).explanations == run.explanations
 

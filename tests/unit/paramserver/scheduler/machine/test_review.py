@@ -235,7 +235,9 @@ def test_unequal_workers_are_told_a_number_of_microbatches_once(
     alone: tuple[float, ...], step: float, count: int, gain: float
 ) -> None:
     (hint,) = hints(*alone, step=step, min_in_use=len(alone))
-    assert hint.endswith(f"--microbatches {count}, it would be an estimated {gain} times as fast")
+    assert hint.endswith(
+        f"--microbatches {count}, it would reach an estimated {gain} times the examples/s"
+    )
 
 
 def test_noise_short_microbatches_and_first_steps_say_nothing_about_microbatches() -> None:

@@ -1,0 +1,41 @@
+"""``paramserver run --local-steps``, with real workers of which one is far too slow."""
+
+from pathlib import Path
+
+import numpy as np
+
+from tests.harness.numpy_scripts.runs import ENV, events
+from tests.harness.process import WITH_SPARES, Running
+
+SCRIPT = """
+import pathlib, sys, time
+import numpy as np
+from tests.harness.numpy_scripts.adapter import Model, NumpyRun
+
+is_slow = "worker-0" in sys.orig_argv
+run = NumpyRun(model := Model(1))
+for step in run.steps(1_000_000):
+    for x in run.split(np.ones((8, 1))):
+        time.sleep(len(x) * (0.02 if is_slow else 0.001))
+        run.backward(0.0, model.weights - 1)
+    model.weights -= 0.1 * model.gradient
+    if run.broadcast(pathlib.Path("stop").exists()):
+        break
+if run.is_main:
+    np.save("weights", model.weights)
+"""
+
+
+def test_a_worker_without_a_share_becomes_a_spare_and_the_rounds_settle(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SCRIPT)
+    options = ("--json", "--workers", "3", "--local-steps", "auto", "--output", "out")
+    with Running(
+        "paramserver", "run", *options, "train.py", cwd=tmp_path, **ENV, **WITH_SPARES
+    ) as run:
+        run.wait_until(lambda: bool(events(tmp_path, "spares") and events(tmp_path, "local_steps")))
+        (tmp_path / "stop").touch()
+        code, result = run.finish(120)
+    assert (code, result["restarts"]) == (0, 0), run.stderr
+    assert "setting aside worker-0" in run.stderr
+    assert "were lost" not in run.stderr
+    assert abs(np.load(tmp_path / "weights.npy") - 1) < 0.1
