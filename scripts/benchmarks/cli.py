@@ -34,18 +34,18 @@ MODULES = (
     *(f"kernels.{name}" for name in KERNEL_SUITES),
     *("wire", "scheduler", "local", "train", "scaling", "checkpoint", "durability", "memory"),
     *("sparse", "billion", "start", "tables", "data", "managers", "serving", "torch"),
-    *("live", "lan", "hosts", "slowlink", "paced"),
+    *("live", "lan", "hosts", "slowlink", "paced", "paced.pytorch"),
 )
 SUITES: dict[str, Suite] = {
-    module.rpartition(".")[2]: importlib.import_module(f"{__package__}.suites.{module}").SUITE
-    for module in MODULES
+    suite.name: suite
+    for suite in (importlib.import_module(f"{__package__}.suites.{name}").SUITE for name in MODULES)
 }
 ALL = "all"
 USAGE = "\n".join(
     [
         "usage: scripts/bench SUITE… [--json] [--quick] [--case PATTERN] [--rounds N] [--device cpu]",
-        *(f"  {suite.name:10} {suite.summary}" for suite in SUITES.values()),
-        f"  {ALL:10} all of these",
+        *(f"  {suite.name:13} {suite.summary}" for suite in SUITES.values()),
+        f"  {ALL:13} all of these",
     ]
 )
 
@@ -80,7 +80,8 @@ def bench(
     reuse: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="paced, slowlink: reuse the runs in this file, and add new ones."
+            metavar="FILE",
+            help="paced, paced-scripts, slowlink: reuse the runs in this file, and add new ones.",
         ),
     ] = None,
     record: Annotated[

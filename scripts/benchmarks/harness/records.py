@@ -20,7 +20,7 @@ RESULTS = Path("scripts/benchmarks/results")
 """The directory of the result files, relative to the root of a checkout."""
 PLOTS = Path("docs/assets")
 MIN_ROUNDS = 5
-FEWER_ROUNDS = {"paced": 3}
+FEWER_ROUNDS = {"paced": 3, "paced-scripts": 3}
 """The rounds of the suites that may have fewer, because each of their rounds is many whole runs."""
 GIT_TIMEOUT = 60.0
 

@@ -43,7 +43,7 @@ class Suite:
     """A benchmark suite.
 
     Attributes:
-        name: Name on the command line, and of the suite's module.
+        name: Name on the command line.
         summary: One line on what is measured.
         notes: Lines on the methodology, printed before the results.
         run: Runs the suite and reports its rows.

@@ -1,9 +1,10 @@
-"""Tests of ``bench paced``: its search, its runs of any length, and its rows."""
+"""Tests of ``bench paced`` and ``paced-scripts``: the search, runs of any length, and the rows."""
 
 import json
 import math
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -30,6 +31,11 @@ async def test_search_is_bounded() -> None:
     assert await time_to_quality(power_law, 1 / 41, 0) == math.inf
     with pytest.raises(NotReady, match="shortest run"):
         await time_to_quality(power_law, 1.0, 0)
+
+
+async def test_search_gives_up_once_it_cannot_beat_its_limit() -> None:
+    assert await time_to_quality(power_law, 1 / 25, 0, limit=20) == math.inf
+    assert await time_to_quality(power_law, 1 / 25, 0, limit=26) == pytest.approx(25)
 
 
 async def test_time_is_not_interpolated_from_a_run_that_diverged() -> None:
@@ -82,4 +88,24 @@ def test_paced_hosts_are_no_faster_than_their_pace() -> None:
     assert result.returncode == 0, result.stderr
     row = json.loads(result.stdout.splitlines()[0])
     assert 0 < row["ratio"] <= 4
+    assert "overran their pace" in result.stderr
+
+
+@pytest.mark.integration
+@pytest.mark.long
+@pytest.mark.usefixtures("_namespaces", "no_orphans")
+def test_paced_scripts_are_no_faster_than_their_pace(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    text = tmp_path / "tinyshakespeare" / "input.txt"
+    text.parent.mkdir()
+    text.write_text("to be, or not to be\n" * 100)
+    monkeypatch.setenv("PARAMSERVER_DATA", str(tmp_path))
+    options = "--quick", "--json", "--device=numpy", "--case=*4-hosts/r1/transformer"
+    command = [sys.executable, "-m", "scripts.benchmarks", "paced-scripts", *options]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    alone, ddp, _ = map(json.loads, result.stdout.splitlines())
+    assert 0 < alone["ratio"] <= 4
+    assert ddp["other"] >= alone["other"] / 4
     assert "overran their pace" in result.stderr

@@ -9,6 +9,7 @@ workloads   the models, their qualities, and their runs of any length
 search      the time to a quality, from runs of several lengths
 runs        one run on one host or on several
 pacing      what slows a worker down to its pace
+pytorch     the suite ``paced-scripts``, which measures the same for PyTorch scripts
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from scripts.benchmarks.suites.paced.scenarios import (
     Scenario,
 )
 from scripts.benchmarks.suites.paced.search import Outcome, grid_steps, time_to_quality
-from scripts.benchmarks.suites.paced.workloads import Workload
+from scripts.benchmarks.suites.paced.workloads import Goal
 
 NAME = "paced"
 SEEDS = 3
@@ -57,8 +58,13 @@ class Side:
     times: list[float] = field(default_factory=list)
     records: list[Record] = field(default_factory=list)
 
-    async def search(self, workload: Workload, seed: int, *, quick: bool) -> str:
-        """Add the time to the quality for a seed, and return a description of its runs."""
+    async def search(
+        self, workload: Goal, seed: int, *, quick: bool, limit: float = math.inf
+    ) -> str:
+        """Add the time to the quality for a seed, and return a description of its runs.
+
+        ``limit`` is as for `time_to_quality`.
+        """
         runs = []
 
         async def outcome(index: int) -> Outcome:
@@ -73,9 +79,10 @@ class Side:
         if quick:
             seconds = (await outcome(self.first)).seconds
         else:
-            seconds = await time_to_quality(outcome, workload.quality, self.first)
+            seconds = await time_to_quality(outcome, workload.quality, self.first, limit)
         self.times.append(seconds)
-        arrival = f"{seconds:.1f} s" if math.isfinite(seconds) else "NEVER"
+        missed = "NEVER" if math.isinf(limit) else f"not within {limit:.1f} s"
+        arrival = f"{seconds:.1f} s" if math.isfinite(seconds) else missed
         return f"{arrival} ({'; '.join(runs)})"
 
 
@@ -132,6 +139,11 @@ def _note_conditions(reporter: Reporter, records: Sequence[Record], batch_size: 
         f"  workers computed for {computing} of their time, "
         f"with {describe(lengths, '.1f')} minibatches per push"
     )
+    note_load_and_advice(reporter, records)
+
+
+def note_load_and_advice(reporter: Reporter, records: Sequence[Record]) -> None:
+    """Note how busy the machine was in these runs, and the advice that they printed."""
     load = f"  the cores were {describe([record['cpu'] for record in records], '.0%')} busy"
     if overruns := [record["overrun"] for record in records if "overrun" in record]:
         load += f", and calls overran their pace by {describe(overruns, '.1%')}"
@@ -140,25 +152,32 @@ def _note_conditions(reporter: Reporter, records: Sequence[Record], batch_size: 
         reporter.note(f"  advice: {advice}")
 
 
-def time_row(case: str, ours: Sequence[float], alone: Sequence[float], target: float | None) -> Row:
+def time_row(
+    case: str,
+    ours: Sequence[float],
+    other: Sequence[float],
+    target: float | None,
+    against: str = "one host",
+    suite: str = NAME,
+) -> Row:
     """Compare the median seconds to the quality, which are infinite for a seed that never reached it.
 
     If our median is infinite, the ratio is 0.
 
     Raises:
-        NotReady: One host has not reached the quality with every seed.
+        NotReady: The other side has not reached the quality with every seed.
     """
-    if not all(map(math.isfinite, alone)):
-        raise NotReady(f"{case}: one host never reached the quality: choose a higher loss")
+    if not all(map(math.isfinite, other)):
+        raise NotReady(f"{case}: {against} never reached the quality: choose a higher loss")
     mine = statistics.median(ours)
-    theirs = statistics.median(alone)
-    ratios = tuple(one / several for one, several in zip(alone, ours, strict=True))
+    theirs = statistics.median(other)
+    ratios = tuple(one / several for one, several in zip(other, ours, strict=True))
     shown = mine if math.isfinite(mine) else None
-    return Row(NAME, case, shown, theirs, "one host", "s", theirs / mine, ratios, target=target)
+    return Row(suite, case, shown, theirs, against, "s", theirs / mine, ratios, target=target)
 
 
-def mean_row(rows: Sequence[Row]) -> Row:
-    """Return the row `MEAN`, whose times and ratios are the geometric means of those of ``rows``."""
+def mean_row(rows: Sequence[Row], case: str = MEAN, target: float = MEAN_TARGET) -> Row:
+    """Return a row whose times and ratios are the geometric means of those of ``rows``."""
 
     def mean(times: Sequence[float | None]) -> float | None:
         known = [seconds for seconds in times if seconds is not None]
@@ -167,7 +186,7 @@ def mean_row(rows: Sequence[Row]) -> Row:
     ours = mean([row.ours for row in rows])
     other = mean([row.other for row in rows])
     return replace(
-        geomean(rows), case=MEAN, ours=ours, other=other, unit="s", extra={}, target=MEAN_TARGET
+        geomean(rows), case=case, ours=ours, other=other, unit="s", extra={}, target=target
     )
 
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -20,7 +21,7 @@ from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.jobs import Job
 from scripts.benchmarks.suites.paced.workloads import Workload
 from scripts.benchmarks.suites.slowlink.cluster import BOTH, Cluster
-from scripts.benchmarks.suites.slowlink.network import Host, equal_links, open_network
+from scripts.benchmarks.suites.slowlink.network import equal_links, open_network
 
 ASP = {"consistency": "asp"}
 PACING = Path(__file__).with_name("pacing")
@@ -41,6 +42,27 @@ class Hosts:
     speeds: tuple[float, ...]
     rate: float
     pace: float | None
+
+
+@asynccontextmanager
+async def open_cluster(
+    settings: Settings, hosts: Hosts, roles: str, pacing: Callable[[float], Mapping[str, str]]
+) -> AsyncIterator[Cluster]:
+    """Start the hosts, each with a peer of these ``roles``.
+
+    A paced host has one thread on any core, and the environment variables that ``pacing`` returns for
+    its seconds per minibatch.
+    """
+    async with open_network(equal_links(len(hosts.speeds), hosts.rate), settings.cores) as network:
+        if hosts.pace is not None:
+            paced = []
+            for host, speed in zip(network.hosts, hosts.speeds, strict=True):
+                variables = {**environments.for_ours(1), **pacing(hosts.pace / speed)}
+                paced.append(replace(host, cores=settings.cores, variables=variables))
+            network = replace(network, hosts=tuple(paced))
+        async with Cluster(network, [roles] * len(hosts.speeds), settings.device, {}) as cluster:
+            await cluster.start()
+            yield cluster
 
 
 class Trainer(AsyncExitStack):
@@ -126,30 +148,22 @@ class Trainer(AsyncExitStack):
 
     async def _start_cluster(self) -> Cluster:
         """Start the hosts and their peers, which stay until this trainer closes."""
-        speeds = self._hosts.speeds
-        links = equal_links(len(speeds), self._hosts.rate)
-        network = await self.enter_async_context(open_network(links, self._settings.cores))
-        network = replace(network, hosts=tuple(map(self._paced, network.hosts, speeds)))
-        cluster = Cluster(network, [BOTH] * len(speeds), self._settings.device, {})
-        self._cluster = await self.enter_async_context(cluster)
-        await cluster.start()
+        opening = open_cluster(self._settings, self._hosts, BOTH, self._pacing)
+        cluster = await self.enter_async_context(opening)
+        self._cluster = cluster
         if not self._settings.quick:
             job = self._workload.job(WARM_UP_STEPS, seed=0).with_keys(ASP)
             async with cluster.training(self._with_data(job, WARM_UP_STEPS)) as run:
                 await self._observe(run)
         return cluster
 
-    def _paced(self, host: Host, speed: float) -> Host:
-        """Return a host that keeps its pace with one thread on any core; a real host is unchanged."""
-        if self._hosts.pace is None:
-            return host
-        variables = {
-            **environments.for_ours(1),
+    def _pacing(self, pace: float) -> dict[str, str]:
+        """Return the environment variables that give a worker ``pace`` seconds per minibatch."""
+        return {
             "PYTHONPATH": str(PACING),
-            "BENCH_EXAMPLE_SECONDS": str(self._hosts.pace / self._workload.batch_size / speed),
+            "BENCH_EXAMPLE_SECONDS": str(pace / self._workload.batch_size),
             "BENCH_PACE_LOG": str(self._pace_log),
         }
-        return replace(host, cores=self._settings.cores, variables=variables)
 
     def _overrun(self, examples: int) -> float:
         """Return the fraction by which the calls of the last run outlasted their pace.

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from scripts.benchmarks.suites.paced import workloads
 from scripts.benchmarks.suites.paced.runs import Hosts
-from scripts.benchmarks.suites.paced.workloads import Workload
+from scripts.benchmarks.suites.paced.workloads import Goal, Workload
 
 BITS_PER_WEIGHT = 32
 FOUR = (1.0,) * 4
@@ -33,7 +33,7 @@ class Scenario:
     target: float | None = None
 
 
-def paced_hosts(workload: Workload, speeds: tuple[float, ...], r: float) -> Hosts:
+def paced_hosts(workload: Goal, speeds: tuple[float, ...], r: float) -> Hosts:
     """Return hosts whose links send the float32 model once in ``r`` steps at full speed.
 
     More than four hosts get a slower pace, so that they need no more of the machine than four.

@@ -31,7 +31,7 @@ def grid_steps(origin: int, index: int) -> int:
 
 
 async def time_to_quality(
-    train: Callable[[int], Awaitable[Outcome]], quality: float, first: int
+    train: Callable[[int], Awaitable[Outcome]], quality: float, first: int, limit: float = math.inf
 ) -> float:
     """Return the seconds that a run needs to end at the loss ``quality``; infinity if none does.
 
@@ -39,6 +39,7 @@ async def time_to_quality(
         train: Returns the outcome of the run at an index of the grid.
         quality: The loss to reach.
         first: The index at which the walk starts.
+        limit: The walk gives up once a run of at least this many seconds has missed the quality.
 
     Raises:
         NotReady: Even the shortest run reaches the quality, so the time is unknown.
@@ -47,6 +48,8 @@ async def time_to_quality(
     is_good = previous.loss <= quality
     direction = -1 if is_good else 1
     for move in range(1, MAX_MOVES + 1):
+        if not is_good and previous.seconds >= limit:
+            break
         outcome = await train(first + direction * move)
         if (outcome.loss <= quality) != is_good:
             short, long = (outcome, previous) if is_good else (previous, outcome)

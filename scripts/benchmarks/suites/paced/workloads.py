@@ -21,31 +21,40 @@ HELD_OUT_TEXT = {"data.validation": 0.0, "data.test": 0.1}
 """Makes the recipe's validation text its test text, which is scored only at the end."""
 
 
-@dataclass(frozen=True)
-class Workload:
-    """A model, and the quality at which it counts as trained.
+@dataclass(frozen=True, kw_only=True)
+class Goal:
+    """The size and the pace of a model, and the quality at which it counts as trained.
 
     Attributes:
-        recipe: The name of a bundled recipe.
         parameters: The number of its weights.
-        steps: The minibatches for which the recipe's schedule is written.
-        epoch_examples: The examples in one of its epochs.
         quality: The value of ``metric`` to reach.
         needed_steps: About how many minibatches one host needs for that.
         pace: The seconds of one minibatch on a paced host. Four such hosts keep two cores of a 2 GHz
             Xeon about 60 % busy.
         metric: The held-out "loss", or the fraction of "error".
-        keys: Overrides of the recipe.
     """
 
-    recipe: str
     parameters: int
-    steps: int
-    epoch_examples: int
     quality: float
     needed_steps: int
     pace: float
     metric: Literal["loss", "error"] = "loss"
+
+
+@dataclass(frozen=True)
+class Workload(Goal):
+    """A built-in model with its goal.
+
+    Attributes:
+        recipe: The name of a bundled recipe.
+        steps: The minibatches for which the recipe's schedule is written.
+        epoch_examples: The examples in one of its epochs.
+        keys: Overrides of the recipe.
+    """
+
+    recipe: str
+    steps: int
+    epoch_examples: int
     keys: Mapping[str, Any] = field(default_factory=dict)
 
     @property

@@ -1,0 +1,108 @@
+"""The cases of the suite: which hosts train which task to which quality, and the targets."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import NamedTuple
+
+from paramserver.errors import NotReady
+from scripts.benchmarks.suites.paced.runs import Hosts
+from scripts.benchmarks.suites.paced.scenarios import FOUR, paced_hosts
+from scripts.benchmarks.suites.paced.workloads import Goal
+
+
+@dataclass(frozen=True)
+class ScriptGoal(Goal):
+    """The goal of the model whose key in `models.TASKS` is ``task``."""
+
+    task: str
+
+
+# Each quality is the loss of one host after 2,000 steps, as the median of the seeds 1 to 3.
+CNN = ScriptGoal("cnn", parameters=55_066, quality=0.0632, needed_steps=2000, pace=0.1)
+TRANSFORMER = ScriptGoal(
+    "transformer", parameters=59_521, quality=1.923, needed_steps=2000, pace=0.1
+)
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """Several paced hosts that train one task.
+
+    Attributes:
+        name: The name of the case that compares them with one host.
+        goal: What they train.
+        r: The steps of one host in which a link sends the float32 model.
+        first: The index of the length at which the search for our side starts. The index 0 is the
+            goal's ``needed_steps``, and 2 is twice that.
+        speeds: The speed of each host. The first one has the driver.
+    """
+
+    name: str
+    goal: ScriptGoal
+    r: float
+    first: int
+    speeds: tuple[float, ...] = FOUR
+
+    @property
+    def hosts(self) -> Hosts:
+        """The hosts with their links and their pace."""
+        return paced_hosts(self.goal, self.speeds, self.r)
+
+
+R1_PACE = 0.14
+"""Rounds of ten steps need more of the machine: at the goals' own pace, the cores were 85 % busy."""
+R1 = (
+    Scenario("4-hosts/r1/cnn", replace(CNN, pace=R1_PACE), r=1, first=1),
+    Scenario("4-hosts/r1/transformer", replace(TRANSFORMER, pace=R1_PACE), r=1, first=1),
+)
+R10 = (
+    Scenario("4-hosts/r10/cnn", CNN, r=10, first=1),
+    Scenario("4-hosts/r10/transformer", TRANSFORMER, r=10, first=1),
+)
+UNEQUAL = Scenario(
+    "unequal/r1/transformer", TRANSFORMER, r=1, first=1, speeds=(1.0, 1.0, 0.5, 0.05)
+)
+SCENARIOS = (*R1, *R10, UNEQUAL)
+MEANS = {"4-hosts/r1/mean": (R1, 2.0), "4-hosts/r10/mean": (R10, 1.4)}
+"""The scenarios and the target of each case that is a geometric mean."""
+WITHOUT_SLOWEST = Scenario(
+    "3-hosts/r1/transformer", TRANSFORMER, r=1, first=1, speeds=(1.0, 1.0, 0.5)
+)
+SLOWEST_CASE = "slowest-host/r1/transformer"
+"""The case that compares `UNEQUAL` with `WITHOUT_SLOWEST`."""
+SLOWEST_TARGET = 1 / 1.1
+
+
+class DdpSetting(NamedTuple):
+    """A way in which DDP communicates less often.
+
+    Attributes:
+        timed_steps: The length of the run that measures its seconds per step, in whole cycles.
+        accumulate: The batches whose gradients make one update.
+        period: With post-local SGD, the steps between two averages of the models.
+    """
+
+    timed_steps: int
+    accumulate: int = 1
+    period: int | None = None
+
+
+DDP_SETTINGS = {
+    "no accumulation": DdpSetting(8),
+    "accumulation of 4": DdpSetting(16, accumulate=4),
+    "accumulation of 16": DdpSetting(32, accumulate=16),
+    "post-local SGD every 10": DdpSetting(30, period=10),
+    "post-local SGD every 100": DdpSetting(100, period=100),
+}
+DDP_FIRST = 2
+"""The highest index of a length at which the search for a setting of DDP starts."""
+
+
+def data_directory() -> Path:
+    """Return the directory of the tasks' data sets, or raise `NotReady` if none is named."""
+    if not (path := os.environ.get("PARAMSERVER_DATA")):
+        raise NotReady("set PARAMSERVER_DATA to a directory with mnist/ and tinyshakespeare/")
+    return Path(path).absolute()
