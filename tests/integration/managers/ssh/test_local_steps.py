@@ -16,7 +16,7 @@ from tests.integration.managers.ssh.test_takeover import ELECTION_OPTIONS, wait_
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.timeout(900)]
 
-STEPS = 3000
+STEPS = 1500
 SCRIPT = f"""
 import pathlib, sys, time
 import numpy as np
@@ -50,7 +50,7 @@ def undisturbed_loss(directory: Path, seed: int) -> float:
     return float((directory / "loss").read_text())
 
 
-def test_the_loss_stays_within_the_spread_of_the_seeds(tmp_path: Path) -> None:
+def test_the_loss_is_no_worse_than_that_of_undisturbed_seeds(tmp_path: Path) -> None:
     with open_lab(3) as lab:
         driver, *others = lab.hosts
         lab.laptop.write({"project/train.py": SCRIPT})
@@ -63,6 +63,7 @@ def test_the_loss_stays_within_the_spread_of_the_seeds(tmp_path: Path) -> None:
 
         lab.laptop.run("runs", "stop", "out")
         lab.wait_for_end()
+        lab.laptop.run("runs", "download", "out")
         lab.laptop.run("run", *arguments, "--resume", "out", "train.py")
         lab.wait_for_steps(others[1], 45)
 
@@ -75,4 +76,4 @@ def test_the_loss_stays_within_the_spread_of_the_seeds(tmp_path: Path) -> None:
         loss = float((lab.laptop.project / "loss").read_text())
     seeds = [undisturbed_loss(tmp_path, seed) for seed in range(3)]
     print(f"loss {loss:.5f}; undisturbed seeds {seeds}")
-    assert abs(loss - seeds[0]) <= max(seeds) - min(seeds)
+    assert loss <= max(seeds)

@@ -70,7 +70,9 @@ class ScriptTrainer(AsyncExitStack):
         script = map(str, (SCRIPT, self._task, steps, seed, data_directory(), self._log))
         shared = [*self._cluster.join_options, *script]
         wait = f"--set=cluster.min_workers={len(hosts)}"
-        commands = [("run", "--workers=1", *OPTIONS, wait, f"--output={OUTPUT}")]
+        commands: list[tuple[str, ...]] = [
+            ("run", "--workers=1", *OPTIONS, wait, f"--output={OUTPUT}")
+        ]
         # The name of an earlier run's worker may be taken until its session expires.
         commands += [("worker", f"--name={host.name}-{seed}-{steps}") for host in hosts[1:]]
         self._log.write_text("")
