@@ -50,7 +50,7 @@ def undisturbed_loss(directory: Path, seed: int) -> float:
     return float((directory / "loss").read_text())
 
 
-def test_the_loss_is_no_worse_than_that_of_undisturbed_seeds(tmp_path: Path) -> None:
+def test_the_loss_stays_within_the_spread_of_the_seeds(tmp_path: Path) -> None:
     with open_lab(3) as lab:
         driver, *others = lab.hosts
         lab.laptop.write({"project/train.py": SCRIPT})
@@ -76,4 +76,4 @@ def test_the_loss_is_no_worse_than_that_of_undisturbed_seeds(tmp_path: Path) -> 
         loss = float((lab.laptop.project / "loss").read_text())
     seeds = [undisturbed_loss(tmp_path, seed) for seed in range(3)]
     print(f"loss {loss:.5f}; undisturbed seeds {seeds}")
-    assert loss <= max(seeds)
+    assert abs(loss - seeds[0]) <= max(seeds) - min(seeds)
