@@ -37,6 +37,7 @@ if TYPE_CHECKING:
         computing_share,
         most_steps,
     )
+    from paramserver.scheduler.dispatch.outliers import describe_excess, excess, growth, is_outlier
     from paramserver.scheduler.dispatch.ranges import MAX_RESERVED
     from paramserver.scheduler.gaps import Gap, describe_gaps, merge_gaps
     from paramserver.scheduler.host import SchedulerHost

@@ -9,6 +9,7 @@ These modules do no I/O. They do not decide which phase a run is in or which wor
     ranges        SSP, ASP and DiLoCo: assigns ranges of an epoch's examples
     local_steps   ASP: chooses the number of local steps from measured times
     deltas        SSP and ASP: sizes each delta so that no worker holds up a barrier
+    outliers      SSP and ASP: tells whether a delta is far too large to be right
     staleness     SSP: holds back the workers that are too far ahead
     evaluation    divides a validation or test pass into ranges
 """

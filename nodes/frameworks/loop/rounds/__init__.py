@@ -2,6 +2,7 @@
 
 - `steps` begins and ends the rounds. Start reading there.
 - `merging` gives all workers the mean of their models.
+- `outliers` keeps a faulty worker out of that mean.
 - `outer_optimizer` has the momentum with which a round goes beyond the workers' mean.
 - `length` chooses the number of steps in a round.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -23,7 +23,7 @@ from nodes.frameworks.state import NUMPY, decode, encode
 from nodes.frameworks.state.frozen import MAX_COPIED_BYTES
 from paramserver.base import Floats
 from paramserver.errors import Diverged, UserError
-from paramserver_kernels.engine.magnitude import is_finite
+from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
 
 MAX_COPY_DISTANCE = 0.2
 """An optimizer's state is a copy of a parameter if they differ by less than this part of its norm."""
@@ -145,6 +145,23 @@ class RoundModel:
         thawed = [name for name in self._base if name in self._tensors and name not in originals]
         return ModelNote(self._checksums | self._base, changed + thawed, sorted(self._stepped))
 
+    def norms(self) -> list[float]:
+        """Return the L2 norms of this worker's changes to the parameters, and to running statistics.
+
+        They are separate because either may be so much larger that it would hide the other.
+        """
+        address = self._script.framework.address
+        statistics = set(map(address, self._script.state.running_statistics()))
+        norms = [0.0, 0.0]
+        for name, now in self._now.items():
+            tensor, role = self._tensors[name]
+            if role == "trained" or (statistics and address(tensor) in statistics):
+                with np.errstate(all="ignore"):
+                    change = np.subtract(self._start[name], now, dtype=np.float32)
+                index = int(role != "trained")
+                norms[index] = math.hypot(norms[index], euclidean_norm(change.ravel()))
+        return norms
+
     def resynchronize(self, notes: Sequence[ModelNote]) -> bool:
         """Equalize the tensors that have begun the round unequal; return True if there were any.
 
@@ -200,12 +217,15 @@ class RoundModel:
             if not script.drift.tolerates(name, reason):
                 raise UserError(reason + OVERRIDE)
 
-    def merge(self, notes: Mapping[str, ModelNote], examples: Mapping[str, int]) -> list[str]:
+    def merge(
+        self, notes: Mapping[str, ModelNote], examples: Mapping[str, int], outliers: Collection[str]
+    ) -> list[str]:
         """Give all workers the mean of their tensors, and return the workers that count in it.
 
         Args:
             notes: Each worker's note, by its name.
             examples: The examples on which each worker has trained, which are its weight in the mean.
+            outliers: The workers that get the mean, but do not count in it.
 
         Raises:
             Diverged: The mean is not finite.
@@ -221,8 +241,8 @@ class RoundModel:
         while True:
             changed = set[str]().union(*(notes[worker].changed for worker in workers))
             names = [name for name in now if name in changed]
-            counted = sum(examples[worker] for worker in workers)
-            weight = examples[script.group.name] / counted if counted else 1 / len(workers)
+            trusted = {worker: examples[worker] for worker in workers if worker not in outliers}
+            weight = _weight(script.group.name, trusted)
             with self._length.exchanging():
                 changes, parts = self._add_changes(names, weight, buffers)
             alive = script.exchange("the end of a round", tuple(self._length.pop_times()))
@@ -239,7 +259,7 @@ class RoundModel:
             for name, (tensor, _) in self._find_tensors().items():
                 if name in self._stepped:
                     self._outer.means[name] = _checksum(script.framework.to_numpy(tensor))
-        return workers
+        return list(trusted)
 
     def _advance_start(self, notes: Mapping[str, ModelNote]) -> None:
         """Agree on the tensors that get an outer step, and move their start to the first microbatch.
@@ -266,6 +286,8 @@ class RoundModel:
         summed.sort(key=edited.__contains__)
         changes = [
             np.ravel(np.subtract(self._start[name], self._now[name], dtype=np.float32) * weight)
+            if weight  # an outlier may be NaN, even when multiplied by zero
+            else np.zeros(self._now[name].size, np.float32)
             for name in summed
         ]
         total = self._add(changes, len(edited), encode((weight, buffers), framework))
@@ -347,7 +369,7 @@ class RoundModel:
         start = 0
         for piece in self._script.framework.split(own.reshape(-1)):
             parts = self._script.exchange(f"the mean of {name}", (weight, piece)).values()
-            weights, pieces = zip(*parts, strict=True)
+            weights, pieces = zip(*([one for one in parts if one[0]] or parts), strict=True)
             new = np.average(pieces, axis=0, weights=weights if any(weights) else None)
             mean[start : start + len(piece)] = np.rint(new) if own.dtype.kind in "biu" else new
             start += len(piece)
@@ -367,6 +389,14 @@ def refuse_copies(context: StepContext, tensors: ModelTensors) -> None:
                     f"{name} is a copy of the weights, which would undo each round of local steps: "
                     "use float32 parameters, and an optimizer that updates them directly"
                 )
+
+
+def _weight(worker: str, examples: Mapping[str, int]) -> float:
+    """Return a worker's weight in the mean, given the ``examples`` of the workers that count in it."""
+    if worker not in examples:
+        return 0.0
+    total = sum(examples.values())
+    return examples[worker] / total if total else 1 / len(examples)
 
 
 def _checksum(values: Any) -> int:

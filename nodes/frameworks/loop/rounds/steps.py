@@ -21,6 +21,7 @@ from nodes.frameworks.loop.checks.admission import compare_examples, note_exampl
 from nodes.frameworks.loop.rounds.length import RoundLength
 from nodes.frameworks.loop.rounds.merging import ModelNote, RoundModel, refuse_copies
 from nodes.frameworks.loop.rounds.outer_optimizer import OuterOptimizer
+from nodes.frameworks.loop.rounds.outliers import NormsNote, OutlierCheck
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.loop.step.sums import add_metrics, means_of
 from paramserver.errors import ParamserverError, UserError
@@ -41,6 +42,7 @@ class _Note(NamedTuple):
         step: The step that it has reached.
         path: A hash of the loops and batches of its steps.
         model: Its `ModelNote`, as a plain tuple.
+        norms: Its `NormsNote`, likewise.
         examples: The examples on which it has trained.
         sums: The sums of the metrics of each loop over microbatches.
         compared: What `compare_examples` needs.
@@ -49,6 +51,7 @@ class _Note(NamedTuple):
     step: int
     path: int
     model: tuple[Any, ...]
+    norms: tuple[Any, ...]
     examples: int
     sums: dict[str, _Sums]
     compared: Any
@@ -67,6 +70,7 @@ class LocalRounds:
         self._script = context.script
         self._length = RoundLength(context)
         self._outer = outer
+        self._outlier_check = OutlierCheck(context)
         self._error: BaseException | None = None
         self._work = 0, 0.0
         self._model: RoundModel | None = None  # while a round is open
@@ -187,7 +191,7 @@ class LocalRounds:
 
         Raises:
             UserError: The workers have taken different paths, or began the round with different values.
-            ParamserverError: Training has diverged.
+            ParamserverError: Training has diverged, or this worker is quarantined.
         """
         if self._error is not None:
             raise self._error
@@ -202,20 +206,27 @@ class LocalRounds:
         if model.resynchronize([ModelNote(*note.model) for note in notes.values()]):
             notes = self._meet(model)
         compare_examples(context, {name: note.compared for name, note in notes.items()})
-        merged = model.merge(
-            {name: ModelNote(*note.model) for name, note in notes.items()},
-            {name: note.examples for name, note in notes.items()},
-        )
-        counted = sum(notes[name].examples for name in merged)
-        for place in self._sums:
+        examples = {name: note.examples for name, note in notes.items()}
+        norms = {name: NormsNote(*note.norms) for name, note in notes.items()}
+        outliers = self._outlier_check.find(norms, examples, self._steps)
+        models = {name: ModelNote(*note.model) for name, note in notes.items()}
+        merged = model.merge(models, examples, outliers)
+        for place in self._sums if merged else ():
             context.phase.loops[place].metrics = _means(
                 [notes[name].sums[place] for name in merged]
             )
-        if counted < self._due and self._script.main.is_main:
+        lost = self._due - sum(examples[name] for name in merged)
+        if lost > 0 and self._script.main.is_main:
+            causes = [f"{name}, because {reason}" for name, reason in outliers.items()]
             log.warning(
-                f"{self._due - counted:,} of the {self._due:,} examples of steps {self._first} to "
-                f"{context.step - 1} were lost with a worker, and are not trained again"
+                f"{lost:,} of the {self._due:,} examples of steps {self._first} to {context.step - 1} "
+                f"were lost with {', and '.join(causes) or 'a worker'}, and are not trained again"
             )
+
+    @property
+    def _steps(self) -> int:
+        """The length of the round that is ending. It counts as 1 if it lies within a single step."""
+        return max(self._context.step - self._first, 1)
 
     def synchronize_quietly(self) -> None:
         """Like `synchronize`, but keep an error for its next call, instead of raising it.
@@ -230,7 +241,10 @@ class LocalRounds:
     def _meet(self, model: RoundModel) -> dict[str, _Note]:
         """Return every worker's note, once it is certain that all have taken the same steps."""
         step = self._context.step
-        own = _Note(step, self._path, tuple(model.note()), self._examples, self._sums, self._probe)
+        with self._length.exchanging():
+            tensors = tuple(model.note())
+            norms = tuple(self._outlier_check.note(model.norms(), self._steps))
+        own = _Note(step, self._path, tensors, norms, self._examples, self._sums, self._probe)
         label = "the end of a round's steps"
         while True:
             notes = {k: _Note(*v) for k, v in self._script.exchange(label, tuple(own)).items()}

@@ -12,6 +12,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
+from nodes.errors import FaultyWorker
 from nodes.frameworks.group import LocalGroup, Place, SaveState, Total
 from nodes.frameworks.loop.rounds import OuterOptimizer
 from nodes.frameworks.loop.rounds.length import RoundLength, RoundTimes
@@ -274,11 +275,48 @@ def test_the_workers_mean_of_a_metric_respects_its_weights(tmp_path: Path) -> No
 
 
 def test_weights_that_are_not_finite_end_the_run(tmp_path: Path) -> None:
-    def script(name: str) -> Any:
-        return train(lambda run, _: name == "b" and run._model.weights.fill(np.nan))
-
+    results = Cluster(tmp_path).run(lambda _: train(lambda run, _: run._model.weights.fill(np.nan)))
     with pytest.raises(ParamserverError, match="diverged.* weights NaN"):
-        Cluster(tmp_path).run(script)["a"].result()
+        results["a"].result()
+
+
+@pytest.mark.parametrize("garbage", [1e3, 1e35, np.nan])
+def test_a_worker_with_two_outliers_in_a_row_has_no_effect_and_is_quarantined(
+    garbage: float, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def script(name: str) -> Any:
+        return train(lambda run, _: name == "b" and run._model.weights.fill(garbage))
+
+    with np.errstate(all="ignore"):
+        results = Cluster(tmp_path).run(script)
+    with pytest.raises(FaultyWorker, match="before step 6, its change on NumPy"):
+        results.pop("b").result()
+    assert_all_have(results, reference(rows=[slice(0, 4)]))
+    assert "6 of the 18 examples of steps 0 to 2 were lost with b" in caplog.text
+
+
+def test_a_single_outlier_costs_only_its_examples(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def script(name: str) -> Any:
+        return train(
+            lambda run, _: name == "b" and run.step in (4, 11) and run._model.weights.fill(1e3)
+        )
+
+    results = Cluster(tmp_path).run(script)
+    assert_all_have(results, results["b"].result())
+    assert np.abs(results["a"].result()).max() < 1
+    assert caplog.text.count("were lost with b") == 2
+
+
+def test_a_jump_in_all_workers_is_no_outlier(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    results = Cluster(tmp_path).run(
+        lambda _: train(lambda run, _: run.step == 13 and run._model.weights.fill(1e3))
+    )
+    assert_all_have(results, [1e3, 1e3])
+    assert "lost" not in caplog.text
 
 
 def test_all_workers_get_the_main_workers_variables(tmp_path: Path) -> None:
