@@ -175,7 +175,7 @@ async def _stop_over_ssh(
         async with selected.open() as run, asyncio.timeout(timeout):
             outcome = await _stop_detached(run)
             assert isinstance(run, SshRun)
-            await run.require_majority()
+            await run.confirm_end()
             return outcome
     except ParamserverError as error:
         echo(str(error))

@@ -31,7 +31,14 @@ from paramserver.base import (
     join_first,
 )
 from paramserver.config import ClusterConfig
-from paramserver.errors import BadCheckpoint, BlobUnavailable, LockLost, NotReady, ParamserverError
+from paramserver.errors import (
+    BadCheckpoint,
+    BlobUnavailable,
+    LockLost,
+    NotReady,
+    ParamserverError,
+    TryAgain,
+)
 from paramserver.launch import LOCALHOST
 from paramserver.remote.daemon.lifecycle import DaemonRole
 from paramserver.remote.daemon.messages import (
@@ -119,6 +126,31 @@ class Failover:
                 return reports
             await asyncio.sleep(MIN_RETRY_DELAY)
         return {}
+
+    async def confirm_end(self) -> None:
+        """Wait until the hosts that do not know that the run has ended are too few to continue it.
+
+        The end of its driver is not enough. If that host is cut off from the others, they take it for
+        lost, and elect a successor.
+
+        Raises:
+            TryAgain: A majority is silent, or has not heard of the end within ``cluster.timeout``.
+        """
+        deadline = self._now() + self.cluster.timeout
+        while True:
+            reports = await self.find_driver()
+            appointment = self._recorded()
+            told = {
+                host
+                for host, report in reports.items()
+                if not (report.may_elect or report.has_driver)
+            }
+            others = sorted(voters(appointment) - told)
+            if not is_majority(appointment, others):
+                return
+            if self._now() >= deadline:
+                raise TryAgain(f"{join_first(others)} were not told to stop, and may train on")
+            await asyncio.sleep(POLL_INTERVAL)
 
     async def report(self, host: str | None = None) -> DaemonReport | None:
         """Ask the daemon on ``host``, by default the driver's host, for its report.

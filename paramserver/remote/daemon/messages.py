@@ -137,6 +137,7 @@ class DaemonReport:
         has_heard: True if it has ever reached the driver's host of this term.
         has_resigned: True if it could not write as the driver's host, and has stored nothing since.
         obstacle: Why it has no driver to work for, and finds no host that may take over.
+        may_elect: True if it could take part in an election, not knowing that the run has ended.
         has_run: True if ``copy`` is the run's current state, which it then serves.
         has_driver: True while a driver process exists.
         endpoint: How to reach that driver.
@@ -155,6 +156,7 @@ class DaemonReport:
     has_heard: bool
     has_resigned: bool
     obstacle: str | None
+    may_elect: bool = False
     has_run: bool = False
     has_driver: bool = False
     endpoint: DriverEndpoint | None = None

@@ -531,6 +531,7 @@ class Daemon:
             has_heard=self._has_heard,
             has_resigned=self._has_resigned,
             obstacle=self._election.obstacle,
+            may_elect=self._can_elect and self._lifecycle.role in ELECTING_ROLES,
             has_run=self._has_run,
         )
         runner = self._runner

@@ -7,14 +7,16 @@ reports to `Takeover.step`, and do what the new state asks for. Four rules decid
    a second machine too. This machine's own failure to reach a host is no evidence, because it may
    just be offline.
 2. **The run continues from its newest copy**, on a host or on this machine.
-3. **No takeover is automatic if that copy is more than `MAX_LAG` behind the newest known checkpoint.**
+3. **If that copy is more than `MAX_LAG` behind the newest known checkpoint, the takeover waits for as
+   long as the lost steps would take.** The run thus loses at most twice what the better choice would
+   have cost. No wait counts while the hosts that do not answer could be training by themselves.
 4. **A host decides only while it reaches a majority.** Without one it counts as offline, so after an
    outage of the network, the driver's host has its full time to answer again.
 
 For example, host C was the standby in the first hour of a run, and B has been since. In the eighth
-hour, this machine and C lose the driver's host and B for a minute. C has heard of every checkpoint, so
-its copy is known to be seven hours behind, and the command waits. The user may know that the hosts are
-gone for good, and forces the takeover by removing the driver's host.
+hour, this machine and C lose the driver's host and B. C has heard of every checkpoint, so its copy is
+known to be seven hours behind, and the command waits. The user may know that the hosts are gone for
+good, and forces the takeover by removing the driver's host.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ if TYPE_CHECKING:
     from paramserver.remote.daemon.messages import Appointment, CopyInfo, DaemonReport
 
 MAX_LAG = 5
-"""The most training time that an automatic takeover discards, in units of ``recovery_timeout``."""
+"""The most training time that a takeover discards without a wait, in units of ``recovery_timeout``."""
 
 
 class TakeoverState(Enum):
@@ -151,6 +153,7 @@ class Takeover:
         self._was_online = False
         self._heard_at = -math.inf  # when the driver's host last answered this command
         self._missed_since = now  # restarts when this machine wakes or goes online
+        self._lost_since: float | None = None  # while every poll finds the driver lost
         self._active_term = 0  # the last term that this command has begun, or seen at work
         # A host that could not write is tried again by the next command, or once the run has a newer
         # checkpoint than the one that is noted here. Two full disks would otherwise take turns forever.
@@ -184,7 +187,18 @@ class Takeover:
         else:
             self._apply(*self._judge_silence(poll, now))
         if self.state is TakeoverState.CHOOSING:
-            self._apply(*self._choose_successor(poll))
+            self._apply(*self._choose_successor(poll, self._count_wait(poll, now)))
+        else:
+            self._lost_since = None
+
+    def _count_wait(self, poll: Poll, now: float) -> float | None:
+        """Return the seconds for which the run has had no driver, or None if it may have one."""
+        if is_majority(poll.appointment, voters(poll.appointment) - poll.reports.keys()):
+            self._lost_since = None
+            return None
+        if self._lost_since is None:
+            self._lost_since = now
+        return now - max(self._lost_since, self._missed_since)
 
     def _apply(self, event: PollEvent, reason: str | None) -> None:
         self.state = TRANSITIONS[self.state, event]
@@ -260,8 +274,8 @@ class Takeover:
             missing.discard(driver)  # the other hosts have measured its silence
         return waited >= (self._patience if missing else self._timeout)
 
-    def _choose_successor(self, poll: Poll) -> tuple[PollEvent, str | None]:
-        """Choose where a run whose driver is lost continues, or say why it cannot."""
+    def _choose_successor(self, poll: Poll, waited: float | None) -> tuple[PollEvent, str | None]:
+        """Choose where a run whose driver is lost continues, or say why it cannot yet."""
         appointment = poll.appointment
         host = appointment.host
         if self._judge is not None and not is_majority(appointment, poll.reports):
@@ -280,7 +294,7 @@ class Takeover:
         is_forced = host not in appointment.hosts
         for candidate in candidates:
             lag = appointment.checkpoint_seconds - candidate.copy.checkpoint_seconds
-            if is_forced or lag <= MAX_LAG * self._patience:
+            if is_forced or lag <= max(MAX_LAG * self._patience, waited or 0.0):
                 self.successor = candidate
                 return PollEvent.SUCCESSOR_FOUND, self.reason
         if has_resigned:
@@ -292,10 +306,11 @@ class Takeover:
             return PollEvent.COPY_AWAITED, f"{self.reason}, and no other host can continue the run"
         copy = candidates[0].copy
         lag = appointment.checkpoint_seconds - copy.checkpoint_seconds
+        limit = "" if waited is None else " that long"
         return PollEvent.COPY_AWAITED, (
             f"{self.reason}, and the newest copy in reach, of step {copy.step}, is {lag:,.0f} s of "
-            f"training behind: the run waits for {host} or a newer copy; to give those steps up, "
-            f"remove {host} with `paramserver runs remove-host`"
+            f"training behind: the run waits{limit} for {host} or a newer copy; to give those steps "
+            f"up now, remove {host} with `paramserver runs remove-host`"
         )
 
     def _candidates(self, poll: Poll) -> Iterator[HostChoice]:

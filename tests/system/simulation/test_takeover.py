@@ -27,6 +27,7 @@ SCENARIOS = [
     TakeoverScenario(("a", "b", "c"), ("stale_copy", "several_lost"), "attached"),
     TakeoverScenario(("a", "b", "c"), ("minority", "outage", "lost_candidate"), "split"),
     TakeoverScenario(("a", "b", "c", "d", "e"), ("election", "removed_winner"), "unheard"),
+    TakeoverScenario(("a", "b", "c"), ("stale_standby",), "cut_off_stop"),
 ]
 
 

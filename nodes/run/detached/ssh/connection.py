@@ -23,7 +23,6 @@ from paramserver.base import (
     connect_to,
     echo,
     gather_or_cancel,
-    join_first,
     new_identity,
     replace_in_echo,
 )
@@ -42,7 +41,6 @@ from paramserver.remote import (
     Relays,
     StoredRuns,
     SubmitterCopy,
-    is_majority,
     voters,
 )
 from paramserver.remote.daemon.messages import Appointment, DaemonReport, DriverEndpoint
@@ -161,14 +159,12 @@ class SshRun:
             self.log_in(host)
         return await self.failover.find_driver()
 
-    async def require_majority(self) -> None:
-        """Raise `TryAgain` if the hosts that do not answer could continue the run by themselves."""
-        reports = await self.find_driver()
+    async def confirm_end(self) -> None:
+        """See `Failover.confirm_end`."""
+        await self.find_driver()
         info = self.record.read()
         if not info.is_closed and info.appointment is not None:
-            silent = sorted(voters(info.appointment) - reports.keys())
-            if is_majority(info.appointment, silent):
-                raise TryAgain(f"{join_first(silent)} may still train run {self.name}")
+            await self.failover.confirm_end()
 
     async def wait_for_driver_host(self) -> None:
         """Wait for the first attempt to log in to the driver's host.

@@ -14,6 +14,7 @@ from unittest.mock import patch
 
 from nodes.run.detached import watcher
 from paramserver.checkpoint import MODEL_FILE
+from paramserver.errors import TryAgain
 from paramserver.launch import LOCALHOST
 from paramserver.remote import term_of
 from paramserver.remote.daemon.lifecycle import SUBMISSION_TIMEOUT
@@ -51,12 +52,12 @@ MANY_HOST_FAULTS = ("several_lost", "stale_copy")
 UNATTENDED_FAULTS = (
     *(4 * ("election",)),
     *(2 * ("unattended_chaos",)),
-    *("minority", "outage", "lost_candidate", "removed_winner"),
+    *("minority", "outage", "lost_candidate", "removed_winner", "stale_standby"),
 )
 """The faults that begin without a command. Each run with three or more hosts has one of them."""
 ROOMS = (0, 3000)
 """The room on a full disk: none, or enough for everything but a checkpoint."""
-ENDINGS = ("attached", "overnight", "lost_result", "lost_stop", "split", "unheard")
+ENDINGS = ("attached", "overnight", "lost_result", "lost_stop", "split", "unheard", "cut_off_stop")
 LONG = 4 * CLUSTER.recovery_timeout
 """Seconds after which a takeover would have happened."""
 EXIT_TIMEOUT = 30.0
@@ -428,6 +429,23 @@ class Story:
             if is_attended:
                 return
 
+    async def stale_standby(self) -> None:
+        """The driver's host dies while all copies are far behind. The others wait, but not for good."""
+        world = self._world
+        if not await self._leave():
+            return
+        lag = 8 * CLUSTER.recovery_timeout
+        for host in self._others:
+            host.room = ROOMS[1]
+        await asyncio.sleep(lag)
+        tenure = max(world.steps)
+        world.driver_host.power_off()
+        for host in self._others:
+            host.room = math.inf
+        await asyncio.sleep(lag - CLUSTER.recovery_timeout)
+        world.check(max(world.steps) == tenure, "a stale copy was used without a wait")
+        await self._first_step_after(tenure, lag)
+
     async def removed_winner(self) -> None:
         """The user removes a host without knowing that it was elected. The run leaves that host."""
         world = self._world
@@ -564,9 +582,34 @@ class Story:
             host.login_seconds = 0.0 if host is old else self._random.uniform(0.0, 6.0)
         world.attach(2)
 
+    async def _stop_while_cut_off(self) -> None:
+        """Stop the run as ``runs stop`` does, while its driver's host misses some of the others."""
+        world = self._world
+        others = [one.name for one in self._voters if one is not world.driver_host]
+        self._cut(world.driver_host.name, self._random.choice((others, others, others[:1])))
+        command = world.commands[0]
+        command.watcher.stop("the user")
+        await self._until("the stop", lambda: command.state and command.state.ended)
+        try:
+            await self._in_command(command.failover.confirm_end())
+        except TryAgain:
+            for host in world.hosts.values():
+                host.signal()
+        world.detach()
+        steps = sum(map(len, world.steps.values()))
+        await asyncio.sleep(2 * LONG)
+        taken = sum(map(len, world.steps.values())) - steps
+        world.check(taken <= 1, f"a stopped run has taken {taken} more steps")
+
     async def end(self, ending: str) -> None:
         """End the run, fetch and check its result, and leave."""
         world = self._world
+        if ending == "cut_off_stop" and self._voters and world.driver_host.name != LOCALHOST:
+            await self._stop_while_cut_off()
+            for host in world.hosts.values():
+                host.power_off()
+            await asyncio.sleep(CLUSTER.timeout)
+            return
         hosts = world.hosts.values()
         if ending in (
             "lost_result",

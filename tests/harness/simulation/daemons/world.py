@@ -5,8 +5,9 @@ These invariants hold whatever happens:
 - Each term has one host. A command accepts the output of only one driver, that of the recorded term.
 - A host drives a term that no command has begun only after a majority of the hosts has obeyed it.
 - An automatic takeover repeats at most `MAX_LOST_STEPS` before the newest checkpoint of which the
-  user's machine has heard, directly or through a daemon, or else of which that majority has heard. No
-  host deletes a newer checkpoint.
+  user's machine has heard, directly or through a daemon, or else of which that majority has heard. It
+  repeats more only once they would have taken no longer than the time since that checkpoint. No host
+  deletes a newer checkpoint.
 - While a command supervises a run, that run stores new checkpoints, or the user is told why not.
 """
 
@@ -171,6 +172,7 @@ class Host:
         room: The size of the largest file that its disk accepts.
         driver_fault: "crash" or "hang", if its driver is about to do that.
         peers: The driver for which it runs peers.
+        signal: Does to its daemon what SIGINT would.
     """
 
     def __init__(self, world: World, name: str) -> None:
@@ -187,6 +189,7 @@ class Host:
         self.driver_fault: str | None = None
         self.has_driver = False
         self.peers: DriverEndpoint | None = None
+        self.signal: Callable[[], None] = lambda: None
 
     @property
     def has_daemon(self) -> bool:
@@ -262,6 +265,7 @@ class Host:
             self.name, 0, lambda one: daemon.handlers[type(one.message)](one), ReceiveBudget()
         )
         self.address = address
+        self.signal = daemon.request_stop
         if await daemon.run():
             self.disk.files.clear()
             self._step = 0
@@ -478,6 +482,7 @@ class World:
         self.on_candidate: Callable[[str], None] = lambda _: None
         self._owners: dict[int, str] = {}
         self._least_steps: Counter[int] = Counter()  # by term
+        self._step_times: dict[int, float] = {}  # when each step was first taken
         self.lines: list[str] = []
         self._commands: list[Command] = []
 
@@ -510,11 +515,16 @@ class World:
             if {old.host, self._owners[last]}.issubset(
                 appointment.hosts
             ):  # otherwise, it is forced
-                known = self.heard["user", old.term] - MAX_LOST_STEPS
+                known = self._least_step(self.heard["user", old.term])
                 self._least_steps[appointment.term] = max(self._least_steps[old.term], known)
         self.check_owner(appointment.term, appointment.host)
         self.terms[appointment.term] = appointment.host
         self.record = appointment
+
+    def _least_step(self, known: int) -> int:
+        """Return the earliest step from which a takeover may continue, if ``known`` is the newest."""
+        waited = self.loop.time() - self._step_times.get(known, self.loop.time())
+        return known - max(MAX_LOST_STEPS, round(waited / STEP_SECONDS) + 2 * STEPS_PER_CHECKPOINT)
 
     def check_owner(self, term: int, host: str) -> None:
         """Check that nobody has given ``term`` to another host."""
@@ -532,7 +542,7 @@ class World:
             )
             self.check(is_elected_by_most, f"{host} drives without a majority")
             if term not in self._least_steps and set(self.hosts) == set(appointment.hosts):
-                self._least_steps[term] = max(votes.values()) - MAX_LOST_STEPS
+                self._least_steps[term] = self._least_step(max(votes.values()))
         else:
             self.check(term in self.terms, f"{host} drives in a term that is not recorded")
         self.terms[term] = host
@@ -544,6 +554,7 @@ class World:
         is_recent = step > self._least_steps[term_of(tenure)]
         self.check(is_recent, f"a takeover has gone far back, to step {step}")
         self.steps[tenure].append(step)
+        self._step_times.setdefault(step, self.loop.time())
         return True
 
     def is_linked(self, host: str) -> bool:
