@@ -113,7 +113,8 @@ def test_batch_norm_standardizes_and_updates_running_stats(
     zeros = np.zeros(channels, np.float32)
     gain = put(engine, ones)
     bias = put(engine, zeros)
-    before = np.stack((zeros, ones))
+    before = np.stack((zeros, 2 * ones))
+    before[1, 0] = 1  # the first channel still has its initial statistics
     array = put(engine, x)
     running = put(engine, before)
     change = engine.empty((2, channels))
@@ -130,7 +131,8 @@ def test_batch_norm_standardizes_and_updates_running_stats(
     after = before - get(engine, change) / shape[0]
     mean = x.mean(axis=others)
     variance = x.var(axis=others, ddof=1)
-    expected = np.stack((0.25 * mean, 0.75 + 0.25 * variance))
+    expected = np.stack((0.25 * mean, 1.5 + 0.25 * variance))
+    expected[:, 0] = mean[0], variance[0]
     np.testing.assert_allclose(after, expected, rtol=1e-5)
     batch_norm_inference(engine, array, gain, bias, put(engine, after), out, moments)
     by_channel = (1, channels, *(1,) * (len(shape) - 2))

@@ -189,13 +189,14 @@ GROUP_KERNEL void channel_deviations(
 /* The amount to subtract from the running statistics to move them toward the minibatch's mean and
  * unbiased variance. An item is one channel. */
 __kernel void running_stats_update(
-  const VIEW float *running, const VIEW float *moments, VIEW float *out, float scale,
-  float unbiased, float epsilon, ulong items, int per_thread)
+  const VIEW float *running, const VIEW float *moments, VIEW float *out, float usual_scale,
+  float fresh_scale, float unbiased, float epsilon, ulong items, int per_thread)
 {
   EACH_ITEM(c)
   {
     const float inv_std = moments[items + c];
     const float variance = 1 / (inv_std * inv_std) - epsilon;
+    const float scale = running[c] == 0 && running[items + c] == 1 ? fresh_scale : usual_scale;
     out[c] = (running[c] - moments[c]) * scale;
     out[items + c] = (running[items + c] - (variance < 0 ? 0 : variance) * unbiased) * scale;
   }

@@ -86,6 +86,9 @@ def running_stats_update(
     like a gradient that is summed over the examples, so the shards can average the updates of a step
     just as they average its gradients.
 
+    A channel that still has its initial mean of 0 and variance of 1 takes the minibatch's statistics in
+    full. With a small `momentum`, those arbitrary values would otherwise distort hundreds of steps.
+
     Args:
         engine: The engine to run on.
         running: [2,C], the running mean and variance; not modified.
@@ -100,7 +103,7 @@ def running_stats_update(
     count = examples * math.prod(extent)
     arrays = (running, moments, out)
     check_arrays(op_name, *((array, (2, channels)) for array in arrays))
-    scalars = (momentum * examples, count / max(count - 1, 1), epsilon)
+    scalars = (momentum * examples, examples, count / max(count - 1, 1), epsilon)
     engine.run(RUNNING_STATS_UPDATE, arrays, scalars, items=channels, grain=GRAIN)
 
 
@@ -249,17 +252,21 @@ def running_stats_update_reference(
     moments: np.ndarray,
     out: np.ndarray,
     scale: float,
+    fresh_scale: float,
     unbiased: float,
     epsilon: float,
 ) -> None:
     """Compute the update of batch normalization's running mean and variance.
 
     `out` receives the amount to subtract from `running`, which is `scale` times the difference between
-    the running statistics and the minibatch's statistics.
+    the running statistics and the minibatch's statistics. A channel that has its initial statistics
+    gets `fresh_scale` instead.
     """
     variance = np.maximum(moments[1] ** -2 - moments.dtype.type(epsilon), 0)
     result = np.stack((moments[0], variance * moments.dtype.type(unbiased)))
-    np.multiply(running - result, moments.dtype.type(scale), out=out)
+    is_fresh = (running[0] == 0) & (running[1] == 1)
+    scales = np.where(is_fresh, fresh_scale, scale).astype(moments.dtype)
+    np.multiply(running - result, scales, out=out)
 
 
 def running_moments_reference(running: np.ndarray, moments: np.ndarray, epsilon: float) -> None:
@@ -334,7 +341,7 @@ PLANE_SQUARES = Operation.of(plane_squares_reference, _SOURCE, *_PLANES, group=T
 CHANNEL_DEVIATIONS = Operation.of(
     channel_deviations_reference, _SOURCE, np.int32, np.float32, np.float32, group=TEAM_PER_COLUMN
 )
-RUNNING_STATS_UPDATE = Operation.of(running_stats_update_reference, _SOURCE, *(np.float32,) * 3)
+RUNNING_STATS_UPDATE = Operation.of(running_stats_update_reference, _SOURCE, *(np.float32,) * 4)
 RUNNING_MOMENTS = Operation.of(running_moments_reference, _SOURCE, np.float32)
 BATCH_NORMALIZE = Operation.of(batch_normalize_reference, _SOURCE, *_PLANES)
 PLANE_PRODUCTS = Operation.of(plane_products_reference, _SOURCE, *_PLANES, group=TEAM_PER_ROW)

@@ -29,8 +29,8 @@ class BatchNorm(SameShapeLayer):
     """Batch normalization (Ioffe and Szegedy 2015) of features [F], or per channel of [C, H, W].
 
     The running mean and variance are model state. Each step moves them toward the minibatch's
-    statistics by the fraction `1 - decay`. In BSP, the statistics are computed separately for each
-    microbatch.
+    statistics by the fraction `1 - decay`, but the first step replaces their initial values. In BSP,
+    the statistics are computed separately for each microbatch.
 
     Attributes:
         decay: The weight of the old running statistics, as Keras's `momentum`.

@@ -402,8 +402,16 @@ def test_batch_norm_updates_running_statistics(rng: np.random.Generator) -> None
     float64_learner(model, ROWS).gradient(weights, x, y, gradient)
     inputs = x @ weights[: 24 * 5].reshape(24, 5)
     mean, variance = (weights - gradient / ROWS)[-model.state :].reshape(2, 5)
-    np.testing.assert_allclose(mean, 0.25 * inputs.mean(axis=0), atol=1e-6)
-    np.testing.assert_allclose(variance, 0.75 + 0.25 * inputs.var(axis=0, ddof=1), rtol=1e-4)
+    np.testing.assert_allclose(
+        mean, inputs.mean(axis=0), atol=1e-6
+    )  # the initial values are forgotten
+    np.testing.assert_allclose(variance, inputs.var(axis=0, ddof=1), rtol=1e-4)
+
+    weights[-model.state :] = 2
+    float64_learner(model, ROWS).gradient(weights, x, y, gradient)
+    mean, variance = (weights - gradient / ROWS)[-model.state :].reshape(2, 5)
+    np.testing.assert_allclose(mean, 1.5 + 0.25 * inputs.mean(axis=0), atol=1e-6)
+    np.testing.assert_allclose(variance, 1.5 + 0.25 * inputs.var(axis=0, ddof=1), rtol=1e-4)
 
 
 def test_multiple_inputs_and_outputs() -> None:
