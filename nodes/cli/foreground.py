@@ -316,7 +316,8 @@ def _print_training(result: Result, show: Callable[[str], None]) -> None:
     rate = format_rate(result.samples_per_second)
     show(f"{result.seconds:.1f} s of training, {rate} examples/s{where}")
     for name, missed in result.missed_steps.items():
-        if missed >= MIN_MISSED_SHARE * result.steps:
+        # A failed run counts only the steps up to its checkpoint, which may be fewer.
+        if MIN_MISSED_SHARE * result.steps <= missed <= result.steps:
             show(f"warning: {name} was lost for about {missed:,} of the {result.steps:,} steps")
 
 
@@ -346,7 +347,7 @@ def _print_caveats(result: Result, show: Callable[[str], None]) -> None:
         show(f"warning: what a lost main worker has written may be missing from {names}")
     for name, reason in result.turned_away.items():
         show(f"warning: {name} was turned away: {reason}")
-    for text in result.idle_gpus.values():
+    for text in [*result.idle_gpus.values(), *result.warnings]:
         show(f"warning: {text}")
     if result.not_bit_identical:
         reasons = "; ".join(result.not_bit_identical)

@@ -108,7 +108,9 @@ def run(
             with contextlib.suppress(OSError, ValueError):
                 command.print_line(line.stream, line.text)
 
-        session = ScriptSession(result, output=target, join=given.join, checkpoint=checkpoint)
+        session = ScriptSession(
+            result, output=target, join=given.join, checkpoint=checkpoint, peer_file=given.config
+        )
         if auto and checkpoint is not None:
             check_same_script(checkpoint, config, script)
             if command.report_finished(session, config, script_hash(script)):

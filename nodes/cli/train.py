@@ -116,7 +116,9 @@ def train(
                 checkpoint = match_recipe(checkpoint, config)
         given.check_cluster(config)
         check_no_counts(flags, config, given.join)
-        session = TrainingSession(result, output=target, join=given.join, checkpoint=checkpoint)
+        session = TrainingSession(
+            result, output=target, join=given.join, checkpoint=checkpoint, peer_file=given.config
+        )
         dataset = None
         if auto and checkpoint is not None and not config.follow.enabled:
             with interruptible():

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from pathlib import Path
 
 from nodes.run.settings import AUTH_FILE, RunSettings
 from paramserver.config import ClusterConfig, Section, merge_flags, to_options
@@ -96,14 +97,21 @@ def count_options(cluster: ClusterConfig) -> list[str]:
     return to_options({name: count, "--shards": cluster.shards})
 
 
-def resume_options(settings: RunSettings, join: str | None = None) -> tuple[str, ...]:
+def resume_options(
+    settings: RunSettings, join: str | None = None, peer_file: Path | None = None
+) -> tuple[str, ...]:
     """Return the options to include in the command that resumes a run, such as ``--join``.
 
-    These are the settings that are not restored from a checkpoint.
+    These are the settings that are not restored from a checkpoint. ``peer_file`` is the value of
+    ``--config``, which may have the cluster's secret and certificates.
     """
     cluster = settings.cluster
     launch = non_default_keys("launch", settings.launch)
-    values: dict[str, object] = {"--join": join, AUTH_FILE: cluster.zookeeper.auth_file}
+    values: dict[str, object] = {
+        "--config": peer_file,
+        "--join": join,
+        AUTH_FILE: cluster.zookeeper.auth_file,
+    }
     size = settings.launch.memory
     if size and size % (1 << 20) == 0:
         launch["launch.memory"] = f"{size >> 20}M" if size % (1 << 30) else f"{size >> 30}G"

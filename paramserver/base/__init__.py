@@ -14,7 +14,7 @@ contain no protocol and no configuration key. Each stands alone; `timing` is the
     formats           the versions of stored formats, and the refusal of newer ones
     lakehouse         recognizes Delta, Hudi and Iceberg tables, and reads the log of a Spark stream
     arrays, spans     aligned float32 arrays; half-open ranges of indices
-    histogram         a histogram of integers in bounded memory
+    counts            counts that can be stored exactly, and their mean and maximum
     watchdog          notices that a thread makes no progress
     wording           formatting of text for users, and output to stderr
     line_writer       console output that never blocks
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
         to_scalar,
     )
     from paramserver.base.clock import Clock, PauseAwareClock
+    from paramserver.base.counts import Count, MeanAndMax
     from paramserver.base.extras import import_optional
     from paramserver.base.files import (
         content_hash,
@@ -49,7 +50,6 @@ if TYPE_CHECKING:
         write_atomic,
     )
     from paramserver.base.formats import StoredFormat
-    from paramserver.base.histogram import Count, Histogram
     from paramserver.base.hosts import (
         connect_to,
         is_own_host,

@@ -469,7 +469,7 @@ async def connect(
                 "" if settings.insecure and not settings.secret_file else settings.secret_file
             )
         if address is None and settings.zookeeper.address is not None:
-            discover = partial(_discover_peers, settings)
+            discover = partial(_discover_peers, settings.model_copy(update={"timeout": timeout}))
     cluster = "local" if cluster is None else cluster
     addresses = await discover() if discover is not None else _split_addresses(address)
     secret: ClusterSecret | Path

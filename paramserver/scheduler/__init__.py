@@ -29,7 +29,6 @@ if TYPE_CHECKING:
         check_pushes,
         check_rounds,
         epochs_factor,
-        microbatches_option,
     )
     from paramserver.scheduler.dispatch.evaluation import Split, evaluation_ranges
     from paramserver.scheduler.dispatch.local_steps import (
@@ -37,7 +36,13 @@ if TYPE_CHECKING:
         computing_share,
         most_steps,
     )
-    from paramserver.scheduler.dispatch.outliers import describe_excess, excess, growth, is_outlier
+    from paramserver.scheduler.dispatch.outliers import (
+        delta_excess,
+        describe_excess,
+        excess,
+        growth,
+        is_outlier,
+    )
     from paramserver.scheduler.dispatch.ranges import MAX_RESERVED
     from paramserver.scheduler.gaps import Gap, describe_gaps, merge_gaps
     from paramserver.scheduler.host import SchedulerHost
@@ -51,6 +56,7 @@ if TYPE_CHECKING:
         RunDocument,
         SpareDocument,
         SpeedDocument,
+        StalenessDocument,
         TimeBreakdownDocument,
         TimeDocument,
         ValidationEnd,

@@ -28,8 +28,13 @@ def microbatches_option(count: int | None = None) -> str:
     return f"`microbatches={count}` or `--microbatches {count}`"
 
 
-def learning_rate_key(*, pretraining: bool) -> str:
-    """Return the recipe's key for the learning rate of pretraining, or of the whole model."""
+def learning_rate_key(spec: TableRunSpec, *, pretraining: bool) -> str:
+    """Return the recipe's key for the learning rate of pretraining, or of the whole model.
+
+    A custom task has no recipe, so it gets plain words.
+    """
+    if spec.task != RECIPE_TASK:
+        return "the learning rate"
     return "pretrain.learning_rate" if pretraining else "train.learning_rate"
 
 
@@ -37,6 +42,8 @@ def stale_gradient_advice(spec: TableRunSpec) -> str:
     """Return the end of the message of a run that has diverged; empty unless gradients are stale."""
     if spec.table.consistency == "bsp" or spec.local_optimizer is not None:
         return ""
+    if spec.task != RECIPE_TASK:
+        return "; or avoid stale gradients, with BSP or with local steps"
     remedy = "--consistency bsp"
     if not spec.table.rows:
         remedy += f", or with --consistency {spec.table.consistency} --set mode=delta"

@@ -207,19 +207,17 @@ class Validations(TypedDict):
 
 
 class StalenessDocument(TypedDict):
-    """Staleness statistics.
+    """How stale the weights were from which the workers have computed their pushes.
 
     Attributes:
-        mean: Mean number of steps by which a worker was ahead of the slowest worker.
-        max: Maximum of that number.
-        versions_mean: Mean number of updates applied to a slice between a pull and its push.
-        steps: Histogram of the staleness in steps: counts by value.
+        mean: The mean number of pushes that a slice has applied between a pull and its push.
+        bound: In SSP, the most pushes by which a worker may be ahead of the slowest; else None.
+        max_lead: In SSP, the most by which one has been; else 0.
     """
 
     mean: float
-    max: int
-    versions_mean: float
-    steps: dict[str, int]
+    bound: int | None
+    max_lead: int
 
 
 class CurveDocument(TypedDict):
@@ -420,6 +418,7 @@ class RunDocument(TypedDict):
         main_gaps: The first and the last step of each range in which a script's code under ``is_main``
             may not have completed.
         not_bit_identical: Why the script's result is not bit-identical to that of other runs.
+        warnings: The first of each kind of warning that the workers have logged about the script.
         turned_away: Why each of the script's workers that was turned away had to go, by name.
         follow: Set once a follow run has ended its first fit. The totals of epochs and of examples are
             then 0, and `test_metrics` is the score of the latest file.
@@ -475,6 +474,7 @@ class RunDocument(TypedDict):
     deferred: list[str]
     main_gaps: list[list[int]]
     not_bit_identical: list[str]
+    warnings: list[str]
     turned_away: dict[str, str]
     follow: FollowDocument | None
 

@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar, Protocol
 
-from paramserver.base import Histogram, PeerId
+from paramserver.base import MeanAndMax, PeerId
 from paramserver.config import TableSpec, optimizer_spec
 from paramserver.errors import Moved, NotReady, ParamserverError, Quarantined, Rejected
 from paramserver.shard.compression.shadows import SliceShadows
@@ -71,7 +71,7 @@ class ShardTable:
         slices: This shard's slices by index.
         blocked: The slices whose complete BSP step waits for its norm, or for the commit of the
             previous step.
-        staleness: Histogram of push staleness, in updates.
+        staleness: The staleness of the pushes, in updates.
         applied: The number of pushes applied.
         duplicates: The number of pushes ignored as duplicates.
         rejected: The number of pushes that were non-finite or failed while being applied.
@@ -106,7 +106,7 @@ class ShardTable:
         """True while a replica of any of the table's slices is catching up, so a handoff may follow."""
         self.replicas_here = 1
         """The number of the table's slices of which this shard is the primary or a backup."""
-        self.staleness = Histogram()
+        self.staleness = MeanAndMax()
         self.applied = 0
         self.duplicates = 0
         self.rejected = 0

@@ -13,6 +13,7 @@ from paramserver.scheduler import (
     Gap,
     RunDocument,
     SpeedDocument,
+    StalenessDocument,
     TimeBreakdownDocument,
     Validations,
     workers_in_use,
@@ -52,7 +53,8 @@ class Result:
         test_loss: Loss on the test data, or None without test data.
         accuracy: Accuracy on the test data, or None if the task does not report one.
         metrics: All test metrics by name, plus the task's details, such as a confusion matrix.
-        staleness: ``mean`` and ``max`` in steps, and ``versions_mean`` in updates.
+        staleness: The ``mean`` number of pushes between a pull and its push. In SSP, also the
+            ``bound`` on a worker's lead over the slowest one, and the ``max_lead`` that was reached.
         pushes: Number of pushes that were ``applied``, ``duplicate`` or ``rejected``.
         peers: Number of peers in the cluster.
         replaced_peers: Local peers that died during the run and were restarted.
@@ -65,6 +67,8 @@ class Result:
             finished returning. A log may lack its last seconds, and another file all that it wrote.
         not_bit_identical: What has happened in a script's run that makes it differ from other runs
             even with fixed microbatches, such as a resynchronization of its workers.
+        warnings: The first of each kind of warning about a script, such as why its result may differ
+            from that of one process. That includes the warnings from before a resume.
         turned_away: The reason for each of a script's workers that was turned away, by name. That
             includes the workers from before a resume.
         missed_steps: About how many steps a script's run has taken without each worker that it had
@@ -111,8 +115,8 @@ class Result:
     test_loss: float | None = None
     accuracy: float | None = None
     metrics: dict[str, Any] = field(default_factory=dict)
-    staleness: dict[str, float] = field(
-        default_factory=lambda: {"mean": 0.0, "max": 0, "versions_mean": 0.0}
+    staleness: StalenessDocument = field(
+        default_factory=lambda: StalenessDocument(mean=0.0, bound=None, max_lead=0)
     )
     pushes: dict[str, int] = field(
         default_factory=lambda: {"applied": 0, "duplicate": 0, "rejected": 0}
@@ -123,6 +127,7 @@ class Result:
     main_gaps: list[Gap] = field(default_factory=list)
     interrupted_files: list[str] = field(default_factory=list)
     not_bit_identical: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
     turned_away: dict[str, str] = field(default_factory=dict)
     missed_steps: dict[str, int] = field(default_factory=dict)
     idle_gpus: dict[str, str] = field(default_factory=dict)
@@ -154,6 +159,7 @@ class Result:
             setattr(self, key, run[key])
         self.main_gaps = [(first, last) for first, last in run["main_gaps"]]
         self.not_bit_identical = list(run["not_bit_identical"])
+        self.warnings = list(run["warnings"])
         self.turned_away = run["turned_away"] | self.turned_away
         self.time_breakdown = run["time_breakdown"]
         self.speed = run["speed"]
@@ -168,7 +174,7 @@ class Result:
         devices = {run["workers"][name]["device"] for name in workers_in_use(run)}
         if devices:
             self.device = "; ".join(sorted(devices))  # a name may contain commas
-        self.staleness = {key: run["staleness"][key] for key in ("mean", "max", "versions_mean")}
+        self.staleness = run["staleness"]
         self.exit_code = 0 if self.status in ("done", "stopped") else run["exit_code"] or 1
 
     def describe_version(self, checkpoint: Checkpoint) -> None:

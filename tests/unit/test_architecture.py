@@ -25,7 +25,7 @@ SANS_IO = (
     "paramserver.rpc.wire",
     "paramserver.base.arrays",
     "paramserver.base.clock",
-    "paramserver.base.histogram",
+    "paramserver.base.counts",
     "paramserver.base.identity",
     "paramserver.base.spans",
     "paramserver.base.timing",

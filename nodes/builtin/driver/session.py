@@ -352,7 +352,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         local = info is not None
         notes = [f"warning: {line}" for line in self._check_task(task)]
         notes += check_reserved_gpus(recipe)
-        plan = task.plan(result.run, self._join)
+        plan = task.plan(result.run, self._join, self._peer_file)
         if recipe.model.weights is not None and checkpoint is None:
             from nodes.builtin.driver.continuation import continue_state  # slow to import
 

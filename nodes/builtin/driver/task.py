@@ -96,15 +96,17 @@ class RecipeTask:
             loss = sample_loss(self.model, self.dataset, weights)
             self.untrained_loss = max(self.untrained_loss, loss if math.isfinite(loss) else 0.0)
 
-    def plan(self, run: str, join: str | None = None) -> Plan[RecipeTask]:
-        """Return the plan of a new run; ``join`` is the coordinator's address, if one was given."""
+    def plan(
+        self, run: str, join: str | None = None, peer_file: Path | None = None
+    ) -> Plan[RecipeTask]:
+        """Return the plan of a new run; `resume_options` describes the other arguments."""
         checkpoint = self.recipe.checkpoint
         return Plan(
             self,
             run,
             checkpoint.every,
             checkpoint.keep,
-            cluster_options=resume_options(self.recipe, join),
+            cluster_options=resume_options(self.recipe, join, peer_file),
             restores_best=self.recipe.early_stopping.restore_best,
             model_info=self.model_info,
             keep_versions=checkpoint.keep_versions,

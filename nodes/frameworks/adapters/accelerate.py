@@ -202,6 +202,7 @@ class Accelerator(accelerate.Accelerator):
         options = AdapterOptions(
             splits_batches=not accumulates,
             falls_back_to_whole_batches=True,
+            accumulation="gradient_accumulation_steps={}",
             declaration=_DECLARATION,
             split_causes=(
                 "a loss that needs whole batches: to use several workers, set "

@@ -402,7 +402,10 @@ class ScriptSession(Session[ScriptPlan]):
         listener = {name: keys.get(name) for name in (f"cluster.{key}" for key in LISTENER_KEYS)}
         project = non_default_keys("project", self._config.project)
         paths = {f"--{key}": project.pop(f"project.{key}", None) for key in ("include", "exclude")}
-        return (*resume_options(self._config, self._join), *to_options(listener | paths | project))
+        return (
+            *resume_options(self._config, self._join, self._peer_file),
+            *to_options(listener | paths | project),
+        )
 
     def _invitation(self, peer: paramserver.peer.Peer) -> str:
         """Return the text that tells the user where and how to start another worker."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable
+from typing import NamedTuple
 
 from nodes.frameworks.driver.roster import MAX_WORKERS, RECENT, Roster, ScriptWorker
 from nodes.frameworks.messages import SETUP, Line, ScriptEnd
@@ -19,6 +20,15 @@ from paramserver.errors import ScriptFailed
 
 FROZEN = "a call that blocks all of its threads"
 """The place of a worker that is silent, although its process exists."""
+
+
+class _Expiry(NamedTuple):
+    """When and where a worker's time was up. It ``lasts`` if the run's progress does not excuse it."""
+
+    time: float
+    place: str
+    step: int
+    lasts: bool
 
 
 class StallMonitor:
@@ -39,7 +49,7 @@ class StallMonitor:
         self._roster = roster
         self._config = config
         self._is_running = is_running
-        self._expiries: deque[tuple[float, str, int]] = deque(maxlen=MAX_WORKERS)
+        self._expiries: deque[_Expiry] = deque(maxlen=MAX_WORKERS)
         self._furthest_step = SETUP
         self._stopping_since = math.inf
         self.awaited: list[str] = []
@@ -71,12 +81,15 @@ class StallMonitor:
         """Forget the expiries whose restarts have helped.
 
         A restart has helped if the run still reaches new steps ``cluster.progress_timeout`` later.
+        That proves nothing for the main worker, because its successor skips the code that it was in,
+        such as a validation.
         """
         if step <= self._furthest_step:
             return
         self._furthest_step = step
-        while self._expiries and now - self._expiries[0][0] > self._config.cluster.progress_timeout:
-            self._expiries.popleft()
+        oldest = now - self._config.cluster.progress_timeout
+        kept = [one for one in self._expiries if one.lasts or one.time >= oldest]
+        self._expiries = deque(kept, MAX_WORKERS)
 
     def _find_stall(self, worker: ScriptWorker, now: float) -> tuple[Stall | None, float]:
         """Return a worker's stall, if it has one, and the seconds for which that may last."""
@@ -103,10 +116,11 @@ class StallMonitor:
             # A frozen worker's step is unknown: it may have taken more since its last report.
             recurs = any(
                 place == stall.place or (step == report.step and FROZEN not in (place, stall.place))
-                for time, place, step in self._expiries
+                for time, place, step, _ in self._expiries
                 if time < now - stall.seconds
             )
-            self._expiries.append((now, stall.place, report.step))
+            lasts = report.main and stall.place != FROZEN
+            self._expiries.append(_Expiry(now, stall.place, report.step, lasts))
         options = "cluster.progress_timeout"
         if stall.seconds < self._config.cluster.progress_timeout:
             options += " and cluster.recovery_timeout"

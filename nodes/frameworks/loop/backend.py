@@ -35,6 +35,7 @@ class AdapterOptions:
         saves_after_last_step: True if a loop over steps has a boundary after its last step. That is
             safe only if no later code needs a variable of the loop's body.
         steps_per_update: The number of steps whose gradients the library accumulates for one update.
+        accumulation: How a script makes a step of ``{}`` batches.
         assumption: What the run takes a loss to be if it comes with a weight.
         declaration: How a script declares what its loss is.
         noise: The random numbers that the split check cannot make constant.
@@ -47,6 +48,7 @@ class AdapterOptions:
     falls_back_to_whole_batches: bool = False
     saves_after_last_step: bool = False
     steps_per_update: int = 1
+    accumulation: str = "run.steps(loader, accumulate={})"
     assumption: str = "a mean over the terms that weight= counts"
     declaration: str = (
         'give run.backward() the weight= of a mean over tokens, or reduction="sum" with a sum'

@@ -220,8 +220,14 @@ class Run:
         """
         given = to_scalar(data)
         data = range(given) if isinstance(given, int) else given
-        if accumulate < 1 or start < 0 or (accumulate > 1 and isinstance(data, range)):
-            raise UserError("run.steps() needs start >= 0, and accumulate >= 1 with batches")
+        if accumulate < 1 or start < 0:
+            raise UserError("run.steps() needs start >= 0 and accumulate >= 1")
+        if accumulate > 1 and isinstance(data, range):
+            raise UserError(
+                f"accumulate= needs batches, not a number of steps: write run.steps((get_batch() for _ "
+                f"in range({accumulate} * steps)), accumulate={accumulate}), or pass run.split() a "
+                f"batch of {accumulate} times the size, and prepare() the old max_microbatch_size="
+            )
         steps = partial(self._steps, data, accumulate, start, until)
         return Iterations(steps, lambda: max(-(-len(data) // accumulate) - start, 0))
 

@@ -767,6 +767,11 @@ class ScriptMember:
             self._session.not_bit_identical.append(reason)
             self._session.report_soon()
 
+    def report_warnings(self, warnings: list[str]) -> None:
+        """Report all of this worker's warnings so far, which the run's result repeats."""
+        self._session.warnings = warnings
+        self._session.report_soon()
+
     def leave(self) -> None:
         """Leave the run at the next boundary. The last member saves a checkpoint first."""
         if self.has_preview and not self._leaving:

@@ -88,6 +88,7 @@ class SchedulerSession:
         records: The records that the scheduler may not have yet.
         main_gaps: The gaps that this worker has found in the main worker's work.
         not_bit_identical: The reasons why the result may differ from that of other runs.
+        warnings: The warnings about the script that this worker has logged.
         news: Fields of `MemberProgress` that only the next report carries.
     """
 
@@ -131,6 +132,7 @@ class SchedulerSession:
         self.records: deque[ScriptRecord] = deque(maxlen=MAX_UNREPORTED)
         self.main_gaps: list[Gap] = []
         self.not_bit_identical: list[str] = []
+        self.warnings: list[str] = []
         self.news: dict[str, Any] = {}
         address = partial(peer.runs.address, spec.name)
         data = ""  # a script loads its own data, which therefore has no fingerprint
@@ -479,6 +481,7 @@ class SchedulerSession:
             skipped_setup=self.join_status.skipped_setup,
             main_gaps=self.main_gaps,
             not_bit_identical=self.not_bit_identical[:MAX_REASONS],
+            warnings=self.warnings,
             switch=self.switch,
             switch_obstacle=self.switch_obstacle,
             delivers_files=self.join_status.delivers_files,

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import threading
 import time
@@ -32,11 +33,14 @@ from nodes.frameworks.worker.identity import UserCode
 from nodes.frameworks.worker.joining import ClusterJoining
 from nodes.frameworks.worker.open_files import flush_open_files
 from nodes.frameworks.worker.peer import WorkerPeer
-from paramserver.base import MIN_REPORT_INTERVAL, Floats, Span
+from paramserver.base import MIN_REPORT_INTERVAL, Floats, Span, join_first
 from paramserver.config import Keys, RowBlock, Rows
 from paramserver.errors import NotReady, RunEnded, TryAgain, UserError
+from paramserver.scheduler.messages import MAX_REASON_CHARS, merge_warnings
 from paramserver.shard import Elements
 from paramserver.shard.reducer.messages import FloatType, Weighting
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -91,6 +95,9 @@ class ClusterGroup:
         self._shares_setup = False
         self._noted: set[bool] = set()  # the calls of `note_main_code` since the last other call
         self.erasures = Erasures()
+        self._warnings: list[str] = []
+        self._has_member = False
+        self._starts_late = False  # from a checkpoint or from another worker's state
         self.code: UserCode
         self._member: ScriptMember
         self._collective: MemberCollective
@@ -154,7 +161,10 @@ class ClusterGroup:
         if self._shares_setup and self._worker.has_claim:
             self._call(partial(self._worker.project.share_setup, self._worker.name))
         self._member = self._call(partial(self._worker.join, description))
+        self._has_member = True
+        self._report_warnings()
         self._start = self._member.start
+        self._starts_late = self._start is not None
         if self._member.has_preview:
             self.joining = ClusterJoining(self._member, self._call, self._replace_start)
         self._worker.on_join()
@@ -352,7 +362,7 @@ class ClusterGroup:
     ) -> ClusterGroup:
         """See `Group.begin`."""
         if sizes:  # the first gradient
-            self.erasures.end_setup()
+            self._end_setup()
 
         def begin() -> None:
             self._collective = self._member.begin(
@@ -394,7 +404,7 @@ class ClusterGroup:
 
     def report_step(self, summary: StepSummary) -> None:
         """See `Group.report_step`."""
-        self.erasures.end_setup()  # a worker that is alone sends no gradient
+        self._end_setup()  # a worker that is alone sends no gradient
         self._output.step = summary.step + 1
         # After a local step, nothing else may wake the event loop until the round ends.
         is_due = any(summary.local) and time.monotonic() > self._drained_at + MIN_REPORT_INTERVAL
@@ -427,6 +437,24 @@ class ClusterGroup:
     def report_inexact(self, reason: str) -> None:
         """See `Group.report_inexact`."""
         self._post(partial(self._member.report_inexact, reason))
+
+    def note_warning(self, warning: str) -> None:
+        """Have the run's result repeat a warning. Any thread may call this at any time."""
+        self._warnings = merge_warnings(self._warnings, [warning[:MAX_REASON_CHARS]])
+        self._report_warnings()
+
+    def _report_warnings(self) -> None:
+        if self._has_member and self._warnings:
+            self._worker.call_soon(partial(self._member.report_warnings, self._warnings))
+
+    def _end_setup(self) -> None:
+        """Note that training has begun, and warn if the set-up has erased the run's output."""
+        erased = self.erasures.end_setup()
+        if erased and self._starts_late:
+            log.warning(
+                f"{self.name} has started the script again, whose set-up has erased some of "
+                f"{join_first(erased)}: append to such a file, and clear it only before the run"
+            )
 
     def _post(self, call: Callable[[], object], *, wake: bool = True) -> None:
         self.watchdog.record_progress()

@@ -28,28 +28,43 @@ class Erasures:
         self._in_setup = True
         self._paths: dict[str, set[tuple[str, int]]] = {}
         self._created: set[str] = set()
+        self._sizes: dict[str, int] = {}  # of each path before the set-up has first changed it
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Note an operation of the set-up. Pass this method to `sys.addaudithook`."""
-        if not self._in_setup or event not in _EVENTS or len(self._paths) >= MAX_PATHS:
+        if not self._in_setup or event not in _EVENTS or len(self._sizes) >= MAX_PATHS:
             return
-        if event == "open" and not arguments[2] & os.O_TRUNC:
+        if event == "open" and not arguments[2] & (os.O_TRUNC | os.O_CREAT):
             return
         if event == "os.remove" and arguments[1] != -1:  # relative to a directory, as within rmtree
             return
         with contextlib.suppress(TypeError, OSError):  # a descriptor has no path
             path = os.path.abspath(os.fsdecode(arguments[0]))
+            erases = event != "os.mkdir" and (event != "open" or arguments[2] & os.O_TRUNC)
+            if path not in self._sizes and (erases or not os.path.exists(path)):
+                self._sizes[path] = _size_of(path)
             if event == "os.mkdir":
                 if path in self._paths or not _is_new_output_directory(Path(path)):
                     return
                 self._created.add(path)
+            elif not erases:
+                return
             self._paths[path] = set()
 
-    def end_setup(self) -> None:
-        """Remember what the set-up has left at those paths. Later calls do nothing."""
-        if self._in_setup:
-            self._in_setup = False
-            self._paths = {path: _files_at(path) for path in list(self._paths)}
+    def end_setup(self) -> list[str]:
+        """Remember what the set-up has left at those paths. Later calls do nothing.
+
+        Returns:
+            The project's files and directories that the set-up has left smaller than it found them.
+            Hidden ones and those elsewhere do not count, because libraries keep temporary files there.
+        """
+        if not self._in_setup:
+            return []
+        self._in_setup = False
+        self._paths = {path: _files_at(path) for path in list(self._paths)}
+        shrunk = [os.path.relpath(one) for one, size in self._sizes.items() if _size_of(one) < size]
+        # A path outside the project begins with "..".
+        return [one for one in shrunk if not any(part[0] == "." for part in Path(one).parts)]
 
     def describe_loss(self) -> str | None:
         """Return what a repeated set-up would erase of the later output, or None if nothing."""
@@ -68,6 +83,10 @@ def _is_new_output_directory(path: Path) -> bool:
     if path.name == "__pycache__" or path.exists():
         return False
     return path.is_relative_to(Path.cwd())
+
+
+def _size_of(path: str) -> int:
+    return sum(size for _, size in _files_at(path))
 
 
 def _files_at(path: str) -> set[tuple[str, int]]:

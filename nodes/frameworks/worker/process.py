@@ -51,6 +51,8 @@ MAX_ERROR_CHARS = 16_000
 """The limit on an error message, which may list several findings with their remedies."""
 MAX_QUOTED_CHARS = 160
 """How much of an allocator's message is quoted. It begins with the sizes."""
+TRANSFER_LOGGERS = ("nodes.frameworks.member", "nodes.frameworks.worker.states")
+"""These warn of transfers that are tried again, and not of anything in the script's result."""
 
 
 def run_script(
@@ -90,7 +92,7 @@ def run_script(
         return process.fail(ScriptEnd(error.exit_code, _line(str(error))))
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    _record_output(worker)
+    _record_output(worker, group)
     # Unlike with runpy, the module stays in place for the script's threads and exit handlers.
     main = ModuleType("__main__")
     sys.modules["__main__"] = main
@@ -111,13 +113,26 @@ def run_script(
     return process.conclude(None)
 
 
-def _record_output(worker: WorkerPeer) -> None:
+class _WarningRecorder(logging.Handler):
+    """Passes the first line of each warning about the script on to the run's result."""
+
+    def __init__(self, group: ClusterGroup) -> None:
+        super().__init__(logging.WARNING)
+        self._group = group
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if not record.name.startswith(TRANSFER_LOGGERS):
+            self._group.note_warning(_line(record.getMessage().partition("\n")[0]))
+
+
+def _record_output(worker: WorkerPeer, group: ClusterGroup) -> None:
     """Record what the script prints, and make this package's warnings a part of that output."""
     worker.output.install()
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(OwnLineFormatter(worker.output))
     logger = logging.getLogger("nodes.frameworks")
     logger.addHandler(handler)
+    logger.addHandler(_WarningRecorder(group))
     logger.propagate = False
 
 

@@ -116,6 +116,7 @@ class Session(ABC, Generic[P]):
         join: Address of a running cluster's coordinator. Without it the run uses the configured
             ZooKeeper if there is one, and otherwise launches its own peers.
         checkpoint: The checkpoint to resume from.
+        peer_file: The peers' configuration file, which the command that resumes the run repeats.
 
     Attributes:
         directory: The run's local directory.
@@ -131,6 +132,7 @@ class Session(ABC, Generic[P]):
         output: Path | RemoteOutput | None = None,
         join: str | None = None,
         checkpoint: Checkpoint | None = None,
+        peer_file: Path | None = None,
     ) -> None:
         self.result = result
         self._remote: RemoteOutput | None = None
@@ -143,6 +145,7 @@ class Session(ABC, Generic[P]):
         self.survey: Survey | None = None
         self.origin: RunOrigin | None = None  # set with the inputs for a driver on another machine
         self._join = join
+        self._peer_file = peer_file
         self._checkpoint = checkpoint
         self._resuming = home is not None and home.resolve() == self.directory.resolve()
         self.lock = RunDirectory(self.directory, resuming=self._resuming)

@@ -240,11 +240,6 @@ class RunSpec(FrozenModel):
         return self.timeout / HEARTBEATS_PER_TIMEOUT
 
     @property
-    def compute_timeout(self) -> float:
-        """Seconds that a worker may train without a result, before anyone suspects that it hangs."""
-        return self.timeout
-
-    @property
     def table_name(self) -> str:
         """The name of the run's table."""
         return f"{self.name}{RUN_TABLE_SUFFIX}"
@@ -374,11 +369,6 @@ class TableRunSpec(RunSpec):
     def has_async_deltas(self) -> bool:
         """True if workers push deltas in SSP or ASP; see `paramserver.shard.dense.deltas`."""
         return self.mode == "delta" and self.table.consistency != "bsp"
-
-    @property
-    def compute_timeout(self) -> float:
-        """See `RunSpec.compute_timeout`. An asynchronous delta gets ``timeout`` for each minibatch."""
-        return self.timeout * (self.local_steps if self.has_async_deltas else 1)
 
     @property
     def optimizer(self) -> Optimizer:

@@ -2,7 +2,7 @@
 
 Every line has ``time`` (Unix seconds), ``kind``, and the status of the run when the driver received
 the event: ``attempt``, ``step``, ``epoch`` (completed epochs), ``examples``, ``metrics`` (training),
-``learning_rate``, ``staleness`` (mean, in steps), ``samples_per_second`` and ``workers`` (a count).
+``learning_rate``, ``staleness`` (mean, in pushes), ``samples_per_second`` and ``workers`` (a count).
 A follow run adds its ``version``, and ``pretraining`` names a layer while that is pretrained. An
 event's own fields are added, and take precedence:
 

@@ -11,7 +11,6 @@ from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
-    HistogramMetricFamily,
     InfoMetricFamily,
     StateSetMetricFamily,
 )
@@ -31,13 +30,6 @@ from paramserver.scheduler import RunDocument, WorkerDocument, workers_in_use
 
 T = TypeVar("T", bound=Mapping[str, Any])
 Samples = Mapping[tuple[str, str], float]
-
-STALENESS_BOUNDS = (0, 1, 2, 4, 8, 16, 32, 63, 127)
-"""The upper bounds of the buckets of the staleness histogram.
-
-The status document rounds values of 64 and more down to powers of two, so the last bounds lie just
-below powers of two.
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,9 +199,9 @@ RUN: tuple[MetricSpec[RunDocument], ...] = (
         "run_loss", "Training loss of the last complete epoch, or of the examples so far.", "loss"
     ),
     MetricSpec(
-        "run_staleness_mean_versions",
+        "run_staleness_mean_updates",
         "Mean number of updates applied to a slice since the version that was pulled.",
-        lambda run: run["staleness"]["versions_mean"],
+        lambda run: run["staleness"]["mean"],
     ),
     MetricSpec(
         "run_metric",
@@ -320,20 +312,6 @@ def _run(run: RunDocument) -> Iterator[Metric]:
     phases = [option.value for option in Phase if option is not Phase.SOLVE]  # reported as "train"
     phase.add_metric([name], {value: run["phase"] == value for value in phases})
     yield phase
-    counts = {int(value): count for value, count in run["staleness"]["steps"].items()}
-    total = sum(counts.values())
-    buckets = [
-        (f"{bound:.1f}", sum(count for value, count in counts.items() if value <= bound))
-        for bound in STALENESS_BOUNDS
-    ]
-    text = "Steps by which a worker was ahead of the slowest active worker."
-    steps = HistogramMetricFamily(
-        "paramserver_run_staleness_steps", text, labels=["run", "attempt"]
-    )
-    # The mean is exact; `counts` has large values rounded down.
-    exact_sum = round(run["staleness"]["mean"] * total)
-    steps.add_metric([name, attempt], [*buckets, ("+Inf", total)], exact_sum)
-    yield steps
 
 
 def _by_name(parts: Mapping[str, T], *common: str) -> list[tuple[Sequence[str], T]]:

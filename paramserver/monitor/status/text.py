@@ -41,8 +41,12 @@ def format_status(status: Status) -> list[str]:
         f"a run is waiting to start: see {_page(m, multi_host)}" for m in members if m.driver
     ]
     activity = _client_lines(tables) + (runs or waiting[:1])
+    drivers = sum(member.driver for member in members)  # which the events do not count as peers
+    size = pluralize(len(members) - drivers, "peer")
+    if drivers:
+        size += f" and {pluralize(drivers, 'driver')}"
     return [
-        f"cluster {status['cluster']}: {pluralize(len(members), 'peer')}, {health}",
+        f"cluster {status['cluster']}: {size}, {health}",
         *problems,
         *format_columns(rows),
         *_zookeeper_lines(status),

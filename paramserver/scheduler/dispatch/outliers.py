@@ -15,6 +15,8 @@ import math
 import statistics
 from collections.abc import Iterable
 
+from paramserver.scheduler.messages import DeltaNorm, NormHistory
+
 OUTLIER_FACTOR = 5.0
 
 
@@ -45,7 +47,45 @@ def is_outlier(multiple: float | None) -> bool:
 
 
 def describe_excess(multiple: float) -> str:
-    """Return the words for a result of `excess`, such as "1e+03 times the usual size"."""
+    """Return the words for a result of `excess`, such as "1,000 times the usual size"."""
     if multiple == math.inf:
         return "NaN, infinite or nearly so"
     return f"{multiple:{',.0f' if multiple < 1e6 else '.0e'}} times the usual size"
+
+
+def expected_norm(history: NormHistory, delta: DeltaNorm) -> float:
+    """Return the largest norm that a worker's ``history`` explains for a healthy ``delta``.
+
+    Its latest delta explains one that is longer, or has a higher rate, in proportion. Its largest
+    delta explains those of a fresh optimizer: late in training, Adam's first steps may be a hundred
+    times those of a worker that has trained all along. That allowance is in proportion to the rate.
+    """
+    latest, largest = history
+    by_latest = growth(delta.steps / latest.steps) * max(_ratio(delta.rate, latest.rate), 1)
+    by_largest = math.sqrt(delta.steps / largest.steps) * _ratio(delta.rate, largest.rate)
+    return max(
+        latest.norm * by_latest * _noise(delta, latest),
+        largest.norm * by_largest * _noise(delta, largest),
+    )
+
+
+def delta_excess(delta: DeltaNorm, histories: Iterable[NormHistory]) -> float | None:
+    """Return the `excess` of a delta over what some workers' ``histories`` explain."""
+    return excess(delta.norm, (expected_norm(history, delta) for history in histories))
+
+
+def with_delta(history: NormHistory | None, delta: DeltaNorm) -> NormHistory:
+    """Return a worker's history after a further delta. It begins anew in each stage of training."""
+    if history is None or history.latest.stage != delta.stage:
+        return NormHistory(delta, delta)
+    largest = max(history.largest, delta, key=lambda one: one.norm / math.sqrt(one.steps))
+    return NormHistory(delta, largest)
+
+
+def _noise(delta: DeltaNorm, other: DeltaNorm) -> float:
+    """Return the factor by which smaller minibatches make a delta noisier than the ``other``."""
+    return math.sqrt(max(other.examples / other.steps / (delta.examples / delta.steps), 1))
+
+
+def _ratio(rate: float, other: float) -> float:
+    return rate / other if other else math.inf

@@ -338,8 +338,6 @@ class RangeAssigner:
         worker.step += 1
         worker.examples += sums.examples
         statistics.count_steps(sums, sums.examples, now)
-        if self.spec.table.consistency == "asp" and self.spec.diloco is None:
-            statistics.staleness.add(worker.step - (self.bound.min_step or 0))
         self.queue.epochs[assignment.epoch].sums.add(sums)
         return assignment
 

@@ -514,7 +514,6 @@ class BspSteps:
         self.epoch_sums.add(*results)
         statistics.count_steps(self.last_sums, self.last_stop - start, now, count)
         statistics.pushes[0] += count * window.microbatches
-        statistics.staleness.add(0, count)
         self.number += count
         self.committed = max(self.committed, self.number)
         if self.number == window.end:

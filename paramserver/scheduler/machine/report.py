@@ -104,10 +104,9 @@ def describe(run: BaseRun, now: float) -> RunDocument:
         "metrics": (statistics.recent if training else statistics.last_epoch).means(),
         "test_metrics": details.test_metrics,
         "staleness": {
-            "mean": pushes.staleness.mean,
-            "max": pushes.staleness.max,
-            "versions_mean": _ratio(*pushes.versions),
-            "steps": pushes.staleness.dump(),
+            "mean": _ratio(*pushes.versions),
+            "bound": details.staleness_bound,
+            "max_lead": pushes.max_lead,
         },
         "pushes": dict(zip(("applied", "duplicate", "rejected"), pushes.pushes, strict=True)),
         "validation": details.validation,
@@ -144,6 +143,7 @@ def describe(run: BaseRun, now: float) -> RunDocument:
         "deferred": details.deferred,
         "main_gaps": [list(gap) for gap in details.main_gaps],
         "not_bit_identical": details.not_bit_identical,
+        "warnings": details.warnings,
         "turned_away": details.turned_away,
         "follow": details.follow,
     }

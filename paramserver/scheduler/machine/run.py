@@ -53,12 +53,14 @@ class Details:
     pretraining: str | None = None
     test_metrics: Metrics = field(default_factory=dict)
     pushes: PushTotals = field(default_factory=PushTotals)
+    staleness_bound: int | None = None
     local_steps: int | None = None
     follow: FollowDocument | None = None
     waits_for: str | None = None
     deferred: list[str] = field(default_factory=list)
     main_gaps: list[Gap] = field(default_factory=list)
     not_bit_identical: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
     turned_away: dict[str, str] = field(default_factory=dict)
     save_best: BestWeights | None = None
     lost: bool = False

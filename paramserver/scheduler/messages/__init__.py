@@ -5,6 +5,7 @@ positions index the epoch's permutation, and ranges are half-open. Import all na
 
     work       the work that the scheduler assigns, and the permission to pull weights for it
     reports    the reports in which a worker tells its results and asks for more work
+    norms      the sizes of deltas, from which outliers are found
     scripts    the plan of a script's run, and the progress of its workers
     speeds     the measured speeds of workers and of their hosts' links
     driver     what the scheduler and the driver exchange about checkpoints, solvers and followed files
@@ -37,6 +38,7 @@ from paramserver.scheduler.messages.driver import (
     TakeSnapshot,
     VersionDone,
 )
+from paramserver.scheduler.messages.norms import MAX_NORM, DeltaNorm, NormHistory
 from paramserver.scheduler.messages.operators import (
     CheckpointRequested,
     RequestCheckpoint,
@@ -86,6 +88,7 @@ from paramserver.scheduler.messages.scripts import (
     RoleNote,
     RoundReport,
     ScriptRecord,
+    merge_warnings,
 )
 from paramserver.scheduler.messages.speeds import LinkSpeed, ReportLink, ReportLinkReply, Speed
 from paramserver.scheduler.messages.work import (
@@ -105,6 +108,7 @@ from paramserver.scheduler.messages.work import (
 
 __all__ = [
     "MAX_NAMED_METRICS",
+    "MAX_NORM",
     "MAX_REASONS",
     "MAX_REASON_CHARS",
     "MAX_RECORDS",
@@ -126,6 +130,7 @@ __all__ = [
     "CheckpointRequested",
     "Cursor",
     "DataFile",
+    "DeltaNorm",
     "Directive",
     "Duration",
     "EvalStatsChunk",
@@ -143,6 +148,7 @@ __all__ = [
     "MemberPlan",
     "MemberProgress",
     "MicrobatchDone",
+    "NormHistory",
     "Outcome",
     "Place",
     "PlanState",
@@ -190,4 +196,5 @@ __all__ = [
     "WatchRun",
     "Weight",
     "Work",
+    "merge_warnings",
 ]

@@ -9,7 +9,8 @@ from paramserver.base import Stall
 from paramserver.config import RateValue, Sums
 from paramserver.rpc import RequestMessage, message
 from paramserver.scheduler.messages.common import Ack, Duration, Increment, Weight
-from paramserver.scheduler.messages.scripts import MemberProgress
+from paramserver.scheduler.messages.norms import DeltaNorm
+from paramserver.scheduler.messages.scripts import MemberProgress, Reason
 from paramserver.scheduler.messages.speeds import Speed
 from paramserver.scheduler.messages.work import SyncState, Work
 
@@ -158,6 +159,8 @@ class Report(RequestMessage[Ack | SyncState | Work]):
         host: The host part of the worker's address.
         member: The position of a script's worker.
         learning_rate: The rate of the last local step in `ranges`, if they are deltas.
+        norm: The norm of the delta in `ranges` or, without those, of one that was not pushed.
+        outlier: Describes the first attempt at that delta, if it was an outlier.
     """
 
     control = True  # reports must not queue behind pushes and pulls
@@ -191,6 +194,8 @@ class Report(RequestMessage[Ack | SyncState | Work]):
     host: str = ""
     member: MemberProgress | None = None
     learning_rate: RateValue | None = None
+    norm: DeltaNorm | None = None
+    outlier: Reason | None = None
 
 
 @message(3012)

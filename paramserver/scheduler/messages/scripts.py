@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import field
 from typing import Annotated, Literal, NamedTuple
@@ -125,7 +126,7 @@ Activity = Literal["script", "seeking", "computing", "waiting", "ending"]
 or at its end.
 """
 MAX_REASONS = 64
-"""The most workers that were turned away, and the most causes of inexactness, that a run keeps."""
+"""The most that a run keeps of each: workers that were turned away, causes of inexactness, warnings."""
 MAX_REASON_CHARS = 500
 Reason = Annotated[str, Field(max_length=MAX_REASON_CHARS)]
 Reasons = Annotated[list[Reason], Field(max_length=MAX_REASONS)]
@@ -141,6 +142,17 @@ Outcome = Literal[
 in order to wait for the next epoch, because it could not catch up. With "out_of_memory", it comes back
 with smaller microbatches or never, so no limit on failures has to count it.
 """
+
+
+def merge_warnings(known: list[str], new: list[str]) -> list[str]:
+    """Return `Reasons` with the first warning of each kind.
+
+    Those of a kind differ only in numbers, except those in names such as "worker-1" or "train.py:40".
+    """
+    kinds: dict[str, str] = {}
+    for warning in known + new:
+        kinds.setdefault(re.sub(r"(?<![-:\w])[0-9][0-9,.e+]*", "", warning), warning)
+    return list(kinds.values())[:MAX_REASONS]
 
 
 class ScriptRecord(NamedTuple):
@@ -243,6 +255,7 @@ class MemberProgress(NamedTuple):
             script's code.
         main_gaps: The steps in which it has skipped code that no main worker may have completed.
         not_bit_identical: Why it has found that the run is not bit-identical to others.
+        warnings: The warnings about the script that it has logged.
         switch: The number of the last `PlanSwitch` for which it has waited, or 0.
         switch_obstacle: Why it must not start its script again in that switch.
         delivers_files: False if the files that it would write as the main worker stay on another host.
@@ -280,6 +293,7 @@ class MemberProgress(NamedTuple):
     restart_obstacle: str | None = None
     main_gaps: Annotated[list[tuple[Increment, Increment]], Field(max_length=MAX_GAPS)] = []  # noqa: RUF012
     not_bit_identical: Reasons = []  # noqa: RUF012
+    warnings: Reasons = []  # noqa: RUF012
     switch: Increment = 0
     switch_obstacle: str | None = None
     delivers_files: bool = True

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import field
 from typing import NamedTuple
 
 from paramserver.config import Window
 from paramserver.rpc import RequestMessage, message
+from paramserver.scheduler.messages.norms import NormHistory
 from paramserver.scheduler.messages.speeds import LinkSpeed
 
 
@@ -69,6 +71,7 @@ class TrainRange:
             that pushes deltas goes on from there.
         local_steps: Minibatches per push.
         workers: The number of workers that push deltas.
+        histories: What the worker compares the norm of its delta with.
     """
 
     assignment: int
@@ -81,6 +84,7 @@ class TrainRange:
     minibatches: int = 0
     local_steps: int = 1
     workers: int = 1
+    histories: list[NormHistory] = field(default_factory=list)
 
 
 @message(3005)

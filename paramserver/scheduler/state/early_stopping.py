@@ -6,7 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from paramserver.base import Count, pluralize
-from paramserver.config import TableRunSpec
+from paramserver.config import RECIPE_TASK, TableRunSpec
+from paramserver.scheduler.advice import learning_rate_key
 from paramserver.scheduler.run_document import EpochEnd, Validation
 from paramserver.scheduler.state.records import BoundedValidation, MetricSums
 from paramserver.scheduler.state.serialization import Spec
@@ -152,9 +153,10 @@ def divergence(
         f"training diverged: after {pluralize(statistics.epochs_done, 'epoch')} the loss is "
         f"{loss:,.4g}, and an untrained model's is {untrained:,.4g}"
     )
+    spec = statistics.spec
     if exploded_since_pretraining(ends, untrained):
-        return f"{what}, as it was right after pretraining: lower pretrain.learning_rate"
-    return (
-        f"{what}: lower train.learning_rate (it is "
-        f"{statistics.learning_rate:g} now), or set train.clip_norm"
-    )
+        rate = learning_rate_key(spec, pretraining=True)
+        return f"{what}, as it was right after pretraining: lower {rate}"
+    rate = learning_rate_key(spec, pretraining=False)
+    clip = "set train.clip_norm" if spec.task == RECIPE_TASK else "clip the gradients"
+    return f"{what}: lower {rate} (it is {statistics.learning_rate:g} now), or {clip}"

@@ -14,7 +14,7 @@ from typing_extensions import TypedDict
 
 from paramserver.base import Count, Span, Stall
 from paramserver.config import METRIC_LIMIT, MetricLimit, MetricName, is_tunneled
-from paramserver.scheduler.messages import LoneHost, Speed
+from paramserver.scheduler.messages import DeltaNorm, LoneHost, NormHistory, Speed
 from paramserver.scheduler.run_document import CurveDocument, Metrics
 from paramserver.scheduler.state.serialization import Peer
 
@@ -264,6 +264,23 @@ class DeltaTiming:
 
 
 @dataclass(slots=True)
+class Suspicion:
+    """A delta that a worker has withheld; see `paramserver.scheduler.machine.table.suspects`.
+
+    Attributes:
+        delta: Its norm.
+        reason: The worker's description of it.
+        work: The assignment that it was for.
+        unchecked: How many of those examples other workers have yet to train.
+    """
+
+    delta: DeltaNorm
+    reason: str
+    work: Assignment
+    unchecked: int
+
+
+@dataclass(slots=True)
 class Worker:
     """The scheduler's record of an active worker. Times are in seconds.
 
@@ -292,6 +309,9 @@ class Worker:
         transferred_at: Time at which its heartbeat last reported progress of a slow transfer.
         push_seconds: Time per push in its last SSP or ASP task.
         timing: The times of its last delta in SSP or ASP; None before the first.
+        norms: The norms of its deltas; None before the first.
+        is_on_trial: True if the latest of those norms is that of its trial.
+        suspicion: Set while it waits for other workers to check a delta that it has withheld.
         speed: Its speed in BSP; None until it is measured.
         planned_speed: The speed that decides its share of a step; None if it counts as typical.
         overloads: Consecutive reviews that have found its share too large, weighted by the delay.
@@ -328,6 +348,9 @@ class Worker:
     transferred_at: float | None = None
     push_seconds: float | None = None
     timing: DeltaTiming | None = None
+    norms: NormHistory | None = None
+    is_on_trial: bool = False
+    suspicion: Suspicion | None = None
     speed: Speed | None = None
     planned_speed: Speed | None = None
     overloads: float = 0.0

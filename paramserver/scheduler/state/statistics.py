@@ -9,7 +9,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from paramserver.base import Count, Histogram
+from paramserver.base import Count
 from paramserver.config import PretrainedLayer, RateValue, TableRunSpec
 from paramserver.scheduler.messages import TimeBreakdown
 from paramserver.scheduler.run_document import TimeBreakdownDocument, TimeDocument
@@ -208,7 +208,7 @@ class PushTotals:
 
     Attributes:
         repeated_examples: Examples whose gradient may have been applied twice (SSP, ASP).
-        staleness: Distribution of staleness in steps.
+        max_lead: The most pushes by which an SSP worker has been ahead of the slowest one.
         versions: The total staleness of all pushes, measured in updates, and the number of slices that
             the sum covers.
         pushes: Numbers of applied, duplicate and rejected pushes.
@@ -216,7 +216,7 @@ class PushTotals:
     """
 
     repeated_examples: Count = 0
-    staleness: Histogram = field(default_factory=Histogram)
+    max_lead: Count = 0
     versions: tuple[Count, Count] = (0, 0)
     pushes: Annotated[list[Count], Field(min_length=3, max_length=3)] = field(
         default_factory=[0, 0, 0].copy

@@ -374,7 +374,7 @@ class Workers:
         worker. A restart of the same worker does not count as another: its device may be faulty.
         """
         step = statistics.steps
-        rate = learning_rate_key(pretraining=statistics.pretrained is not None)
+        rate = learning_rate_key(statistics.spec, pretraining=statistics.pretrained is not None)
         name = stable_name(worker.id.name)
         message = f"{worker.id.name}: {reason}"
         others = [
@@ -388,5 +388,5 @@ class Workers:
             return None
         return (
             f"training diverged at step {step}: {'; '.join([*others, message])}: lower "
-            f"{rate}, or check the data for out-of-range values"
+            f"{rate}, or check the data for out-of-range values{'' if others else ', and that device'}"
         )

@@ -31,6 +31,7 @@ count from, so its floor is the slice's *recent divisor*; see `follow_divisor`. 
 
 Non-trainable state, such as a running variance, is never extrapolated. A delta carries its new values,
 and the slice moves the same fraction of the way to them, so the result lies between two valid values.
+Only a slice's first delta replaces them, because their initial values are arbitrary.
 """
 
 from __future__ import annotations

@@ -214,7 +214,7 @@ class SequencedPush(Work):
             None,
             self.table.buffers.empty(slice_.size),
             learning_rate=message.learning_rate,
-            state_share=share if message.is_delta else None,
+            state_share=(share if slice_.n else 1.0) if message.is_delta else None,
         )
 
     def finish(self, job: Job) -> None:

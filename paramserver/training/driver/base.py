@@ -15,7 +15,6 @@ from paramserver.base import (
     PauseAwareClock,
     announce,
     echo,
-    pluralize,
     root_cause,
 )
 from paramserver.checkpoint import RunLog, open_log
@@ -117,7 +116,6 @@ class BaseDriver(ABC):
         self._announced_wait: str | None = None
         self._unreachable = False
         self._warned_unreachable = False
-        self._warned_idle = False
         self._expiries: set[str] = set()  # over all attempts; see `_stop_if_stalled_again`
         self._is_stalled = False
         self._saver: RunSaver | None = None  # while `_drive` runs
@@ -504,7 +502,7 @@ class BaseDriver(ABC):
             log.info("could not resubmit run %s yet: %s", spec.name, error)
 
     def _warn_about_workers(self, state: RunDocument) -> None:
-        """Warn, once each, about a new kind of device and about workers without a microbatch."""
+        """Warn once about a new kind of device."""
         if state["consistency"] != "bsp":
             return
         kinds = {worker["kind"] for worker in state["workers"].values() if worker["kind"]}
@@ -516,27 +514,6 @@ class BaseDriver(ABC):
                 "that of an uninterrupted run"
             )
             self._device_kinds = frozenset()
-        if not self._warned_idle:
-            note = self._explain_idle_workers(state)
-            if note:
-                self._warned_idle = True
-                echo(note)
-
-    def _explain_idle_workers(self, state: RunDocument) -> str | None:
-        """Return how to use the workers for which a step has no microbatch, if there are any."""
-        workers = len(state["workers"])
-        microbatches = state["microbatches"]
-        if self._spec.elastic_microbatches or workers <= microbatches:
-            return None
-        current, remedy = self._microbatch_settings(microbatches, workers)
-        return (
-            f"{pluralize(workers, 'worker')} but {current}, so some workers are idle; start a "
-            f"run with {remedy} to use all"
-        )
-
-    @abstractmethod
-    def _microbatch_settings(self, current: int, wanted: int) -> tuple[str, str]:
-        """Return the user's settings, as text, for ``current`` and for ``wanted`` microbatches."""
 
     def _record_failure(self, since: float | None, error: ParamserverError) -> float:
         """Record a failed request, and return the time of the first of the consecutive failures.

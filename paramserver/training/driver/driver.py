@@ -12,6 +12,7 @@ from pathlib import Path
 from paramserver.base import (
     Span,
     echo,
+    pluralize,
 )
 from paramserver.checkpoint import BEST_FILE
 from paramserver.config import RunSpec, TableRunSpec
@@ -68,6 +69,7 @@ class Driver(BaseDriver):
         self._solving: asyncio.Task[None] | None = None
         self._follower: FileFollower | None = None
         self._has_adopted = False
+        self._warned_idle = False
         self._growth = HostGrowth()
 
     @property
@@ -203,16 +205,30 @@ class Driver(BaseDriver):
             advice += ": set data.validation = 0.1 to keep the best model"
         return advice
 
+    def _warn_about_workers(self, state: RunDocument) -> None:
+        """Also warn once about workers for which a BSP step has no microbatch."""
+        super()._warn_about_workers(state)
+        if state["consistency"] == "bsp" and not self._warned_idle:
+            note = self._explain_idle_workers(state)
+            if note:
+                self._warned_idle = True
+                echo(note)
+
     def _explain_idle_workers(self, state: RunDocument) -> str | None:
+        """Return how to use the workers for which a step has no microbatch, if there are any."""
         least = self._spec.min_examples
         workers = len(state["workers"])
         used = max(state["batch_size"] // least, 1)
-        if least == 1 or workers <= used:
-            return super()._explain_idle_workers(state)
+        if least > 1 and workers > used:
+            return (
+                f"batch_norm needs {least} examples in a microbatch, so only {used} of {workers} "
+                f"workers can get examples: to use all, pass --batch-size {least * workers}, or use "
+                "layer_norm"
+            )
+        microbatches = state["microbatches"]
+        if self._spec.elastic_microbatches or workers <= microbatches:
+            return None
         return (
-            f"batch_norm needs {least} examples in a microbatch, so only {used} of {workers} workers "
-            f"can get examples: to use all, pass --batch-size {least * workers}, or use layer_norm"
+            f"{pluralize(workers, 'worker')} but train.microbatches = {microbatches}, so some workers "
+            f"are idle; start a run with `--set train.microbatches={workers}` to use all"
         )
-
-    def _microbatch_settings(self, current: int, wanted: int) -> tuple[str, str]:
-        return f"train.microbatches = {current}", f"`--set train.microbatches={wanted}`"

@@ -17,7 +17,7 @@ from paramserver.errors import (
     SlicesLost,
     TryAgain,
 )
-from paramserver.scheduler import RunDocument, microbatches_option
+from paramserver.scheduler import RunDocument
 from paramserver.scheduler.messages import (
     MAX_REASON_CHARS,
     MAX_REASONS,
@@ -132,6 +132,3 @@ class ScriptDriver(BaseDriver):
         if self._commit is not None and self._commit.done():
             self._commit.result()
         super()._check_tenure()
-
-    def _microbatch_settings(self, current: int, wanted: int) -> tuple[str, str]:
-        return f"microbatches={current}", microbatches_option(wanted)

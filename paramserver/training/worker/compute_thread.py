@@ -328,9 +328,11 @@ class ComputeThread:
         Each shard sees only its part of an update. If the check were left to the shards, those with
         a finite part would apply it.
         """
-        if self._checks_finite or not result.finite:
-            return result
-        return await self.run(_measured, result, update)
+        return result if self._checks_finite else await self.measured(result, update)
+
+    async def measured(self, result: StepResult, update: Floats) -> StepResult:
+        """Like `verified`, but also set the ``norm``, and without trusting the device's own check."""
+        return await self.run(_measured, result, update) if result.finite else result
 
     def check_finite(self, result: StepResult, what: str) -> bool:
         """Return True if a result is finite; otherwise put the error into the next report."""

@@ -39,6 +39,7 @@ from paramserver.training.blobs.client import BlobClient
 from paramserver.training.task import Compute, DeviceCompute
 from paramserver.training.worker.bsp.trainer import BspTrainer
 from paramserver.training.worker.compute_thread import ComputeThread, SparseExamples
+from paramserver.training.worker.deltas import DeltaTrainer
 from paramserver.training.worker.diloco import DilocoTrainer
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.ranges import RangeTrainer
@@ -88,7 +89,11 @@ class RunWorker:
         )
         shared = spec, reporter, table, self._prefetcher, self._thread, self._stopwatch
         self._bsp = BspTrainer(*shared, self.shard)
-        self._ranges = RangeTrainer(*shared) if spec.diloco is None else DilocoTrainer(*shared)
+        self._ranges: DeltaTrainer | DilocoTrainer | RangeTrainer
+        if spec.has_async_deltas:
+            self._ranges = DeltaTrainer(*shared)
+        else:
+            self._ranges = RangeTrainer(*shared) if spec.diloco is None else DilocoTrainer(*shared)
         runner = compute.codec_runner() if isinstance(compute, DeviceCompute) else REFERENCE
         table.use_compression(runner)
         self._leaving = False

@@ -25,6 +25,7 @@ from paramserver.errors import (
 from paramserver.rpc import ConnectionPool, RequestMessage
 from paramserver.scheduler.messages import (
     Ack,
+    DeltaNorm,
     Heartbeat,
     Leave,
     MemberProgress,
@@ -81,6 +82,8 @@ class PendingReport:
     full_shard: str | None = None
     member: MemberProgress | None = None
     learning_rate: float | None = None
+    norm: DeltaNorm | None = None
+    outlier: str | None = None
 
     def record_fatal_error(self, error: Exception) -> None:
         """Record for the next report that ``error`` keeps this worker from working on the run."""
@@ -154,7 +157,7 @@ class Reporter:
         self.pending = PendingReport()
         self.activity: str | None = None
         self.has_reported_work = False
-        self.compute_timeout = self.spec.compute_timeout
+        self.compute_timeout = self.spec.timeout
         now = asyncio.get_running_loop().time()
         self._clock = PauseAwareClock(now, 2 * self.spec.timeout)
         self._last_reply = now

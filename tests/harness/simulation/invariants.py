@@ -252,9 +252,9 @@ def check_final_state(
         if state["examples"] > expected or (fault_free and state["examples"] != expected):
             raise InvariantViolation(f"{state['examples']} examples were reported, not {expected}")
         return
-    if spec.table.consistency == "ssp" and state["staleness"]["max"] > spec.staleness:
+    if spec.table.consistency == "ssp" and state["staleness"]["max_lead"] > spec.staleness:
         raise InvariantViolation(
-            f"a worker was {state['staleness']['max']} steps ahead, not {spec.staleness}"
+            f"a worker was {state['staleness']['max_lead']} steps ahead, not {spec.staleness}"
         )
     if state["examples"] != expected:
         raise InvariantViolation(f"{state['examples']} examples were reported, not {expected}")

@@ -18,6 +18,7 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoAuthError
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 
+import paramserver
 from paramserver.cluster.coordination.coordinator import Coordinator
 from paramserver.cluster.coordination.store.ensemble import open_zookeeper
 from paramserver.cluster.coordination.store.interface import SessionState
@@ -31,10 +32,11 @@ from paramserver.errors import (
     Fenced,
     Forbidden,
     NodeExists,
+    NotReady,
     Unavailable,
 )
 from tests.harness.coordination_clusters import put_config
-from tests.harness.zookeeper.server import LocalEnsemble
+from tests.harness.zookeeper.server import LocalEnsemble, ZooKeeperServer, free_ports
 
 T = 4.0
 """The longest session that the servers allow, so that none expires on a busy machine."""
@@ -435,3 +437,19 @@ async def test_leader_overwrites_an_unreadable_outcome(zookeeper: str, path: str
 
     async with store(f"{zookeeper}{path}") as found:
         await leading(found, work)
+
+
+async def test_connect_names_the_limit_on_connections_within_its_timeout(tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    server = ZooKeeperServer(tmp_path, port, tick=200, more=["maxClientCnxns=1"])
+    await asyncio.to_thread(server.start)
+    try:
+        await asyncio.to_thread(server.wait)
+        cluster = ClusterConfig(zookeeper={"address": server.address})
+        first = await open_zookeeper(cluster, timeout=10)
+        with pytest.raises(NotReady, match="after 1 s: .*maxClientCnxns"):
+            async with paramserver.connect(zookeeper=server.address, timeout=1):
+                pass
+        await first.close()
+    finally:
+        await asyncio.to_thread(server.kill)

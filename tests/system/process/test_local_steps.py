@@ -39,3 +39,44 @@ def test_a_worker_without_a_share_becomes_a_spare_and_the_rounds_settle(tmp_path
     assert "setting aside worker-0" in run.stderr
     assert "were lost" not in run.stderr
     assert abs(np.load(tmp_path / "weights.npy") - 1) < 0.1
+
+
+FAULTY_SCRIPT = """
+import pathlib, sys, time
+import numpy as np
+from tests.harness.numpy_scripts.adapter import Model, NumpyRun
+
+is_faulty = "worker-1" in sys.orig_argv and not pathlib.Path("failed").exists()
+is_replacement = "worker-1" in sys.orig_argv and not is_faulty
+run = NumpyRun(model := Model(1))
+open("log.txt", "w").close()
+for step in run.steps(1_000_000):
+    for x in run.split(np.ones((6, 1))):
+        time.sleep(0.005)
+        run.backward(0.0, model.weights - 1)
+    model.weights -= 0.1 * model.gradient
+    if is_faulty and step >= 10:
+        pathlib.Path("failed").touch()
+        model.weights += 1000
+    if step == 0:
+        pathlib.Path("log.txt").write_text("the first step")
+    if is_replacement:
+        pathlib.Path("stop").touch()
+    if run.broadcast(pathlib.Path("stop").exists()):
+        break
+if run.is_main:
+    np.save("weights", model.weights)
+"""
+
+
+def test_a_faulty_worker_is_replaced_and_the_summary_repeats_the_warnings(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(FAULTY_SCRIPT)
+    options = ("--json", "--workers", "3", "--local-steps", "10", "--output", "out")
+    with Running("paramserver", "run", *options, "train.py", cwd=tmp_path, **ENV) as run:
+        code, result = run.finish(120)
+    assert (code, result["restarts"]) == (0, 0), run.stderr
+    assert abs(np.load(tmp_path / "weights.npy") - 1) < 0.1
+    assert "quarantined" in result["turned_away"]["worker-1"]
+    warnings = "\n".join(result["warnings"])
+    assert "were lost with worker-1, because its change on NumPy" in warnings
+    assert "erased some of log.txt: append" in warnings

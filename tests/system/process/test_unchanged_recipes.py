@@ -56,6 +56,7 @@ def test_more_workers_learn_more_than_their_mean(
         ) as running:
             code, result = running.finish(300)
             assert code == 0, running.stderr
+            assert "quarantined" not in running.stderr
         accuracies.append(result["accuracy"])
     print(f"\nmnist on {workers} workers, ten local steps:", *(f"{one:.4f}" for one in accuracies))
     assert statistics.median(accuracies) >= least
@@ -77,6 +78,7 @@ def test_median_accuracy(
                 kill_a_worker_and_the_leading_shard(running)
             code, result = running.finish(300)
             assert code == 0, running.stderr
+            assert "quarantined" not in running.stderr
         times = result["time_breakdown"]["workers"].values()
         assert sum(seconds["compute"] > 0 for seconds in times) == workers
         assert (result["replaced_peers"], result["restarts"]) == (2 * (variant == "kills"), 0)

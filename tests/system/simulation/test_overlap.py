@@ -75,7 +75,7 @@ def test_transfers_are_hidden_behind_compute(
     state = train(consistency, 0.2, 0.08, batch_size=batch_size, staleness=1)
     expected = {"step": 0.2, "compute": 0.2, "network": 0.0, "waiting": 0.0}
     assert per_step(state) == pytest.approx(expected, abs=0.01)
-    assert state["staleness"]["versions_mean"] <= 1, "the weights lack only the previous push"
+    assert state["staleness"]["mean"] <= 1, "the weights lack only the previous push"
 
 
 def test_compute_is_hidden_behind_transfers(train: Train) -> None:
@@ -83,7 +83,7 @@ def test_compute_is_hidden_behind_transfers(train: Train) -> None:
     state = train("asp", 0.4, 1.0)
     expected = {"step": 1.2, "compute": 0.4, "network": 0.8, "waiting": 0.0}
     assert per_step(state) == pytest.approx(expected, abs=0.05)
-    assert state["staleness"]["versions_mean"] <= 1
+    assert state["staleness"]["mean"] <= 1
 
 
 @pytest.mark.parametrize(
@@ -95,7 +95,7 @@ def test_no_overlap_if_weights_must_include_the_last_push(
     state = train(consistency, 1.0, 0.4, **spec)
     expected = {"step": 1.8, "compute": 1.0, "network": 0.8, "waiting": 0.0}
     assert per_step(state) == pytest.approx(expected, abs=0.03)
-    assert state["staleness"]["versions_mean"] == 0
+    assert state["staleness"]["mean"] == 0
 
 
 def test_time_of_a_bsp_worker_without_work_counts_as_waiting(tmp_path: Path) -> None:

@@ -132,7 +132,7 @@ def document() -> dict[str, Any]:
             "learning_rate": 0.05,
             "batch_size": 128,
             "test_metrics": {},
-            "staleness": {"mean": 0.134, "max": 3, "versions_mean": 1.2, "steps": {"0": 9}},
+            "staleness": {"mean": 1.2, "bound": 4, "max_lead": 3},
             "pushes": {"applied": 1412, "duplicate": 3, "rejected": 0},
             "workers": {
                 "peer-0": {

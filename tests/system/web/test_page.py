@@ -197,22 +197,24 @@ async def test_run_section(tab: Tab) -> None:
     assert numbers["Throughput"] == ["19,227", "examples per second"]
     assert numbers["Steps"] == ["1,412", "by 2 workers"]
     assert numbers["Best validation"] == ["0.0899", "loss after epoch 2"]
+    assert numbers["Consistency"] == ["SSP", "a lead of at most 4 pushes"]
+    assert numbers["Staleness"][0] == "1.20"
     await tab.page.locator("#run-section summary").click()
     facts = await tab.numbers("run-facts")
     assert facts["Examples"] == ["180,736 of 300,000, 128 repeated"]
-    assert facts["Staleness"] == ["mean 0.13 steps, max 3"]
     assert facts["Pushes"] == ["1,412, 3 duplicate, 0 rejected"]
     assert await tab.rows("workers") == [
-        ["peer-0", "PoCL, cpu-cascadelake", "90,368", "9,614", "working"],
+        ["peer-0", "PoCL, cpu-cascadelake", "90,368", "50 %", "9,614", "working"],
         [
             "peer-1",
             "NVIDIA H200",
             "90,112",
+            "50 %",
             "9,586",
             "straggling: no progress for 10.1 s",
         ],
-        ["peer-10", "–", "–", "–", "evicted: no heartbeat for 7.1 s"],
-        ["peer-3", "–", "–", "–", "left"],
+        ["peer-10", *4 * "–", "evicted: no heartbeat for 7.1 s"],
+        ["peer-3", *4 * "–", "left"],
     ]
     events = await tab.page.locator("#events li").all_inner_texts()
     assert [event.split("\n") for event in events] == [

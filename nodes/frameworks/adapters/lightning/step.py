@@ -66,6 +66,7 @@ def adapter_options(*, hooks_use_batch: bool, steps_per_update: int) -> AdapterO
         falls_back_to_whole_batches=True,
         saves_after_last_step=True,
         steps_per_update=steps_per_update,
+        accumulation="accumulate_grad_batches={}",
         assumption='a mean over the terms that "loss_weight" counts',
         declaration=(
             'for a mean over tokens or selected targets, return {"loss": loss, "loss_weight": their '

@@ -30,6 +30,7 @@ from paramserver.errors import UserError
 OPTIONS = AdapterOptions(
     falls_back_to_whole_batches=True,
     saves_after_last_step=True,
+    accumulation="gradient_accumulation_steps={}",
     assumption="a mean over the examples or the labels, or over what loss_weight= counts",
     declaration="give prepare() a loss_weight= that returns its divisor, as class weights need",
     split_causes=(

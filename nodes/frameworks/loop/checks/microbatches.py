@@ -5,8 +5,8 @@ declared. The *repeat check* computes that sample twice. If the results differ, 
 meanwhile, the step would depend on which worker computes what. Together they take four probes: the
 sample, its halves, and the sample again.
 
-A check either passes or fails. A split check that has passed runs once more, `SECOND_CHECK_AFTER`
-updates later. Only ``paramserver check`` repeats the checks at further steps.
+A check either passes or fails. A split check that has passed runs once more, after at least
+`SECOND_CHECK_AFTER` updates. Only ``paramserver check`` repeats the checks at further steps.
 
 Every worker runs a check, whichever microbatches it gets, and the `LoopHistory` decides when. With
 fixed microbatches, the verdict and its step are therefore the same for any workers, joins and resumes.
@@ -14,6 +14,7 @@ fixed microbatches, the verdict and its step are therefore the same for any work
 
 from __future__ import annotations
 
+import itertools
 import logging
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator, Mapping
@@ -34,7 +35,7 @@ log = logging.getLogger(__name__)
 MAX_LOSSES = 4
 """The most executions of one loop within a step that are checked as separate losses."""
 SECOND_CHECK_AFTER = 16
-"""The updates between the two split checks. A term of the loss may be zero at the initial weights."""
+"""The fewest updates between the two split checks. A term of the loss may start at zero."""
 _REPEAT_OVERRIDE = ". To train on regardless, pass --warn-only repeat to `paramserver run`"
 _SPLIT_OVERRIDE = "\n`paramserver run --warn-only split` splits anyway, and computes what DDP does"
 
@@ -51,6 +52,7 @@ class _Findings(NamedTuple):
         split: The reason why the split check has failed, with its usual causes, or "".
         accumulators: The unregistered variables that each microbatch changes.
         assumption: See `LoopHistory`.
+        is_postponed: True if the second split check had a sample that is not finite.
     """
 
     coarseness: tuple[int, int]
@@ -58,6 +60,7 @@ class _Findings(NamedTuple):
     split: str
     accumulators: list[str]
     assumption: str
+    is_postponed: bool = False
 
 
 class LoopChecks:
@@ -150,6 +153,9 @@ class LoopChecks:
             return
         findings = _Findings(*min(self._script.exchange(self._label, tuple(own)).values()))
         history = self._history
+        if findings.is_postponed:  # by two steps, so that two tasks in turn are still both checked
+            history.second_checks[self._number] = self._context.step + 2
+            return
         history.repeat_checks = sorted({*history.repeat_checks, self._number})
         if self._probes.halves_sample and self._number in history.split_checks:
             history.second_checks.pop(self._number, None)
@@ -157,7 +163,8 @@ class LoopChecks:
             history.split_checks = sorted({*history.split_checks, self._number})
             history.assumption = findings.assumption
             if not findings.split:
-                delay = SECOND_CHECK_AFTER * self._context.options.steps_per_update
+                # A prime is no multiple of the number of tasks, if a script's tasks take turns.
+                delay = _next_prime(SECOND_CHECK_AFTER * self._context.options.steps_per_update)
                 history.second_checks[self._number] = self._context.step + delay
         self._conclude(findings)
 
@@ -168,6 +175,8 @@ class LoopChecks:
         sample = probes.sample(size)
         whole = yield from probes.first(sample, without_noise=True)
         split = ""
+        if not whole.is_finite:  # a script may skip a rare bad batch
+            return _Findings((-size, whole.precision), "", "", [], "", is_postponed=True)
         # If a lack of memory has since left too few examples to halve, the first verdict stands.
         if size >= 2 * self._context.splitter.min_examples:
             split = yield from self._check_split(sample, whole)
@@ -330,14 +339,18 @@ class LoopChecks:
         history.assumption = ""
 
     def warn_once(self, messages: Mapping[str, str]) -> None:
-        """Log the ``messages`` as one warning, but each key at most once for this loop."""
-        new = [key for key in messages if key not in self._history.warned]
-        if new:
-            self._history.warned += new
-            log.warning(self._describe(messages[key] for key in new))
+        """Log the ``messages`` as warnings, but each key at most once for this loop."""
+        for key, message in messages.items():
+            if key not in self._history.warned:
+                self._history.warned.append(key)
+                log.warning(self._describe([message]))
 
     def _describe(self, messages: Iterable[str]) -> str:
         return f"in the loop at {self._place}, " + "\nAlso, ".join(messages)
+
+
+def _next_prime(least: int) -> int:
+    return next(n for n in itertools.count(least) if all(n % factor for factor in range(2, n)))
 
 
 def _accumulating(*snapshots: Mapping[str, int | None]) -> list[str]:

@@ -50,7 +50,7 @@ class OutlierCheck:
     def note(self, norms: list[float], steps: int) -> NormsNote:
         """Return this worker's note for a round of ``steps``, in which its change has the ``norms``."""
         earlier = [np.multiply(old, growth(steps / length)) for old, length in self._recent]
-        recent = np.fmax.reduce([norms, *earlier]).tolist()
+        recent = np.fmax.reduce([np.asarray(norms), *earlier]).tolist()
         return NormsNote(norms, recent, self._context.backend.description.device)
 
     def find(
@@ -72,9 +72,8 @@ class OutlierCheck:
             for name, multiple in multiples.items()
             if is_outlier(multiple)
         }
-        if 2 * len(outliers) > len(
-            notes
-        ):  # the script is the cause, as with a rate that is too high
+        # If most changes stand out, the script is the cause, as with a rate that is too high.
+        if 2 * len(outliers) > len(notes):
             outliers = {}
         own = self._context.script.group.name
         if own in outliers and self._was_outlier:

@@ -143,7 +143,7 @@ class StepContext:
                 self.backend.learning_rate(),
                 max_microbatches=self.splitter.max_parts(sizes),
             )
-        for topic, message in self.splitter.advice(sizes).items():
+        for topic, message in self.splitter.advice(sizes, self.options.accumulation).items():
             self.warn_once(topic, message)
         self.logged.add_pass(self.passes, means, weights)
         if not math.isfinite(means["loss"]):

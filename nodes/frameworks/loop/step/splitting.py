@@ -138,28 +138,50 @@ class StepSplitter:
             return len(self.spans(counts))
         return sum(max(count // self._enough_examples, 1) for count in counts)
 
-    def advice(self, counts: Sequence[int]) -> dict[str, str]:
-        """Return warnings about batch normalization with batches of these sizes, keyed by topic."""
+    def advice(self, counts: Sequence[int], accumulation: str) -> dict[str, str]:
+        """Return warnings about a step whose batches have these sizes, keyed by topic.
+
+        ``accumulation`` is `AdapterOptions.accumulation`.
+        """
         self._largest_step = max(self._largest_step, sum(counts))
-        is_short = sum(counts) < self._largest_step
-        if not self._normalizes or is_short or self._script.rehearsal is not None:
+        if sum(counts) < self._largest_step or self._script.rehearsal is not None:
             return {}
         advice = {}
-        size = self.pieces(0, self.spans(counts)[0], counts)[0].stop
-        if size < min(BATCH_NORM_EXAMPLES, counts[0]):
-            advice["few examples"] = (
-                f"{_few_examples(size)}: use larger microbatches, or GroupNorm or LayerNorm"
-            )
+        if self._normalizes:
+            size = self.pieces(0, self.spans(counts)[0], counts)[0].stop
+            if size < min(BATCH_NORM_EXAMPLES, counts[0]):
+                advice["few examples"] = (
+                    f"{_few_examples(size)}: use larger microbatches, or GroupNorm or LayerNorm"
+                )
         workers = len(self._script.group.members)
-        used = sum(max(count // BATCH_NORM_EXAMPLES, 1) for count in counts)
-        if used < workers and not (self.is_fixed or self.keeps_batches_whole):
-            batch = BATCH_NORM_EXAMPLES * -(-workers // len(counts))
+        parts = self.max_parts(counts)
+        if self.is_fixed:  # accumulated batches are further parts, but get no further workers
+            parts = min(parts, self._requested or self._script.group.microbatches)
+        if parts < workers:
+            cause, remedy = self._explain_idle_workers(workers, len(counts), accumulation)
             advice["idle workers"] = (
-                f"BatchNorm needs {BATCH_NORM_EXAMPLES} examples in a microbatch, so only {used} of "
-                f"{workers} workers can get examples: to use all, raise the batch size to {batch}, use "
-                f"GroupNorm or LayerNorm, or risk accuracy with --microbatches {workers}"
+                f"{cause}, so only {parts} of {workers} workers can get examples: to use all, {remedy}"
             )
         return advice
+
+    def _explain_idle_workers(
+        self, workers: int, batches: int, accumulation: str
+    ) -> tuple[str, str]:
+        """Return why a step of ``batches`` has fewer microbatches than ``workers``, and a remedy."""
+        accumulate = f"give a step {workers} batches with {accumulation.format(workers)}"
+        if self.keeps_batches_whole:
+            return "each batch stays whole", accumulate
+        if self.is_fixed and (self._requested or self._script.group.microbatches) < workers:
+            remedy = f"raise it to {workers}; if batches must stay whole, also {accumulate}"
+            return "the number of microbatches is fixed", remedy
+        least = self._enough_examples
+        remedy = f"raise the batch size to {least * -(-workers // batches)}"
+        if least != BATCH_NORM_EXAMPLES:
+            return "the step has too few examples", remedy
+        return (
+            f"BatchNorm needs {least} examples in a microbatch",
+            f"{remedy}, use GroupNorm or LayerNorm, or risk accuracy with --microbatches {workers}",
+        )
 
     def spans(self, counts: Sequence[int]) -> list[Span]:
         """Return the parts of a step whose batches have these sizes. A short one has fewer.

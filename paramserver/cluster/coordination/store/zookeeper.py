@@ -223,7 +223,9 @@ class ZooKeeperLink:
             record.refused.setdefault(self._host, asyncio.get_running_loop().time())
             self._connection.end("closed during the handshake")
             raise ConnectionLost(
-                f"ZooKeeper at {self._host} closed the connection during the handshake"
+                f"ZooKeeper at {self._host} closed the connection during the handshake, as it does if "
+                "this host has reached its limit on connections (maxClientCnxns), if it has no "
+                "quorum, or if it expects TLS"
             ) from error
         record.refused.clear()
         if not response.session_id:

@@ -64,7 +64,7 @@ export function renderRun(status) {
   byId("run-progress").value = fraction;
   byId("run-progress").dataset.kind = kind;
   write(byId("run-percent"), done ? "" : `${Math.floor(100 * fraction)} %`);
-  descriptionList("run-numbers", run.follow ? followNumbers(run) : epochNumbers(run));
+  descriptionList("run-numbers", [...(run.follow ? followNumbers(run) : epochNumbers(run)), ...modeNumbers(run)]);
   renderCharts(scoresOf(map(run.follow)).length > 0 ? scoreCharts(run.follow) : epochCharts(run));
   renderWorkers(run, status);
   renderDetails(run);
@@ -142,6 +142,19 @@ function epochNumbers(run) {
     entries.unshift(["Epochs", count(run.epochs), run.total_epochs === 0 ? "done" : `of ${count(run.total_epochs)} done`]);
   }
   return entries;
+}
+
+// Returns how the workers cooperate. Synchronous steps are the default, and need no row of their own.
+function modeNumbers(run) {
+  const isAsync = run.consistency === "ssp" || run.consistency === "asp";
+  if (!isAsync && !isNumber(run.local_steps)) return [];
+  const { mean: staleness, bound } = map(run.staleness);
+  const waits = isNumber(bound) ? `a lead of at most ${count(bound)} pushes` : isAsync ? "asynchronous" : "synchronous rounds";
+  return [
+    ["Consistency", text(run.consistency).toUpperCase(), waits],
+    ...(isNumber(run.local_steps) ? [["Local steps", count(run.local_steps), "between two exchanges"]] : []),
+    ...(isAsync ? [["Staleness", mean(staleness), "pushes since the pull, on average"]] : []),
+  ];
 }
 
 function followNumbers(run) {
@@ -281,12 +294,15 @@ function renderWorkers(run, status) {
     worker: {},
     state: (disabled.has(name) ? "disabled, " : "") + (causes[name] === "left" ? "left" : `evicted: ${text(reason)}`),
   }));
+  const examples = entries(run.workers).reduce((total, [, worker]) => total + worker.examples, 0);
+  const share = (value) => (isNumber(value) ? `${Math.round(100 * value)} %` : DASH);
   table(
     "workers",
     [
       ["Worker", ({ name }) => ({ text: name, href: statusUrl(status, name) })],
       ["Device", ({ worker }) => text(worker.device)],
       ["Examples", ({ worker }) => count(worker.examples), true],
+      ["Share", ({ worker }) => share(worker.examples / examples), true],
       ["Examples/s", ({ worker }) => speed(worker.samples_per_second), true],
       ["State", ({ state }) => state],
     ],
@@ -304,7 +320,6 @@ function renderEvents(run) {
 }
 
 function renderDetails(run) {
-  const staleness = map(run.staleness);
   const pushes = map(run.pushes);
   const saved = map(run.checkpoint);
   const repeated = run.repeated_examples > 0 ? `, ${count(run.repeated_examples)} repeated` : "";
@@ -313,9 +328,7 @@ function renderDetails(run) {
     ["Steps", count(run.steps)],
     ["Examples", `${count(run.examples)}${total}${repeated}`],
     ["Batch size", `${count(run.batch_size)} examples`],
-    ...(isNumber(run.local_steps) ? [["Local steps", count(run.local_steps)]] : []),
     ["Consistency", text(run.consistency).toUpperCase()],
-    ["Staleness", isNumber(staleness.mean) ? `mean ${mean(staleness.mean)} steps, max ${count(staleness.max)}` : DASH],
     ["Pushes", `${count(pushes.applied)}, ${count(pushes.duplicate)} duplicate, ${count(pushes.rejected)} rejected`],
     ["Attempt", count(run.attempt)],
     ["Last checkpoint", text(saved.error ?? saved.directory)],

@@ -25,6 +25,7 @@ from paramserver.scheduler.messages import (
     RoundReport,
     ScriptRecord,
     SnapshotAt,
+    merge_warnings,
 )
 from paramserver.scheduler.state.records import MetricSums, Worker
 
@@ -90,6 +91,7 @@ def record(run: ScriptRun, worker: Worker, progress: MemberProgress, now: float)
     succession.record_gaps(run, progress.main_gaps)  # before a record can take a snapshot
     reasons = dict.fromkeys(run.not_bit_identical + progress.not_bit_identical)
     run.not_bit_identical = list(reasons)[:MAX_REASONS]
+    run.warnings = merge_warnings(run.warnings, progress.warnings)
     for one in progress.records:
         _apply(run, _check_metrics(run, one, now), now)
     if progress.confirmed and worker.id in group.newcomers:
@@ -207,7 +209,7 @@ def snapshot(run: ScriptRun, step: int | None) -> SnapshotAt:
     """
     if run.snapshot is not None and run.snapshot["steps"] == step:
         # These do not come from the source, so they may have arrived after it has saved the state.
-        late = {"not_bit_identical": run.not_bit_identical, "turned_away": run.turned_away}
+        late = {key: getattr(run, key) for key in ("not_bit_identical", "warnings", "turned_away")}
         return SnapshotAt(step, run.snapshot | late)
     return SnapshotAt(step, None, unavailable=True)
 

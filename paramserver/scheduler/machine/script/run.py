@@ -31,6 +31,7 @@ class ScriptRun(BaseRun):
         main_gaps: The steps whose code under ``is_main`` may not have completed. A return to a
             checkpoint repeats the later steps, and so forgets their gaps.
         not_bit_identical: Why the script's result is not bit-identical to that of other runs.
+        warnings: The first of each kind of warning that the workers have logged about the script.
         turned_away: Why each of the script's workers that was turned away had to go, by name.
         tuner: The number of local steps, which the workers choose, or 0 until they have reported one.
     """
@@ -42,6 +43,7 @@ class ScriptRun(BaseRun):
     first_step: int = 0
     main_gaps: list[Gap]
     not_bit_identical: list[str]
+    warnings: list[str]
     turned_away: dict[str, str]
     tuner: LocalStepsTuner
 
@@ -52,6 +54,7 @@ class ScriptRun(BaseRun):
         self.group = WorkerGroup()
         self.main_gaps = []
         self.not_bit_identical = []
+        self.warnings = []
         self.turned_away = {}
         self.tuner = LocalStepsTuner(0)
         self.first_microbatches = spec.microbatches
@@ -111,6 +114,7 @@ class ScriptRun(BaseRun):
             deferred=sorted(peer.name for peer in self.group.deferred),
             main_gaps=self.main_gaps,
             not_bit_identical=reasons,
+            warnings=self.warnings,
             turned_away=self.turned_away,
             lost=self.group.lost,
         )
@@ -123,6 +127,7 @@ class ScriptRun(BaseRun):
             batch_size=self.batch_size,
             main_gaps=self.main_gaps,
             not_bit_identical=self.not_bit_identical,
+            warnings=self.warnings,
             turned_away=self.turned_away,
         ).to_dict()
 
@@ -138,6 +143,7 @@ class ScriptRun(BaseRun):
         self.first_step = saved.steps
         self.main_gaps = saved.main_gaps
         self.not_bit_identical = saved.not_bit_identical
+        self.warnings = saved.warnings
         self.turned_away = saved.turned_away
         self.batch_size = saved.batch_size
         if self.spec.elastic_microbatches:

@@ -37,10 +37,12 @@ class SavedScriptProgress(SavedProgress, SavedScriptTotals):
         batch_size: The most examples that a step has had; 0 before the first step.
         main_gaps: The first and the last step of each gap in the main worker's work.
         not_bit_identical: Why the script's result is not bit-identical to that of other runs.
+        warnings: The first of each kind of warning that the workers have logged about the script.
         turned_away: Why each of the script's workers that was turned away had to go, by name.
     """
 
     batch_size: Count
     main_gaps: Annotated[list[tuple[Count, Count]], Field(max_length=MAX_GAPS)]
     not_bit_identical: Reasons
+    warnings: Reasons
     turned_away: ReasonsByWorker

@@ -9,10 +9,10 @@ calibrated now and then: it computes a microbatch only to measure its speed, so 
 once it is fast enough.
 
 A slow device or a large task is not a fault. The task timeout is `STRAGGLER_FACTOR` times the
-longest recent task of any worker, and at least the run's timeout. An asynchronous delta gets that
-timeout for each of its minibatches. A worker that keeps no other worker waiting, such as the only
-worker, is never a straggler. Nor is a slow link a fault: while heartbeats report that a transfer makes
-progress, the task timeout starts over.
+longest recent task of any worker, and at least the run's timeout. Until a worker's deltas are
+timed, it gets the run's timeout for each minibatch. A worker that keeps no other worker waiting, such
+as the only worker, is never a straggler. Nor is a slow link a fault: while heartbeats report that a
+transfer makes progress, the task timeout starts over.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def permit_pull(run: TableRun, peer: PeerId, step: int, now: float) -> None:
     if worker is not None and worker.assigned_at is None and peer not in run.idle:
         worker.assigned_at = now
     min_step = step if bound.min_step is None else bound.min_step
-    run.statistics.staleness.add(max(step - min_step, 0))
+    run.statistics.max_lead = max(run.statistics.max_lead, step - min_step)
     run.instructions.append(PermitPull(peer, min_step, bound.chain_version))
 
 
@@ -210,8 +210,7 @@ def _task_timeout(run: TableRun) -> float:
     slowest = max((seconds.get(peer.name, 0.0) for peer in run.workers.eligible()), default=0.0)
     if run.spec.has_async_deltas:  # a delta may be far longer than any before it
         slowest = max([slowest, *(deltas.expected_seconds(run, one) for one in run.workers.in_use)])
-    least = run.spec.compute_timeout if run.phase is Phase.TRAIN else run.spec.timeout
-    return max(least, STRAGGLER_FACTOR * slowest)
+    return max(run.spec.timeout, STRAGGLER_FACTOR * slowest)
 
 
 def _evicts_stragglers(run: TableRun) -> bool:

@@ -10,12 +10,13 @@ import math
 from collections.abc import Iterable
 from dataclasses import replace
 
-from paramserver.base import PeerId
+from paramserver.base import STRAGGLER_FACTOR, PeerId
 from paramserver.config import MIN_LOCAL_STEPS
 from paramserver.scheduler.advice import ASYNC_SPEEDUP, StepsLimit, waiting_advice
 from paramserver.scheduler.dispatch.deltas import SLOW_FACTOR, InFlight, Unassigned, size_delta
 from paramserver.scheduler.dispatch.local_steps import computing_share, most_steps
 from paramserver.scheduler.machine.table.run import TableRun
+from paramserver.scheduler.machine.table.suspects import histories_for
 from paramserver.scheduler.messages import TrainRange
 from paramserver.scheduler.state.records import DeltaTiming, Worker
 
@@ -52,20 +53,27 @@ def in_order(run: TableRun, idle: Iterable[PeerId], now: float) -> list[PeerId]:
 def next_delta(run: TableRun, worker: Worker, now: float, *, stopping: bool) -> TrainRange | None:
     """Return an idle worker's next delta, or None if it must wait. If ``stopping``, none is new."""
     steps = _held_steps(run, worker)
-    if not steps and not stopping:
+    if not steps and not stopping and worker.suspicion is None:
         steps = _choose_steps(run, worker, now)
-    if not steps:
+    if not steps or (histories := histories_for(run, worker)) is None:
         return None
     workers = run.workers.enabled_count
     stride = steps * run.batch_size
     task = run.ranges.task_for(worker, stride, workers, run.statistics, stopping=stopping)
-    return None if task is None else replace(task, local_steps=steps, workers=max(workers, 1))
+    if task is None:
+        return None
+    return replace(task, local_steps=steps, workers=max(workers, 1), histories=histories)
 
 
 def expected_seconds(run: TableRun, worker: Worker) -> float:
-    """Return how long a worker's delta in progress should take; 0 if it has none, or is not timed."""
+    """Return how long a worker's delta in progress should take, or 0 if it has none.
+
+    For a worker that is not timed yet, the result lets each minibatch take the run's timeout.
+    """
     steps = _held_steps(run, worker)
-    return worker.timing.seconds(steps) if steps and worker.timing is not None else 0.0
+    if worker.timing is None:
+        return steps * run.spec.timeout / STRAGGLER_FACTOR
+    return worker.timing.seconds(steps) if steps else 0.0
 
 
 def _held_steps(run: TableRun, worker: Worker) -> int:
@@ -77,7 +85,7 @@ def _choose_steps(run: TableRun, worker: Worker, now: float) -> int:
     """Return the number of minibatches in a worker's new delta, or 0 to withhold it."""
     spec = run.spec
     timing = worker.timing
-    peers = [one for one in run.workers.in_use if one is not worker]
+    peers = [one for one in run.workers.in_use if one is not worker and one.suspicion is None]
     if timing is None:  # others could wait long for it at the first validation
         return 1 if peers and spec.validation_examples else spec.local_steps
     others = []

@@ -25,7 +25,7 @@ from paramserver.scheduler.machine.handlers import (
 )
 from paramserver.scheduler.machine.instructions import Answer, QueryResult, SnapshotDue
 from paramserver.scheduler.machine.stragglers import record_stragglers
-from paramserver.scheduler.machine.table import assignment, controls, deltas, follow
+from paramserver.scheduler.machine.table import assignment, controls, deltas, follow, suspects
 from paramserver.scheduler.machine.table.review import review_speed
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
@@ -161,6 +161,7 @@ def _tick(run: TableRun, tick: Tick, now: float) -> None:
         run.end_validation(now)  # the driver is unresponsive: skip the best model rather than hang
     for peer, reason in run.workers.timed_out(now):
         run.evict(peer, reason, now)
+    _quarantine_convicted(run, now)
     fail_without_workers(run, tick, now)
     assignment.reassign(run, now, shards_in_doubt=tick.shards_in_doubt)
     record_stragglers(run, now)
@@ -256,7 +257,7 @@ def _record(run: TableRun, worker: Worker, report: Report, now: float) -> None:
     if pushed and run.spec.has_async_deltas:
         deltas.record_delta(run, worker, report.seconds.compute, now)
         run.statistics.delta_rate = report.learning_rate
-    if report.initialized or calibrated or pushed or report.evaluated:
+    if report.initialized or calibrated or pushed or report.evaluated or report.norm:
         range_pushes = sum(-(-examples // run.stride) for _, _, examples, _ in report.ranges)
         assignment.record_completion(run, worker, range_pushes, now)
     if calibrated:
@@ -276,6 +277,9 @@ def _record(run: TableRun, worker: Worker, report: Report, now: float) -> None:
         run.needs_scheduling = True
     if report.progress is not None and run.in_bsp:
         _record_steps(run, worker, report, report.progress, now)
+    if report.norm is not None:
+        suspects.record_norm(run, worker, report, now)
+        _quarantine_convicted(run, now)
     if report.ranges:
         run.ranges.bound.chain_version = max(run.ranges.bound.chain_version, report.chain_version)
     for number, position, examples, sums in report.ranges:
@@ -283,15 +287,20 @@ def _record(run: TableRun, worker: Worker, report: Report, now: float) -> None:
     for number, examples, sums, weight in report.evaluated:
         run.range_evaluated(worker, number, MetricSums(examples, sums, weight), now)
     if report.non_finite_error is not None:
-        _record_non_finite(run, worker, report.non_finite_error, now)
+        _quarantine(run, worker, report.non_finite_error, now)
     if report.full_shard is not None:
         run.fail(ShardFull(report.full_shard), now)
     if report.fatal_error is not None:
         evict_failed(run, worker.id, FatalError(report.fatal_cause, report.fatal_error), now)
 
 
-def _record_non_finite(run: TableRun, worker: Worker, reason: str, now: float) -> None:
-    """Evict a worker whose result was NaN or infinite, and fail the run if it has diverged.
+def _quarantine_convicted(run: TableRun, now: float) -> None:
+    for worker, reason in suspects.convicted(run):
+        _quarantine(run, worker, reason, now)
+
+
+def _quarantine(run: TableRun, worker: Worker, reason: str, now: float) -> None:
+    """Evict a worker whose result was not finite or an outlier, and fail the run if it has diverged.
 
     A follow run outlives a bad file, and needs its workers afterwards. It therefore bans a worker only
     for a second such result that no other worker has confirmed.

@@ -186,6 +186,7 @@ class TableRun(BaseRun):
             pretraining=layer.name if layer is not None else None,
             test_metrics=self.statistics.test.means(),
             pushes=self.statistics,
+            staleness_bound=self.spec.staleness if self.spec.table.consistency == "ssp" else None,
             local_steps=None if self.spec.mode == "gradient" else self.tuner.steps,
             follow=self.follow.dump(self.step.file) if self.follow is not None else None,
             save_best=save_best,
@@ -328,6 +329,12 @@ class TableRun(BaseRun):
         if stopping or epochs:
             self._after_update(bool(epochs), now)
 
+    def release(self, worker: Worker, now: float) -> None:
+        """Take back an SSP or ASP assignment, of which the worker will push nothing more."""
+        self.ranges.release(worker)
+        self.reschedule()
+        self._end_if_drained(now)
+
     def _after_update(self, epoch_done: bool, now: float) -> None:
         """Decide what the run does after a weight update: train on, validate, finish or fail.
 
@@ -469,7 +476,7 @@ class TableRun(BaseRun):
         elif not math.isfinite(total.loss):
             what = f"the {evaluation.split} loss after epoch {epochs} is {total.loss}"
             pretraining = 0 < epochs <= self.spec.pretraining_epochs
-            rate = learning_rate_key(pretraining=pretraining)
+            rate = learning_rate_key(self.spec, pretraining=pretraining)
             error = f"training diverged: {what}: lower {rate}"
             self.fail_diverged(error, now)
         elif evaluation.split == "validation":

@@ -24,16 +24,6 @@ from paramserver.scheduler.state.records import BoundedValidation
 
 
 @dataclass(frozen=True)
-class SavedHistogram:
-    """The stored form of `Histogram`."""
-
-    counts: dict[Count, Count]
-    sum: Count
-    total: Count
-    max: Count
-
-
-@dataclass(frozen=True)
 class _SavedEpoch:
     assigned: Count
     sums: SavedSums
@@ -83,7 +73,7 @@ class SavedPushTotals:
     """The stored form of `PushTotals`."""
 
     repeated_examples: Count
-    staleness: SavedHistogram
+    max_lead: Count
     versions: tuple[Count, Count]
     pushes: Annotated[list[Count], Field(min_length=3, max_length=3)]
     minibatches: Count = 0

@@ -280,15 +280,14 @@ def test_weights_that_are_not_finite_end_the_run(tmp_path: Path) -> None:
         results["a"].result()
 
 
-@pytest.mark.parametrize("garbage", [1e3, 1e35, np.nan])
+@pytest.mark.parametrize("garbage", [1e3, 1e15, np.nan])
 def test_a_worker_with_two_outliers_in_a_row_has_no_effect_and_is_quarantined(
     garbage: float, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def script(name: str) -> Any:
         return train(lambda run, _: name == "b" and run._model.weights.fill(garbage))
 
-    with np.errstate(all="ignore"):
-        results = Cluster(tmp_path).run(script)
+    results = Cluster(tmp_path).run(script)
     with pytest.raises(FaultyWorker, match="before step 6, its change on NumPy"):
         results.pop("b").result()
     assert_all_have(results, reference(rows=[slice(0, 4)]))

@@ -54,3 +54,22 @@ def test_a_new_directory_may_be_erased_by_the_next_start(
     erasures.end_setup()
     Path("out/best.pt").write_text("weights")
     assert (erasures.describe_loss() is None) == has_existed
+
+
+def test_the_set_up_reports_what_it_has_left_smaller(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("log.txt").write_text("loss\n0.9\n")
+    Path("settings.json").write_text("{}")
+    Path(".lock").write_text("1234")
+    erasures = Erasures()
+    for name, text in (("log.txt", "loss\n"), ("settings.json", "{}"), (".lock", "")):
+        erasures.audit("open", (name, "w", os.O_TRUNC | os.O_CREAT))
+        Path(name).write_text(text)
+    erasures.audit("open", ("scratch", "x", os.O_EXCL | os.O_CREAT))
+    Path("scratch").write_text("temporary")
+    erasures.audit("os.remove", ("scratch", -1))
+    Path("scratch").unlink()
+    assert erasures.end_setup() == ["log.txt"]
+    assert erasures.end_setup() == []

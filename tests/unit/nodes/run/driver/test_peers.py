@@ -154,6 +154,7 @@ def test_resume_options_reproduce_the_launch_settings() -> None:
         "--on slurm --gpus 1.0 --memory 1536M --cpus 4 --set launch.slurm.partition=7"
     )
     assert resume_options(digits()) == ()
+    assert resume_options(digits(), None, Path("cluster.toml")) == ("--config", "cluster.toml")
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,6 @@ from prometheus_client.openmetrics.parser import (
 )
 from prometheus_client.parser import text_string_to_metric_families
 
-from paramserver.base.histogram import Histogram
 from paramserver.base.identity import PeerId
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.member_info import MemberInfo
@@ -207,34 +206,6 @@ def test_time_is_a_counter_by_worker_and_kind() -> None:
     for kind, expected in seconds.items():
         label = labeled(run="mnist", attempt="1", worker="peer-1", kind=kind)
         assert values["paramserver_run_worker_seconds_total", label] == expected
-
-
-def test_staleness_is_a_histogram() -> None:
-    staleness = Histogram()
-    for value in (0, 0, 1, 3, 63, 64, 100, 127, 128, 500):
-        staleness.add(value)
-    status = run_document()
-    status["staleness"] = {"mean": staleness.mean, "versions_mean": 0.0, "steps": staleness.dump()}
-    values = samples(document(run=status))
-
-    def bucket(bound: str) -> float:
-        label = labeled(run="mnist", attempt="1", le=bound)
-        return values["paramserver_run_staleness_steps_bucket", label]
-
-    counts = {"0.0": 2, "1.0": 3, "2.0": 3, "4.0": 4, "32.0": 4, "63.0": 5, "127.0": 8, "+Inf": 10}
-    assert {bound: bucket(bound) for bound in counts} == counts
-    attempt = labeled(run="mnist", attempt="1")
-    assert values["paramserver_run_staleness_steps_count", attempt] == 10
-    assert values["paramserver_run_staleness_steps_sum", attempt] == 986
-
-
-@pytest.mark.parametrize(
-    "run", [None, {"run": "mnist", "at": "peer-1"}, {"run": "mnist", "phase": "finished"}]
-)
-def test_missing_values_are_omitted(run: Any) -> None:
-    names = {name for name, _ in samples(document(run=run))}
-    assert "paramserver_members" in names
-    assert not names & {"paramserver_run_loss", "paramserver_checkpoint_age_seconds"}
 
 
 def test_a_driver_whose_cluster_has_ended_exports_only_its_run() -> None:

@@ -274,12 +274,17 @@ def run_with_one_delta_per_epoch() -> TableRun:
     return run
 
 
-def test_a_delta_gets_the_timeout_for_each_of_its_minibatches() -> None:
+@pytest.mark.parametrize(("step_seconds", "allowed"), [(0.1, TIMEOUT), (5.0, 60.0)])
+def test_a_delta_gets_the_timeout_or_three_times_its_usual_time(
+    step_seconds: float, allowed: float
+) -> None:
     run = run_with_one_delta_per_epoch()
+    for worker in run.workers.in_use:
+        worker.timing = DeltaTiming(step=step_seconds, exchange=0.0)
     assert isinstance(request_work(run, A, 0.0), TrainRange)
     assert request_work(run, B, 0.0) is None
-    assert reassign(run, 39.9) == {}
-    assert set(reassign(run, 40.1)) == {A}
+    assert reassign(run, allowed - 0.1) == {}
+    assert set(reassign(run, allowed + 0.1)) == {A}
 
 
 def test_workers_do_not_take_turns_at_the_only_delta_of_an_epoch() -> None:

@@ -158,7 +158,7 @@ def test_ssp_bound_considers_only_assignment_holders() -> None:
     assert request_pull(run, A, 3, 0.0) is None, "its own iterations count too"
     apply_event(run, report(A, ranges=[(fast.assignment, 16, 16, SUMS)]), 0.0)
     assert request_pull(run, A, 3, 0.0) == 3, "without an assignment there is nothing to wait for"
-    assert run.statistics.staleness.max == 2
+    assert run.statistics.max_lead == 2
 
 
 def test_disconnect_shortens_the_heartbeat_timeout() -> None:

@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 36, "d79eaff8b73eb1a3eef82491beb0507c0595473dfb58b9c4240458be70bf9b67"
+STATES = 37, "7630d0a6fe17348960dcdad2b3f9554bae0165bdef0079ad2d08c590aebe156b"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 

@@ -54,9 +54,9 @@ def in_two_parts(group: LocalGroup | None = None) -> Any:
     return new_script(group)
 
 
-def test_only_the_first_step_and_step_16_have_probes() -> None:
+def test_only_the_first_step_and_step_17_have_probes() -> None:
     with script_with():
-        assert count_probes(34) == [4, *[0] * 15, 3, *[0] * 17]
+        assert count_probes(34) == [4, *[0] * 16, 3, *[0] * 16]
     with script_with():
         assert count_probes(18, microbatches=1) == [2, *[0] * 17]
 
@@ -129,20 +129,20 @@ def test_the_limit_of_a_newcomer_also_triggers_the_check_of_a_later_loop(tmp_pat
 
 
 def with_late_sum(**options: Any) -> list[int]:
-    """Like `train`, for 18 steps of a loss that is a mean only in the first one."""
+    """Like `train`, for 19 steps of a loss that is a mean only in the first one."""
     run = NumpyRun(Model(1), **options)
-    return train(run, lambda: run.step > 0, steps=18)
+    return train(run, lambda: run.step > 0, steps=19)
 
 
-@pytest.mark.parametrize("join", [("prepare", 1), ("step", 9), ("step", 16), ("loop_end", 1)])
-def test_a_failure_in_step_16_keeps_the_batches_whole_in_all_workers(
+@pytest.mark.parametrize("join", [("prepare", 1), ("step", 9), ("step", 17), ("loop_end", 1)])
+def test_a_failure_in_step_17_keeps_the_batches_whole_in_all_workers(
     join: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     workers = Threads(tmp_path, b=join).run(lambda _: with_late_sum(microbatches=2))
     counts = workers["a"].result()
-    assert counts == [2] * 16 + [1] * 2
+    assert counts == [2] * 17 + [1] * 2
     assert workers["b"].result() == counts[-len(workers["b"].result()) :]
-    assert "steps 0 to 15 may have been wrong, and each batch stays whole" in caplog.text
+    assert "steps 0 to 16 may have been wrong, and each batch stays whole" in caplog.text
 
 
 def test_the_second_check_also_runs_within_a_round_of_diloco(tmp_path: Path) -> None:
@@ -150,32 +150,32 @@ def test_the_second_check_also_runs_within_a_round_of_diloco(tmp_path: Path) -> 
     for worker in threads.workers.values():
         worker.settings = load_script_config(["mode=diloco", "train.local_steps=10"], {})
     for outcome in threads.run(lambda _: with_late_sum()).values():
-        assert outcome.result()[15:] == [2, 1, 1]
+        assert outcome.result()[16:] == [2, 1, 1]
 
 
 def test_the_second_check_outlasts_a_worker_that_dies_in_it(tmp_path: Path) -> None:
     def script(name: str) -> list[int]:
         def is_sum() -> bool:
-            if (name, run.step) == ("a", 16):
+            if (name, run.step) == ("a", 17):
                 raise OSError("killed")
             return run.step > 0
 
         run = NumpyRun(Model(1), microbatches=2)
-        return train(run, is_sum, steps=18)
+        return train(run, is_sum, steps=19)
 
-    assert Threads(tmp_path, b=("prepare", 1)).run(script)["b"].result() == [2] * 16 + [1] * 2
+    assert Threads(tmp_path, b=("prepare", 1)).run(script)["b"].result() == [2] * 17 + [1] * 2
 
 
 def test_a_resume_has_the_verdict_of_the_second_check_unless_it_overrides_it(
     tmp_path: Path,
 ) -> None:
     with new_script(first := SavingGroup(tmp_path)):
-        assert with_late_sum(microbatches=2)[15:] == [2, 1, 1]
-    with new_script(SavingGroup(start=first.saved[15])):
+        assert with_late_sum(microbatches=2)[16:] == [2, 1, 1]
+    with new_script(SavingGroup(start=first.saved[16])):
         assert with_late_sum(microbatches=2) == [2, 1, 1]
-    with new_script(SavingGroup(start=first.saved[17])):
+    with new_script(SavingGroup(start=first.saved[18])):
         assert with_late_sum(microbatches=2) == [1]
-    overriding = SavingGroup(start=first.saved[17])
+    overriding = SavingGroup(start=first.saved[18])
     overriding.settings = load_script_config([], {"warn_only": ["split"]})
     with new_script(overriding):
         assert with_late_sum(microbatches=2) == [2]
@@ -183,8 +183,8 @@ def test_a_resume_has_the_verdict_of_the_second_check_unless_it_overrides_it(
 
 def test_warn_only_covers_the_second_check(caplog: pytest.LogCaptureFixture) -> None:
     with script_with('warn_only=["split"]'):
-        assert with_late_sum(microbatches=2) == [2] * 18
-    assert "steps 0 to 15 may have been wrong, and the result depends" in caplog.text
+        assert with_late_sum(microbatches=2) == [2] * 19
+    assert "steps 0 to 16 may have been wrong, and the result depends" in caplog.text
 
 
 def test_steps_that_were_not_split_are_not_blamed(caplog: pytest.LogCaptureFixture) -> None:
@@ -197,18 +197,18 @@ def test_steps_that_were_not_split_are_not_blamed(caplog: pytest.LogCaptureFixtu
 def test_a_loop_that_begins_late_is_checked_again_too(caplog: pytest.LogCaptureFixture) -> None:
     with in_two_parts():
         run = NumpyRun(Model(1))
-        for batch in run.steps([X] * 37):
+        for batch in run.steps([X] * 38):
             for x in batch if run.step >= 20 else ():
                 run.backward(0.0, x.sum(0) if run.step > 20 else x.mean(0))
     # The run does not count the first 20 iterations as steps, because they have trained nothing.
-    assert "steps 0 to 15 may have been wrong" in caplog.text
+    assert "steps 0 to 16 may have been wrong" in caplog.text
 
 
 def test_the_blamed_steps_count_those_of_earlier_phases(caplog: pytest.LogCaptureFixture) -> None:
     with in_two_parts():
         train(NumpyRun(Model(1)), lambda: False, steps=5)
         with_late_sum()
-    assert "steps 5 to 20 may have been wrong" in caplog.text
+    assert "steps 5 to 21 may have been wrong" in caplog.text
 
 
 def test_a_limit_of_one_example_does_not_fail_the_second_check() -> None:
@@ -217,7 +217,7 @@ def test_a_limit_of_one_example_does_not_fail_the_second_check() -> None:
         run = NumpyRun(Model(1))
         train(run, steps=2)
         group.memory.found = [SizeLimit(group.name, "numpy", 1, 0)]
-        assert train(run, steps=16) == [16] * 16
+        assert train(run, steps=17) == [16] * 17
 
 
 def test_a_rehearsal_repeats_the_checks() -> None:
@@ -369,3 +369,38 @@ def test_a_sketch_is_linear_and_keeps_norms(is_sparse: bool, rng: np.random.Gene
     first, second = rng.standard_normal((2, 700, 16), np.float32)
     np.testing.assert_allclose(of(first + second), of(first) + of(second), atol=1e-4)
     assert np.linalg.norm(of(first)) == pytest.approx(np.linalg.norm(first), rel=0.2)
+
+
+def test_both_of_two_tasks_in_turn_are_checked_even_after_a_bad_batch(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    with in_two_parts():
+        run = NumpyRun(Model(1))
+        parts = []
+        for batch in run.steps([X] * 21):
+            for x in batch:
+                gradient = x.sum(0) if run.step % 2 else x.mean(0)
+                run.backward(np.inf if run.step == 17 else gradient[0], gradient)
+            parts.append(len(batch.outputs))
+    assert parts == [2] * 19 + [1, 1]
+    assert "steps 0 to 18 may have been wrong" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("options", "examples", "warning"),
+    [
+        ({"options": AdapterOptions(splits_batches=False)}, 16, "whole, so only 1 .* accumulate=3"),
+        ({"microbatches": 2}, 16, "is fixed, so only 2 .* raise it to 3"),
+        ({}, 2, "only 2 of 3 workers .* raise the batch size to 3"),
+        ({}, 3, None),
+    ],
+)
+def test_fewer_microbatches_than_workers_get_a_warning_with_a_remedy(
+    options: dict[str, Any], examples: int, warning: str | None
+) -> None:
+    with script_with():
+        run = NumpyRun(Model(1), **options)
+        with mock.patch.object(run._script.group, "members", ("a", "b", "c"), create=True):
+            context = run._context
+            advice = context.splitter.advice([examples], context.options.accumulation)
+    assert re.search(warning or "^$", "".join(advice.values()))

@@ -154,7 +154,7 @@ def test_the_second_check_does_not_end_a_run_whose_fixed_microbatches_fit() -> N
 
     microbatches, messages = search_for_size(script)
     assert microbatches == 16
-    assert "in step 16 with 2 examples at a time in a check" in messages[-1]
+    assert "in step 17 with 2 examples at a time in a check" in messages[-1]
 
 
 def test_limit_outlives_a_resume_unless_the_script_sets_its_own(tmp_path: Path) -> None:
