@@ -295,6 +295,10 @@ class Daemon:
         waiting = (DaemonRole.RECEIVING, DaemonRole.CANDIDATE)
         while lifecycle.role in waiting:
             await self._changes.until(lambda: lifecycle.role not in waiting, POLL_INTERVAL)
+        if self._runner is not runner:
+            # A later term has ended the wait. With this term's mark, the copy would outrank better
+            # ones, and two candidates could then depose each other forever.
+            return
         await self._run_until(runner.run(), lambda: lifecycle.role is DaemonRole.RESIGNED)
 
     async def _run_until(

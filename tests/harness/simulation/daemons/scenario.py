@@ -440,11 +440,14 @@ class Story:
         await asyncio.sleep(lag)
         tenure = max(world.steps)
         world.driver_host.power_off()
+        await asyncio.sleep(CLUSTER.recovery_timeout)  # a checkpoint in transit must not arrive
         for host in self._others:
             host.room = math.inf
-        await asyncio.sleep(lag - CLUSTER.recovery_timeout)
+        await asyncio.sleep(lag - 3 * CLUSTER.recovery_timeout)
         world.check(max(world.steps) == tenure, "a stale copy was used without a wait")
         await self._first_step_after(tenure, lag)
+        # Until then, the hosts remember the newer checkpoint, and a further loss means a further wait.
+        await self._until("the run to catch up", lambda: not self._is_catching_up, 300.0)
 
     async def removed_winner(self) -> None:
         """The user removes a host without knowing that it was elected. The run leaves that host."""
@@ -593,8 +596,12 @@ class Story:
         try:
             await self._in_command(command.failover.confirm_end())
         except TryAgain:
+            world.detach()
             for host in world.hosts.values():
                 host.signal()
+            await asyncio.sleep(
+                LONG
+            )  # the command waits while a new driver stops with a checkpoint
         world.detach()
         steps = sum(map(len, world.steps.values()))
         await asyncio.sleep(2 * LONG)
