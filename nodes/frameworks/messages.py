@@ -167,6 +167,7 @@ class ReportScript(RequestMessage[ScriptDirective]):
         claims_main: True if its script asks, before it joins, whether it will be the main worker.
         has_started: True once it has the project's files, and runs the script.
         stall: Set if its script has not called the run for ``cluster.timeout``.
+        is_in_main_code: True if its script has read ``is_main`` since its last call of the run.
     """
 
     run: Name
@@ -183,6 +184,7 @@ class ReportScript(RequestMessage[ScriptDirective]):
     claims_main: bool = False
     has_started: bool = False
     stall: Stall | None = None
+    is_in_main_code: bool = False
 
 
 class StateInfo(NamedTuple):

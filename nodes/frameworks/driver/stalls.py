@@ -81,8 +81,8 @@ class StallMonitor:
         """Forget the expiries whose restarts have helped.
 
         A restart has helped if the run still reaches new steps ``cluster.progress_timeout`` later.
-        That proves nothing for the main worker, because its successor skips the code that it was in,
-        such as a validation.
+        That proves nothing for code under ``is_main``, such as a validation, because the main worker's
+        successor skips it.
         """
         if step <= self._furthest_step:
             return
@@ -119,7 +119,7 @@ class StallMonitor:
                 for time, place, step, _ in self._expiries
                 if time < now - stall.seconds
             )
-            lasts = report.main and stall.place != FROZEN
+            lasts = report.main and report.is_in_main_code and stall.place != FROZEN
             self._expiries.append(_Expiry(now, stall.place, report.step, lasts))
         options = "cluster.progress_timeout"
         if stall.seconds < self._config.cluster.progress_timeout:

@@ -214,6 +214,7 @@ class ClusterGroup:
             note = partial(self._member.main_role.note_code, has_variables=has_variables)
             self._calls.append(note)
             self._noted.add(has_variables)
+            self._worker.is_in_main_code = True
 
     def note_variables_shared(self) -> None:
         """See `Group.note_variables_shared`."""
@@ -460,6 +461,7 @@ class ClusterGroup:
         self.watchdog.record_progress()
         self._calls.append(call)
         self._noted.clear()
+        self._worker.is_in_main_code = False
         if wake and not self._is_awake:
             self._is_awake = True
             self._worker.call_soon(self._drain)

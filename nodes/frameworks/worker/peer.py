@@ -64,6 +64,7 @@ class WorkerPeer:
         memory: The workers' limits on their microbatches.
         watchdog: Measures the time since the script has last called its run.
         stalled_step: See `ScriptDirective`.
+        is_in_main_code: See `ReportScript`. The script's thread sets it.
         dismissal: How the script must end, once that has been decided.
         on_join: Called on the script's thread once it has joined the other workers.
         on_report: Called on the peer's thread with each report, and with the driver's reply.
@@ -84,6 +85,7 @@ class WorkerPeer:
         self.memory = MemoryLimits()
         self.watchdog = Watchdog()
         self.stalled_step = SETUP
+        self.is_in_main_code = False
         self.dismissal: ScriptEnd | None = None
         self.on_join: Callable[[], None] = lambda: None
         self.on_report: Callable[[ReportScript, ScriptDirective], None] = lambda *_: None
@@ -392,6 +394,7 @@ class WorkerPeer:
             claims_main=claims_main,
             has_started=self.has_started,
             stall=self._check_progress(),
+            is_in_main_code=self.is_in_main_code,
         )
         async with self._sending:
             directive = await self._link.request(report, body)

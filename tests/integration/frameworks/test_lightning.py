@@ -190,7 +190,7 @@ def test_lightning_in_batch_negatives(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_the_second_split_check_waits_for_updates(caplog: pytest.LogCaptureFixture) -> None:
-    """Each batch is a step of the run here, so its step 16 follows only five updates."""
+    """Each batch is a step of the run here, so its step 17 follows only five updates."""
 
     class LateSum(Classifier):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
@@ -198,8 +198,8 @@ def test_the_second_split_check_waits_for_updates(caplog: pytest.LogCaptureFixtu
             return cross_entropy(self(batch), batch[1], reduction=reduction)
 
     options = {"accumulate_grad_batches": 3, "max_epochs": 1}
-    execute(lambda strategy: fit(strategy, LateSum(), loader(400, 8), **options))
-    assert "steps 0 to 47 may have been wrong" in caplog.text
+    execute(lambda strategy: fit(strategy, LateSum(), loader(448, 8), **options))
+    assert "steps 0 to 52 may have been wrong" in caplog.text
 
 
 def test_lightning_hook_cuts_collated_batch(caplog: pytest.LogCaptureFixture) -> None:

@@ -183,7 +183,7 @@ def test_halves_of_equal_weight_do_not_hide_ignored_targets() -> None:
 
 
 @pytest.mark.parametrize("reduce", [torch.sum, torch.mean])
-def test_a_term_that_starts_at_zero_is_checked_in_step_16(
+def test_a_term_that_starts_at_zero_is_checked_in_step_17(
     reduce: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     def loss(x: Any, y: Any) -> Any:
@@ -200,7 +200,7 @@ def test_a_term_that_starts_at_zero_is_checked_in_step_16(
         for x, y in batch:
             run.backward(loss(x, y))
     assert_gradient(model, loss(*batches[-1]))
-    assert ("steps 0 to 15 may have been wrong" in caplog.text) == (reduce is torch.sum)
+    assert ("steps 0 to 16 may have been wrong" in caplog.text) == (reduce is torch.sum)
 
 
 def test_a_loss_scale_that_overflows_hides_nothing() -> None:

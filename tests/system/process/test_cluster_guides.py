@@ -164,7 +164,7 @@ def test_operations_guide(tmp_path: Path) -> None:
         terminal.wait_until(lambda: all_peers_logged("is unreachable"))
         (address,) = re.findall(r"listening on (\S+)", (lab / "shard-1.log").read_text())
         output = terminal.enter(f"{status.strip()} --join {address}")
-        assert re.search(r"5 peers, degraded.*: session suspended", output, re.DOTALL)
+        assert re.search(r"4 peers and 1 driver, degraded.*: session suspended", output, re.DOTALL)
         terminal.enter(start_zookeeper)
         terminal.wait_until(lambda: all_peers_logged("is reachable again"))
         assert all_peers_logged("is in progress")

@@ -412,7 +412,7 @@ async def test_html_in_values_is_escaped(tab: Tab) -> None:
     await tab.expect_text("#subtitle", f"Run on cluster {XSS_PAYLOAD}, seen from {XSS_PAYLOAD}")
     await tab.expect_text("#run-phase", "constructor")
     await tab.expect_text("#run-error", XSS_PAYLOAD)
-    assert (await tab.rows("workers"))[2][0::4] == [
+    assert (await tab.rows("workers"))[2][0::5] == [
         f"{XSS_PAYLOAD}peer-10",
         f"evicted: {XSS_PAYLOAD}",
     ]

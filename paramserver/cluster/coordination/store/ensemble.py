@@ -13,7 +13,11 @@ from pathlib import Path
 from paramserver.base import Clock, connect_to, regular_file_size
 from paramserver.cluster.coordination.store.interface import StoreLink
 from paramserver.cluster.coordination.store.session import CoordinationStore
-from paramserver.cluster.coordination.store.zookeeper import ZooKeeperCredentials, ZooKeeperLink
+from paramserver.cluster.coordination.store.zookeeper import (
+    CLOSE_CAUSES,
+    ZooKeeperCredentials,
+    ZooKeeperLink,
+)
 from paramserver.cluster.coordination.store.zookeeper_connection import SessionRecord
 from paramserver.config import (
     ClusterConfig,
@@ -63,6 +67,8 @@ class EnsembleDialer:
                 why = f"{host}:{port}: {getattr(error, 'strerror', None) or error}"
                 if isinstance(error, TimeoutError):
                     why = f"{host}:{port}: no connection within {share:.1f} s"
+                elif isinstance(error, ConnectionResetError | BrokenPipeError):
+                    why = f"{host}:{port} has reset the connection, {CLOSE_CAUSES}"
                 self.record.refused.pop(f"{host}:{port}", None)
                 continue
             return ZooKeeperLink(

@@ -78,6 +78,12 @@ DELETED = 2
 CHANGED = 3
 CHILDREN = 4
 
+CLOSE_CAUSES = (
+    "as it does if this host has reached its limit on connections (maxClientCnxns), if it has no "
+    "quorum, or if it expects TLS"
+)
+"""Why a server closes a connection that it has just accepted."""
+
 
 @dataclass(frozen=True, slots=True)
 class ZooKeeperCredentials:
@@ -223,9 +229,7 @@ class ZooKeeperLink:
             record.refused.setdefault(self._host, asyncio.get_running_loop().time())
             self._connection.end("closed during the handshake")
             raise ConnectionLost(
-                f"ZooKeeper at {self._host} closed the connection during the handshake, as it does if "
-                "this host has reached its limit on connections (maxClientCnxns), if it has no "
-                "quorum, or if it expects TLS"
+                f"ZooKeeper at {self._host} closed the connection during the handshake, {CLOSE_CAUSES}"
             ) from error
         record.refused.clear()
         if not response.session_id:

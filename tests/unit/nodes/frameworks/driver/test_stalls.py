@@ -21,7 +21,8 @@ def test_progress_in_between_excuses_only_a_worker_whose_code_the_others_ran(is_
         roster.record(report("a", number, step=step), SCRIPT, now - 200)
         monitor.check(now - 200, is_stopping=False)
         roster.record(report("b", step=step), None, now)
-        stalled = report("a", number, step=step, main=is_main, stall=Stall(100, "train.py:9"))
+        stall = Stall(100, "train.py:9")
+        stalled = report("a", number, step=step, main=True, is_in_main_code=is_main, stall=stall)
         roster.record(stalled, SCRIPT, now)
         monitor.check(now, is_stopping=False)
     assert ("raise cluster.progress_timeout" in str(roster.error)) == is_main
