@@ -18,6 +18,7 @@ import math
 import statistics
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from paramserver.base.wording import pluralize
 from paramserver.errors import NotReady
@@ -121,7 +122,7 @@ async def _compare(
     seeds = settings.rounds_or(SEEDS, quick=1)
     async with Trainer(settings, journal, workload, hosts) as trainer:
         alone = Side(trainer.alone, 0)
-        ours = Side(trainer.together, scenario.first)
+        ours = Side(partial(trainer.together, scenario.keys), scenario.first)
         for seed in range(1, seeds + 1):
             reporter.show_progress(scenario.name, seed, seeds)
             for title, side in (("one host", alone), (f"{len(hosts.speeds)} hosts", ours)):
@@ -195,6 +196,7 @@ SUITE = Suite(
     "the time until asynchronous training reaches a fixed quality, on several hosts vs. on one",
     (
         "ours has consistency=asp and otherwise its defaults, with two replicas and TLS",
+        "compressed: ours has int8 at r1 and otherwise int4, and pushes deltas or uses DiLoCo",
         "a paced host computes, then waits for its pace; rN: a link sends the model in N steps",
         "a run has the recipe's schedule scaled to fit, but the same warm-up; only its end is tested",
         "seconds of training, interpolated between two lengths; each round has its own seed",

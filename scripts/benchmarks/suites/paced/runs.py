@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 import numpy as np
 
@@ -113,10 +114,11 @@ class Trainer(AsyncExitStack):
             return record
         return {**record, "seconds": record["examples"] / self._workload.batch_size * pace}
 
-    async def together(self, steps: int, seed: int) -> Record:
-        """Return the record of an asynchronous run on all hosts, with otherwise default settings."""
-        # The search chooses the length, so the run need not warn about its epochs.
-        keys = {**ASP, "train.tuned_for_workers": len(self._hosts.speeds)}
+    async def together(self, overrides: Mapping[str, Any], steps: int, seed: int) -> Record:
+        """Return the record of an asynchronous run on all hosts, which has these ``overrides``."""
+        keys = {**ASP, **overrides}
+        if "mode" not in keys:  # the search chooses the length, so deltas need no warning about it
+            keys["train.tuned_for_workers"] = len(self._hosts.speeds)
         job = self._workload.job(steps, seed).with_keys(keys)
 
         async def measure() -> Record:

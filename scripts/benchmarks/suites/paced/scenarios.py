@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
 
 from scripts.benchmarks.suites.paced import workloads
 from scripts.benchmarks.suites.paced.runs import Hosts
@@ -24,6 +26,7 @@ class Scenario:
         first: The index of the length at which the search for our side starts. The index 0 is about
             what one host needs, and 2 is twice that.
         target: The ratio that the project aims for; None if there is none.
+        keys: Overrides for our side, which otherwise has the defaults of ASP.
     """
 
     name: str
@@ -31,6 +34,7 @@ class Scenario:
     hosts: Hosts
     first: int = 2
     target: float | None = None
+    keys: Mapping[str, Any] = field(default_factory=dict)
 
 
 def paced_hosts(workload: Goal, speeds: tuple[float, ...], r: float) -> Hosts:
@@ -55,6 +59,19 @@ def _paced(
     return Scenario(name, workload, paced_hosts(workload, speeds, r), first, target)
 
 
+def _deltas_and_diloco(
+    name: str, workload: Workload, r: float, codec: str, local_steps: int
+) -> tuple[Scenario, Scenario]:
+    """Return a scenario with compressed deltas, and the same one with DiLoCo."""
+    scenario = _paced(name, workload, r=r)
+    deltas = {"train.compression": codec}
+    diloco = {**deltas, "mode": "diloco", "train.local_steps": local_steps}
+    return (
+        replace(scenario, name=f"{name}/deltas", keys=deltas),
+        replace(scenario, name=f"{name}/diloco", keys=diloco),
+    )
+
+
 MEAN = "4-hosts/r1/mean"
 MEAN_TARGET = 1.5
 IN_MEAN = (
@@ -68,6 +85,9 @@ SCENARIOS = (
     *IN_MEAN,
     _paced("4-hosts/r10/long", workloads.LONG, r=10, target=1.0),
     _paced("4-hosts/r10/mnist", workloads.MNIST, r=10),
+    *_deltas_and_diloco("compressed/r1/mnist", workloads.MNIST, 1, "int8", local_steps=10),
+    *_deltas_and_diloco("compressed/r10/long", workloads.LONG, 10, "int4", local_steps=50),
+    *_deltas_and_diloco("compressed/r50/long", workloads.LONG, 50, "int4", local_steps=100),
     _paced("unequal/r1/mnist", workloads.MNIST, (1.0, 1.0, 0.5, 0.05)),
     _paced("8-hosts/r1/mnist", workloads.MNIST, (1.0,) * 8, first=4),
     Scenario("2-real/mnist", workloads.MNIST_ACCURACY, TWO_REAL, first=1),
