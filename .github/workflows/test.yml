@@ -37,6 +37,19 @@ jobs:
       # Without --strict-skips, because the runner lacks the real datasets.
       - run: scripts/test ${{ matrix.options }}
 
+  takeovers:
+    name: Simulated takeovers and elections
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: scripts/test --strict-skips tests/system/simulation/test_takeover.py
+
   pytorch:
     name: A PyTorch script over SSH
     runs-on: ubuntu-24.04
