@@ -12,12 +12,12 @@ compute gradients are in `nodes`. Each subpackage below may import only those th
 - `launch`: starts and supervises peers, on this machine or on a cluster manager.
 - `peer`: one process of a cluster. Start reading at `peer.peer`, which assembles the parts below.
 - `monitor`: status, health, progress, diagnostics and the cost model.
-- `training`: the driver and the workers of a run.
+- `training`: the driver of a run, and its workers, which pull weights and push deltas or gradients.
 - `files`: the file service, and the cache on each machine.
 - `checkpoint`: checkpoints of runs and of tables, and the storage that holds them.
 - `client`: the handles with which programs pull weights and push gradients.
 - `scheduler`: assigns a run's examples to its workers.
-- `shard`: stores slices of tables, applies updates to them, and replicates them.
+- `shard`: stores slices of tables, applies deltas and gradients to them, and replicates them.
 - `cluster`: membership, the leader, and the map of which peers hold which slices.
 - `rpc`: requests and replies between processes.
 - `config`: a peer's configuration, and the specifications of tables and runs.

@@ -167,3 +167,15 @@ def data_flags(data: Data, label: Label) -> dict[str, object]:
         "data.path": str(data) if data is not None else None,
         "data.label": nodes.builtin.parse_labels(label) if label else None,
     }
+
+
+def check_local_steps(value: str | None) -> str | None:
+    """Refuse a value at once, because it may be the script or the recipe, which would seem missing."""
+    if value is not None and value != "auto" and not value.isdecimal():
+        raise typer.BadParameter(f"must be auto or a number, not {value!r}")
+    return value
+
+
+def parse_local_steps(value: str | None) -> int | str | None:
+    """Return the `train.local_steps` for a value of ``--local-steps``."""
+    return int(value) if value is not None and value.isdecimal() else value

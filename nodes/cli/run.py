@@ -29,18 +29,11 @@ LOCAL_STEPS_HELP = (
 )
 
 
-def _check_local_steps(value: str | None) -> str | None:
-    """Refuse a value at once, because it may be the script, which would otherwise seem missing."""
-    if value is not None and value != "auto" and not value.isdecimal():
-        raise typer.BadParameter(f"must be auto or a number, not {value!r}")
-    return value
-
-
 def _local_steps_flags(local_steps: str | None) -> dict[str, object]:
     """Return the keys that ``--local-steps`` sets. One local step is a synchronous step."""
     if local_steps is None:
         return {}
-    steps = int(local_steps) if local_steps.isdecimal() else local_steps
+    steps = options.parse_local_steps(local_steps)
     return {"mode": "gradient" if steps == 1 else "diloco", "train.local_steps": steps}
 
 
@@ -49,7 +42,7 @@ def run(
     script: Annotated[list[str], typer.Argument(metavar="SCRIPT [ARGS]...", hidden=True)],
     local_steps: Annotated[
         str | None,
-        typer.Option(help=LOCAL_STEPS_HELP, metavar="auto|N", callback=_check_local_steps),
+        typer.Option(help=LOCAL_STEPS_HELP, metavar="auto|N", callback=options.check_local_steps),
     ] = None,
     consistency: Annotated[str | None, typer.Option(hidden=True)] = None,  # only to answer it
     include: Annotated[list[str] | None, options.peer_option(INCLUDE_HELP, "PATH")] = None,

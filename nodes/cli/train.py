@@ -24,6 +24,15 @@ def train(
     staleness: Annotated[
         int | None, typer.Option(help="Maximum pushes a worker may run ahead in SSP.")
     ] = None,
+    local_steps: Annotated[
+        str | None,
+        typer.Option(
+            help="Minibatches that a worker trains between two exchanges. Default: auto in ASP, 10 in "
+            "SSP, and 1 in BSP.",
+            metavar="auto|N",
+            callback=options.check_local_steps,
+        ),
+    ] = None,
     epochs: options.Epochs = None,
     batch_size: Annotated[int | None, typer.Option(help="Examples per step.")] = None,
     learning_rate: Annotated[
@@ -56,7 +65,7 @@ def train(
         paramserver train --resume runs/NAME
         paramserver train mine.toml --output /shared/runs/first --resume auto
         paramserver train mine.toml --config cluster.toml --detach
-        paramserver train mine.toml --set mode=diloco --set train.compression=int8
+        paramserver train mine.toml --consistency asp --set train.compression=int8
     """
     from nodes.builtin import (
         TrainingSession,
@@ -78,6 +87,7 @@ def train(
             "seed": seed,
             "consistency": consistency,
             "staleness": staleness,
+            "train.local_steps": options.parse_local_steps(local_steps),
             "train.epochs": epochs,
             "train.batch_size": batch_size,
             "train.learning_rate": learning_rate,

@@ -115,7 +115,7 @@ def waiting_advice(spec: TableRunSpec, computing: float, limit: StepsLimit, host
     remedies = []
     if not spec.auto_local_steps:
         longer = "auto" if spec.table.consistency == "asp" else 4 * limit.steps
-        remedies.append(f"--set train.local_steps={longer}")
+        remedies.append(f"--local-steps {longer}")
     if hosts > 1 and spec.table.compression is None:
         remedies.append("--set train.compression=int8")
     remedies.append("one host" if hosts > 1 else "one worker")
@@ -154,7 +154,7 @@ def check_rounds(steps: int, local_steps: int, workers: int, validations: int) -
     remedy = "train for more epochs"
     fewer = most_local_steps(steps / workers)
     if fewer is not None:
-        remedy = f"--set train.local_steps={fewer}, or {remedy}"
+        remedy = f"--local-steps {fewer}, or {remedy}"
     return [
         f"{pluralize(steps, 'step')} on {pluralize(workers, 'worker')} make about "
         f"{pluralize(rounds, 'round')}, but DiLoCo needs dozens: {remedy}"

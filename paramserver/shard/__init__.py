@@ -14,7 +14,7 @@ which serves pulls and pushes, and then read `slice`.
     holds               the BSP steps that are kept readable for pulls in progress
     pinning, loading    the snapshot of a slice for a checkpoint, and the loading of one
     memory              the allocation and reuse of arrays, and the rule of who owns them
-    dense/              updates of dense weights: BSP steps, SSP and ASP pushes, and published versions
+    dense/              updates of dense weights: deltas and their rule, BSP steps, published versions
     rows/               sparse tables
     rounds/             the outer step of DiLoCo
     vectors/            the vectors of solvers such as L-BFGS

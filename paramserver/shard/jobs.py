@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from paramserver.base import Doubles, Floats
+from paramserver.base import Floats
 from paramserver.shard.memory import allocate
 from paramserver.shard.replication.messages import OuterStep
 from paramserver.shard.rounds.outer_step import apply_outer_step, checksum_of
@@ -30,15 +30,13 @@ UPDATE_COST = ((7.0, 0.0009), (9.0, 0.002), (20.0, 0.0045))
 
 @dataclass(slots=True)
 class Sum:
-    """An operation that adds ``summands``, which are (values, weight) pairs, to ``total`` in order.
+    """An operation that adds ``summands`` to ``total`` in order.
 
-    If ``first`` is True, the previous contents of ``total`` are ignored. The weights are used only if
-    ``total`` is float64. A weight is a microbatch's number of examples, or 1 for a sum that is
-    already weighted. The products are exact below 2^29 examples, so only the additions round.
+    If ``first`` is True, the previous contents of ``total`` are ignored.
     """
 
-    total: Floats | Doubles
-    summands: Sequence[tuple[Floats | Doubles, int]]
+    total: Floats
+    summands: Sequence[Floats]
     first: bool
 
 
@@ -166,7 +164,7 @@ def _cost(op: Op) -> float:
         overhead, per_element = UPDATE_COST[len(op.old)]
         return overhead + per_element * op.total.size
     if isinstance(op, Sum):
-        return _elementwise_cost(op.total.nbytes / 4) * len(op.summands)
+        return _elementwise_cost(op.total.size) * len(op.summands)
     return sum([_elementwise_cost(array.size) for array in op.arrays])
 
 
@@ -179,19 +177,6 @@ def _elementwise_cost(size: float) -> float:
 def copy_op(source: Floats, target: Floats) -> Call:
     """Return an operation that copies ``source`` to ``target``."""
     return Call(lambda: np.copyto(target, source), _elementwise_cost(source.size))
-
-
-def average_op(total: Floats | Doubles, examples: int, out: Floats) -> Call:
-    """Return an operation that writes the mean ``total / examples``, rounded to float32, to ``out``.
-
-    A weighted mean of finite values cannot overflow.
-    """
-
-    def run() -> None:
-        with np.errstate(all="ignore"):
-            np.divide(total, np.float64(examples), out=out, casting="same_kind")
-
-    return Call(run, _elementwise_cost(total.nbytes / 4), bounded=False)
 
 
 def combine_op(summands: Sequence[tuple[float, Floats, Floats | None]], out: Floats) -> Call:
@@ -256,27 +241,11 @@ def squares_op(values: Floats, results: list[float]) -> Call:
 
 def _add(op: Sum) -> None:
     total = op.total
-    if total.dtype == np.float64:
-        _add_weighted(op)
-        return
-    arrays = [values for values, _ in op.summands]
-    first, *rest = arrays if op.first else [total, *arrays]
+    first, *rest = op.summands if op.first else [total, *op.summands]
     if not rest:
         np.copyto(total, first)
     for values in rest:
         first = np.add(first, values, out=total)
-
-
-def _add_weighted(op: Sum) -> None:
-    scratch = allocate(2 * min(CHUNK_SIZE, op.total.size)).view(np.float64)
-    for start in range(0, op.total.size, CHUNK_SIZE):
-        piece = op.total[start : start + CHUNK_SIZE]
-        for index, (values, weight) in enumerate(op.summands):
-            weighted = piece if op.first and not index else scratch[: piece.size]
-            chunk = values[start : start + CHUNK_SIZE]
-            np.multiply(chunk, np.float64(weight), out=weighted, dtype=np.float64)
-            if weighted is not piece:
-                np.add(piece, weighted, out=piece)
 
 
 def _combine(summands: Sequence[tuple[float, Floats, Floats | None]], out: Floats) -> None:

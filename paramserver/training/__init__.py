@@ -7,7 +7,7 @@ checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
 - `task` defines the protocols that a kind of model implements. Start reading there.
 - `feed` adds the protocols of a follow run, whose data arrives file by file.
 - `driver` submits a run, follows it, and saves its checkpoints and its model.
-- `worker` pulls weights, computes and pushes, in each consistency model.
+- `worker` pulls weights, trains, and pushes a delta or a gradient, in each consistency model.
 - `pacing` fits the transfers of a worker, also those of a script's worker, to the slowest link.
 - `blobs` delivers the training data from the driver to the workers.
 - `copies` keeps the checkpoints on a second machine while a run trains on a single host.

@@ -214,14 +214,11 @@ class LocalSteps(NamedTuple):
         epoch: Index of the epoch, from 0.
         batches: Positions of each step's minibatch in the epoch's order. In BSP, there may be none.
         optimizer_steps: The hyperparameters of each step.
-        add: True if the result is to be added to that of the previous call. Downpour SGD sets it
-            when a pull falls between two steps of one push.
     """
 
     epoch: int
     batches: Sequence[Span]
     optimizer_steps: Sequence[OptimizerStep]
-    add: bool = False
 
 
 @runtime_checkable
@@ -234,17 +231,14 @@ class LocalCompute(Protocol):
     def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
         """Take one optimizer step per minibatch, and write what `TableRunSpec.mode` asks for.
 
-        - "delta": ``out`` receives the old weights minus the new ones, in BSP multiplied by the
+        - "delta": ``out`` receives the new weights minus the old ones, in BSP multiplied by the
           number of examples.
-        - "average" and "diloco": ``out`` receives the new weights.
-        - "downpour": ``out`` receives the sum of the steps' mean gradients.
+        - "diloco": ``out`` receives the new weights.
 
-        The optimizer is `TableRunSpec.local_optimizer`, or plain SGD in the mode "downpour".
+        The optimizer is `TableRunSpec.local_optimizer`.
 
         Args:
-            weights: The weights to start from. None means that the worker has pulled no new ones:
-                "downpour" continues from its last step, and the other modes start over from the
-                previous call's weights.
+            weights: The weights to start from, or None to start over from those of the previous call.
             steps: The minibatches and the hyperparameters.
             out: Receives the result, float32 [table size].
 

@@ -262,7 +262,6 @@ def train_reference(
     spec = plan.spec(workers=1, min_workers=1, min_shards=1)
     engine = open_engine(device)
     train = recipe.train
-    mode = recipe.mode
     local = None
     if spec.local_optimizer is not None:
         local = LocalTraining(
@@ -305,11 +304,8 @@ def train_reference(
                 pieces = piece.split(train.local_steps)
                 rate, momentum, _ = spec.local_optimizer.hyperparameters_at(step)
                 compute.train_locally(weights, local_steps(epoch, pieces, rate, momentum), pushed)
-            leaves.append(pushed * np.float64(len(piece)) if mode == "average" else pushed.copy())
+            leaves.append(pushed.copy() if spec.local_optimizer is None else -pushed)
         total = tree_sum(leaves)
-        if mode == "average":
-            weights[:] = total / len(span)
-            continue
         summed[:] = total
         rate, momentum, number = optimizer.hyperparameters_at(step)
         if number == 1:

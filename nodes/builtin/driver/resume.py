@@ -18,7 +18,7 @@ from nodes.builtin.inference.versions import write_checkpoint_model
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import (
     ENV_ALIASES,
-    check_momentum_is_used,
+    refuse_unused_keys,
     with_absolute_paths,
 )
 from nodes.run import (
@@ -35,7 +35,7 @@ from paramserver.errors import BadCheckpoint, ConfigurationError
 from paramserver.training import Plan
 
 DERIVED_FIELDS = (
-    *("seed", "table", "staleness", "local_steps", "local_optimizer", "pull_every"),
+    *("seed", "table", "staleness", "local_steps", "local_optimizer"),
     *("auto_local_steps", "diloco", "examples", "test_examples", "validation_examples"),
 )
 """Fields of `TableRunSpec` that follow from the recipe and the data, and are checked against them."""
@@ -172,7 +172,7 @@ def recipe_of(
         stored["train"] |= {"learning_rate": rate, "warmup": 0}
     stored["data"] = _with_moved_data(checkpoint, stored["data"])
     loaded = restore_settings(Recipe, checkpoint, stored, sets, flags, peer_file, ENV_ALIASES)
-    check_momentum_is_used(loaded, f"checkpoint {checkpoint.directory}")
+    refuse_unused_keys(loaded, f"checkpoint {checkpoint.directory}")
     _check_batch_size(loaded.config, stored["train"]["batch_size"])
     return with_absolute_paths(loaded.config)
 

@@ -91,7 +91,7 @@ def _describe_method(recipe: Recipe) -> str:
         method += f" with {train.compression}"
     if recipe.mode == "diloco" or (recipe.mode, recipe.consistency) == ("gradient", "bsp"):
         return method
-    pushed = {"delta": "deltas", "average": "weights"}.get(recipe.mode, "gradients")
+    pushed = "deltas" if recipe.mode == "delta" else "gradients"
     steps = train.first_local_steps
     interval = f"{steps} minibatches" if steps > 1 else "minibatch"
     if train.local_steps == "auto":

@@ -28,7 +28,6 @@ from paramserver.config import (
     BATCH_NORM_EXAMPLES,
     MAX_MICROBATCHES,
     MIN_SLICE_BYTES,
-    Combine,
     EarlyStoppingSpec,
     Optimizer,
     TableRunSpec,
@@ -130,7 +129,7 @@ class RecipeTask:
         microbatches = self._choose_microbatches(workers, batch_size, microbatches)
         self._check_microbatches(microbatches)
         optimizer = self._build_optimizer()
-        trains_locally = recipe.mode in ("delta", "average", "diloco")
+        trains_locally = recipe.mode != "gradient"
         shard_optimizer = APPLY_DELTA if trains_locally or solves else optimizer
         diloco = None
         min_slice_bytes = recipe.cluster.min_slice_bytes
@@ -138,19 +137,13 @@ class RecipeTask:
             shard_optimizer = recipe.diloco.build_optimizer()
             diloco = recipe.diloco.build_spec()
             min_slice_bytes = min_slice_bytes or MIN_SLICE_BYTES  # fragments consist of slices
-        combine: Combine = "update"
-        if solves:
-            combine = "solver"
-        elif recipe.mode == "average":
-            combine = "mean"
-        pull_every = train.pull_every or train.first_local_steps
         stopping = recipe.early_stopping  # restored weights are tested by the driver
         table = {
             "size": self.model.size,
             "optimizer": shard_optimizer,
             "consistency": recipe.consistency,
             "microbatches": microbatches,
-            "combine": combine,
+            "combine": "solver" if solves else "update",
             "state": self.model.state,
             "min_slice_bytes": min_slice_bytes,
             "compression": train.build_compression(),
@@ -170,7 +163,6 @@ class RecipeTask:
             tuned_for_workers=train.tuned_for_workers,
             local_optimizer=optimizer if trains_locally else None,
             diloco=diloco,
-            pull_every=pull_every if recipe.mode == "downpour" else None,
             epochs=train.epochs + self.pretraining.epochs,
             pretraining=self.pretraining.layers(),
             examples=examples,

@@ -23,9 +23,9 @@ from nodes.run import DilocoConfig, LocalSteps, RunSettings, RunTrainConfig
 from paramserver.base import Consistency
 from paramserver.config import (
     MAX_EPOCHS,
-    MAX_LOCAL_STEPS,
     MAX_SLICES,
     MIN_LOCAL_STEPS,
+    MOMENTUM_OPTIMIZERS,
     Hyperparameters,
     Limit,
     MetricName,
@@ -54,12 +54,24 @@ DEFAULT_SOLVER_LOCAL_STEPS = 20
 SolverName = Literal["lbfgs", "cg", "line_gradient_descent"]
 MODE_ALIASES: dict[str, tuple[Mode, Consistency]] = {
     "diloco": ("diloco", "asp"),
-    "downpour": ("downpour", "asp"),
     "hogwild": ("gradient", "asp"),
-    "iterative_reduce": ("average", "bsp"),
+    "iterative_reduce": ("delta", "bsp"),
     "sandblaster": ("gradient", "bsp"),
 }
 MODES = tuple(dict.fromkeys((*get_args(Mode), *MODE_ALIASES)))
+REMOVED_MODES = {
+    "average": "use --local-steps N in BSP, which averages the workers' weights too",
+    "downpour": "use --consistency asp, whose workers take local steps and push deltas",
+}
+"""Methods from the literature that a user may look for, with what to use instead."""
+OPTIMIZERS_OF_KEY = {
+    "momentum": MOMENTUM_OPTIMIZERS,
+    "beta1": ("adam", "adamw"),
+    "beta2": ("adam", "adamw"),
+    "decay": ("rmsprop",),
+    "epsilon": ("adagrad", "rmsprop", "adam", "adamw"),
+}
+"""The optimizers that read a hyperparameter, unless all do."""
 NOT_WITH_FOLLOW = (
     *("train.solver", "pretrain.method", "data.reconstruct"),
     *("early_stopping.restore_best", "early_stopping.max_seconds"),
@@ -135,11 +147,12 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
             normalization, it leaves each microbatch 16 examples. Set it to get bit-identical results
             for any number of workers, and after failures.
         epochs: The number of passes over the training data. With a `solver` it defaults to 500.
-        local_steps: In the modes `"delta"`, `"average"` and `"downpour"`, the number of minibatches
-            between pushes. For deltas, the default is 10 in SSP, and `"auto"` in ASP: the run then
-            chooses the number from measured times. With a `solver`, the maximum number of passes over
-            each of several minibatches, 20 by default. In the mode `"diloco"`, the steps of the fastest
-            worker between two synchronizations of each weight, 100 by default.
+        local_steps: The number of minibatches on which a worker trains by itself before it pushes a
+            delta. The default is 10 in SSP, and `"auto"` in ASP: the run then chooses the number from
+            measured times. In BSP it is 1, which pushes gradients, or 10 in the mode `"delta"`. With a
+            `solver`, the maximum number of passes over each of several minibatches, 20 by default. In
+            the mode `"diloco"`, the steps of the fastest worker between two synchronizations of each
+            weight, 100 by default.
         tuned_for_workers: The number of asynchronous workers for which `epochs` and the schedule were
             chosen. From four workers on, N of them need about N/2 times the epochs of one, and a run
             warns if it has at most half of that. A recipe that is inferred from a data file chooses
@@ -147,8 +160,6 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
         compression: Compresses the workers' pushes and pulls, with error feedback: `"bf16"` (2 times),
             `"int8"` (3.9 times), `"int4"` (7.5 times) or `"top_k"`. Results are then not bit-identical.
         top_k_density: The fraction of the elements that `"top_k"` sends, in 4 bytes each.
-        pull_every: In the mode `"downpour"`, the number of local steps between pulls. Defaults to
-            `local_steps`.
         gradient_chunks: Computes each gradient in this many sequential chunks to save
             device memory. It does not change the batch size. In SSP and ASP, clipping applies to
             each chunk. Batch normalization uses the statistics of each chunk, which therefore needs
@@ -160,10 +171,10 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
             training rows. They apply to the training and validation losses, not to test metrics.
         optimizer: `"sgd"`, `"momentum"`, `"nesterov"`, `"adagrad"` (Duchi et al. 2011), `"rmsprop"`
             (Tieleman and Hinton 2012), `"adam"` (Kingma and Ba 2015) or `"adamw"` (Loshchilov and
-            Hutter 2019). The optimizer runs on the shards, except in the modes `"delta"` and
-            `"average"`. In those modes it runs on the workers. In BSP, its state is then reset after
-            each push, so that the result depends neither on the worker nor on resumes. In SSP and ASP,
-            each worker keeps its own state, which checkpoints do not include.
+            Hutter 2019). With local steps, the optimizer runs on the workers, and otherwise on the
+            shards. In BSP, a worker's state is reset after each push, so that the result depends
+            neither on the worker nor on resumes. In SSP and ASP, each worker keeps its own state, which
+            checkpoints do not include.
         learning_rate: A number, a list of `[update, rate]` pairs, or a mapping with a `kind`:
             `"step"` or `"exponential"` (with `start`, `factor`, `every`), or `"cosine"` (with
             `start`, `end`, `steps`).
@@ -202,7 +213,6 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
     local_steps: LocalSteps = 1
     tuned_for_workers: PositiveInt = 1
-    pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
     gradient_chunks: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = 1
     class_weights: ClassWeights = None
     optimizer: OptimizerName = "momentum"
@@ -245,6 +255,8 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
 
 
 def _check_mode(value: object) -> object:
+    if isinstance(value, str) and value in REMOVED_MODES:
+        raise ValueError(f'there is no mode "{value}": {REMOVED_MODES[value]}')
     if value not in MODES:
         raise ValueError(f"must be one of {', '.join(MODES)}, not {value!r}")
     return value
@@ -276,15 +288,12 @@ class Recipe(RunSettings, _LeadingKeys):
         consistency: `"bsp"` (bulk synchronous parallel), `"ssp"` (stale synchronous parallel: Ho et
             al. 2013) or `"asp"` (asynchronous parallel), for which `"async"` is an alias.
         staleness: In SSP, the number of pushes that a worker may be ahead of the slowest one.
-        mode: What workers push. `"gradient"`: each minibatch's gradient. `"delta"`: the change of
-            the weights after `train.local_steps` local steps. `"average"`: the weights after those
-            steps (local SGD; requires BSP). `"downpour"`: the summed gradients of local plain SGD
-            steps (Dean et al. 2012; implies ASP). `"diloco"`: the change of the weights, which the
-            shards merge in rounds (Douillard et al. 2023; implies ASP). The default is `"gradient"` in
-            BSP. In SSP and ASP it is `"delta"`, unless the model has sparse layers.
-            Aliases: `"hogwild"` is `"gradient"` with ASP,
-            `"iterative_reduce"` is `"average"` with BSP, and `"sandblaster"` is `"gradient"` with
-            BSP and `train.solver`, by default L-BFGS.
+        mode: What workers push, which usually follows from `consistency` and `train.local_steps`.
+            `"gradient"`: each minibatch's gradient, as in plain BSP or with sparse layers. `"delta"`:
+            the new weights minus the old ones, after local steps. `"diloco"`: likewise, but the shards
+            merge them in rounds (Douillard et al. 2023; implies ASP). There are three presets:
+            `"hogwild"` is `"gradient"` with ASP, `"iterative_reduce"` is `"delta"` with BSP, and
+            `"sandblaster"` is `"gradient"` with BSP and `train.solver`, by default L-BFGS.
         model: The architecture, loss and initialization.
         data: The dataset and its preprocessing.
         train: The optimizer, batch size and number of epochs.
@@ -306,7 +315,7 @@ class Recipe(RunSettings, _LeadingKeys):
         r"|follow\.(poll|settle|guard|fail_on_data_loss|max_bad_fraction|ignored_columns)$"
         r"|data\.on_error$"
         r"|train\.(epochs|tuned_for_workers|batch_size|learning_rate|warmup|momentum|beta1|beta2|decay|epsilon"
-        r"|weight_decay|l1|reset_every|pull_every|clip_value|clip_norm)(\.|$)"
+        r"|weight_decay|l1|reset_every|clip_value|clip_norm)(\.|$)"
     )
 
     mode: Annotated[Mode, BeforeValidator(_check_mode)] = "gradient"
@@ -344,24 +353,54 @@ class Recipe(RunSettings, _LeadingKeys):
             is_tabular = not data.needs_listing and data.kind in TABULAR_FORMATS
             if is_tabular and "sparse" not in data.model_fields_set:
                 self.__dict__["data"] = data.model_copy(update={"sparse": True})
-        if self.consistency != "bsp":
-            self._set_asynchronous_defaults()
+        self.__dict__["train"] = self.train.model_copy()  # another recipe may share the section
+        self._set_mode_defaults()
         for key, broken, text in self._rules():
             if broken:
                 raise field_error(key, text)
         return self
 
-    def _set_asynchronous_defaults(self) -> None:
-        """Let workers push deltas, or let the optimizer bear stale gradients if they cannot."""
-        self.__dict__["train"] = self.train.model_copy()  # another recipe may share the section
+    def _set_mode_defaults(self) -> None:
+        """Let workers push deltas if they are asynchronous or take local steps, and choose those steps.
+
+        A model with sparse layers must push gradients, so its optimizer must bear stale ones.
+        """
+        train = self.train
+        is_asynchronous = self.consistency != "bsp"
         if self.model.reads_ids:
-            for key, value in STALE_MOMENTUM.items():
-                self.train._set_default(key, value)
-            return
-        self._set_default("mode", "delta")
-        if self.has_async_deltas:
-            steps = "auto" if self.consistency == "asp" else MIN_LOCAL_STEPS
-            self.train._set_default("local_steps", steps)
+            for key, value in STALE_MOMENTUM.items() if is_asynchronous else ():
+                train._set_default(key, value)
+        elif is_asynchronous or (train.local_steps != 1 and train.solver is None):
+            self._set_default("mode", "delta")
+        if self.mode == "delta":
+            train._set_default(
+                "local_steps", "auto" if self.consistency == "asp" else MIN_LOCAL_STEPS
+            )
+
+    def unused_keys(self) -> dict[str, str]:
+        """Return the keys that cannot affect this run whatever their value, each with the reason."""
+        train = self.train
+        unused = {}
+        if self.consistency != "ssp":
+            unused["staleness"] = f"only SSP has a bound, and this is {self.consistency.upper()}"
+        if self.consistency != "bsp":
+            unused["train.microbatches"] = "only BSP splits a minibatch among the workers"
+        if not self.has_async_deltas:
+            unused["train.tuned_for_workers"] = "it applies only to deltas in SSP and ASP"
+        if not self.model.reads_ids:
+            unused["train.row_slices"] = "the model has no sparse layers"
+        for key, optimizers in OPTIMIZERS_OF_KEY.items():
+            if train.optimizer not in optimizers:
+                names = " or ".join(optimizers)
+                unused[f"train.{key}"] = (
+                    f"{train.optimizer} does not use it: set train.optimizer to {names}"
+                )
+        if train.solver is not None:
+            for key in ("optimizer", *Hyperparameters.model_fields):
+                unused[f"train.{key}"] = (
+                    "it belongs to an optimizer, and train.solver replaces that"
+                )
+        return unused
 
     @property
     def has_async_deltas(self) -> bool:
@@ -402,26 +441,23 @@ class Recipe(RunSettings, _LeadingKeys):
             text = '"auto" requires deltas in ASP: use --consistency asp, in its default mode'
             yield "train.local_steps", train.local_steps == "auto", text
         if mode == "gradient":
-            text = 'more than 1 requires mode "delta", "average", "downpour" or "diloco"'
+            text = "more than 1 needs deltas, so remove the mode"
+            if self.model.reads_ids:
+                text = "a model with sparse layers cannot take local steps"
             yield "train.local_steps", train.local_steps != 1 and not train.solver, text
         else:
             text = 'requires mode = "gradient"'
             if self.has_async_deltas:
                 text += ", whose stale gradients can ruin a model: lower train.batch_size instead"
             yield "train.gradient_chunks", train.gradient_chunks != 1, text
-        if mode == "average":
-            text = f'{excludes} mode "average": use "delta" or "diloco"'
-            yield "train.compression", train.compression, text
-            text = f'mode "average" requires "bsp", not "{self.consistency}"'
-            yield "consistency", self.consistency != "bsp", text
         if mode == "diloco":
             yield "pretrain.method", pretrain.method, f'{excludes} mode "diloco"'
             yield "train.reset_every", train.reset_every, f'{excludes} mode "diloco"'
-        if mode in ("delta", "average") and self.consistency == "bsp":
-            text = f'not valid in mode "{mode}" in BSP, which resets the optimizer after every push'
-            yield "train.reset_every", train.reset_every, text
-        if mode != "downpour":
-            yield "train.pull_every", train.pull_every, f'requires mode "downpour", not "{mode}"'
+        if mode == "delta" and self.consistency == "bsp":
+            reason = "BSP resets the workers' optimizer after every push"
+            yield "train.reset_every", train.reset_every, f"{excludes} local steps: {reason}"
+            text = f"must be more than 1 with {train.optimizer}, because {reason}"
+            yield "train.local_steps", train.local_steps == 1 and train.optimizer != "sgd", text
 
     def _follow_rules(self) -> Iterator[tuple[str, object, str]]:
         """Yield the rules of `_rules` for a follow run."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import resources
@@ -24,7 +24,7 @@ from nodes.builtin.data.paths import exists, is_pattern, pattern_root
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.file import MODEL_FILE, read_pretrained
-from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.recipe.config import Recipe, TrainConfig
 from nodes.run import (
     RECIPE_FILE,
     RECIPE_HEADER,
@@ -36,8 +36,8 @@ from nodes.run import (
 from paramserver.base import did_you_mean, open_file
 from paramserver.checkpoint import ObjectUrl
 from paramserver.config import (
+    COMMAND_LINE,
     DEFAULT,
-    MOMENTUM_OPTIMIZERS,
     LoadedConfig,
     Section,
     load,
@@ -51,6 +51,8 @@ ENV_ALIASES = {"PARAMSERVER_DATA": "data.root"}
 SUFFIXES = (".toml", ".json")
 INFERRED = {"data", "model", "train", "early_stopping"}
 """The sections in which keys may be inferred from the data."""
+METHOD_KEYS = ("consistency", "mode", "train.optimizer", "train.solver")
+"""The keys on which it depends whether other keys are used."""
 
 
 def bundled_recipes() -> tuple[str, ...]:
@@ -117,6 +119,7 @@ def load_recipe(
         name, document, stem = _resolve(
             str(recipe), is_data="data.source" in keys.values(), follows=follows
         )
+    as_read = dict(document)
     model_override = {"model": model.model_dump(mode="json")} if model is not None else {}
     if "model" in document:
         document |= model_override
@@ -204,7 +207,8 @@ def load_recipe(
     loaded = layers(document={"name": stem, **document}, sets=sets, flags=flags)
     if not isinstance(recipe, Mapping):
         check_protected_keys(loaded, name)
-    check_momentum_is_used(loaded, name)
+    is_own_file = not isinstance(recipe, Mapping) and str(recipe) not in bundled_recipes()
+    refuse_unused_keys(loaded, name, _written_keys(as_read, loaded, name) if is_own_file else ())
     config, provenance = loaded
     if provenance["consistency"] == DEFAULT and config.consistency == "asp":
         provenance["consistency"] = provenance["mode"]
@@ -314,19 +318,42 @@ def _inherited_keys(base: Pretrained, loaded: LoadedConfig[Recipe]) -> dict[str,
     return base.defaults(data, (key.split(".")[1] for key in given if key.startswith("data.")))
 
 
-def check_momentum_is_used(loaded: LoadedConfig[Recipe], name: str) -> None:
-    """Raise ConfigurationError if an override sets a momentum that the optimizer would ignore.
+def refuse_unused_keys(
+    loaded: LoadedConfig[Recipe], name: str, written: Collection[str] = ()
+) -> None:
+    """Raise ConfigurationError if the user has set one of the `Recipe.unused_keys`.
 
-    A momentum in the recipe file `name` is allowed, so that `--set train.optimizer=adam` works.
+    Overrides always count. A key of the recipe ``name`` does not, because an override such as
+    ``--optimizer adam`` may have made it idle, unless it is among the ``written`` ones. A value of zero
+    asks for nothing.
     """
-    train = loaded.config.train
-    source = loaded.provenance["train.momentum"]
-    ignored = train.momentum and train.optimizer not in MOMENTUM_OPTIMIZERS
-    if ignored and source not in (name, DEFAULT):
-        raise ConfigurationError(
-            f"{source}: train.momentum: {train.optimizer} does not use it: set train.optimizer to "
-            "momentum or nesterov"
-        )
+    faults = [
+        f"--set {key}: {reason}" if source == COMMAND_LINE else f"{source}: {key}: {reason}"
+        for key, reason in loaded.config.unused_keys().items()
+        if (source := loaded.provenance.get(key, DEFAULT)) not in (name, DEFAULT) or key in written
+        if key != "train.momentum" or loaded.config.train.momentum
+    ]
+    if faults:
+        raise ConfigurationError("\n".join(faults), lines=faults)
+
+
+def _written_keys(
+    document: Mapping[str, Any], loaded: LoadedConfig[Recipe], name: str
+) -> list[str]:
+    """Return the keys of the user's own recipe file ``name`` that it must answer for by itself.
+
+    There are none if an override has changed how the run trains. A key with its default value does not
+    count either, so that a complete listing of a recipe is valid.
+    """
+    if any(loaded.provenance[key] not in (name, DEFAULT) for key in METHOD_KEYS):
+        return []
+    sections = (("", document, Recipe), ("train.", document.get("train", {}), TrainConfig))
+    return [
+        prefix + key
+        for prefix, values, section in sections
+        for key, value in values.items()
+        if value != section.model_fields[key].default
+    ]
 
 
 def _resolve(
@@ -393,8 +420,12 @@ def _reject_run_directory(directory: Path) -> None:
 
 
 def recipe_file(recipe: Recipe, run: str) -> bytes:
-    """Return the content of a run's `RECIPE_FILE`: the keys that were set explicitly."""
-    text = to_toml(recipe.dump_explicit())
+    """Return the content of a run's `RECIPE_FILE`: the keys that were set explicitly, and are used."""
+    document = recipe.dump_explicit()
+    for key in recipe.unused_keys():  # `load_recipe` would refuse them in a file
+        section, _, name = key.rpartition(".")
+        (document.get(section, {}) if section else document).pop(name, None)
+    text = to_toml(document)
     return f"{RECIPE_HEADER}{run}.\n{text}".encode()
 
 

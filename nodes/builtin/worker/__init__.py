@@ -2,7 +2,8 @@
 
 This package implements the `Backend` and `Compute` interfaces of `paramserver.training.task`. It does
 not talk to the cluster. `paramserver.training.worker` gets assignments, pulls weights and pushes
-gradients, and calls this code in between. The layers are in `nodes.builtin.models`.
+deltas or gradients, and calls this code in between. The layers are in
+`nodes.builtin.models`.
 
 - `backend` opens the device, and builds a run's model and dataset on it. Before a GPU gets a model,
   `trial` checks and times one step of it there.

@@ -28,7 +28,6 @@ from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
-from paramserver_kernels.optimizer import OptimizerSpec
 
 log = logging.getLogger(__name__)
 
@@ -133,10 +132,8 @@ class RecipeBackend:
 
 def _local_training(spec: TableRunSpec) -> LocalTraining | None:
     """Return the settings of a run's local steps, or None if workers push every gradient."""
-    if spec.mode == "gradient":
+    if spec.local_optimizer is None:
         return None
-    optimizer = (
-        optimizer_spec(spec.local_optimizer) if spec.local_optimizer else OptimizerSpec("sgd")
-    )
+    optimizer = optimizer_spec(spec.local_optimizer)
     steps = spec.local_steps if spec.diloco is None else MAX_STEPS_PER_CALL
     return LocalTraining(optimizer, steps, spec.mode, weighted=spec.table.consistency == "bsp")

@@ -293,9 +293,7 @@ class ModelCompute:
         if not steps.batches:
             return self._empty_result(weights, out)
         minibatches = self._minibatches(steps.epoch, steps.batches)
-        return self._learner.local_steps(
-            weights, minibatches, steps.optimizer_steps, out, add=steps.add
-        )
+        return self._learner.local_steps(weights, minibatches, steps.optimizer_steps, out)
 
     def _empty_result(
         self, weights: Floats | None, out: Floats, accumulation: Accumulation = ALONE

@@ -130,8 +130,6 @@ class Learner:
             steps = min(local.local_steps, MAX_ENQUEUED_STEPS)
             self._trained = Parameters(model, engine.empty((model.size,)))
             self._optimizer = LocalOptimizer(engine, local.optimizer, model.size, model.state)
-            if local.mode == "downpour":
-                self._gradient = Parameters(model, engine.empty((model.size,)))
         self._local = local
         self._stats = engine.staging((steps, len(model.heads), 2))
         self._streams = np.zeros((steps, 4), np.int32)
@@ -254,8 +252,6 @@ class Learner:
         minibatches: Iterable[Minibatch],
         optimizer_steps: Sequence[OptimizerStep],
         out: Floats,
-        *,
-        add: bool = False,
     ) -> StepResult:
         """Take one local optimizer step per minibatch, as `LocalCompute.train_locally` describes.
 
@@ -266,7 +262,6 @@ class Learner:
             minibatches: At least one minibatch.
             optimizer_steps: The hyperparameters for each minibatch.
             out: float32 [size]; receives what `LocalTraining.mode` selects.
-            add: In the mode "downpour", add to the previous call's sum instead of overwriting it.
 
         Returns:
             The metrics summed over all minibatches.
@@ -276,13 +271,7 @@ class Learner:
         assert local is not None
         given = self._host.upload(weights)
         result = self._host.result(out)
-        # Downpour accumulates into `result` during the steps. The other modes write their result only
-        # at the end, so until then they use it for each step's gradient, which saves a vector.
-        is_downpour = local.mode == "downpour"
-        gradient = self._gradient if is_downpour else result
-        if is_downpour and not add:
-            vectors.fill(engine, result.flat, 0.0)
-        current = self._trained if is_downpour and weights is None else given
+        current = given
         examples = 0
         slot = 0
         earlier: list[StepStats] = []
@@ -290,16 +279,13 @@ class Learner:
             if slot == len(self._streams):
                 earlier += self._read_stats(slot)
                 slot = 0
-            rows = self._local_step(current, gradient, slot, minibatch, optimizer_step)
-            if is_downpour:
-                vectors.affine(engine, gradient.flat, result.flat, scale=1 / rows, accumulate=True)
-            examples += rows
+            # Until the end, `result` takes each step's gradient, which saves a vector.
+            examples += self._local_step(current, result, slot, minibatch, optimizer_step)
             slot += 1
             current = self._trained
         if local.mode == "delta":
             factor = examples if local.weighted else 1.0
-            vectors.difference(engine, given.flat, current.flat, result.flat, factor=factor)
-        if local.mode in ("downpour", "delta"):
+            vectors.difference(engine, current.flat, given.flat, result.flat, factor=factor)
             self._host.download(result, out)
         else:
             self._host.download(result, out, current.flat)

@@ -29,7 +29,7 @@ from paramserver.config.spec.table import (
 )
 from paramserver.config.untrusted import parse_strict
 
-Mode = Literal["gradient", "delta", "average", "downpour", "diloco"]
+Mode = Literal["gradient", "delta", "diloco"]
 
 MAX_EXAMPLES = 1 << 31
 MAX_LOCAL_STEPS = 10_000
@@ -261,9 +261,6 @@ class TableRunSpec(RunSpec):
         tuned_for_workers: The number of asynchronous workers for which ``epochs`` was chosen.
         local_optimizer: The optimizer that workers apply between pushes; None if they push gradients.
             Its schedule counts pushes in BSP, and the minibatches of all workers otherwise.
-        pull_every: If set (ASP only), workers push the sum of ``local_steps`` gradients and pull only
-            every ``pull_every`` minibatches, updating their own weights in between (Downpour SGD,
-            Dean et al. 2012).
         diloco: If set (ASP only), the table's optimizer applies the workers' mean change after every
             ``local_steps`` steps of the fastest worker.
         epochs: The total number of epochs, including pretraining.
@@ -290,7 +287,6 @@ class TableRunSpec(RunSpec):
     auto_local_steps: bool = False
     tuned_for_workers: Count = 1
     local_optimizer: Optimizer | None = None
-    pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
     diloco: DilocoSpec | None = None
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
     pretraining: Annotated[tuple[PretrainedLayer, ...], Field(max_length=64)] = ()
@@ -353,17 +349,12 @@ class TableRunSpec(RunSpec):
     def mode(self) -> Mode:
         """The kind of value that workers push.
 
-        In the mode "gradient", they push a gradient. In the other modes they push the result of local
-        steps, which is the change of the weights ("delta", "diloco"), the weights themselves
-        ("average"), or the sum of the gradients ("downpour").
+        In the mode "gradient", they push a gradient. In the others, they push the change that their
+        local steps have made to the weights.
         """
         if self.diloco is not None:
             return "diloco"
-        if self.pull_every is not None:
-            return "downpour"
-        if self.local_optimizer is None:
-            return "gradient"
-        return "average" if self.table.combine == "mean" else "delta"
+        return "gradient" if self.local_optimizer is None else "delta"
 
     @property
     def has_async_deltas(self) -> bool:

@@ -44,7 +44,7 @@ from paramserver.errors import UserError
 from paramserver_kernels.codec import CodecName as CodecName
 from paramserver_kernels.optimizer import OptimizerName, OptimizerSpec
 
-Combine = Literal["update", "mean", "solver", "publish"]
+Combine = Literal["update", "solver", "publish"]
 Limit = Annotated[float, Field(ge=1e-30, le=1e30)]
 
 MAX_PHASES = 100
@@ -245,13 +245,12 @@ class TableSpec(FrozenModel):
         consistency: The consistency model: "bsp", "ssp" or "asp".
         microbatches: The number of microbatches per BSP step; 1 in SSP and ASP.
         combine: How pushes become the next version of the weights. "update": the optimizer applies
-            them. "mean" (BSP only): the pushes are weights, averaged by their numbers of examples.
-            "solver" (BSP only): their sum is stored as a vector, from which a solver computes the
-            next version (see `paramserver.shard.vectors.store`). "publish" (BSP only): the table
+            them. "solver" (BSP only): their sum is stored as a vector, from which a solver computes
+            the next version (see `paramserver.shard.vectors.store`). "publish" (BSP only): the table
             takes no pushes, and each step is a version that a client has published.
         state: The number of trailing elements that are non-trainable state, such as running means.
             The optimizer skips them; the pushed values, times the push's scale, are subtracted
-            instead. "mean" averages them like the weights, and so does a delta in SSP and ASP.
+            instead. A delta in SSP and ASP averages them.
         shapes: The shapes of the arrays that clients see; see `paramserver.config.spec.shapes`.
         dtypes: In a versioned table, the dtype of each array in table order; by default float32.
             ``size`` then counts words of four bytes; see `paramserver.config.spec.dtypes`.

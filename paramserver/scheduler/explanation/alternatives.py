@@ -187,5 +187,5 @@ def _diloco(spec: TableRunSpec, model: StepModel, bounds: RunBounds) -> Iterator
         return
     steps = int(min(steps, longest_round / batches, MAX_ADVISED_LOCAL_STEPS))
     if steps > 1:
-        setting = f"--set mode=diloco --set train.local_steps={steps}"
+        setting = f"--set mode=diloco --local-steps {steps}"
         yield Alternative(setting, model, 1.0, LOCAL_STEPS_CAVEAT, local_steps=steps)

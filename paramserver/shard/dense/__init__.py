@@ -6,7 +6,7 @@ for SSP and ASP.
 
     steps        accepts the partial sums of a BSP step, and applies the step
     sums         holds the staged and the pushed sums, and adds them in a fixed order
-    payloads     turns a step's total into new weights, rows, a mean or a solver's gradient
+    payloads     turns a step's total into new weights, rows or a solver's gradient
     transaction  applies several BSP steps at once for a peer that trains alone
     pushes       applies an SSP or ASP push exactly once
     deltas       the rule by which asynchronous workers combine their deltas

@@ -1,6 +1,6 @@
 """The rule by which asynchronous workers combine their deltas, in SSP and ASP. No I/O.
 
-A *delta* is the change that a worker has made to the weights that it pulled. Workers that start from
+A *delta* is the weights that a worker has trained, minus those that it pulled. Workers that start from
 about the same weights make about the same progress, so the sum of N deltas would overshoot N times.
 Their mean is stable, but advances no faster than one worker does. It is less noisy, though, and the
 rule spends that on longer steps.
@@ -39,8 +39,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
-
-import numpy as np
 
 from paramserver.base import Floats, aligned
 
@@ -187,14 +185,14 @@ class LookAhead:
 
         Args:
             pulled: As for `start`.
-            delta: On entry, the starting weights minus the trained ones, float32 [size]. It receives
-                ``pulled`` minus the trained weights, and the new values of the non-trainable state.
+            delta: On entry, the trained weights minus the starting ones, float32 [size]. It receives
+                the trained weights minus ``pulled``, and the new values of the non-trainable state.
         """
         weights = self._weights
         for part in self._extrapolated:
             weights[part] -= pulled[part]
-            delta[part] -= weights[part]
+            delta[part] += weights[part]
             weights[part] = pulled[part]
         state = slice(self._trained, None)
-        np.subtract(pulled[state], delta[state], out=delta[state])
+        delta[state] += pulled[state]
         self._previous_version = self._version

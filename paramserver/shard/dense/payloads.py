@@ -15,7 +15,7 @@ from paramserver.base import Floats
 from paramserver.config import TableSpec, clip_factor
 from paramserver.shard.dense.sums import SubtreeSum
 from paramserver.shard.dense.update_ops import Change, plan_rows, update_ops
-from paramserver.shard.jobs import Checksum, Job, Op, Sum, average_op
+from paramserver.shard.jobs import Checksum, Job, Op, Sum
 from paramserver.shard.replication.messages import MAX_ENCODED_PUSHES, EncodedSum, StepUpdate
 from paramserver.shard.slice import LastUpdate, Slice
 from paramserver.shard.table import ShardTable, record_vectors
@@ -120,7 +120,7 @@ class DenseWeights(Payload):
         ):
             self._replayed.append((change, sums, payload, checksum))
         elif slice_.state:
-            summands = [(part, 1) for part in (change.gradient, change.addend) if part is not None]
+            summands = [part for part in (change.gradient, change.addend) if part is not None]
             change.gradient = kept
             change.addend = None
             self._replayed.append((change, [], [kept], checksum))
@@ -157,27 +157,6 @@ class SparseRows(Payload):
         self._update.apply()
 
 
-class MeanWeights(Payload):
-    """Replaces the weights by the mean of the pushed weights, as parameter averaging does."""
-
-    owns_total = True
-
-    def __init__(self, table: ShardTable, slices: Sequence[Slice]) -> None:
-        super().__init__(table, slices)
-        self._outputs = [table.buffers.empty(slice_.size) for slice_ in slices]
-
-    def plan(self, totals: Sequence[SubtreeSum]) -> list[Op]:
-        """Return the operations that divide each slice's sum by its number of examples."""
-        return [
-            average_op(cast(Floats, total.values), total.examples, out)
-            for total, out in zip(totals, self._outputs, strict=True)
-        ]
-
-    def publish(self, job: Job) -> None:
-        """Make the averaged weights the slices' current weights."""
-        self._publish_weights(self._outputs, {}, bounded=False)
-
-
 class SolverGradient(Payload):
     """Stores a BSP step's summed gradient as a vector, from which a solver later computes weights."""
 
@@ -199,4 +178,4 @@ def payloads_of(spec: TableSpec) -> list[type[Payload]]:
     """Return the `Payload` classes that apply a BSP step to a table, in the order of publishing."""
     if spec.combine == "update":
         return [SparseRows, DenseWeights] if spec.rows else [DenseWeights]
-    return [MeanWeights if spec.combine == "mean" else SolverGradient]
+    return [SolverGradient]

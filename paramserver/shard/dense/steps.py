@@ -147,8 +147,6 @@ def _subtrees(table: ShardTable, message: PushSums) -> list[Span]:
                 f"microbatches {span.start} to {span.stop} of {count} are not a subtree, or not "
                 "after the previous one"
             )
-        if table.spec.combine == "mean" and len(span) > 1:
-            raise BadMessage(f"table {table.name!r} averages its microbatches: push them singly")
         end = span.stop
     if table.spec.combine != "update" and any(s.weight is not None for s in message.subtrees):
         raise BadMessage(
@@ -186,12 +184,7 @@ def _missing(table: ShardTable, slice_: Slice, message: PushSums, spans: list[Sp
         )
     if sums.microbatches and sums.learning_rate != message.learning_rate:
         raise BadMessage(f"the pushes of step {message.step} ask for different learning rates")
-    indices = [i for i, span in enumerate(spans) if not sums.covers(span)]
-    if table.spec.combine == "mean" and sums.received + len(indices) == message.microbatches:
-        examples = sums.examples + sum([message.subtrees[i].examples for i in indices])
-        if examples == 0:
-            raise BadMessage(f"cannot average a step of table {table.name!r}: it has no examples")
-    return indices
+    return [i for i, span in enumerate(spans) if not sums.covers(span)]
 
 
 def unblocked_slices(table: ShardTable) -> list[Slice]:

@@ -11,9 +11,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple, cast
 
-import numpy as np
-
-from paramserver.base import Doubles, Floats, PeerId, Span
+from paramserver.base import Floats, PeerId, Span
 from paramserver.cluster import STAGED_COPIES, TableEntry
 from paramserver.config import Combine, SumTree
 from paramserver.shard.jobs import Sum
@@ -102,7 +100,7 @@ class SubtreeSum:
     examples: int
     weight: float
     norm: float
-    values: Floats | Doubles | None = None
+    values: Floats | None = None
     body: HeldBody | None = None
     buffer: Floats | None = None
     operands: tuple[SubtreeSum, ...] = ()
@@ -137,8 +135,7 @@ class StepSums:
 
     Args:
         size: The number of elements in the slice.
-        combine: How the table uses the total. With "mean", the microbatches are weighted by their
-            examples and added in float64.
+        combine: How the table uses the total.
         clips: True if the total is clipped before the update. The last addition then cannot be fused
             into the optimizer's kernel.
 
@@ -153,10 +150,8 @@ class StepSums:
     """
 
     def __init__(self, size: int, combine: Combine, *, clips: bool = False) -> None:
-        weighted = combine == "mean"
         self._fused = combine == "update" and not clips
-        self._buffer_size = 2 * size if weighted else size
-        self._weighted = weighted
+        self._buffer_size = size
         self._tree = SumTree[SubtreeSum]()
         # The held sums that still have operands. This index spares each push a scan of all sums.
         self._unplanned: dict[int, SubtreeSum] = {}
@@ -274,13 +269,13 @@ class StepSums:
         target = next((operand for operand in node.operands if operand.buffer is not None), None)
         if target is None:
             node.buffer = next(buffers)
-            node.values = node.buffer.view(np.float64) if self._weighted else node.buffer
+            node.values = node.buffer
         else:
             node.buffer = target.buffer
             node.values = target.values
             target.buffer = None
         summands = [
-            (operand.values, operand.examples if operand.body is not None else 1)
+            operand.values
             for operand in node.operands
             if operand is not target and operand.values is not None
         ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from paramserver.base import Doubles, Floats
+from paramserver.base import Floats
 from paramserver.errors import OutOfMemory
 from paramserver.shard.jobs import Call, CheckBounded, Op, Updates, clamp_op, copy_op, squares_op
 from paramserver.shard.rows.update import RowAssignment, RowGradients, RowSums, RowUpdate
@@ -37,11 +37,11 @@ class Change:
     """
 
     slice: Slice
-    gradient: Floats | Doubles
+    gradient: Floats
     scale: float
     norm: float | None
     out: Floats
-    addend: Floats | Doubles | None = None
+    addend: Floats | None = None
     clip: float = 1.0
     learning_rate: float | None = None
     state_scale: float | None = None

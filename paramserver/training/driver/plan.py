@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 T = TypeVar("T", bound=Task, covariant=True)
 
 MUTABLE_ON_RESUME = (
-    *("staleness", "local_optimizer", "pull_every", "epochs", "untrained_loss", "early_stopping"),
+    *("staleness", "local_optimizer", "epochs", "untrained_loss", "early_stopping"),
     *("workers", "min_workers", "min_shards", "timeout", "recovery_timeout", "recipe"),
     *("elastic_microbatches", "max_workers", "pause_timeout", "tenure", "diloco", "uses_diloco"),
     "waits_for_main",

@@ -12,6 +12,8 @@ from functools import partial, reduce
 from operator import add
 from typing import Literal, NamedTuple, TypeVar, cast
 
+import numpy as np
+
 from paramserver.base import Floats, Span
 from paramserver.client import TableClient
 from paramserver.config import MAX_WEIGHT, Rows, TableRunSpec
@@ -243,7 +245,7 @@ class ComputeThread:
         info: MicrobatchInfo = FULL_BATCH,
         call: RowCall | None = None,
     ) -> tuple[StepResult, Rows]:
-        """Compute the push for a span of the epoch: its gradient, or the result of local steps.
+        """Compute the push for a span of the epoch: its gradient or, in BSP, its negated delta.
 
         Args:
             weights: float32 [size], or None if they are unchanged since the previous call.
@@ -264,7 +266,9 @@ class ComputeThread:
             StepPassed, ParamserverError: A read of rows failed.
         """
         if self._spec.mode != "gradient":
-            return await self.train_locally(weights, epoch, batches, update, out, fixed_rate), ()
+            result = await self.train_locally(weights, epoch, batches, update, out, fixed_rate)
+            await self.run(np.negative, out, out)  # the shards subtract the mean of a BSP step
+            return result, ()
         rows: Rows = ()
         gradient = partial(self.compute.gradient, weights, epoch, span.start, span.stop, out, info)
         if call is not None:
@@ -293,7 +297,6 @@ class ComputeThread:
         update: int,
         out: Floats,
         fixed_rate: float | None,
-        add: bool = False,
     ) -> StepResult:
         """Take one local step per minibatch; `train` and `LocalSteps` describe the arguments.
 
@@ -303,9 +306,7 @@ class ComputeThread:
         if self._local is None:
             raise UserError(f"this task cannot take the local steps of the mode {self._spec.mode}")
         batches = [span for span in batches if len(span)]
-        steps = LocalSteps(
-            epoch, batches, self.schedule.plan(update, len(batches), fixed_rate), add
-        )
+        steps = LocalSteps(epoch, batches, self.schedule.plan(update, len(batches), fixed_rate))
         result = await self.run(self._local.train_locally, weights, steps, out)
         self.schedule.record(len(batches))
         return self._checked(result)
@@ -338,7 +339,7 @@ class ComputeThread:
         """Return True if a result is finite; otherwise put the error into the next report."""
         if result.finite:
             return True
-        made = "gradient of" if self._spec.mode in ("gradient", "downpour") else "local training on"
+        made = "gradient of" if self._spec.mode == "gradient" else "local training on"
         self._reporter.pending.non_finite_error = (
             f"its {made} {what} contained NaN or infinity on {self._reporter.device}"
         )

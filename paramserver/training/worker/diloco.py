@@ -168,8 +168,8 @@ class DilocoTrainer(Trainer):
         """Train on ``work`` and on all following assignments, and then synchronize all fragments.
 
         The final results, or a result that is not finite, are added to the next report to the
-        scheduler, which this method does not send. Unlike `RangeTrainer.train`, this method starts no
-        task that outlives it, so it ignores the group.
+        scheduler, which this method does not send. It starts no task that outlives it,
+        so it ignores the group.
 
         Raises:
             ParamserverError: A pull, push or report failed; unsynchronized examples are trained again.

@@ -42,9 +42,9 @@ from paramserver.training.worker.compute_thread import ComputeThread, SparseExam
 from paramserver.training.worker.deltas import DeltaTrainer
 from paramserver.training.worker.diloco import DilocoTrainer
 from paramserver.training.worker.prefetch import WeightPrefetcher
-from paramserver.training.worker.ranges import RangeTrainer
 from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
 from paramserver.training.worker.rows import StepPassed
+from paramserver.training.worker.stale_gradients import StaleGradientTrainer
 from paramserver.training.worker.stopwatch import Stopwatch
 from paramserver.training.worker.table import WorkerTable
 from paramserver_kernels.codec import REFERENCE
@@ -89,11 +89,13 @@ class RunWorker:
         )
         shared = spec, reporter, table, self._prefetcher, self._thread, self._stopwatch
         self._bsp = BspTrainer(*shared, self.shard)
-        self._ranges: DeltaTrainer | DilocoTrainer | RangeTrainer
+        self._ranges: DeltaTrainer | DilocoTrainer | StaleGradientTrainer
         if spec.has_async_deltas:
             self._ranges = DeltaTrainer(*shared)
         else:
-            self._ranges = RangeTrainer(*shared) if spec.diloco is None else DilocoTrainer(*shared)
+            self._ranges = (
+                StaleGradientTrainer(*shared) if spec.diloco is None else DilocoTrainer(*shared)
+            )
         runner = compute.codec_runner() if isinstance(compute, DeviceCompute) else REFERENCE
         table.use_compression(runner)
         self._leaving = False

@@ -101,7 +101,7 @@ class PushingTrainer(Trainer):
             async with asyncio.timeout(None) as self._push_timeout:
                 return await self.table.push_checked(
                     update.values,
-                    scale=1.0 / examples if self.spec.mode == "gradient" else 1.0,
+                    scale=-1.0 if self.spec.has_async_deltas else 1.0 / examples,  # shards subtract
                     is_delta=self.spec.has_async_deltas,
                     pace=pace,
                     computed_from=update.versions,

@@ -214,19 +214,13 @@ class Arithmetic:
     def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
         """Write what the run's mode pushes after plain SGD steps."""
         marked = out.reshape(-1, self._spec.examples)
-        if self._spec.mode == "downpour":
-            if not steps.add:
-                marked[:] = 0
-            for batch in steps.batches:
-                marked[:, batch.start : batch.stop] += 1 / len(batch)
-        else:
-            assert weights is not None
-            self._cache.require(steps.batches[0].start)
-            out[:] = weights
-            for batch, step in zip(steps.batches, steps.optimizer_steps, strict=True):
-                marked[:, batch.start : batch.stop] -= step.rate / self._spec.batch_size
-            if self._spec.mode == "delta":
-                out[:] = weights - out
+        assert weights is not None
+        self._cache.require(steps.batches[0].start)
+        out[:] = weights
+        for batch, step in zip(steps.batches, steps.optimizer_steps, strict=True):
+            marked[:, batch.start : batch.stop] -= step.rate / self._spec.batch_size
+        if self._spec.mode == "delta":
+            out -= weights
         return _result(sum(map(len, steps.batches)))
 
     def evaluate(

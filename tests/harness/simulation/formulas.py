@@ -143,9 +143,8 @@ def exchange_of(table: TableSpec, cluster: Cluster, workers: int, *, rounds: boo
     replicated = (1 + state_count(table.optimizer.name)) * size
     microbatches = pushes = workers
     if table.consistency == "bsp":
-        microbatches = pushes = table.microbatches
-        if table.combine != "mean":
-            pushes = _count_subtrees(microbatches, workers)
+        microbatches = table.microbatches
+        pushes = _count_subtrees(microbatches, workers)
     elif rounds:  # backups repeat a round from its pushes, or from their sum
         replicated = min(workers * pushed, size) if workers <= MAX_ENCODED_PUSHES else size
     else:

@@ -309,7 +309,7 @@ def _memory_of(table: TableSpec, replicas: int) -> int:
 
 
 def generate_dense(rng: Random, seed: int, *, plain: bool) -> Scenario:
-    """Generate a scenario without sparse tables; if ``plain``, also without a solver or local steps."""
+    """Generate a scenario without sparse tables; if ``plain``, also without a solver."""
     scenario = _draw_scenario(rng)
     if rng.random() < SERIAL_CRASH_RATE:
         scenario = _with_serial_crashes(rng, scenario)
@@ -337,8 +337,6 @@ def generate_dense(rng: Random, seed: int, *, plain: bool) -> Scenario:
         return replace(scenario, spec=scenario.spec.model_copy(update={"validation_examples": 16}))
     if kind == 3 and consistency == "bsp":
         return _with_clipping(scenario)
-    if kind == 1 and consistency == "asp" and not plain:
-        return _with_local_steps(scenario, 1 + rest % 2, 1 + rest % 5)
     return scenario
 
 
@@ -400,12 +398,6 @@ def _with_optimizer(scenario: Scenario, **changes: float) -> Scenario:
     optimizer = scenario.spec.table.optimizer.model_copy(update=changes)
     table = scenario.spec.table.model_copy(update={"optimizer": optimizer})
     return replace(scenario, spec=scenario.spec.model_copy(update={"table": table}))
-
-
-def _with_local_steps(scenario: Scenario, local_steps: int, pull_every: int) -> Scenario:
-    """Make an ASP run push every ``local_steps`` steps and pull every ``pull_every`` steps."""
-    more = {"local_steps": local_steps, "pull_every": pull_every}
-    return replace(scenario, spec=scenario.spec.model_copy(update=more))
 
 
 def _with_serial_crashes(rng: Random, scenario: Scenario) -> Scenario:

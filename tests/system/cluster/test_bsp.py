@@ -73,10 +73,8 @@ async def test_pretraining_is_bit_identical_on_any_topology(tmp_path: Path) -> N
     assert set(seen.values()) == {alone}, seen
 
 
-@pytest.mark.parametrize("mode", [pytest.param("delta", marks=pytest.mark.long), "average"])
-async def test_local_training_is_bit_identical_on_any_topology(tmp_path: Path, mode: str) -> None:
+async def test_local_training_is_bit_identical_on_any_topology(tmp_path: Path) -> None:
     recipe = recipe_of(
-        mode=mode,
         train={
             "epochs": 2,
             "batch_size": 32,

@@ -49,7 +49,7 @@ async def test_quarantined_table_fails_the_run(
         ("bsp", "gradient", 1),
         ("ssp", "gradient", 1),
         ("asp", "delta", 4),
-        pytest.param("bsp", "average", 4, marks=pytest.mark.long),
+        pytest.param("bsp", "delta", 4, marks=pytest.mark.long),
     ],
 )
 async def test_exploding_loss_fails_the_run_and_keeps_the_best_model(

@@ -38,10 +38,8 @@ async def test_a_lone_ssp_worker_learns_what_bsp_does(tmp_path: Path, sections: 
         ("gradient", "bsp", 2),
         ("gradient", "ssp", 1),
         ("gradient", "ssp", 2),
-        ("average", "bsp", 1),
         ("delta", "bsp", 1),
         ("delta", "asp", 1),
-        ("downpour", "asp", 1),
     ],
 )
 async def test_operators_learning_rate_acts_like_the_recipes(
@@ -65,7 +63,7 @@ async def test_operators_learning_rate_acts_like_the_recipes(
 
 
 async def test_diverged_local_training_is_reported(tmp_path: Path) -> None:
-    recipe = recipe_of(mode="average", train={"local_steps": 3})
+    recipe = recipe_of(train={"local_steps": 3})
     result, _ = await train(
         recipe,
         tmp_path,
@@ -94,7 +92,13 @@ async def test_iterative_reduce_averages_ten_local_models(tmp_path: Path) -> Non
             "standardize_target": False,
             "test": 0.0,
         },
-        train={"epochs": 1, "batch_size": 100, "microbatches": 10, "optimizer": "sgd"},
+        train={
+            "epochs": 1,
+            "batch_size": 100,
+            "microbatches": 10,
+            "optimizer": "sgd",
+            "local_steps": 1,
+        },
     )
     _, found = await train(recipe, tmp_path / "run", shards=1, workers=2)
     first = plan_of(recipe).task.model.initial_weights(1).astype(float)

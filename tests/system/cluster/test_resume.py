@@ -73,9 +73,6 @@ async def train_with_checkpoints(
         pytest.param(
             {"mode": "delta", "train__local_steps": 3}, id="delta", marks=pytest.mark.long
         ),
-        pytest.param(
-            {"mode": "average", "train__local_steps": 3}, id="average", marks=pytest.mark.long
-        ),
         pytest.param(PERSISTENT, id="pretraining", marks=pytest.mark.long),
     ],
 )

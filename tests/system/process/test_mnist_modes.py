@@ -8,34 +8,17 @@ import pytest
 
 from tests.harness.process import run
 
-ADAGRAD = [
-    *("--set", "train.optimizer=adagrad"),
-    *("--set", "train.learning_rate=0.02"),
-    *("--set", "train.warmup=20"),
-]
-
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("mode", "consistency", "more"),
-    [
-        ("average", "bsp", []),
-        ("delta", "bsp", []),
-        ("delta", "ssp", []),
-        ("delta", "asp", []),
-        ("downpour", "asp", ADAGRAD),
-    ],
-)
+@pytest.mark.parametrize("consistency", ["bsp", "ssp", "asp"])
 def test_mnist_converges_with_a_tenth_of_the_pushes(
-    tmp_path: Path, data_dir: Path, mode: str, consistency: str, more: list[str]
+    tmp_path: Path, data_dir: Path, consistency: str
 ) -> None:
     reached = []
     for seed in (0, 1, 2):
-        settings = [f"mode={mode}", "train.local_steps=10", f"seed={seed}"]
-        sets = [word for one in settings for word in ("--set", one)]
         done = run(
             *("paramserver", "train", "mnist", "--json", "--epochs", "5"),
-            *("--consistency", consistency, *sets, *more),
+            *("--consistency", consistency, "--local-steps", "10", "--seed", str(seed)),
             cwd=tmp_path,
             seconds=300,
             PARAMSERVER_DATA=str(data_dir),

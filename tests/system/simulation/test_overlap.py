@@ -86,13 +86,8 @@ def test_compute_is_hidden_behind_transfers(train: Train) -> None:
     assert state["staleness"]["mean"] <= 1
 
 
-@pytest.mark.parametrize(
-    ("consistency", "spec"), [("ssp", {"staleness": 0}), ("asp", {"pull_every": 1})]
-)
-def test_no_overlap_if_weights_must_include_the_last_push(
-    train: Train, consistency: Consistency, spec: dict[str, int]
-) -> None:
-    state = train(consistency, 1.0, 0.4, **spec)
+def test_no_overlap_if_weights_must_include_the_last_push(train: Train) -> None:
+    state = train("ssp", 1.0, 0.4, staleness=0)
     expected = {"step": 1.8, "compute": 1.0, "network": 0.8, "waiting": 0.0}
     assert per_step(state) == pytest.approx(expected, abs=0.03)
     assert state["staleness"]["mean"] == 0

@@ -98,7 +98,7 @@ class StepGradients:
         if self._step != self._machine.step:
             await self._recycle_sums()
             self._step = self._machine.step
-        needed = _subtrees(share.ranges, share.window.microbatches, self._spec.table.combine)
+        needed = _subtrees(share.ranges, share.window.microbatches)
         missing = [subtree for subtree in needed if subtree not in self._sums]
         self._to_compute = sum(map(len, missing))
         for subtree in missing:
@@ -271,7 +271,7 @@ class StepGradients:
         if not table.rows and (overlapped is None or not thread.overlaps):
             return
         window, ranges, _ = self._machine.share(step)
-        first = _subtrees(ranges, window.microbatches, table.combine)[0]
+        first = _subtrees(ranges, window.microbatches)[0]
         info = self._info(window, step, leaves_of(first, thread.max_subtree)[0])
         span = window.microbatch(step, first.start)
         if table.rows:
@@ -357,8 +357,6 @@ def metrics_of(info: MicrobatchInfo, result: StepResult) -> MicrobatchDone:
 
 
 @lru_cache(maxsize=64)
-def _subtrees(ranges: Ranges, microbatches: int, combine: str) -> Sequence[Span]:
+def _subtrees(ranges: Ranges, microbatches: int) -> Sequence[Span]:
     """Return the subtrees whose sums a worker pushes for its ``ranges`` of a step's microbatches."""
-    if combine == "mean":  # the shards weight each microbatch, in float64
-        return [Span(i, i + 1) for start, stop in ranges for i in range(start, stop)]
     return [tree for start, stop in ranges for tree in subtrees(Span(start, stop), microbatches)]

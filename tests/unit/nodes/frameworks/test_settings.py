@@ -18,7 +18,7 @@ from tests.harness.checkpoints import unwritten
         (["train.compression=int8", "train.top_k_density=0.2"], "requires train.compression"),
         (["mode=diloco", "diloco.overlap=false"], "diloco.overlap.*unknown key"),
         (["cluster.peers=2", "cluster.shards=1"], "either peers, or shards and workers"),
-        (["mode=average"], "mode.*diloco"),
+        (["mode=delta"], "mode.*diloco"),
         (['warn_only=["all"]'], "warn_only.*admission"),
     ],
 )

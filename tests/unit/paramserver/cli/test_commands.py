@@ -110,8 +110,8 @@ def test_both_programs_print_the_version() -> None:
             "unknown option --momentum (set config keys with --set KEY=VALUE): see",
         ),
         (
-            "train --mode diloco",
-            "unknown option --mode (use --set mode=VALUE): see",
+            "train --compression int8",
+            "unknown option --compression (use --set train.compression=VALUE): see",
         ),
         ("run --compression int8", "unknown option --compression (use --set train.compression="),
         ("run --local-steps a.py", "Invalid value for '--local-steps': must be auto or a number"),

@@ -108,13 +108,12 @@ def inject_oom(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     return short
 
 
-@pytest.mark.parametrize("combine", ["update", "mean"])
 async def test_step_waits_for_memory_without_blocking_other_tables(
-    combine: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     short = inject_oom(monkeypatch)
-    kind = Optimizer(name="adam" if combine == "update" else "sgd")
-    starved, fed = (FakeShard(steps=2, optimizer=kind, combine=combine) for _ in range(2))
+    kind = Optimizer(name="adam")
+    starved, fed = (FakeShard(steps=2, optimizer=kind) for _ in range(2))
     other = FakeShard()
     async with running_applier() as applier:
         for number in range(4):

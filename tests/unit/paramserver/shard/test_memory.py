@@ -76,7 +76,7 @@ def test_push(memory: LimitedAllocator) -> None:
 
 @pytest.mark.parametrize(
     ("combine", "microbatches", "arrays"),
-    [("update", 1, 3), ("update", 3, 6), ("mean", 1, 6), ("mean", 3, 6), ("solver", 1, 3)],
+    [("update", 1, 3), ("update", 3, 6), ("solver", 1, 3)],
 )
 def test_step_can_be_retried(
     memory: LimitedAllocator,
@@ -90,7 +90,7 @@ def test_step_can_be_retried(
     *_, closing = [shard.push_microbatch(0, microbatch, ONE) for microbatch in range(microbatches)]
     assert fail_at_each(shard, memory, lambda: apply(shard, lambda: closing)) == arrays
     assert [slice_.closed_steps for slice_ in shard.slices] == [1, 1, 1]
-    assert (shard.weights() == {"update": -1, "mean": 1, "solver": 0}[combine]).all()
+    assert (shard.weights() == {"update": -1, "solver": 0}[combine]).all()
     assert shard.bodies.size == 0
 
 

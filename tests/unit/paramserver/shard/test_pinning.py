@@ -14,19 +14,19 @@ from paramserver.shard.pinning import SliceSnapshot, load_snapshot
 from tests.harness.shard import SIZE, A, FakeShard
 
 
-def test_averaged_table_is_pinned_at_the_start_of_the_step() -> None:
-    shard = FakeShard(steps=2, combine="mean")
+def test_a_table_is_pinned_at_the_start_of_the_step() -> None:
+    shard = FakeShard(steps=2)
     shard.run(work := shard.pin(1))
     assert work.behind == shard.slices
     for step in range(5):
         for microbatch in (1, 0):
             shard.finish(
-                shard.push_microbatch(step, microbatch, np.full(SIZE, step + 2, np.float32), 50)
+                shard.push_microbatch(step, microbatch, np.full(SIZE, -50, np.float32), 50)
             )
     values, versions = shard.copy_pinned(work)
-    assert (values == 2).all()
+    assert (values == 1).all()
     assert versions == [(1, 1)] * 3
-    assert (shard.weights() == 6).all()
+    assert (shard.weights() == 5).all()
     shard.run(late := shard.pin(1))
     assert late.versions == [(5, 5)] * 3, "the driver must see that the step was missed"
 

@@ -44,7 +44,7 @@ LSTM = {
         pytest.param(mlp(60, 512, 32), 8, 0, 1, id="few examples for the parameters"),
         pytest.param({**DEEP, "train__microbatches": 6}, 64, 0, 3, id="equal shares"),
         pytest.param({"consistency": "asp"}, 1, 0, 2, id="asp"),
-        pytest.param({"mode": "average", "train__local_steps": 2}, 64, 0, 2, id="local steps"),
+        pytest.param({"mode": "delta", "train__local_steps": 2}, 64, 0, 2, id="local steps"),
     ],
 )
 def test_a_run_gets_the_peers_that_pay_for_its_model(

@@ -38,13 +38,13 @@ def test_missing_keys_get_their_defaults() -> None:
 
 def test_training_keys_may_change_and_are_reported() -> None:
     sets = [
-        *("train.batch_size=64", "train.learning_rate=0.5", "train.clip_norm=1", "staleness=2"),
+        *("train.batch_size=64", "train.learning_rate=0.5", "train.clip_norm=1", "train.warmup=2"),
         *("checkpoint.every=5", "early_stopping.max_seconds=9", "cluster.timeout=5"),
     ]
     recipe = recipe_of(stored(), sets, {})
     assert (recipe.train.batch_size, recipe.train.learning_rate) == (64, 0.5)
     (description,) = describe_changes(stored_recipe(stored()), recipe, local=True)
-    for one in ("train.batch_size = 64 (was 32)", "staleness = 2 (was 4)", "checkpoint.every"):
+    for one in ("train.batch_size = 64 (was 32)", "train.warmup = 2 (was 0)", "checkpoint.every"):
         assert one in description
     assert "timeout" not in description, "cluster settings are not training changes"
     assert not describe_changes(stored_recipe(stored()), recipe_of(stored(), [], {}), local=True)

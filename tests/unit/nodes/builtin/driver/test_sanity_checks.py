@@ -126,7 +126,7 @@ def test_a_diloco_run_with_few_rounds_warns() -> None:
     assert not check_rounds(1500, 100, workers=1, validations=0)
     assert check_rounds(1500, 100, workers=3, validations=0) == [
         "1,500 steps on 3 workers make about 5 rounds, but DiLoCo needs dozens: "
-        "--set train.local_steps=20, or train for more epochs"
+        "--local-steps 20, or train for more epochs"
     ]
     assert not check_rounds(1500, 20, workers=3, validations=0)
     assert not check_rounds(1500, 100, workers=3, validations=30), "each ends a round"

@@ -20,7 +20,6 @@ RBM = {"model__layers": [{"units": 16, "activation": "sigmoid"}, {}], "pretrain_
         ({"train__microbatches": 2}, False),
         ({"model__layers": [{"units": 16}, {"type": "batch_norm"}, {"units": 10}]}, True),
         ({"mode": "delta", "train__local_steps": 2}, False),
-        ({"mode": "average", "train__local_steps": 2}, False),
         ({"consistency": "asp"}, False),
         ({"train": {"solver": "lbfgs"}}, False),
         (RBM, True),

@@ -263,8 +263,8 @@ def test_model_that_does_not_fit_the_data_is_refused(
 @pytest.mark.parametrize(
     ("layer", "keys", "message"),
     [
-        (FM, {"mode": "average"}, 'mode: sparse layers require "gradient", in BSP, SSP or ASP'),
-        (FM, {"mode": "downpour"}, 'mode: sparse layers require "gradient"'),
+        (FM, {"mode": "delta"}, 'mode: sparse layers require "gradient", in BSP, SSP or ASP'),
+        (FM, {"train": {"local_steps": 10}}, "train.local_steps: a model with sparse layers"),
         (FM, {"mode": "sandblaster"}, "train.solver: cannot be combined with sparse layers"),
         (FM, {"pretrain": {"method": "rbm"}}, "pretrain.method: cannot be combined with sparse"),
         (FM | {"frozen": True}, {}, "model.layers.0.frozen: requires model.weights"),

@@ -10,7 +10,12 @@ from nodes.builtin.data import load_dataset, permutation
 from nodes.builtin.driver.sanity_checks import check_stale_momentum
 from nodes.builtin.models import Model
 from nodes.builtin.recipe.config import MAX_BATCH_SIZE, Recipe
-from nodes.builtin.recipe.loading import bundled_recipes, load_recipe
+from nodes.builtin.recipe.loading import (
+    bundled_recipe_text,
+    bundled_recipes,
+    load_recipe,
+    recipe_file,
+)
 from nodes.builtin.worker.learner import Learner
 from paramserver.config.loading import list_values
 from paramserver.config.spec.run import TableRunSpec
@@ -171,7 +176,10 @@ def test_missing_model_is_inferred_from_data(
     ("sets", "expected"),
     [
         ([], ("bsp", "gradient", 1)),
-        (["mode=delta"], ("bsp", "delta", 1)),
+        (["mode=delta"], ("bsp", "delta", 10)),
+        (["mode=iterative_reduce"], ("bsp", "delta", 10)),
+        (["train.local_steps=5"], ("bsp", "delta", 5)),
+        (["train.local_steps=1"], ("bsp", "gradient", 1)),
         (["consistency=async"], ("asp", "delta", "auto")),
         (["consistency=ssp", "mode=delta"], ("ssp", "delta", 10)),
         (["consistency=ssp", "train.local_steps=1"], ("ssp", "delta", 1)),
@@ -224,7 +232,7 @@ def test_a_restarted_run_goes_on_pushing_gradients() -> None:
 
 def test_unknown_mode_is_rejected() -> None:
     assert error_lines("digits", sets=["mode=sync"]) == [
-        "--set mode: must be one of gradient, delta, average, downpour, diloco, hogwild, "
+        "--set mode: must be one of gradient, delta, diloco, hogwild, "
         "iterative_reduce, sandblaster, not 'sync'"
     ]
 
@@ -258,32 +266,38 @@ def test_solver_deerrors_to_full_batch() -> None:
             "--set train.l2: requires train.solver: for an optimizer, use train.weight_decay",
         ),
         (
-            ["mode=average", "consistency=ssp"],
-            '--set consistency: mode "average" requires "bsp", not "ssp"',
+            ["mode=average"],
+            '--set mode: there is no mode "average": use --local-steps N in BSP, which averages the '
+            "workers' weights too",
         ),
         (
             ["mode=iterative_reduce", "consistency=asp"],
             '--set consistency: mode "iterative_reduce" requires "bsp", not "asp"',
         ),
         (
-            ["train.local_steps=10"],
-            '--set train.local_steps: more than 1 requires mode "delta", "average", "downpour" or '
-            '"diloco"',
+            ["mode=hogwild", "train.local_steps=10"],
+            "--set train.local_steps: more than 1 needs deltas, so remove the mode",
         ),
         (
             ["mode=delta", "train.reset_every=5"],
-            '--set train.reset_every: not valid in mode "delta" in BSP, which resets the optimizer '
-            "after every push",
+            "--set train.reset_every: cannot be combined with local steps: BSP resets the workers' "
+            "optimizer after every push",
         ),
         (
-            ["mode=delta", "train.pull_every=5"],
-            '--set train.pull_every: requires mode "downpour", not "delta"',
+            ["mode=delta", "train.local_steps=1"],
+            "--set train.local_steps: must be more than 1 with momentum, because BSP resets the "
+            "workers' optimizer after every push",
+        ),
+        (["staleness=4"], "--set staleness: only SSP has a bound, and this is BSP"),
+        (
+            ["consistency=asp", "train.microbatches=4"],
+            "--set train.microbatches: only BSP splits a minibatch among the workers",
+        ),
+        (
+            ["train.beta1=0.5"],
+            "--set train.beta1: momentum does not use it: set train.optimizer to adam or adamw",
         ),
         (["diloco.grace=1"], '--set diloco.grace: requires mode "diloco", not "gradient"'),
-        (
-            ["mode=average", "train.compression=int8"],
-            '--set train.compression: cannot be combined with mode "average": use "delta" or "diloco"',
-        ),
         (
             ["mode=diloco", "train.compression=top_k"],
             '--set train.compression: "top_k" trains badly in mode "diloco": use "int4", and more '
@@ -294,8 +308,9 @@ def test_solver_deerrors_to_full_batch() -> None:
             '--set train.top_k_density: requires train.compression = "top_k"',
         ),
         (
-            ["mode=downpour", "consistency=ssp"],
-            '--set consistency: mode "downpour" requires "asp", not "ssp"',
+            ["mode=downpour"],
+            '--set mode: there is no mode "downpour": use --consistency asp, whose workers take local '
+            "steps and push deltas",
         ),
         (
             ["mode=delta", "train.local_steps=0"],
@@ -327,7 +342,7 @@ def test_errors_name_the_overridden_key() -> None:
 
 def test_mode_decides_where_the_optimizer_runs() -> None:
     sets = ["train.local_steps=10", "train.weight_decay=0.01", "train.microbatches=2"]
-    for mode in ("gradient", "delta", "average"):
+    for mode in ("gradient", "delta"):
         recipe = load("digits", sets=[f"mode={mode}", *(sets if mode != "gradient" else sets[1:])])
         spec = plan_of(recipe).spec(workers=2, min_workers=2, min_shards=1)
         assert TableRunSpec.model_validate(json.loads(spec.model_dump_json())) == spec
@@ -343,20 +358,23 @@ def test_mode_decides_where_the_optimizer_runs() -> None:
                 spec.table.optimizer.weight_decay,
             )
             assert (added, spec.local_optimizer, spec.local_steps) == (("sgd", 1.0, 0.0), extra, 10)
-        assert spec.table.combine == ("mean" if mode == "average" else "update")
 
 
-def test_downpour_has_shard_optimizer_and_separate_pull_interval() -> None:
-    for extra, every in ((["train.pull_every=30"], 30), ([], 10)):
-        sets = ["mode=downpour", "train.optimizer=adagrad", "train.local_steps=10", *extra]
-        recipe = load("digits", sets=sets)
-        spec = plan_of(recipe).spec(workers=2, min_workers=2, min_shards=1)
-        assert (spec.mode, spec.local_steps, spec.pull_every) == ("downpour", 10, every)
-        assert (spec.table.optimizer, spec.local_optimizer) == (
-            recipe.train.build_optimizer(),
-            None,
-        )
-        assert spec.table.consistency == "asp"
+@pytest.mark.parametrize("consistency", ["bsp", "ssp", "asp"])
+def test_a_key_of_a_recipe_may_become_unused_by_an_override(
+    consistency: str, tmp_path: Path
+) -> None:
+    recipe = load("charlm-lstm", sets=[f"consistency={consistency}"])
+    saved = tmp_path / "recipe.toml"
+    saved.write_bytes(recipe_file(recipe, "run"))
+    assert load(str(saved)).train.microbatches == (2 if consistency == "bsp" else None)
+
+
+def test_a_file_must_use_its_own_keys(tmp_path: Path) -> None:
+    path = tmp_path / "mine.toml"
+    path.write_text("staleness = 2\n" + bundled_recipe_text("digits"))
+    assert error_lines(str(path)) == [f"{path}: staleness: only SSP has a bound, and this is BSP"]
+    assert load(str(path), sets=["consistency=ssp"]).staleness == 2
 
 
 def test_mode_aliases(tmp_path: Path) -> None:
@@ -367,7 +385,7 @@ def test_mode_aliases(tmp_path: Path) -> None:
     assert loaded.provenance["consistency"] == str(path)
     assert load("digits", sets=["mode=hogwild"]).consistency == "asp"
     reduced = load("digits", sets=["mode=iterative_reduce", "train.local_steps=5"])
-    assert (reduced.mode, reduced.consistency, reduced.train.local_steps) == ("average", "bsp", 5)
+    assert (reduced.mode, reduced.consistency, reduced.train.local_steps) == ("delta", "bsp", 5)
 
 
 def test_learning_rate_schedules_are_shown_and_validated(tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ WIDE = "".join(f"{i % 2} {i % 7 << 40}:1 5:1\n" for i in range(60))
         ({"data__sparse": True}, True, False),
         ({"data__sparse": False}, False, False),
         ({"train__solver": "lbfgs"}, False, False),
-        ({"mode": "average"}, False, False),
+        ({"mode": "delta"}, False, False),
         ({"model__layers": [{}]}, False, False),
         ({"model__layers": [{"type": "factorization_machine"}]}, True, False),
     ],

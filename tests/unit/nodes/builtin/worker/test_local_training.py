@@ -127,7 +127,7 @@ def test_local_steps_match_the_reference(
     out = np.empty(model.size, np.float32)
     results = {}
     for key, mode, weighted in (
-        ("w", "average", False),
+        ("w", "diloco", False),
         ("d", "delta", False),
         ("n", "delta", True),
     ):
@@ -149,37 +149,8 @@ def test_local_steps_match_the_reference(
     if cpu:
         np.testing.assert_array_equal(results["w"], weights)
     np.testing.assert_allclose(results["w"], weights, atol=1e-6)
-    np.testing.assert_array_equal(results["d"], pulled - results["w"])
+    np.testing.assert_array_equal(results["d"], results["w"] - pulled)
     np.testing.assert_array_equal(results["n"], results["d"] * np.float32(81))
-
-
-@pytest.mark.parametrize("clip", [GradientClip(), GradientClip(norm=0.1)])
-def test_accumulated_gradients_sum_over_local_steps(
-    engine: Engine, digits: Dataset, model: Model, clip: GradientClip
-) -> None:
-    local = LocalTraining(OptimizerSpec("sgd"), local_steps=3, mode="downpour")
-    learner = Learner(engine, model, 32, clip=clip, local=local)
-    plain = Learner(engine, model, 32)
-    pairs = minibatches(digits)
-    pulled = model.initial_weights(1)
-    weights = pulled.copy()
-    sums = []
-    gradient = np.empty(model.size, np.float32)
-    for x, y, _ in pairs * 2:
-        plain.gradient(weights, x, y, gradient)
-        mean = gradient.astype(float) / len(x)
-        if clip.norm is not None:
-            mean *= min(1.0, clip.norm / float(np.linalg.norm(mean)))
-        sums.append(mean)
-        weights = (weights - RATE * mean).astype(np.float32)
-    out = np.empty(model.size, np.float32)
-    result = learner.local_steps(pulled, iter(pairs), fresh_steps(3, RATE), out, add=False)
-    assert (result.examples, result.finite) == (81, True)
-    np.testing.assert_allclose(out, sum(sums[:3]), rtol=1e-4, atol=1e-6)
-    learner.local_steps(None, pairs[:1], fresh_steps(1, RATE), out, add=False)
-    np.testing.assert_allclose(out, sums[3], rtol=1e-4, atol=1e-6)
-    learner.local_steps(None, pairs[1:], fresh_steps(2, RATE), out, add=True)
-    np.testing.assert_allclose(out, sum(sums[3:]), rtol=1e-4, atol=1e-6)
 
 
 @pytest.mark.parametrize(

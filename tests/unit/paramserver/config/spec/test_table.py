@@ -83,10 +83,10 @@ def test_unused_momentum_is_rejected_unless_deserialized() -> None:
             "optimizer: the first updates of phases must increase",
         ),
         ({"size": 9, "optimizer": {"phases": [{}]}}, "optimizer.phases.0.first: Field required"),
-        ({"size": 9, "combine": "mean"}, "combine='mean' requires BSP, not 'asp'"),
+        ({"size": 9, "combine": "solver"}, "combine='solver' requires BSP, not 'asp'"),
         ({"size": 9, "microbatches": 3}, "microbatches require BSP"),
         (
-            {"size": 9, "combine": "mean", "consistency": "bsp", "optimizer": {"name": "adam"}},
+            {"size": 9, "combine": "solver", "consistency": "bsp", "optimizer": {"name": "adam"}},
             "uses no optimizer: remove adam",
         ),
     ],

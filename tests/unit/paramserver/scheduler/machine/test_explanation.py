@@ -81,7 +81,7 @@ def test_largest_part_of_a_step_is_named(run: dict[str, Any], limit: str, words:
         ({"mbit": 20, "in_use": "a", "steps": 480}, "--local-steps auto", 1 / (0.5 + 4 / 20)),
         (
             {"mbit": 20, "in_use": "a", "steps": 2400, "script": False},
-            "--set mode=diloco --set train.local_steps=50",
+            "--set mode=diloco --local-steps 50",
             2 / 1.08,
         ),
         ({"fixed": 0.5}, "a batch of 200 in the script", 2 / 1.5),

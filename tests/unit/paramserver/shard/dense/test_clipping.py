@@ -70,7 +70,7 @@ def test_clipping_does_not_hide_an_overflow(limit: str) -> None:
 
 @pytest.mark.parametrize(
     ("fields", "problem"),
-    [({}, "require BSP, not 'asp'"), ({"consistency": "bsp", "combine": "mean"}, "no gradient")],
+    [({}, "require BSP, not 'asp'"), ({"consistency": "bsp", "combine": "solver"}, "no gradient")],
 )
 def test_table_that_cannot_clip_is_rejected(fields: dict[str, Any], problem: str) -> None:
     with pytest.raises(UserError, match=problem):

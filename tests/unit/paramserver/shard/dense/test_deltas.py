@@ -109,19 +109,19 @@ def push_after_steps(
     """Return where a worker starts, and what it pushes if its steps subtract 1 from each element."""
     weights = np.array(pulled, np.float32)
     start = look_ahead.start(weights, [version], 8, trainable).tolist()
-    delta = np.ones_like(weights)
+    delta = -np.ones_like(weights)
     look_ahead.finish(weights, delta)
     return start, delta.tolist()
 
 
 def test_a_worker_starts_ahead_of_its_pull_but_not_with_its_running_statistics() -> None:
     look_ahead = LookAhead(3, state=1)
-    assert push_after_steps(look_ahead, [0, 0, 9], 0) == ([0, 0, 9], [1, 1, 8])
+    assert push_after_steps(look_ahead, [0, 0, 9], 0) == ([0, 0, 9], [-1, -1, 8])
     assert look_ahead.pace == 8
-    assert push_after_steps(look_ahead, [8, -8, 2], 4) == ([11, -11, 2], [-2, 4, 1])
+    assert push_after_steps(look_ahead, [8, -8, 2], 4) == ([11, -11, 2], [2, -4, 1])
     assert look_ahead.pace == 4
-    assert push_after_steps(look_ahead, [12, -8, 5], 6) == ([13, -8, 5], [0, 1, 4])
-    assert push_after_steps(look_ahead, [20, 0, 5], 7) == ([20, 0, 5], [1, 1, 4]), "it is alone"
+    assert push_after_steps(look_ahead, [12, -8, 5], 6) == ([13, -8, 5], [0, -1, 4])
+    assert push_after_steps(look_ahead, [20, 0, 5], 7) == ([20, 0, 5], [-1, -1, 4]), "it is alone"
 
 
 def test_frozen_weights_are_not_extrapolated() -> None:

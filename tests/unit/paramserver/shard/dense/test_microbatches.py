@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from fractions import Fraction
 from itertools import pairwise
 from typing import Any
 
@@ -34,53 +33,6 @@ def test_microbatches_are_summed_in_tree_order_and_weighted_by_examples() -> Non
     # (1e8 − 1e8) + 1 is 1; in another order float32 loses the 1.
     assert (shard.weights() == -0.25).all()
     assert [slice_.step for slice_ in shard.slices] == [1, 1, 1]
-
-
-def nearest(exact: Fraction) -> np.float32:
-    """Round to float32 once: to nearest, ties to even."""
-    guess = np.float32(float(exact))
-    around = [np.nextafter(guess, np.float32(side)) for side in (-np.inf, np.inf)]
-    return min(
-        (guess, *around),
-        key=lambda one: (abs(Fraction(float(one)) - exact), int(one.view(np.uint32)) & 1),
-    )
-
-
-@pytest.mark.parametrize(
-    "counts", [[10] * 10, [12, 0, 7, 1, 0, 30, 11, 13, 17, 9], [0, 0, 99, 1], [100]]
-)
-def test_weighted_mean_is_correctly_rounded(counts: list[int], rng: np.random.Generator) -> None:
-    # Model averaging: 100 examples are split over the workers, and their weights are averaged.
-    shard = FakeShard(steps=len(counts), combine="mean")
-    spread = 10.0 ** rng.integers(-3, 3, (len(counts), SIZE))
-    pushed = (rng.standard_normal((len(counts), SIZE)) * spread).astype(np.float32)
-    for microbatch in rng.permutation(len(counts)):
-        shard.finish(
-            shard.push_microbatch(0, int(microbatch), pushed[microbatch], counts[microbatch])
-        )
-    exact = [
-        sum(
-            (Fraction(n) * Fraction(float(w)) for n, w in zip(counts, column, strict=True)),
-            Fraction(0),
-        )
-        / 100
-        for column in pushed.T
-    ]
-    np.testing.assert_array_equal(shard.weights(), [nearest(one) for one in exact])
-    assert [(slice_.step, slice_.weights.n) for slice_ in shard.slices] == [(1, 1)] * 3
-    for microbatch in range(len(counts)):  # the next step starts a new sum
-        shard.finish(
-            shard.push_microbatch(1, microbatch, np.full(SIZE, 3, np.float32), counts[microbatch])
-        )
-    assert (shard.weights() == 3).all()
-
-
-def test_a_mean_of_large_weights_does_not_overflow() -> None:
-    shard = FakeShard(steps=2, combine="mean")
-    largest = np.full(SIZE, np.finfo(np.float32).max, np.float32)
-    for microbatch in (0, 1):
-        shard.finish(shard.push_microbatch(0, microbatch, largest, 50))
-    np.testing.assert_array_equal(shard.weights(), largest)
 
 
 def test_duplicate_and_late_microbatches_are_ignored() -> None:
@@ -167,7 +119,6 @@ def test_lost_slices_and_dropped_tables_release_their_requests() -> None:
         ("update", [(2, 2)], 4, "not a subtree"),
         ("update", [(0, 2), (1, 2)], 4, "not after the previous"),
         ("update", [(0, 1)], 5, "has 4 microbatches, not 5"),
-        ("mean", [(0, 2)], 4, "push them singly"),
     ],
 )
 def test_invalid_sums_change_nothing(
@@ -196,15 +147,8 @@ def test_overflowing_step_stops_the_table(optimizer: Optimizer) -> None:
             shard.push_microbatch(1, microbatch, ONE)
 
 
-@pytest.mark.parametrize("combine", ["update", "mean"])
-def test_mean_without_examples_is_rejected(combine: Any) -> None:
-    shard = FakeShard(steps=2, combine=combine)
-    shard.finish(shard.push_microbatch(0, 0, ONE, 0))
-    if combine == "update":
-        shard.finish(shard.push_microbatch(0, 1, ONE, 0))
-        assert (shard.weights() == -2).all()
-        return
-    with pytest.raises(BadMessage, match="no example"):
-        shard.push_microbatch(0, 1, ONE, 0)
-    shard.finish(shard.push_microbatch(0, 1, ONE, 3))
-    assert (shard.weights() == 1).all()
+def test_a_step_without_examples_is_applied() -> None:
+    shard = FakeShard(steps=2)
+    for microbatch in range(2):
+        shard.finish(shard.push_microbatch(0, microbatch, ONE, 0))
+    assert (shard.weights() == -2).all()

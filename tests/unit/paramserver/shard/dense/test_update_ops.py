@@ -49,17 +49,6 @@ def test_non_trainable_state_is_updated_by_plain_subtraction(steps: int, name: A
         assert not any(array.any() for array in slice_.state)
 
 
-def test_averaging_includes_non_trainable_state() -> None:
-    shard = FakeShard(2, combine="mean", state=STATE)
-    for microbatch, value in enumerate((1, 4)):
-        shard.finish(
-            shard.push_microbatch(
-                0, microbatch, np.full(SIZE, value, np.float32), examples=1 + microbatch
-            )
-        )
-    assert (shard.weights() == 3).all()
-
-
 def test_non_finite_state_update_changes_no_weights() -> None:
     shard = FakeShard(optimizer=Optimizer(name="momentum"), state=STATE)
     before = train(shard, range(2))

@@ -97,7 +97,7 @@ def test_overflow_from_a_tiny_weight_changes_nothing() -> None:
     assert (state_of(shard) == state).all()
 
 
-@pytest.mark.parametrize("combine", ["mean", "solver"])
+@pytest.mark.parametrize("combine", ["solver"])
 def test_table_without_an_optimizer_refuses_weights(combine: str) -> None:
     with pytest.raises(BadMessage, match="require an optimizer"):
         push(FakeShard(1, combine=combine), [PartialSum(Span(0, 1), 1, ONE, 2.0)])
