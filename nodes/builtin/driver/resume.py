@@ -195,7 +195,7 @@ def match_recipe(checkpoint: Checkpoint, recipe: Recipe) -> Checkpoint:
             f"--follow: the run in this output was started {started} it, "
             "which cannot change: choose another --output"
         )
-    check_fixed_keys(stored.dump(), recipe)
+    check_fixed_keys(stored.dump(), recipe, unused=recipe.unused_keys())
     old = stored.train
     new = recipe.train
     _check_batch_size(recipe, old.batch_size)

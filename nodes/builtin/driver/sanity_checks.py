@@ -168,9 +168,20 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
 
 
 def check_schedule(train: TrainConfig, examples: int) -> list[str]:
-    """Return a warning if much of a run comes after the end of its cosine schedule."""
+    """Return a warning if a run outlasts its cosine schedule, or if local steps cut its schedule short.
+
+    ``train`` is `Recipe.scheduled_train`.
+    """
     rate = train.learning_rate
     steps = train.epochs * train.updates_per_epoch(examples)
+    end = rate.steps if isinstance(rate, CosineDecay) else 0
+    if isinstance(rate, tuple):
+        end = rate[-1][0]
+    if train.local_steps != 1 and not train.solver and steps < end:
+        return [
+            f"with local steps in BSP, the learning rate's schedule counts pushes, so this run ends "
+            f"after {steps:,} of its {end:,} updates: shorten train.learning_rate and train.warmup"
+        ]
     if not isinstance(rate, CosineDecay) or train.solver or steps < 1.5 * rate.steps:
         return []
     return [

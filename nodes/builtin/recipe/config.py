@@ -222,6 +222,13 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
     clip_norm: Limit | None = None
     row_slices: Annotated[int, Field(gt=0, le=MAX_SLICES)] = DEFAULT_ROW_SLICES
 
+    @model_validator(mode="before")
+    @classmethod
+    def _refuse_downpour(cls, values: object) -> object:
+        if isinstance(values, dict) and "pull_every" in values:
+            raise field_error("pull_every", f"there is no such key: {REMOVED_MODES['downpour']}")
+        return values
+
     @model_validator(mode="after")
     def _check(self) -> TrainConfig:
         if self.solver is not None:
@@ -441,7 +448,9 @@ class Recipe(RunSettings, _LeadingKeys):
             text = '"auto" requires deltas in ASP: use --consistency asp, in its default mode'
             yield "train.local_steps", train.local_steps == "auto", text
         if mode == "gradient":
-            text = "more than 1 needs deltas, so remove the mode"
+            text = (
+                'more than 1 needs deltas, but the mode, or that of the resumed run, is "gradient"'
+            )
             if self.model.reads_ids:
                 text = "a model with sparse layers cannot take local steps"
             yield "train.local_steps", train.local_steps != 1 and not train.solver, text
@@ -485,6 +494,14 @@ class Recipe(RunSettings, _LeadingKeys):
     def dump_explicit(self) -> dict[str, Any]:
         """Return the keys that were set explicitly, as JSON-serializable values."""
         return self.model_dump(mode="json", exclude_unset=True)
+
+    def dump_for_file(self) -> dict[str, Any]:
+        """Return `dump_explicit` without the `unused_keys`, which a recipe file must not have."""
+        document = self.dump_explicit()
+        for key in self.unused_keys():
+            section, _, name = key.rpartition(".")
+            (document.get(section, {}) if section else document).pop(name, None)
+        return document
 
     def dump_for_model(self) -> dict[str, object]:
         """Return the keys that determine the weights, for storing in the model file.

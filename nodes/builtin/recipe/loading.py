@@ -208,7 +208,10 @@ def load_recipe(
     if not isinstance(recipe, Mapping):
         check_protected_keys(loaded, name)
     is_own_file = not isinstance(recipe, Mapping) and str(recipe) not in bundled_recipes()
-    refuse_unused_keys(loaded, name, _written_keys(as_read, loaded, name) if is_own_file else ())
+    if not data_only:  # or else the optimizer has not been inferred
+        refuse_unused_keys(
+            loaded, name, _written_keys(as_read, loaded, name) if is_own_file else ()
+        )
     config, provenance = loaded
     if provenance["consistency"] == DEFAULT and config.consistency == "asp":
         provenance["consistency"] = provenance["mode"]
@@ -330,11 +333,17 @@ def refuse_unused_keys(
     faults = [
         f"--set {key}: {reason}" if source == COMMAND_LINE else f"{source}: {key}: {reason}"
         for key, reason in loaded.config.unused_keys().items()
-        if (source := loaded.provenance.get(key, DEFAULT)) not in (name, DEFAULT) or key in written
+        if (source := _source_of(key, loaded.provenance)) not in (name, DEFAULT) or key in written
         if key != "train.momentum" or loaded.config.train.momentum
     ]
     if faults:
         raise ConfigurationError("\n".join(faults), lines=faults)
+
+
+def _source_of(key: str, provenance: Mapping[str, str]) -> str:
+    """Return where a key was set. For a mapping, such as a schedule, that is where a part of it was."""
+    sources = (source for one, source in provenance.items() if f"{one}.".startswith(f"{key}."))
+    return next((source for source in sources if source != DEFAULT), DEFAULT)
 
 
 def _written_keys(
@@ -421,11 +430,7 @@ def _reject_run_directory(directory: Path) -> None:
 
 def recipe_file(recipe: Recipe, run: str) -> bytes:
     """Return the content of a run's `RECIPE_FILE`: the keys that were set explicitly, and are used."""
-    document = recipe.dump_explicit()
-    for key in recipe.unused_keys():  # `load_recipe` would refuse them in a file
-        section, _, name = key.rpartition(".")
-        (document.get(section, {}) if section else document).pop(name, None)
-    text = to_toml(document)
+    text = to_toml(recipe.dump_for_file())
     return f"{RECIPE_HEADER}{run}.\n{text}".encode()
 
 

@@ -280,7 +280,7 @@ class SearchSession:
         result.test_metrics = best.test
         recipe, _ = variants.build(best.params)
         result.settings = recipe.dump()
-        document = recipe.dump_explicit()
+        document = recipe.dump_for_file()
         document.pop("launch", None)  # the recipe gives the same model wherever it runs
         header = f"# Trial {best.number}: validation {result.metric} {format_score(best.score)}.\n"
         result.recipe_file = self._write(BEST_RECIPE_FILE, (header + to_toml(document)).encode())

@@ -21,7 +21,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -124,12 +124,17 @@ def restore_settings(
     return loaded
 
 
-def check_fixed_keys(stored: Mapping[str, object], settings: RunSettings) -> None:
-    """Raise `ConfigurationError`, with one line per key, if ``settings`` change keys that are fixed."""
+def check_fixed_keys(
+    stored: Mapping[str, object], settings: RunSettings, unused: Container[str] = ()
+) -> None:
+    """Raise `ConfigurationError`, with one line per key, if ``settings`` change keys that are fixed.
+
+    The ``unused`` keys may differ, because they do not affect the run.
+    """
     faults = [
         f"{key}: cannot change when resuming (it is {before!r}): start a new run instead"
         for key, before, _ in changed_keys(stored, settings)
-        if not re.match(settings.MUTABLE_KEYS, key)
+        if key not in unused and not re.match(settings.MUTABLE_KEYS, key)
     ]
     if faults:
         raise ConfigurationError("\n".join(faults))

@@ -59,3 +59,10 @@ def test_a_run_that_outlasts_its_schedule_is_told() -> None:
     train = recipe_of(train__learning_rate=rate).train
     assert not check_schedule(train, 640)
     assert "--set train.learning_rate.steps=200 " in check_schedule(train, 6400)[0]
+
+
+def test_local_steps_that_cut_a_schedule_short_are_warned_of() -> None:
+    rate = [[0, 0.1], [100, 0.01]]
+    train = recipe_of(train__learning_rate=rate, train__local_steps=10).scheduled_train
+    assert "ends after 20 of its 100 updates" in check_schedule(train, 6400)[0]
+    assert not check_schedule(train, 64_000)

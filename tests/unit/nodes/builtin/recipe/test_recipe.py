@@ -276,7 +276,8 @@ def test_solver_deerrors_to_full_batch() -> None:
         ),
         (
             ["mode=hogwild", "train.local_steps=10"],
-            "--set train.local_steps: more than 1 needs deltas, so remove the mode",
+            "--set train.local_steps: more than 1 needs deltas, but the mode, or that of the resumed "
+            'run, is "gradient"',
         ),
         (
             ["mode=delta", "train.reset_every=5"],
@@ -368,6 +369,12 @@ def test_a_key_of_a_recipe_may_become_unused_by_an_override(
     saved = tmp_path / "recipe.toml"
     saved.write_bytes(recipe_file(recipe, "run"))
     assert load(str(saved)).train.microbatches == (2 if consistency == "bsp" else None)
+
+
+def test_a_solver_refuses_a_schedule() -> None:
+    sets = ["train.solver=lbfgs", 'train.learning_rate={kind="cosine",start=0.1,steps=9}']
+    (line,) = error_lines("digits", sets=sets)
+    assert line.startswith("--set train.learning_rate: it belongs to an optimizer")
 
 
 def test_a_file_must_use_its_own_keys(tmp_path: Path) -> None:
