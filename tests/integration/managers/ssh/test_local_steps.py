@@ -3,13 +3,11 @@
 With ``-rP``, pytest shows the losses.
 """
 
-import json
 from pathlib import Path
 
 import pytest
 
 from tests.harness.managers.contract import START_TIMEOUT
-from tests.harness.managers.sandbox import wait_for
 from tests.harness.managers.ssh_runs import open_lab, release, steps_of
 from tests.harness.scripts import train
 from tests.integration.managers.ssh.test_takeover import ELECTION_OPTIONS, wait_for_standby
@@ -71,9 +69,15 @@ def test_the_loss_stays_within_the_spread_of_the_seeds(tmp_path: Path) -> None:
 
         wait_for_standby(lab, others, steps_of(others[1])[-1])
         driver.power_off()
-        release(*others)
-        wait_for(lambda: not any(one.processes() for one in others), lab.processes, START_TIMEOUT)
-        result = json.loads(lab.laptop.run("runs", "attach", "out", "--json"))
+        lab.wait_for_steps(others[1], 45)
+
+        # The outer momentum follows the number of workers too, so the lost host returns for the rest.
+        driver.power_on()
+        attached = lab.laptop.start("runs", "attach", "out", "--json")
+        lab.wait_for_steps(driver, 5)
+        release(*lab.hosts)
+        code, result = attached.finish(START_TIMEOUT)
+        assert code == 0, attached.stderr
         assert (result["status"], result["steps"]) == ("done", STEPS)
         loss = float((lab.laptop.project / "loss").read_text())
     seeds = [undisturbed_loss(tmp_path, seed) for seed in range(3)]
