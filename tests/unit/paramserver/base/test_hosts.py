@@ -44,6 +44,10 @@ def resolver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Resolver]:
     monkeypatch.setattr("paramserver.base.hosts._answers", {})
     yield found
     found.answers.set()
+    # Callers share a lookup in progress, so the next test must not inherit one.
+    for thread in threading.enumerate():
+        if thread.name.startswith("resolve "):
+            thread.join(10)
 
 
 async def test_ip_address_resolves_to_itself() -> None:

@@ -118,13 +118,13 @@ def test_a_time_limit_bounds_the_local_steps() -> None:
     assert run.tuner.steps == 100
 
 
-@pytest.mark.parametrize(("consistency", "remedy"), [("asp", "=auto"), ("ssp", "=40")])
+@pytest.mark.parametrize(("consistency", "remedy"), [("asp", "auto"), ("ssp", "40")])
 def test_a_number_that_the_user_has_set_never_changes(consistency: str, remedy: str) -> None:
     run = new_run(1000, consistency, auto_local_steps=False)
     workers = Workers(run, [1, 1.1, 0.9, 1], lambda now: 100).train()
     assert {count for counts in workers.lengths.values() for count in counts} == {10}
     assert not workers.messages("local_steps")
-    assert f"train.local_steps{remedy}" in workers.messages("hint")[0]
+    assert f"--local-steps {remedy}" in workers.messages("hint")[0]
 
 
 def test_a_checkpoint_keeps_the_settled_number() -> None:
