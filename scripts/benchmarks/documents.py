@@ -13,6 +13,7 @@ from pathlib import Path
 from paramserver.base.wording import pluralize
 from scripts.benchmarks import plots
 from scripts.benchmarks.harness.records import PLOTS, Record, Table, published_records, read_tables
+from scripts.benchmarks.suites.paced.pytorch.scenarios import MLP, TRANSFORMER
 
 DOCUMENTS = ("README.md", "docs/concepts/performance.md")
 BLOCK = re.compile(r"(<!-- results (\S+) -->\n).*?(<!-- end of results -->)", re.DOTALL)
@@ -22,6 +23,12 @@ CONDITIONS = "conditions"
 """The block that states the processor, the commits and the rounds instead of a table."""
 MAX_DIFFERENCE = 0.15
 """If the ratios of two runs differ by more than this fraction, a table shows both."""
+RACES = (
+    ("The built-in MLP, r = 1", MLP, "paced", "4-hosts/r1/mnist"),
+    ("A transformer script, r = 1", TRANSFORMER, "paced-scripts", "4-hosts/r1/transformer"),
+    ("The same script, r = 10", TRANSFORMER, "paced-scripts", "4-hosts/r10/transformer"),
+)
+"""The title, the goal, the suite and the case of each panel in the README's plot."""
 
 
 def update_documents(root: Path) -> None:
@@ -38,7 +45,12 @@ def draw_plots(root: Path) -> dict[Path, str]:
     records = published_records(root)
     by_hosts = {count: records[f"hosts ddp/{count}-hosts/script"] for count in (1, 2, 4, 8)}
     kills = records["torch kills/goodput/torchrun"]
+    races = [
+        plots.Race(title, goal.quality, records[f"{suite} {case}"], records[f"{suite} ddp/{case}"])
+        for title, goal, suite, case in RACES
+    ]
     return {
+        root / PLOTS / "loss-over-time.svg": plots.loss_over_time(races),
         root / PLOTS / "speed-by-hosts.svg": plots.speed_by_hosts(by_hosts),
         root / PLOTS / "progress-through-failures.svg": plots.progress_through_failures(kills),
     }
@@ -63,22 +75,19 @@ def fill_tables(root: Path, markdown: str) -> str:
 
 
 def _conditions(records: Mapping[str, Record]) -> str:
-    """State the machine, and for each suite its commit and its least number of rounds."""
+    """State each suite's machine, its commit and its least number of rounds."""
     by_suite: dict[str, list[Record]] = {}
     for key, record in sorted(records.items()):
         by_suite.setdefault(key.split()[0], []).append(record)
-    groups: dict[tuple[str, int], list[str]] = {}
+    groups: dict[str, list[str]] = {}
     for suite, results in by_suite.items():
+        first = results[0]
+        cpu = re.sub(r"\((R|TM)\)", "", first.cpu)
+        machine = f"{pluralize(first.cores, 'core')} ({cpu})"
         rounds = min(record.rounds for record in results)
-        groups.setdefault((results[0].commit, rounds), []).append(f"`{suite}`")
-    first = next(iter(records.values()))
-    cpu = re.sub(r"\((R|TM)\)", "", first.cpu)
-    lines = [f"All results are from {pluralize(first.cores, 'core')} of one machine ({cpu}).", ""]
-    for (commit, rounds), suites in groups.items():
-        lines.append(
-            f"- {', '.join(suites)}: commit {commit}, medians of at least {rounds} rounds."
-        )
-    return "\n".join(lines)
+        conditions = f"commit {first.commit}, medians of at least {rounds} rounds, on {machine}"
+        groups.setdefault(conditions, []).append(f"`{suite}`")
+    return "\n".join(f"- {', '.join(suites)}: {each}." for each, suites in groups.items())
 
 
 def _summary_table(table: Table, records: Mapping[str, Record]) -> str:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import matplotlib.style
 from matplotlib.figure import Figure
@@ -12,6 +13,7 @@ from scripts.benchmarks.harness.records import Record
 
 OURS_COLOR = "#0072b2"
 DDP_COLOR = "#d55e00"
+ONE_HOST_COLOR = "#222222"
 GUIDE_COLOR = "#666666"
 STYLE = {
     "figure.figsize": (7.2, 3.6),
@@ -26,6 +28,46 @@ STYLE = {
     "svg.fonttype": "none",
     "svg.hashsalt": "paramserver",  # otherwise the elements get random IDs
 }
+
+
+class Race(NamedTuple):
+    """One panel of `loss_over_time`.
+
+    Attributes:
+        title: What is trained, and on which link.
+        quality: The loss to reach.
+        against_one_host: The result that has our curve and that of one host.
+        against_ddp: The result that has DDP's curve.
+    """
+
+    title: str
+    quality: float
+    against_one_host: Record
+    against_ddp: Record
+
+
+def loss_over_time(races: Sequence[Race]) -> str:
+    """Plot each side's final loss over the duration of its runs, with one panel for each race."""
+    with matplotlib.style.context(STYLE, after_reset=True):
+        figure = Figure(figsize=(3.2 * len(races), 3.2), layout="constrained")
+        for number, race in enumerate(races, 1):
+            axes = figure.add_subplot(1, len(races), number)
+            sides = [
+                ("one host", race.against_one_host.other_curve, "^-.", ONE_HOST_COLOR),
+                ("DDP at its best, four hosts", race.against_ddp.other_curve, "s--", DDP_COLOR),
+                ("paramserver, four hosts", race.against_one_host.ours_curve, "o-", OURS_COLOR),
+            ]
+            for name, curve, style, color in sides:
+                seconds, losses = zip(*curve, strict=True)
+                axes.plot(seconds, losses, style, color=color, label=name, markersize=4)
+            axes.axhline(race.quality, color=GUIDE_COLOR, linestyle=":", label="the loss to reach")
+            axes.set_title(race.title)
+            axes.set_xlabel("Seconds of training")
+            axes.set_xlim(left=0)
+        figure.axes[0].set_ylabel("Held-out loss")
+        handles, labels = figure.axes[0].get_legend_handles_labels()
+        figure.legend(handles, labels, loc="outside lower center", ncols=len(labels))
+        return _to_svg(figure)
 
 
 def speed_by_hosts(records: Mapping[int, Record]) -> str:

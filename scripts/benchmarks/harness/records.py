@@ -26,6 +26,9 @@ GIT_TIMEOUT = 60.0
 
 Table = dict[str, list[str]]
 """Maps "SUITE CASE" to the descriptions of the workload and of the baseline."""
+Curve = tuple[tuple[float, float], ...]
+PLOTTED_FIELDS = ("ours_timelines", "other_timelines", "ours_curve", "other_curve")
+"""The fields of `Record` that come from a row's metadata."""
 
 
 class Record(BaseModel):
@@ -46,6 +49,9 @@ class Record(BaseModel):
         caveats: The circumstances that make the result less reliable.
         ours_timelines: Our progress in each round, if the case kills workers.
         other_timelines: The same for the baseline.
+        ours_curve: The seconds and the final loss of our runs of several lengths, if the case
+            measures the time to a quality.
+        other_curve: The same for the baseline.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -64,6 +70,8 @@ class Record(BaseModel):
     caveats: tuple[str, ...] = ()
     ours_timelines: tuple[Timeline, ...] = ()
     other_timelines: tuple[Timeline, ...] = ()
+    ours_curve: Curve = ()
+    other_curve: Curve = ()
 
 
 def required_rounds(suite: str) -> int:
@@ -90,8 +98,8 @@ def published_records(root: Path) -> dict[str, Record]:
     """Return the result of each published case, by "SUITE CASE".
 
     Raises:
-        UserError: A result is missing or has too few rounds, the results of one suite are of several
-            commits, or the machines differ.
+        UserError: A result is missing or has too few rounds, or the results of one suite are of
+            several commits or machines.
     """
     records = {}
     for suite, cases in published_cases(root).items():
@@ -104,8 +112,8 @@ def published_records(root: Path) -> dict[str, Record]:
             records[f"{suite} {case}"] = recorded[case]
         if len({recorded[case].commit for case in cases}) > 1:
             raise UserError(f"the results of {suite} are of several commits: {remedy}")
-    if len({(record.cpu, record.cores) for record in records.values()}) > 1:
-        raise UserError("the results are of several machines: run scripts/bench --record")
+        if len({(recorded[case].cpu, recorded[case].cores) for case in cases}) > 1:
+            raise UserError(f"the results of {suite} are of several machines: {remedy}")
     return records
 
 
@@ -177,8 +185,7 @@ class Recorder:
             commit=self.commit,
             rounds=len(row.ratios),
             caveats=self.caveats,
-            ours_timelines=row.metadata.get("ours_timelines", ()),
-            other_timelines=row.metadata.get("other_timelines", ()),
+            **{key: row.metadata.get(key, ()) for key in PLOTTED_FIELDS},
             **{key: rounded[key] for key in ("case", "ratio", "spread", "ours", "other", "unit")},
         )
         if self.repeats:

@@ -31,7 +31,6 @@ from scripts.benchmarks.suites.steady_run import (
     PERIODS,
     Period,
     Periods,
-    seconds_per_example_in_turns,
     slope,
     steady_progress,
 )
@@ -59,16 +58,12 @@ HALF_SPEED_PERIODS = Periods(warmup=Period(1.0, 10), window=PERIODS.window)
 """The longer warm-up lets the scheduler adapt the microbatches to the hosts' speeds."""
 RUN_SECONDS = 0.005
 """How long a host at half speed runs between two pauses."""
-ASP = {"consistency": "asp"}
-ASP_PERIODS = Periods(warmup=Period(0.0, 2), window=Period(5.0, 12))
-"""A step of ASP is one worker's push. The window has six of each worker, or two epochs of `MLP`."""
 
 OURS = "ours"
-BSP = "bsp"
 DDP = "ddp"
 ONE_HOST = "one-host"
 INT8 = "int8"
-TITLES = {BSP: "our BSP", DDP: "torch DDP", ONE_HOST: "one host", OURS: "uncompressed"}
+TITLES = {DDP: "torch DDP", ONE_HOST: "one host", OURS: "uncompressed"}
 """The name of each side as the baseline of a row."""
 Costs = dict[str, float]
 """One round's ``seconds`` per example, and its ``megabytes`` sent per host and step."""
@@ -90,7 +85,6 @@ class Scenario:
         half_speed: Whether the last host runs at half speed.
         traffic: Whether the rows compare bytes instead of speed.
         script: Whether our side is a PyTorch script instead of the built-in model.
-        asynchronous: Whether our side trains with ASP instead of BSP.
     """
 
     name: str
@@ -103,7 +97,6 @@ class Scenario:
     half_speed: bool = False
     traffic: bool = False
     script: bool = False
-    asynchronous: bool = False
 
     def case(self, side: str) -> Case:
         """Return the case that compares ``side`` with `OURS`."""
@@ -122,7 +115,6 @@ def scenarios(mlp: Job, lenet: Job, transformer: Job) -> list[Scenario]:
     small_batch = mlp.with_keys({"train.batch_size": TRAFFIC_BATCH_SIZE})
     return [
         Scenario("mlp/1gbit", mlp, {DDP: None, ONE_HOST: 1.3}),
-        Scenario("asp/1gbit", mlp, {ONE_HOST: 1.5, BSP: None, DDP: None}, asynchronous=True),
         Scenario("transformer/1gbit", transformer, untargeted, (0.25, 1, 25), compiled=True),
         Scenario("lenet/1gbit", lenet, untargeted, (0.25, 25), compiled=True),
         Scenario("mlp/2.5gbit", mlp, untargeted, rate=2.5e9),
@@ -150,7 +142,6 @@ async def run(settings: Settings, reporter: Reporter) -> None:
     """Measure the selected rows; those of one scenario share their rounds."""
     has_torch = is_installed("torch", reporter)
     reporter.note(f"our speed is {PERIODS.under(settings)}")
-    reporter.note(f"with ASP, it is {ASP_PERIODS.under(settings)}")
     with TemporaryDirectory(prefix="bench-") as directory:
         mnist, *others = prepare_jobs(Path(directory), settings, reporter)
         for scenario in scenarios(mnist if settings.quick else mnist.with_keys(MLP), *others):
@@ -174,13 +165,6 @@ async def _compare(
         async with network.hosts[0].running(*job.command("--peers=1")) as run:
             return await _steady_costs(run, periods, network)
 
-    async def asynchronous() -> Costs:
-        async with Cluster(network, [BOTH] * len(links), settings.device, {}) as cluster:
-            await cluster.start()
-            async with cluster.training(job.with_keys(ASP)) as run:
-                steady = await sample_progress(run, ASP_PERIODS.under(settings), dict)
-                return {"seconds": seconds_per_example_in_turns(steady, len(links))}
-
     async def all_hosts(job: Job) -> Costs:
         if scenario.script:
             started = training_script(network, recipe_script(job), settings.device)
@@ -196,8 +180,7 @@ async def _compare(
 
     async with open_network(links, settings.cores) as network, Children("lan", settings) as ranks:
         runs: dict[str, Measure] = {
-            OURS: asynchronous if scenario.asynchronous else partial(all_hosts, job),
-            BSP: partial(all_hosts, job),
+            OURS: partial(all_hosts, job),
             INT8: partial(all_hosts, job.with_keys({"train.compression": INT8})),
             ONE_HOST: one_host,
         }
@@ -312,12 +295,12 @@ async def _check_equal_shares(cluster: Cluster) -> None:
 
 
 async def _steady_costs(run: Command, periods: Periods, network: Network) -> Costs:
-    steady = await sample_progress(run, periods, lambda: {"bytes": network.traffic})
+    steady = await _sample_progress(run, periods, lambda: {"bytes": network.traffic})
     megabytes = slope(steady, "bytes", "step") / len(network.hosts) / 1e6
     return {"seconds": slope(steady, "time", "examples"), "megabytes": megabytes}
 
 
-async def sample_progress(
+async def _sample_progress(
     run: Command, periods: Periods, read_counters: Callable[[], Mapping[str, float]]
 ) -> list[Event]:
     """Return the progress events of a run's steady state, each with the counters at its time.
@@ -342,11 +325,10 @@ def _slowed(scenario: Scenario, *groups: int) -> AbstractAsyncContextManager[Non
 
 SUITE = Suite(
     "lan",
-    "BSP and ASP between hosts on Ethernet, excluding startup, vs. PyTorch DDP and vs. one host",
+    "synchronous steps between hosts on Ethernet, excluding startup, vs. PyTorch DDP and vs. one host",
     (
         "hosts are network namespaces of one core; ours has its defaults: two replicas and TLS",
         "DDP: Gloo without TLS, fused optimizer, bucket views, static graph; its fastest bucket size",
-        "asp: the MLP with consistency=asp, timed from each worker's pushes to its later ones",
     ),
     run,
 )

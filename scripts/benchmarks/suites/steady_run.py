@@ -47,6 +47,8 @@ class Periods:
 
 
 PERIODS = Periods(warmup=Period(1.0, 3), window=Period(5.0, 8))
+CHECKED_STEPS = 20
+"""The steps by which a script has passed its second split check, which runs only once."""
 
 
 def steady_progress(events: Sequence[Event], periods: Periods) -> list[Event] | None:
@@ -73,19 +75,6 @@ def slope(events: Sequence[Event], key: str, per: str) -> float:
     line through all of them averages that out.
     """
     return statistics.linear_regression([e[per] for e in events], [e[key] for e in events]).slope
-
-
-def seconds_per_example_in_turns(events: Sequence[Event], workers: int) -> float:
-    """Return the time per example from the progress of asynchronous workers that push in turn.
-
-    A push is a step, and its examples count only when it arrives. If two workers push at almost the
-    same time, one line through all steps would take the second one for work done in no time. So each
-    line goes through the pushes of one worker, between which the others have done whole pushes, too.
-    """
-    turns = ([e for e in events if e["step"] % workers == turn] for turn in range(workers))
-    # The window of a smoke test may be too short for that.
-    lines = [turn for turn in turns if len(turn) > 1] or [list(events)]
-    return statistics.fmean(slope(line, "time", "examples") for line in lines)
 
 
 def seconds_per_example(events: Sequence[Event], periods: Periods) -> float | None:

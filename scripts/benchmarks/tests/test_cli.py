@@ -163,15 +163,6 @@ def test_lan_counts_the_traffic_of_a_ring_all_reduce() -> None:
     assert int8["other"] == ddp["ours"] > 0
 
 
-@pytest.mark.integration
-@pytest.mark.long
-@pytest.mark.usefixtures("_namespaces")
-def test_lan_compares_asp_with_ddp() -> None:
-    pytest.importorskip("torch")
-    speed, _ = parse_rows(bench("lan", "--quick", "--json", "--case=asp/1gbit/ddp"))
-    assert (speed["unit"], speed["against"]) == ("examples/s", "torch DDP")
-
-
 @pytest.mark.long
 def test_ps_lite_computes_the_same_update_or_is_skipped_by_name() -> None:
     result = bench("wire", "--quick", "--json", "--case=ps-lite/1KiB")

@@ -10,10 +10,13 @@ import pytest
 
 from nodes.builtin.recipe.loading import load_recipe
 from paramserver.errors import NotReady
+from scripts.benchmarks.harness.journal import Record
+from scripts.benchmarks.harness.results import Row
 from scripts.benchmarks.suites.jobs import set_options
-from scripts.benchmarks.suites.paced import mean_row, time_row
+from scripts.benchmarks.suites.paced.rows import mean_row, time_row
 from scripts.benchmarks.suites.paced.scenarios import paced_hosts
 from scripts.benchmarks.suites.paced.search import Outcome, time_to_quality
+from scripts.benchmarks.suites.paced.sides import Side
 from scripts.benchmarks.suites.paced.workloads import LENET, MNIST, TRANSFORMER, Workload
 
 
@@ -69,13 +72,42 @@ def test_link_sends_the_model_in_r_steps(count: int) -> None:
     assert 32 * MNIST.parameters / hosts.rate == pytest.approx(10 * hosts.pace)
 
 
+def new_side(first: int = 0) -> Side:
+    """Return a side whose first seed needs 1,000 steps of 10 ms for the quality of `MNIST`."""
+
+    async def train(steps: int, seed: int) -> Record:
+        return {"seconds": steps / 100, "loss": MNIST.quality * seed * 1000 / steps}
+
+    return Side(train, MNIST, first, quick=False)
+
+
+def row_of_times(ours: list[float], other: list[float]) -> Row:
+    sides = new_side(), new_side()
+    for side, times in zip(sides, (ours, other), strict=True):
+        side.times = times
+    return time_row("paced", "case", *sides)
+
+
+async def test_curve_has_only_the_first_seeds_runs_and_the_shorter_ones() -> None:
+    side = new_side(first=1)
+    for seed in 1, 2:
+        await side.search(seed)
+    await side.extend_curve()
+    assert side.times == pytest.approx([10, 20])
+    assert side.curve == [(2.5, 0.3904), (5.0, 0.1952), (10.0, 0.0976), (14.1, 0.069)]
+
+
 def test_side_that_never_reaches_the_quality_has_the_ratio_zero() -> None:
-    mostly = time_row("a", [10, math.inf, 20], [30, 30, 30], None)
-    never = time_row("b", [10, math.inf, math.inf], [30, 30, 30], None)
-    assert (mostly.ratio, never.ratio, mean_row([mostly, never]).ratio) == (1.5, 0, 0)
+    mostly = row_of_times([10, math.inf, 20], [30, 30, 30])
+    never = row_of_times([10, math.inf, math.inf], [30, 30, 30])
+    assert (mostly.ratio, never.ratio, mean_row([mostly, never], "mean", 1).ratio) == (1.5, 0, 0)
     json.dumps(never.dump(), allow_nan=False)
-    mean = mean_row([mostly, time_row("c", [5, 5, 5], [30, 30, 30], None)])
+    mean = mean_row([mostly, row_of_times([5, 5, 5], [30, 30, 30])], "mean", 1)
     assert (mean.ours, mean.other, mean.ratio) == pytest.approx((10, 30, 3))
+
+
+def test_baseline_with_one_seed_is_compared_with_each_of_ours() -> None:
+    assert row_of_times([10, 15, 20], [30]).ratios == (3, 2, 1.5)
 
 
 @pytest.mark.integration

@@ -90,16 +90,16 @@ def test_only_a_whole_recording_is_published(
     assert "at least 5 rounds" in table(root, "conditions")
 
 
-def test_each_suite_states_its_own_commit_and_rounds(root: Path) -> None:
+def test_each_suite_states_its_own_commit_rounds_and_machine(root: Path) -> None:
     rows = '"wire pull" = ["a pull", "a socket"]\n"paced mean" = ["a run", "one host"]\n'
     (root / RESULTS / "tables.toml").write_text(f"[full]\n{rows}")
     record(root, "pull")
     reporter = Reporter(io.StringIO(), as_json=False)
-    with reporter.open("paced", "", Recorder(root, "A", 2, "4567abcd")):
+    with reporter.open("paced", "", Recorder(root, "B", 4, "4567abcd")):
         reporter.add_costs(Case("mean", "s"), [1.0] * 3, [2.0] * 3)
     conditions = table(root, "conditions")
-    assert "`paced`: commit 4567abcd, medians of at least 3 rounds" in conditions
-    assert "`wire`: commit 0123abcd, medians of at least 5 rounds" in conditions
+    assert "`paced`: commit 4567abcd, medians of at least 3 rounds, on 4 cores (B)" in conditions
+    assert "`wire`: commit 0123abcd, medians of at least 5 rounds, on 2 cores (A)" in conditions
 
 
 def test_recording_continues_with_the_missing_rows(

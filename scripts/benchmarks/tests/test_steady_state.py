@@ -15,7 +15,6 @@ from scripts.benchmarks.suites.steady_run import (
     Period,
     Periods,
     seconds_per_example,
-    seconds_per_example_in_turns,
 )
 from scripts.benchmarks.suites.torch import trainer
 from scripts.benchmarks.suites.train import workloads
@@ -49,13 +48,6 @@ def test_warmup_lasts_for_its_seconds_too() -> None:
 )
 def test_incomplete_window_has_no_result(points: list[tuple[float, int]]) -> None:
     assert seconds_per_example(progress(*points), PERIODS) is None
-
-
-@pytest.mark.parametrize("lag", [0, 1, 5, 9])
-@pytest.mark.parametrize("pushes", [4, 5])
-def test_speed_of_asp_does_not_depend_on_when_the_workers_push(lag: int, pushes: int) -> None:
-    points = [(10 * (step // 2) + lag * (step % 2), step) for step in range(2, 2 + pushes)]
-    assert seconds_per_example_in_turns(progress(*points)[1:], 2) == pytest.approx(0.5)
 
 
 def test_emulated_steps_are_timed_from_the_first_steady_step() -> None:

@@ -25,7 +25,7 @@ from scripts.benchmarks.suites.hosts.runs import (
 )
 from scripts.benchmarks.suites.hosts.script import BATCH_SIZE
 from scripts.benchmarks.suites.slowlink.network import Link
-from scripts.benchmarks.suites.steady_run import Period
+from scripts.benchmarks.suites.steady_run import CHECKED_STEPS, Period
 from scripts.benchmarks.suites.torch.runs import DDP
 
 ROUNDS = 3
@@ -41,6 +41,8 @@ LIKE_CNN = Setup("ddp", (1,), megabytes=2.2, seconds=3.5)
 """The size of the CNN of the suite ``torch``, and its time for this batch on one core of 2 GHz."""
 LIKE_MLP = Setup("ddp", (1, 1), megabytes=49.5, seconds=1.0)
 """The size of the MLP of the suite ``lan``, and about its time for a batch."""
+LIKE_LORA = Setup("script", (1,) * 4, megabytes=16, seconds=4.0)
+"""An adapter of 4M trained parameters, on a large frozen model."""
 MAX_CPU_PER_HOST = 3.5
 """Each of eight hosts should use at most this multiple of DDP's CPU time in a step."""
 MAX_TRANSPORT_CPU = 3.0
@@ -204,7 +206,8 @@ class Comparisons:
         selected = [kind for kind in kinds if self._selects(*(f"{row}/{kind}" for row in rows))]
         if not selected:
             return
-        warmup = BALANCING if len(set(setup.speeds)) > 1 else WARMUP
+        least = BALANCING if len(set(setup.speeds)) > 1 else WARMUP
+        warmup = replace(least, steps=CHECKED_STEPS)
         ddp = await self._time_windows(name, setup, WARMUP, windows)
         for kind in selected:
             ours = await self._time_windows(name, replace(setup, kind=kind), warmup, windows)
@@ -221,6 +224,15 @@ class Comparisons:
                 [costs.cpu_seconds for costs in ddp],
                 DDP,
             )
+
+    async def against_one_host(self, name: str, setup: Setup) -> None:
+        """Compare a run with a plain loop on one host, whose step is only its device's work."""
+        if self._selects(name):
+            warmup = replace(WARMUP, steps=CHECKED_STEPS)
+            ours = await self._time_windows(name, setup, warmup, DDP_WINDOWS)
+            seconds = [costs.seconds for costs in ours]
+            alone = [setup.seconds] * len(ours)
+            self.reporter.add_costs(Case(name, "s"), seconds, alone, "one host")
 
     async def link_limited(self, name: str, setup: Setup, target: float) -> None:
         """Compare with DDP where a step is only the exchange, under BBR and under CUBIC."""
@@ -287,6 +299,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
     if has_torch:
         await layouts.compare_traffic(settings, reporter)
         await _compare_with_ddp(compare)
+        await compare.against_one_host("lora/4-hosts/script", LIKE_LORA)
         await outage.compare_goodput(replace(LIKE_CNN, speeds=(1,) * 4), settings, reporter)
 
 

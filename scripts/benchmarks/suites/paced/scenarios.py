@@ -27,6 +27,7 @@ class Scenario:
             what one host needs, and 2 is twice that.
         target: The ratio that the project aims for; None if there is none.
         keys: Overrides for our side, which otherwise has the defaults of ASP.
+        is_plotted: Whether the README plots its loss over time, which takes some shorter runs.
     """
 
     name: str
@@ -35,6 +36,7 @@ class Scenario:
     first: int = 2
     target: float | None = None
     keys: Mapping[str, Any] = field(default_factory=dict)
+    is_plotted: bool = False
 
 
 def paced_hosts(workload: Goal, speeds: tuple[float, ...], r: float) -> Hosts:
@@ -75,7 +77,7 @@ def _deltas_and_diloco(
 MEAN = "4-hosts/r1/mean"
 MEAN_TARGET = 1.5
 IN_MEAN = (
-    _paced("4-hosts/r1/mnist", workloads.MNIST),
+    replace(_paced("4-hosts/r1/mnist", workloads.MNIST), is_plotted=True),
     _paced("4-hosts/r1/lenet", workloads.LENET),
     _paced("4-hosts/r1/transformer", workloads.TRANSFORMER),
 )

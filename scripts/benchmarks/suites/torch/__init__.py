@@ -19,7 +19,7 @@ from scripts.benchmarks.harness.results import Measurements as Measurements
 from scripts.benchmarks.harness.results import build_row as build_row
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.jobs import text_keys
-from scripts.benchmarks.suites.steady_run import Period, Periods
+from scripts.benchmarks.suites.steady_run import CHECKED_STEPS, Period, Periods
 from scripts.benchmarks.suites.torch import bfloat16, script
 from scripts.benchmarks.suites.torch.runs import DDP, KILL_INTERVAL, OURS, System
 
@@ -58,7 +58,7 @@ Figure = tuple[Case, str]
 LONG_STEPS = Periods(warmup=Period(0.0, 4), window=Period(0.0, 4))
 """On both sides, the heap grows for four steps, and its page faults cost up to a second in each."""
 MEMORY_STEPS = Periods(warmup=Period(0.0, 1), window=Period(0.0, 3))
-CNN = Model("cnn", "cnn", 128, Periods(warmup=Period(1.0, 3), window=Period(6.0, 8)))
+CNN = Model("cnn", "cnn", 128, Periods(warmup=Period(1.0, CHECKED_STEPS), window=Period(6.0, 8)))
 FULL = Model("distilgpt2", "gpt2", 8, LONG_STEPS, ("transformers",))
 LORA = Model("lora", "lora", 8, LONG_STEPS, ("transformers", "peft"))
 

@@ -17,6 +17,7 @@ ranks       the baselines' training loops
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 from paramserver.base.wording import pluralize
@@ -25,7 +26,6 @@ from scripts.benchmarks.harness.journal import Journal
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Row, describe
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.paced import SEEDS, Side, mean_row, note_load_and_advice, time_row
 from scripts.benchmarks.suites.paced.pytorch.baselines import Baselines
 from scripts.benchmarks.suites.paced.pytorch.runs import ScriptTrainer
 from scripts.benchmarks.suites.paced.pytorch.scenarios import (
@@ -37,6 +37,8 @@ from scripts.benchmarks.suites.paced.pytorch.scenarios import (
     WITHOUT_SLOWEST,
     Scenario,
 )
+from scripts.benchmarks.suites.paced.rows import mean_row, note_load_and_advice, time_row
+from scripts.benchmarks.suites.paced.sides import FIRST_SEED, SEEDS, Side
 
 NAME = "paced-scripts"
 
@@ -54,74 +56,75 @@ async def run(settings: Settings, reporter: Reporter) -> None:
             reporter.add(row)
 
     journal = Journal(settings.reuse)
-    means = {case: mean for case, mean in MEANS.items() if selects(case)}
-    in_means = [scenario for scenarios, _ in means.values() for scenario in scenarios]
+
+    def needs(prefix: str, scenario: Scenario) -> bool:
+        """Return True if a scenario's row is selected, or a mean of which it is a part."""
+        cases = [case for case, (scenarios, _) in MEANS.items() if scenario in scenarios]
+        return any(selects(prefix + case) for case in (scenario.name, *cases))
+
     alone = {}
     ddp = {}
     # The baselines come first, so that their processes are gone when our side is timed.
     async with Baselines(settings, journal) as baselines:
         for scenario in SCENARIOS:
-            if selects(scenario.name) or scenario in in_means:
-                side = Side(partial(baselines.alone, scenario.goal), 0)
-                await _search(settings, reporter, scenario, "one host", side)
-                alone[scenario] = side.times
-            if selects(f"ddp/{scenario.name}"):
-                _note_title(reporter, scenario, "DDP")
+            if needs("", scenario):
+                train = partial(baselines.alone, scenario.goal)
+                alone[scenario] = Side(train, scenario.goal, 0, quick=settings.quick)
+                await _search(settings, reporter, scenario, "one host", alone[scenario])
+            if needs("ddp/", scenario):
                 ddp[scenario] = await baselines.best_ddp(scenario, reporter)
     rows = {}
     for scenario in SCENARIOS:
         compares_slowest = scenario == UNEQUAL and selects(SLOWEST_CASE)
         if not (scenario in alone or scenario in ddp or compares_slowest):
             continue
-        ours = await _our_times(settings, reporter, journal, scenario)
-        if scenario in alone:
-            rows[scenario] = time_row(scenario.name, ours, alone[scenario], None, suite=NAME)
-            add(rows[scenario])
-        if scenario in ddp:
-            other = [ddp[scenario]] * len(ours)
-            add(time_row(f"ddp/{scenario.name}", ours, other, None, "DDP", NAME))
+        ours = await _our_side(settings, reporter, journal, scenario)
+        for prefix, sides, against in ("", alone, "one host"), ("ddp/", ddp, "DDP"):
+            if scenario in sides:
+                case = prefix + scenario.name
+                rows[case] = time_row(NAME, case, ours, sides[scenario], against)
+                add(rows[case])
         if compares_slowest:
-            other = await _our_times(settings, reporter, journal, WITHOUT_SLOWEST)
-            add(time_row(SLOWEST_CASE, ours, other, SLOWEST_TARGET, "3 hosts", NAME))
-        for case, (scenarios, target) in means.items():
-            if scenario == scenarios[-1]:
-                add(mean_row([rows[each] for each in scenarios], case, target))
+            other = await _our_side(settings, reporter, journal, WITHOUT_SLOWEST)
+            row = time_row(NAME, SLOWEST_CASE, ours, other, "3 hosts")
+            add(replace(row, target=SLOWEST_TARGET))
+    for case, (scenarios, target) in MEANS.items():
+        for prefix in "", "ddp/":
+            if selects(prefix + case):
+                parts = [rows[prefix + each.name] for each in scenarios]
+                add(mean_row(parts, prefix + case, None if prefix else target))
     if reused := len(journal.reused):
         reporter.note(f"{pluralize(reused, 'run')} reused from {settings.reuse}")
 
 
-async def _our_times(
+async def _our_side(
     settings: Settings, reporter: Reporter, journal: Journal, scenario: Scenario
-) -> list[float]:
-    """Return our side's seconds to the quality for each seed, and note how its runs went."""
+) -> Side:
+    """Search our side's time for each seed, and note how its runs went."""
     async with ScriptTrainer(settings, journal, scenario) as trainer:
-        side = Side(trainer.together, scenario.first)
+        side = Side(trainer.together, scenario.goal, scenario.first, quick=settings.quick)
         await _search(settings, reporter, scenario, "local steps", side)
     if lengths := [record["local_steps"] for record in side.records if record["local_steps"]]:
         reporter.note(f"  the runs chose {describe(lengths, '.0f')} local steps")
     note_load_and_advice(reporter, side.records)
-    return side.times
+    return side
 
 
 async def _search(
     settings: Settings, reporter: Reporter, scenario: Scenario, title: str, side: Side
 ) -> None:
     """Search a side's time for each seed, and note its runs."""
-    _note_title(reporter, scenario, title)
-    seeds = settings.rounds_or(SEEDS, quick=1)
-    for seed in range(1, seeds + 1):
-        reporter.show_progress(f"{scenario.name}, {title}", seed, seeds)
-        found = await side.search(scenario.goal, seed, quick=settings.quick)
-        reporter.note(f"  seed {seed}: {found}")
-
-
-def _note_title(reporter: Reporter, scenario: Scenario, title: str) -> None:
-    """Note whose runs follow, and under which conditions."""
     goal = scenario.goal
     reporter.note(
         f"{scenario.name}, {title}: to a held-out loss of {goal.quality:g}; "
         f"{1e3 * goal.pace:g} ms per step, {scenario.hosts.rate / 1e6:,.1f} Mbit/s"
     )
+    seeds = settings.rounds_or(SEEDS, quick=1)
+    for seed in range(FIRST_SEED, FIRST_SEED + seeds):
+        reporter.show_progress(f"{scenario.name}, {title}", seed, seeds)
+        reporter.note(f"  seed {seed}: {await side.search(seed)}")
+    if scenario.is_plotted:
+        await side.extend_curve()
 
 
 SUITE = Suite(

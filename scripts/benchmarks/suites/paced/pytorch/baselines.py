@@ -17,7 +17,6 @@ from scripts.benchmarks.harness.journal import Journal, Record
 from scripts.benchmarks.harness.processes import BenchProcess, Children
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.suite import Settings
-from scripts.benchmarks.suites.paced import Side
 from scripts.benchmarks.suites.paced.pytorch.scenarios import (
     DDP_FIRST,
     DDP_SETTINGS,
@@ -28,9 +27,9 @@ from scripts.benchmarks.suites.paced.pytorch.scenarios import (
 )
 from scripts.benchmarks.suites.paced.scenarios import FOUR
 from scripts.benchmarks.suites.paced.search import grid_steps
+from scripts.benchmarks.suites.paced.sides import FIRST_SEED, Side
 from scripts.benchmarks.suites.slowlink.network import Link, Network, equal_links, open_network
 
-DDP_SEED = 1
 FAST_RATE = 1e10
 """The bits per second of the links in a run that is not timed."""
 WARM_UP = DdpSetting(4)
@@ -64,8 +63,8 @@ class Baselines(AsyncExitStack):
         record = await self._journal.get({**self._describe("alone", timed=False), **run}, measure)
         return {**record, "seconds": steps * goal.pace}
 
-    async def best_ddp(self, scenario: Scenario, reporter: Reporter) -> float:
-        """Return the seconds to the quality of DDP's best setting, and note how each one did.
+    async def best_ddp(self, scenario: Scenario, reporter: Reporter) -> Side:
+        """Return the runs of DDP's best setting with the first seed, and note how each setting did.
 
         Ranks run in lockstep, so what they learn depends on neither pace nor link. A setting's time is
         thus its steps, at full speed, times its seconds per step in a short run on the real hosts.
@@ -74,21 +73,24 @@ class Baselines(AsyncExitStack):
         """
         goal = scenario.goal
         paces = {name: await self._step_seconds(scenario, s) for name, s in DDP_SETTINGS.items()}
-        times: dict[str, float] = {}
+        reporter.note(f"{scenario.name}, DDP: to a held-out loss of {goal.quality:g}")
+        sides: dict[str, Side] = {}
         for name, pace in sorted(paces.items(), key=lambda item: item[1]):
-            best = min(times.values(), default=math.inf)
+            best = min((side.times[0] for side in sides.values()), default=math.inf)
             lengths = [grid_steps(goal.needed_steps, index) for index in range(DDP_FIRST)]
             first = sum(steps * pace < best for steps in lengths)
             if first == 0:
                 found = f"slower even if it needed only {lengths[0]:,} steps"
             else:
-                side = Side(partial(self._learn, goal.task, DDP_SETTINGS[name], pace), first)
-                found = await side.search(goal, DDP_SEED, quick=self._settings.quick, limit=best)
-                times[name] = side.times[0]
+                learn = partial(self._learn, goal.task, DDP_SETTINGS[name], pace)
+                sides[name] = Side(learn, goal, first, quick=self._settings.quick)
+                found = await sides[name].search(FIRST_SEED, limit=best)
             reporter.note(f"  DDP with {name}, {1e3 * pace:.1f} ms per step: {found}")
-        winner = min(times, key=times.__getitem__)
+        winner = min(sides, key=lambda name: sides[name].times[0])
         reporter.note(f"  DDP at its best has {winner}")
-        return times[winner]
+        if scenario.is_plotted:
+            await sides[winner].extend_curve()
+        return sides[winner]
 
     async def _learn(
         self, task: str, setting: DdpSetting, pace: float, steps: int, seed: int
@@ -103,13 +105,13 @@ class Baselines(AsyncExitStack):
         """Return the seconds per step of DDP on a scenario's hosts."""
         goal = scenario.goal
         hosts = scenario.hosts
-        run = _ddp_run(goal.task, setting, setting.timed_steps, DDP_SEED)
+        run = _ddp_run(goal.task, setting, setting.timed_steps, FIRST_SEED)
 
         async def measure() -> Record:
             paces = [goal.pace / speed for speed in hosts.speeds]
             if goal.task not in self._warm:
                 self._warm.add(goal.task)
-                warm_up = _ddp_run(goal.task, WARM_UP, WARM_UP.timed_steps, DDP_SEED)
+                warm_up = _ddp_run(goal.task, WARM_UP, WARM_UP.timed_steps, FIRST_SEED)
                 await self._train_with_ddp(warm_up, FAST_RATE, paces)
             return await self._train_with_ddp(run, hosts.rate, paces)
 

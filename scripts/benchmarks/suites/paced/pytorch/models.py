@@ -6,6 +6,7 @@ examples. Every contender thus trains on the same examples, and a worker prepare
 
 from __future__ import annotations
 
+import functools
 import gzip
 import math
 from abc import ABC, abstractmethod
@@ -16,6 +17,8 @@ import numpy as np
 import torch
 from torch import nn
 from torch.nn import functional
+
+from scripts.benchmarks.suites.paced.workloads import MNIST
 
 WARM_UP_STEPS = 50
 
@@ -64,8 +67,10 @@ class Cnn(Task):
     SHIFTS = 5
 
     def __init__(self, data: Path) -> None:
-        self._images, self._labels = _read_mnist(data, "train")
-        self._test = _read_mnist(data, "t10k")
+        images, self._labels = _read_mnist(data, "train")
+        self._images = self._shrink(images)
+        images, labels = _read_mnist(data, "t10k")
+        self._test = self._shrink(images), labels
         layers: list[nn.Module] = []
         for inputs, outputs in (1, 16), (16, 32):
             convolution = nn.Conv2d(inputs, outputs, 3, stride=2, padding=1, bias=False)
@@ -75,6 +80,10 @@ class Cnn(Task):
         self.optimizer = torch.optim.SGD(
             self.model.parameters(), 0.1, momentum=0.9, weight_decay=1e-4, fused=True
         )
+
+    def _shrink(self, images: torch.Tensor) -> torch.Tensor:
+        """Return the images at half size with a margin, float32 [n, 18, 18]."""
+        return functional.pad(functional.avg_pool2d(images, 2), [self.SHIFTS // 2] * 4)
 
     def _loss(
         self, images: torch.Tensor, labels: torch.Tensor, numbers: torch.Tensor
@@ -99,15 +108,67 @@ class Cnn(Task):
         return float(torch.stack([self._loss(*self._test, part) for part in numbers]).mean())
 
 
+class Mlp(Task):
+    """The bundled recipe ``mnist``, with its initialization, optimizer, schedule and epochs."""
+
+    batch_size = MNIST.batch_size
+
+    def __init__(self, data: Path) -> None:
+        self._images, self._labels = _read_mnist(data, "train")
+        self._test = _read_mnist(data, "t10k")
+        first = nn.Linear(784, 512)
+        second = nn.Linear(512, 512)
+        last = nn.Linear(512, 10)
+        for layer in first, second, last:
+            nn.init.kaiming_uniform_(layer.weight, nonlinearity="relu")
+            nn.init.zeros_(layer.bias)
+        self.model = nn.Sequential(nn.Flatten(), first, nn.ReLU(), second, nn.ReLU(), last)
+        recipe = MNIST.train
+        _, rate = recipe["learning_rate"][0]
+        betas = recipe["beta1"], 0.999
+        self.optimizer = torch.optim.Adam(self.model.parameters(), rate, betas, fused=True)
+
+    def batch(self, step: int, seed: int) -> torch.Tensor:
+        """See `Task.batch`. The numbers are rows, and each epoch has its own order."""
+        epoch, index = divmod(step, len(self._labels) // self.batch_size)
+        rows = _shuffled(len(self._labels), seed, epoch)
+        return rows[index * self.batch_size : (index + 1) * self.batch_size]
+
+    def schedule(self, steps: int) -> torch.optim.lr_scheduler.LRScheduler:
+        """Return the recipe's schedule, scaled to ``steps``."""
+        rates = MNIST.schedule(steps)["train.learning_rate"]
+        _, initial = rates[0]
+
+        def factor(step: int) -> float:
+            return float([rate for start, rate in rates if start <= step][-1] / initial)
+
+        return torch.optim.lr_scheduler.LambdaLR(self.optimizer, factor)
+
+    def loss(self, numbers: torch.Tensor) -> torch.Tensor:
+        """See `Task.loss`."""
+        return functional.cross_entropy(self.model(self._images[numbers]), self._labels[numbers])
+
+    @torch.no_grad()
+    def held_out_loss(self) -> float:
+        """See `Task.held_out_loss`."""
+        images, labels = self._test
+        return float(functional.cross_entropy(self.model(images), labels))
+
+
+@functools.lru_cache(maxsize=1)
+def _shuffled(rows: int, seed: int, epoch: int) -> torch.Tensor:
+    """Return the order of the rows in an epoch, int64 [rows]."""
+    return torch.from_numpy(np.random.default_rng([seed, epoch]).permutation(rows))
+
+
 def _read_mnist(data: Path, part: str) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return a part of MNIST's images at half size with a margin, float32 [n, 18, 18], and labels."""
+    """Return a part of MNIST's images, float32 [n, 28, 28] from 0 to 1, and their labels."""
 
     def read(name: str, header: int) -> torch.Tensor:
         with gzip.open(data / f"mnist/{part}-{name}-ubyte.gz") as file:
             return torch.tensor(np.frombuffer(file.read(), np.uint8, offset=header))
 
-    images = functional.avg_pool2d(read("images-idx3", 16).view(-1, 28, 28) / 255, 2)
-    return functional.pad(images, [Cnn.SHIFTS // 2] * 4), read("labels-idx1", 8).long()
+    return read("images-idx3", 16).view(-1, 28, 28) / 255, read("labels-idx1", 8).long()
 
 
 class _CharacterModel(nn.Module):
@@ -170,4 +231,4 @@ class Transformer(Task):
         )
 
 
-TASKS: dict[str, Callable[[Path], Task]] = {"cnn": Cnn, "transformer": Transformer}
+TASKS: dict[str, Callable[[Path], Task]] = {"cnn": Cnn, "mlp": Mlp, "transformer": Transformer}

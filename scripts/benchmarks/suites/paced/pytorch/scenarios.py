@@ -10,7 +10,7 @@ from typing import NamedTuple
 from paramserver.errors import NotReady
 from scripts.benchmarks.suites.paced.runs import Hosts
 from scripts.benchmarks.suites.paced.scenarios import FOUR, paced_hosts
-from scripts.benchmarks.suites.paced.workloads import Goal
+from scripts.benchmarks.suites.paced.workloads import MNIST, Goal
 
 
 @dataclass(frozen=True)
@@ -38,6 +38,7 @@ class Scenario:
         first: The index of the length at which the search for our side starts. The index 0 is the
             goal's ``needed_steps``, and 2 is twice that.
         speeds: The speed of each host. The first one has the driver.
+        is_plotted: Whether the README plots its loss over time, which takes some shorter runs.
     """
 
     name: str
@@ -45,6 +46,7 @@ class Scenario:
     r: float
     first: int
     speeds: tuple[float, ...] = FOUR
+    is_plotted: bool = False
 
     @property
     def hosts(self) -> Hosts:
@@ -56,11 +58,13 @@ R1_PACE = 0.14
 """Rounds of ten steps need more of the machine: at the goals' own pace, the cores were 85 % busy."""
 R1 = (
     Scenario("4-hosts/r1/cnn", replace(CNN, pace=R1_PACE), r=1, first=1),
-    Scenario("4-hosts/r1/transformer", replace(TRANSFORMER, pace=R1_PACE), r=1, first=1),
+    Scenario(
+        "4-hosts/r1/transformer", replace(TRANSFORMER, pace=R1_PACE), r=1, first=1, is_plotted=True
+    ),
 )
 R10 = (
     Scenario("4-hosts/r10/cnn", CNN, r=10, first=1),
-    Scenario("4-hosts/r10/transformer", TRANSFORMER, r=10, first=1),
+    Scenario("4-hosts/r10/transformer", TRANSFORMER, r=10, first=1, is_plotted=True),
 )
 UNEQUAL = Scenario(
     "unequal/r1/transformer", TRANSFORMER, r=1, first=1, speeds=(1.0, 1.0, 0.5, 0.05)
@@ -74,6 +78,15 @@ WITHOUT_SLOWEST = Scenario(
 SLOWEST_CASE = "slowest-host/r1/transformer"
 """The case that compares `UNEQUAL` with `WITHOUT_SLOWEST`."""
 SLOWEST_TARGET = 1 / 1.1
+MLP = ScriptGoal(
+    "mlp",
+    parameters=MNIST.parameters,
+    quality=MNIST.quality,
+    needed_steps=MNIST.needed_steps,
+    pace=MNIST.pace,
+)
+LIKE_MNIST = Scenario("4-hosts/r1/mnist", MLP, r=1, first=2, is_plotted=True)
+"""What DDP trains in place of the built-in model, in the case of this name in the suite ``paced``."""
 
 
 class DdpSetting(NamedTuple):
@@ -95,6 +108,7 @@ DDP_SETTINGS = {
     "accumulation of 4": DdpSetting(16, accumulate=4),
     "accumulation of 16": DdpSetting(32, accumulate=16),
     "post-local SGD every 10": DdpSetting(30, period=10),
+    "post-local SGD every 30": DdpSetting(60, period=30),
     "post-local SGD every 100": DdpSetting(100, period=100),
 }
 DDP_FIRST = 2
