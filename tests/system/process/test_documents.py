@@ -150,7 +150,8 @@ def test_a_documented_change_is_that_of_an_example(document: str, example: str, 
 
 @also_with_the_wheel
 def test_readme_training_example(tmp_path: Path, python: str) -> None:
-    (code,) = code_blocks("README.md", "python")
+    (call,) = re.findall(r"`(paramserver\.train\(.*?\))`", readme_sections()["A built-in model"])
+    code = f"import paramserver; print({call}.accuracy)"
     with start_python(python, code, tmp_path) as script:
         out, _ = script.communicate(timeout=100)
     assert script.returncode == 0
