@@ -144,7 +144,7 @@ class DeltaTrainer(PushingTrainer):
         A hard example gives a converged model a far larger delta than any before. Another worker would
         confirm that. A lone worker has only its loss to show it, and gradients grow with the loss.
         """
-        rate = self.thread.schedule.last_rate
+        rate = self.thread.schedule.effective_rate
         if rate is None:
             rate = self.spec.optimizer.rate_at(work.minibatches, work.learning_rate)
         stage = self.spec.stage_epochs(work.epoch).start

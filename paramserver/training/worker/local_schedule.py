@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from statistics import fmean
 from typing import NamedTuple
 
-from paramserver.config import OptimizerPhase, TableRunSpec
+from paramserver.config import MOMENTUM_OPTIMIZERS, OptimizerPhase, TableRunSpec
 from paramserver.shard import RATE_RAMP_STEPS, rate_factor, warmup_steps
 from paramserver.training.task import OptimizerStep
 
@@ -40,6 +41,7 @@ class LocalSchedule:
     Attributes:
         sharing: How the worker shares the run with others; None unless it pushes asynchronous deltas.
         last_rate: The learning rate of the last step that was planned.
+        effective_rate: That rate times the mean `_momentum_gain` of the steps that were planned last.
     """
 
     def __init__(self, spec: TableRunSpec) -> None:
@@ -49,6 +51,7 @@ class LocalSchedule:
         self._taken = 0  # steps in this phase
         self.sharing: Sharing | None = None
         self.last_rate: float | None = None
+        self.effective_rate: float | None = None
 
     def plan(self, update: int, count: int, fixed_rate: float | None) -> list[OptimizerStep]:
         """Return the next ``count`` steps. Call `record` once they have been taken.
@@ -74,7 +77,11 @@ class LocalSchedule:
                 rate = self._shared_rate(self.sharing, update + offset, taken + 1)
             since_reset = taken if optimizer.reset_every is None else taken % optimizer.reset_every
             steps.append(OptimizerStep(rate, momentum, 1 + since_reset))
-            self.last_rate = rate
+        if steps:
+            has_momentum = optimizer.name in MOMENTUM_OPTIMIZERS
+            gain = fmean(map(_momentum_gain, steps)) if has_momentum else 1.0
+            self.last_rate = steps[-1].rate
+            self.effective_rate = self.last_rate * gain
         return steps
 
     def _shared_rate(self, sharing: Sharing, update: int, own_step: int) -> float:
@@ -95,3 +102,13 @@ class LocalSchedule:
     def record(self, count: int) -> None:
         """Record that ``count`` steps were taken. A call that failed may not have zeroed the state."""
         self._taken += count
+
+
+def _momentum_gain(step: OptimizerStep) -> float:
+    """Return the factor by which momentum lengthens a step, if the gradient is constant.
+
+    With a momentum of 0.9, it grows from 1 to 10. A fresh optimizer's short delta would otherwise make
+    the next worker's healthy one look like an outlier.
+    """
+    momentum = step.momentum or 0.0
+    return (1 - momentum**step.number) / (1 - momentum)

@@ -53,7 +53,9 @@ async def train_with(
     result, _ = await train(
         recipe, directory, shards=1, workers=workers, wrap={FAULTY: wrap}, progress=observe
     )
-    return result, [message for message in messages if "its delta on" in message]
+    # Timing may make a healthy worker repeat a delta, but must never get it evicted.
+    outliers = [message for message in messages if "its delta on" in message]
+    return result, [message for message in outliers if FAULTY in message or "evicted" in message]
 
 
 @pytest.mark.parametrize(("damage", "first"), [(scale, 3), (flip_exponent, 3), (scale, 0)])

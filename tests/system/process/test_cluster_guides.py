@@ -160,7 +160,10 @@ def test_operations_guide(tmp_path: Path) -> None:
 
         hold = Hold(tmp_path, gradients=0)
         terminal.enter(train, until=" step ")
-        terminal.enter("\n".join([*restart_peers, stop_zookeeper]))
+        terminal.enter("\n".join(restart_peers))
+        # The driver ran on a shard that has been restarted, and its successor needs ZooKeeper to join.
+        terminal.wait_until(lambda: "and 1 driver" in terminal.enter(status))
+        terminal.enter(stop_zookeeper)
         terminal.wait_until(lambda: all_peers_logged("is unreachable"))
         (address,) = re.findall(r"listening on (\S+)", (lab / "shard-1.log").read_text())
         output = terminal.enter(f"{status.strip()} --join {address}")

@@ -46,7 +46,16 @@ def test_adams_rate_grows_with_the_pace_unless_an_operator_has_set_it() -> None:
     schedule.sharing = Sharing(pace=4, workers=4, minibatches=100_000)
     rates = [rate for rate, _ in take(schedule, 10, 120)]
     assert (rates[49], rates[99], rates[119], schedule.last_rate) == (0.375, 0.5, 0.5, 0.5)
+    assert schedule.effective_rate == 0.5
     assert [step.rate for step in schedule.plan(200, 1, 0.125)] == [0.125]
+
+
+def test_the_effective_rate_grows_as_momentum_builds_up() -> None:
+    schedule = schedule_of("asp", name="momentum", momentum=0.5)
+    take(schedule, 10, 1)
+    assert schedule.effective_rate == 0.25
+    take(schedule, 11, 2)
+    assert schedule.effective_rate == 0.25 * (1.5 + 1.75) / 2
 
 
 def test_steps_that_have_failed_do_not_count() -> None:
