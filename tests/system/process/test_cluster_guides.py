@@ -104,7 +104,7 @@ def test_cluster_of_the_readme(tmp_path: Path) -> None:
     zookeeper, status, kill_leader, stop = re.findall(
         r"`((?:\./scripts/|paramserver status|kill )[^`]*)`", section
     )
-    (election,) = code_blocks("README.md", "text")
+    (election,) = re.findall(r"`([^`]* was elected leader)`", section)
     hold = Hold(tmp_path, gradients=40)
     env = {**THROTTLED_ENV, **hold.env, **WITH_SPARES}
     with open_terminal(copy_script(tmp_path), **env) as terminal:
@@ -125,7 +125,7 @@ def test_cluster_of_the_readme(tmp_path: Path) -> None:
 
         # Any peer may be elected. The README shows the usual one, which has joined first.
         output = terminal.enter(kill_leader, until="was elected leader")
-        assert election.strip() in re.sub(r"worker-\d was elected", "shard-2 was elected", output)
+        assert election in re.sub(r"worker-\d was elected", "shard-2 was elected", output)
         hold.release()
         assert re.search(r"^test accuracy 0\.9", terminal.enter("wait $run"), re.MULTILINE)
         (path,) = tmp_path.glob("runs/digits-*/result.json")
