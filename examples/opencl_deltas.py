@@ -27,20 +27,23 @@ __kernel void sgd(__global float *w, __global const float *x, __global const flo
 
 
 def work(address):
-    """Pull the weights, train a copy of them on the device, and push the difference."""
+    """Train the weights on the device, while the stream exchanges deltas with the other process."""
     queue = cl.CommandQueue(cl.create_some_context(interactive=False))
     sgd = cl.Program(queue.context, KERNEL).build().sgd
     with paramserver.connect_sync(address) as client:
         table = client.create_table("linear", np.zeros((16, 3)), exist_ok=True)
-        for _ in range(100):
-            x = np.random.default_rng().standard_normal((32, 16), np.float32)
-            pulled = table.pull()
-            arrays = [cl.array.to_device(queue, one) for one in (pulled, x, x @ TRUE_WEIGHTS)]
-            sgd(queue, (3,), None, *(array.data for array in arrays), np.int32(len(x)))
-            table.push_delta(arrays[0].get() - pulled)
-        return np.abs(table.pull() - TRUE_WEIGHTS).max()
+        weights = table.pull()
+        with table.stream_deltas(weights, max_steps=4) as stream:
+            for x in np.random.default_rng().standard_normal((100, 32, 16), np.float32):
+                arrays = [cl.array.to_device(queue, one) for one in (weights, x, x @ TRUE_WEIGHTS)]
+                sgd(queue, (3,), None, *(array.data for array in arrays), np.int32(len(x)))
+                arrays[0].get(ary=weights)
+                stream.step()
 
 
 if __name__ == "__main__":
     with multiprocessing.get_context("spawn").Pool(2) as pool:
-        print(f"largest error {max(pool.map(work, [sys.argv[1]] * 2, chunksize=1)):.6f}")
+        pool.map(work, [sys.argv[1]] * 2, chunksize=1)
+    with paramserver.connect_sync(sys.argv[1]) as client:
+        error = np.abs(client.open_table("linear").pull() - TRUE_WEIGHTS).max()
+    print(f"largest error {error:.6f}")

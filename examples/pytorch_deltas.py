@@ -10,18 +10,16 @@ $PARAMSERVER_DATA/mnist, or else downloaded.
 """
 
 import argparse
-import contextlib
 import os
 
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
+from torch.optim.lr_scheduler import LambdaLR
 
 import paramserver
 from nodes.builtin.data import DataConfig, load_dataset
-from paramserver.errors import Fenced
 
-LOCAL_STEPS = 10
 BATCH_SIZE = 128
 
 
@@ -37,44 +35,36 @@ def load_mnist(training):
     return torch.tensor(split.features()) / 255, torch.tensor(split.labels()).long()
 
 
-def pull(model, weights, statistics):
-    """Load both tables into the model, and return the pulled tensors by name."""
-    arrays = weights.pull() | statistics.pull_version().weights
-    pulled = {name: torch.from_numpy(array) for name, array in arrays.items()}
-    model.load_state_dict(pulled)
-    return pulled
+def tensors_of(model):
+    """Return a model's parameters and its running statistics, each by name."""
+    statistics = {name: one for name, one in model.named_buffers() if one.is_floating_point()}
+    return dict(model.named_parameters()), statistics
 
 
-def train(client, images, labels, rounds=200):
-    """In each round, pull the model, train it on a few random minibatches, and push the change."""
+def train(client, images, labels, steps=2000, learning_rate=0.02):
+    """Train on random minibatches, while the stream exchanges deltas with the other workers."""
     model = build_model()
-    parameters = dict(model.named_parameters())
-    buffers = dict(model.named_buffers())
-    weights = client.create_table("mnist", parameters, exist_ok=True)
-    statistics = client.create_table("mnist.statistics", buffers, versioned=True, exist_ok=True)
-    optimizer = torch.optim.Adam(model.parameters(), lr=0.005)
-    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, rounds)
-    for _ in range(rounds):
-        pulled = pull(model, weights, statistics)
-        for batch in torch.randint(len(images), (LOCAL_STEPS, BATCH_SIZE)):
+    parameters, statistics = tensors_of(model)
+    table = client.create_table("mnist", parameters, statistics=statistics, exist_ok=True)
+    optimizer = torch.optim.Adam(model.parameters(), lr=learning_rate)
+    scheduler = LambdaLR(optimizer, lambda step: (1 - step / steps) * table.rate_factor)
+    with table.stream_deltas((parameters, statistics)) as stream:
+        for batch in torch.randint(len(images), (steps, BATCH_SIZE)):
             optimizer.zero_grad()
             cross_entropy(model(images[batch]), labels[batch]).backward()
             optimizer.step()
-        scheduler.step()
-        weights.push_delta({name: new.detach() - pulled[name] for name, new in parameters.items()})
-        # Deltas can overshoot and make a variance negative, so the statistics are replaced as a whole.
-        # Only a new handle can take the table over from the last worker that published. If another
-        # worker takes it over meanwhile, that worker's statistics are as good as these.
-        with contextlib.suppress(Fenced):
-            client.open_table(statistics.name).publish(buffers)
+            scheduler.step()
+            stream.step()
 
 
-def score(client, images, labels):
-    """Pull the model, and return its accuracy."""
+def pull_model(client):
+    """Return the model that the workers have trained so far."""
+    parameters, statistics = client.open_table("mnist").pull()
     model = build_model().eval()
-    pull(model, client.open_table("mnist"), client.open_table("mnist.statistics"))
-    with torch.no_grad():
-        return (model(images).argmax(dim=1) == labels).float().mean().item()
+    model.load_state_dict(
+        {name: torch.tensor(one) for name, one in (parameters | statistics).items()}
+    )
+    return model
 
 
 if __name__ == "__main__":
@@ -87,4 +77,6 @@ if __name__ == "__main__":
         if arguments.action == "train":
             train(client, *load_mnist(training=True))
         else:
-            print(f"accuracy {score(client, *load_mnist(training=False)):.4f}")
+            images, labels = load_mnist(training=False)
+            is_right = pull_model(client)(images).argmax(dim=1) == labels
+            print(f"accuracy {is_right.float().mean():.4f}")

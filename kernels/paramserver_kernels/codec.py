@@ -9,9 +9,16 @@ import numpy as np
 
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.errors import DeviceError, NotFinite
-from paramserver_kernels.ops.codecs import Codec, CodecName, KernelRunner, decode, encode
+from paramserver_kernels.ops.codecs import (
+    QUANTIZERS,
+    Codec,
+    CodecName,
+    KernelRunner,
+    decode,
+    encode,
+)
 
-__all__ = ["REFERENCE", "Codec", "CodecName", "CodecRunner"]
+__all__ = ["MIN_KERNEL_SIZE", "QUANTIZERS", "REFERENCE", "Codec", "CodecName", "CodecRunner"]
 
 log = logging.getLogger(__name__)
 
@@ -41,6 +48,16 @@ class CodecRunner:
         self._lock = threading.Lock()
         self._device: KernelRunner | None = None
         self._launchers: dict[CodecName, KernelRunner | None] = {}
+
+    @property
+    def uses_cpu(self) -> bool:
+        """True if the codecs run on the host's own cores."""
+        return self._info is None or self._info.is_host
+
+    def prepare(self, name: CodecName) -> None:
+        """Compile and check a codec's kernels now, so that no later call has to."""
+        with self._launcher(name, MIN_KERNEL_SIZE):
+            pass
 
     def encode(
         self,

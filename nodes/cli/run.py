@@ -24,7 +24,8 @@ DETACH_HELP = "With --on ssh, hand the run to its hosts, print its name, and exi
 LISTEN_HELP = "Let workers on other machines join at this address; needs a secret file."
 WARN_ONLY_HELP = "Only warn if this check fails: admission, repeat, split or drift; repeatable."
 LOCAL_STEPS_HELP = (
-    "Let workers synchronize only after this many steps, or as often as suits the network. "
+    "Let workers step on their own, and average each weight after this many steps, or as often "
+    "as the network allows. "
     "That is much faster on Ethernet, but changes what is learned."
 )
 

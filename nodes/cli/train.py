@@ -22,19 +22,22 @@ def train(
         typer.Option(help="bsp (synchronous), ssp (bounded staleness), or asp or async."),
     ] = None,
     staleness: Annotated[
-        int | None, typer.Option(help="Maximum pushes a worker may run ahead in SSP.")
+        int | None,
+        typer.Option(help="In SSP, the pushes of the whole model that a worker may be ahead."),
     ] = None,
     local_steps: Annotated[
         str | None,
         typer.Option(
-            help="Minibatches that a worker trains between two exchanges. Default: auto in ASP, 10 in "
-            "SSP, and 1 in BSP.",
+            help="Steps that a worker takes between two pushes of each weight. Default: auto in ASP, "
+            "10 in SSP, and 1 in BSP.",
             metavar="auto|N",
             callback=options.check_local_steps,
         ),
     ] = None,
     epochs: options.Epochs = None,
-    batch_size: Annotated[int | None, typer.Option(help="Examples per step.")] = None,
+    batch_size: Annotated[
+        int | None, typer.Option(help="Examples per minibatch, which the workers share.")
+    ] = None,
     learning_rate: Annotated[
         float | None, typer.Option(help="Constant learning rate; replaces the recipe's schedule.")
     ] = None,

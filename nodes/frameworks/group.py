@@ -11,23 +11,25 @@ them.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Any, NoReturn, Protocol
 
 from nodes.frameworks.description import Description
+from nodes.frameworks.member.interface import Contribute as Contribute
 from nodes.frameworks.member.interface import StepSummary as StepSummary
 from nodes.frameworks.member.interface import Total as Total
 from nodes.frameworks.memory import MemoryLimits
 from paramserver.base import Span
 from paramserver.errors import TryAgain
 from paramserver.scheduler.messages import Cursor as Cursor
+from paramserver.scheduler.messages import LocalStepsReport as LocalStepsReport
 from paramserver.scheduler.messages import Place as Place
 from paramserver.scheduler.messages import Readiness as Readiness
-from paramserver.scheduler.messages import RoundReport as RoundReport
 from paramserver.shard import Elements
 from paramserver.shard.reducer.messages import FloatType, Weighting
+from paramserver_kernels.codec import CodecName
 
 
 class SaveState(Protocol):
@@ -157,6 +159,10 @@ class Group(Protocol):
         """
 
     @property
+    def spans_hosts(self) -> bool:
+        """True if the workers are on several hosts. It is the same in all between two boundaries."""
+
+    @property
     def memory(self) -> MemoryLimits:
         """The workers' limits on their microbatches."""
 
@@ -271,6 +277,13 @@ class Group(Protocol):
     def roll_back(self, reason: str) -> NoReturn:
         """End the attempt, so that the run returns to its last checkpoint. All workers call this."""
 
+    def wants_boundary(self, steps: int) -> bool:
+        """Return True if this worker needs a `boundary` within this many steps, as for a checkpoint.
+
+        A loop may leave out its boundaries while no worker needs one. The result differs between the
+        workers, so they must exchange it.
+        """
+
     def boundary(self, save: SaveState, *, checkpoint: bool = False, place: Place = "step") -> None:
         """Mark a place at which the script's state is complete, such as the start of a step.
 
@@ -310,6 +323,24 @@ class Group(Protocol):
                 are then added first, and a sum of bfloat16 arrays leaves the host in 16 bits.
         """
 
+    def start_sum(
+        self, label: str, size: int, codec: CodecName | None, contribute: Contribute
+    ) -> Callable[[], Total]:
+        """Begin a collective that adds one array from each worker, while the script goes on.
+
+        A worker that fails may be in only some elements of the total, which is still the same in all
+        survivors. Any later collective or boundary first waits for this one.
+
+        Args:
+            label: See `begin`.
+            size: The number of elements, which must be a `padded_size` of the codec.
+            codec: The integer codec in which the arrays and the total are encoded; None for float32.
+            contribute: Is called on another thread, where it may wait for a device.
+
+        Returns:
+            A function that waits for the total. It raises what `Collective.next` does.
+        """
+
     def report_step(self, summary: StepSummary) -> None:
         """Report a step that has ended, without blocking."""
 
@@ -331,8 +362,8 @@ class Group(Protocol):
     def report_length(self, steps: int | None, epochs: int | None) -> None:
         """Report the numbers of steps and epochs at which the current loops will end, if known."""
 
-    def report_rounds(self, rounds: RoundReport) -> None:
-        """Report the length of the rounds of local steps, without blocking."""
+    def report_local_steps(self, report: LocalStepsReport) -> None:
+        """Report the number of local steps, without blocking."""
 
     def report_inexact(self, reason: str) -> None:
         """Make the result say that the run is not bit-identical to others, without blocking.
@@ -356,6 +387,7 @@ class LocalGroup:
     settings: Any = None
     has_step_barriers = False
     must_switch = False
+    spans_hosts = False
     gives_up_main = False
     joining: Joining | None = None
     out_of_memory_at: int | None = None
@@ -382,6 +414,17 @@ class LocalGroup:
     ) -> Collective:
         """Begin a collective whose arrays are returned as they are, so they may stay on a device."""
         return _LocalCollective(parts, len(sizes), note)
+
+    def start_sum(
+        self, label: str, size: int, codec: CodecName | None, contribute: Contribute
+    ) -> Callable[[], Total]:
+        """Return a function whose total is this worker's own array."""
+        array, note = contribute()
+        return lambda: Total([array], [b""], {self.name: note}, is_borrowed=False)
+
+    def wants_boundary(self, steps: int) -> bool:
+        """Return False, because nothing is saved."""
+        return False
 
     def claim_main(self) -> bool:
         """Return `is_main`."""
@@ -422,7 +465,7 @@ class LocalGroup:
     report_epoch = _ignore
     report_metrics = _ignore
     report_length = _ignore
-    report_rounds = _ignore
+    report_local_steps = _ignore
     report_cursor = _ignore
     report_seeking = _ignore
     report_inexact = _ignore

@@ -263,11 +263,12 @@ class ReleaseState(RequestMessage[StateStatus]):
 
 @message(7105)
 class CommitState(RequestMessage[StateStatus]):
-    """Ask the driver to commit a state that it has as a checkpoint; see `SavedState.outcome`."""
+    """Ask the driver to commit a state that it has as a checkpoint; see `SavedState`."""
 
     attempt: Count
     name: Token
     outcome: Outcome | None
+    stall: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
 
 
 @message(7106)

@@ -7,7 +7,7 @@ import os
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, ClassVar, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
@@ -24,6 +24,7 @@ from paramserver.config import (
     parse_size,
 )
 from paramserver.errors import ConfigurationError
+from paramserver_kernels.codec import QUANTIZERS
 
 LISTENER_KEYS = ("host", "port", "advertise", "insecure")
 """The keys of ``cluster`` that can open a script's run to other machines.
@@ -31,8 +32,8 @@ LISTENER_KEYS = ("host", "port", "advertise", "insecure")
 They are never restored from a checkpoint, so that only the user's own options can open a run.
 """
 
-ROUND_CODEC = "int8"
-"""The default compression of a round's changes, whose error is far below the noise of local steps."""
+LOCAL_STEPS_CODEC = "int4"
+"""The default compression with local steps, whose error is far below the noise of those steps."""
 
 CheckName = Literal["admission", "repeat", "split", "drift"]
 """A check that `ScriptConfig.warn_only` can turn into a warning."""
@@ -64,7 +65,7 @@ class ScriptConfig(RunSettings):
 
     Attributes:
         mode: With `"gradient"`, the shards add the workers' gradients in every step. With `"diloco"`,
-            each worker takes steps by itself, and the workers merge their changes in rounds. The
+            each worker takes steps by itself, and the workers average their weights meanwhile. The
             option `--local-steps` sets it.
         seed: Seeds the global generators of Python, NumPy and PyTorch before the script starts, and
             the random numbers of each microbatch.
@@ -75,8 +76,9 @@ class ScriptConfig(RunSettings):
             any of `"admission"`, `"repeat"`, `"split"` and `"drift"`. The result names a failed one.
         lossless_compression: Whether gradients are compressed without loss between hosts, which never
             changes the result. By default they are while the link limits the steps and a core is idle.
+        scale_learning_rate: With local steps on N workers, whether PyTorch's Adam and its relatives
+            step with √N times the script's learning rate, to make up for each worker's smaller batch.
         train: Microbatches, local steps, compression and restarts.
-        diloco: The outer optimizer of the mode `"diloco"`.
         cluster: The peers, replication and timeouts. Each worker runs the script.
         launch: The cluster manager that starts the peers, and their resources.
         device: The device on which the shards apply updates, which is the CPU by default, and each
@@ -90,14 +92,15 @@ class ScriptConfig(RunSettings):
     LOCATION_KEYS: ClassVar[str] = rf"{RunSettings.LOCATION_KEYS}|project\."
     MUTABLE_KEYS: ClassVar[str] = (
         rf"{RunSettings.MUTABLE_KEYS}|wait_for_main$|warn_only$|lossless_compression$"
+        r"|mode$|train\.local_steps$|train\.(compression|top_k_density)$|scale_learning_rate$"
     )
-    DILOCO_STEPS: ClassVar[int | str] = "auto"
 
     mode: Literal["gradient", "diloco"] = "gradient"
     seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
     wait_for_main: bool = True
     warn_only: list[CheckName] = Field(default_factory=list)
     lossless_compression: bool | None = None
+    scale_learning_rate: bool = True
     project: ProjectConfig = Field(default_factory=ProjectConfig)
 
     def max_silence(self, *, has_joined: bool) -> float:
@@ -118,14 +121,31 @@ class ScriptConfig(RunSettings):
             return self.launch.on in ("local", "slurm")
         return self.project.in_place
 
+    @model_validator(mode="before")
+    @classmethod
+    def _default_local_steps(cls, values: Any) -> Any:
+        if not isinstance(values, dict) or values.get("mode") != "diloco":
+            return values
+        train = values.get("train", {})
+        if isinstance(train, dict):
+            return {**values, "train": {"local_steps": "auto", **train}}
+        return values
+
     @model_validator(mode="after")
     def _check(self) -> Self:
+        if self.mode != "diloco" and not self.scale_learning_rate:
+            raise field_error("scale_learning_rate", "has an effect only with --local-steps")
+        if self.mode == "diloco" and self.train.compression not in (None, *QUANTIZERS):
+            raise field_error(
+                "train.compression",
+                f'local steps use "int8", "int4", "int2" or "none", not "{self.train.compression}"',
+            )
         if self.mode != "diloco" and self.train.local_steps != 1:
             raise field_error("train.local_steps", f'requires mode "diloco", not "{self.mode}"')
         if self.mode == "diloco":
             self.__dict__["train"] = self.train.model_copy()
-            self.train._set_default("compression", ROUND_CODEC)
-            # Every round would wait for a worker without a share, even if the user has asked for it.
+            self.train._set_default("compression", LOCAL_STEPS_CODEC)
+            # Every exchange would wait for a worker without a share, even if the user has asked for it.
             self.__dict__["cluster"] = self.cluster.model_copy()
             self.cluster._set_default("min_in_use", 1)
         return self
@@ -154,6 +174,10 @@ def load_script_config(
             del stored["cluster"][key]
         if checkpoint.spec.recipe.get("follows_gpus"):
             stored["cluster"].pop("peers", None)
+        if flags.get("mode", stored["mode"]) != stored["mode"]:  # each mode has its own defaults
+            del stored["train"]["compression"]
+            del stored["train"]["top_k_density"]
+            stored["scale_learning_rate"] = True
         if stored["mode"] == "diloco" and stored["cluster"]["min_in_use"] == 1:
             del stored["cluster"]["min_in_use"]  # or a new number of workers would raise it
         del stored["project"]  # a checkpoint must not choose which files are sent

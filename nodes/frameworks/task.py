@@ -111,6 +111,7 @@ class ScriptTask:
             compression=settings.train.build_compression(),
             lossless_compression=settings.lossless_compression,
             uses_diloco=settings.mode == "diloco",
+            was_approximate=resumed is not None and resumed.approximation is not None,
             waits_for_main=settings.wait_for_main,
             min_in_use=settings.cluster.min_in_use,
             timeout=settings.cluster.timeout,

@@ -108,9 +108,7 @@ if TYPE_CHECKING:
     from nodes.run.settings import (
         AUTH_FILE,
         CheckpointConfig,
-        DilocoConfig,
         LocalSteps,
-        OuterOptimizerConfig,
         RunSettings,
         RunTrainConfig,
         TrackingConfig,

@@ -14,18 +14,14 @@ from paramserver.config import (
     MAX_LOCAL_STEPS,
     MAX_MICROBATCHES,
     MAX_SAFE_INTEGER,
-    MAX_SLICES,
     MIN_LOCAL_STEPS,
     ClusterConfig,
     CodecName,
     Compression,
     DeviceConfig,
-    DilocoSpec,
     FilePath,
     LaunchConfig,
     LoadedConfig,
-    Mode,
-    Optimizer,
     Seconds,
     Section,
     StatusConfig,
@@ -58,6 +54,8 @@ class CheckpointConfig(Section):
 
     Attributes:
         every: The interval between checkpoints, in seconds. Each may start half a second late.
+            By default it is a minute, or for a script as much more as keeps the checkpoints' pauses
+            below 2 % of the time.
         keep: The number of most recent checkpoints to retain. At least 2 are needed, so that
             the run can fall back if the newest is damaged.
         keep_versions: With `--follow`, the number of most recent versions to retain.
@@ -68,11 +66,16 @@ class CheckpointConfig(Section):
             the final upload is given up. The files then stay on the driver's disk.
     """
 
-    every: Seconds = 60.0
+    every: Seconds | None = None
     keep: Annotated[int, Field(ge=2)] = 3
     keep_versions: Annotated[int, Field(ge=2)] = 30
     keep_days: Annotated[int, Field(ge=0)] = 7
     upload_timeout: Seconds = 300.0
+
+    @property
+    def interval(self) -> float:
+        """The seconds between two checkpoints, unless a default one is lengthened."""
+        return 60.0 if self.every is None else self.every
 
 
 class TrackingConfig(Section):
@@ -100,61 +103,6 @@ class TrackingConfig(Section):
         return None if value == "" else value
 
 
-Momentum = Annotated[float, Field(ge=0, lt=1)]
-
-
-class OuterOptimizerConfig(Section):
-    """The keys of `DilocoConfig` that a script has too. Its momentum is None to follow the workers."""
-
-    learning_rate: Annotated[float, Field(gt=0, le=100)] = 1.0
-    momentum: Momentum | None = None
-    momentum_warmup: bool = True
-
-    def momentum_limit(self, rounds: int) -> float:
-        """Return the most momentum that the warm-up allows after this many rounds."""
-        return rounds / (rounds + 3) if self.momentum_warmup else 1.0
-
-
-class DilocoConfig(OuterOptimizerConfig):
-    """The `diloco` section, for the mode `"diloco"`. `train` has the inner optimizer.
-
-    Attributes:
-        learning_rate: The rate of the outer optimizer, which applies the mean change of the workers'
-            weights. At 1, without momentum, it averages their weights.
-        momentum: The outer optimizer's Nesterov momentum. 0.9 is better for a language model that is
-            far from convergence, and worse for a model that converges at a constant learning rate.
-            A script's default is `(1 - 1/sqrt(N)) * (1 - 10/H)`, for N workers and H local steps.
-        momentum_warmup: Whether round `n` limits the momentum to about `n / (n + 3)`, as in Nesterov's
-            method. The first rounds' changes are the largest, and full momentum overshoots them.
-        fragments: The number of parts of the model that synchronize in turn. This key and the
-            following ones apply only to recipes.
-        overlap: Whether workers continue training while a fragment synchronizes.
-        quorum: The fraction of the workers that must have pushed before a round can close.
-        grace: The seconds for which a round that has its quorum waits for the remaining workers. A push
-            that arrives later joins the next round.
-    """
-
-    momentum: Momentum = 0.7
-    fragments: Annotated[int, Field(gt=0, le=MAX_SLICES)] = 4
-    overlap: bool = True
-    quorum: Annotated[float, Field(gt=0, le=1)] = 0.5
-    grace: Annotated[float, Field(ge=0, le=3600)] = 2.0
-
-    def build_optimizer(self) -> Optimizer:
-        """Return DiLoCo's outer optimizer, with which the shards apply the workers' mean update."""
-        schedule = []
-        n = 0
-        while (limit := self.momentum_limit(n)) < self.momentum:
-            schedule.append((n, round(limit, 3)))
-            n += 1 + n // 3  # a short list, because the cluster map contains it
-        momentum = (*schedule, (n, self.momentum)) if schedule else self.momentum
-        return Optimizer(name="nesterov", learning_rate=self.learning_rate, momentum=momentum)
-
-    def build_spec(self) -> DilocoSpec:
-        """Return the `DilocoSpec`, which tells the workers how to synchronize with the shards."""
-        return DilocoSpec(**self.model_dump(include=set(DilocoSpec.model_fields)))
-
-
 def _local_steps(value: object) -> object:
     """Check the form of `train.local_steps`, so that a wrong value gets one message and not two."""
     is_number = isinstance(value, int) and not isinstance(value, bool)
@@ -168,21 +116,26 @@ def _local_steps(value: object) -> object:
 LocalSteps = Annotated[int | Literal["auto"], BeforeValidator(_local_steps)]
 
 
+def _none_is_unset(value: object) -> object:
+    """Let a TOML file, which has no null, turn a default off."""
+    return None if isinstance(value, str) and value == "none" else value
+
+
 class RunTrainConfig(Section):
     """The keys of the `train` section that recipes and scripts share.
 
     Attributes:
         microbatches: The number of microbatches per step, unless the script sets it.
-        local_steps: In the mode `"diloco"`, the steps between two synchronizations, or `"auto"`.
+        local_steps: In the mode `"diloco"`, the steps after which each weight is averaged, or `"auto"`.
         compression: Compresses the workers' gradients and their total, with a recipe's codecs. With
-            local steps, the default is `"int8"`, and workers that are all on one host do not compress.
+            local steps, the default is `"int4"`, and workers that are all on one host do not compress.
         top_k_density: The fraction of the elements that `"top_k"` sends.
         max_restarts: The number of automatic restarts from the latest checkpoint, as in a recipe.
     """
 
     microbatches: Annotated[int, Field(gt=0, le=MAX_MICROBATCHES)] | None = None
     local_steps: LocalSteps = 1
-    compression: CodecName | None = None
+    compression: Annotated[CodecName | None, BeforeValidator(_none_is_unset)] = None
     top_k_density: Annotated[float, Field(ge=1e-4, le=0.5)] = DEFAULT_DENSITY
     max_restarts: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 3
 
@@ -201,9 +154,7 @@ class RunSettings(Section):
     """The settings that recipes and scripts share. A checkpoint stores them for resuming.
 
     Attributes:
-        mode: What workers push.
         train: Microbatches, local steps, compression and restarts.
-        diloco: The outer optimizer of the mode `"diloco"`.
         cluster: The peers, replication and timeouts.
         launch: The cluster manager that starts the peers, and their resources.
         device: The OpenCL device.
@@ -214,14 +165,10 @@ class RunSettings(Section):
 
     LOCATION_KEYS: ClassVar[str] = r"(cluster|launch|device|status|tracking)\."
     """Matches the keys that say where a run trains. A resumed run may change them without notice."""
-    MUTABLE_KEYS: ClassVar[str] = r"(checkpoint|diloco)\.|train\.max_restarts$"
+    MUTABLE_KEYS: ClassVar[str] = r"checkpoint\.|train\.max_restarts$"
     """Matches the other keys that a resumed run may change; see `nodes.run.driver.resume`."""
-    DILOCO_STEPS: ClassVar[int | str] = 100
-    """The default of `train.local_steps` in the mode `"diloco"`."""
 
-    mode: Mode = "gradient"
     train: RunTrainConfig = Field(default_factory=RunTrainConfig)
-    diloco: OuterOptimizerConfig = Field(default_factory=OuterOptimizerConfig)
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
     launch: LaunchConfig = Field(default_factory=LaunchConfig)
     device: DeviceConfig = Field(default_factory=DeviceConfig)
@@ -229,31 +176,11 @@ class RunSettings(Section):
     checkpoint: CheckpointConfig = Field(default_factory=CheckpointConfig)
     tracking: TrackingConfig = Field(default_factory=TrackingConfig)
 
-    @model_validator(mode="before")
-    @classmethod
-    def _default_local_steps(cls, values: Any) -> Any:
-        if not isinstance(values, dict) or values.get("mode") != "diloco":
-            return values
-        train = values.get("train", {})
-        if isinstance(train, dict):
-            return {**values, "train": {"local_steps": cls.DILOCO_STEPS, **train}}
-        return values
-
     @model_validator(mode="after")
     def _check_shared_keys(self) -> Self:
         self.__dict__["status"] = self.status.with_default_host(self.cluster)
         if self.train.top_k_density != DEFAULT_DENSITY and self.train.compression != "top_k":
             raise field_error("train.top_k_density", 'requires train.compression = "top_k"')
-        if self.mode != "diloco":
-            for key in self.diloco.model_dump(exclude_defaults=True):
-                raise field_error(f"diloco.{key}", f'requires mode "diloco", not "{self.mode}"')
-        elif self.train.compression == "top_k":
-            # Workers repeat the progress that top-k has withheld, and the outer momentum amplifies
-            # that.
-            raise field_error(
-                "train.compression",
-                '"top_k" trains badly in mode "diloco": use "int4", and more train.local_steps',
-            )
         return self
 
     def dump(self) -> dict[str, Any]:

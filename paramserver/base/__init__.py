@@ -160,6 +160,7 @@ if TYPE_CHECKING:
         in_background,
         precise_clock,
         root_cause,
+        thread_clock,
     )
     from paramserver.base.watchdog import Stall, Watchdog, user_frames
     from paramserver.base.wording import (

@@ -77,12 +77,17 @@ def write_atomic(path: Path, data: bytes) -> None:
 
 
 @contextlib.contextmanager
-def open_atomic(path: Path, *, concurrent: bool = False) -> Iterator[BufferedWriter]:
+def open_atomic(
+    path: Path, *, concurrent: bool = False, durable: bool = True
+) -> Iterator[BufferedWriter]:
     """Open a file that replaces ``path`` at the end of the block, unless the block raises.
 
     Set ``concurrent`` if several writers may write ``path`` at once. Each then gets a temporary file
     with a hidden, random name, so that they cannot mix their data. The drawback is that a killed
     writer's temporary file stays behind, because the next writer does not reuse its name.
+
+    Unless the file must be ``durable``, the call does not wait for the disk. Other processes then still
+    see the whole file or none, but a loss of power may damage it.
 
     Raises:
         StorageFailed: The disk is full, or the directory is not writable.
@@ -93,7 +98,8 @@ def open_atomic(path: Path, *, concurrent: bool = False) -> Iterator[BufferedWri
         with part.open("wb") as file:
             yield file
             file.flush()
-            sync_to_disk(file.fileno())
+            if durable:
+                sync_to_disk(file.fileno())
         part.replace(path)
     except BaseException as error:
         with contextlib.suppress(OSError):

@@ -25,6 +25,12 @@ def precise_clock() -> Clock:
     return time.monotonic if type(loop).__module__.startswith("uvloop") else loop.time
 
 
+def thread_clock() -> Clock:
+    """Return a clock of the calling thread's CPU time, or the virtual clock of a simulation."""
+    clock = precise_clock()
+    return time.thread_time if clock is time.monotonic else clock
+
+
 class Backoff:
     """Exponential backoff: the delay between attempts starts at ``first`` seconds and grows.
 

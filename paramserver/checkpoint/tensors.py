@@ -106,6 +106,8 @@ def stream_safetensors(
     tensors: Mapping[str, tuple[TensorInfo, int]],
     metadata: Mapping[str, str],
     read: Callable[[str], Iterable[npt.NDArray[np.uint8]]],
+    *,
+    durable: bool = True,
 ) -> None:
     """Atomically write a file with tensors of any type, of which only a piece is in memory at a time.
 
@@ -114,12 +116,13 @@ def stream_safetensors(
         tensors: The type, shape and size in bytes of each tensor.
         metadata: The header's metadata.
         read: Returns the bytes of the named tensor, in pieces.
+        durable: See `open_atomic`.
 
     Raises:
         NotReady: The file cannot be written.
     """
     sizes = _aligned({name: size for name, (_, size) in tensors.items()})
-    with open_atomic(path) as file:
+    with open_atomic(path, durable=durable) as file:
         file.write(_encode_header({name: tensors[name][0] for name in sizes}, sizes, metadata))
         for name in sizes:
             for piece in read(name):

@@ -9,7 +9,10 @@ does, using this package). Start reading at `connect`, and then read `table` and
     vectors           linear algebra on the shards, for solvers
     values, results   the conversion of a user's arrays, and the results of pulls and pushes
     routing, retry    send a request to the slices' primaries, and retry it after a failure
-    pushes, window    send an SSP, ASP or DiLoCo push, and limit those that a handle has in flight
+    pushes, window    send an SSP or ASP push, and limit those that a handle has in flight
+    exchange          exchanges a worker's deltas for the other workers' progress, fragment by fragment
+    stream            runs those exchanges beside a user's training loop
+    shadows           pulls compressed weights
     steps             pushes the partial sums of a BSP step, and waits for the step
     versions          makes a pull of a BSP table return one step from all slices
     rows              pulls and scans rows, and lays out the rows of a push
@@ -28,6 +31,7 @@ from paramserver.base.exports import lazy_exports
 if TYPE_CHECKING:
     from paramserver.client.checkpoints import request_checkpoint
     from paramserver.client.connect import open_client
+    from paramserver.client.exchange import DeltaExchange, Fragment, PreparedDelta
     from paramserver.client.operator import Operator
     from paramserver.client.results import PulledTable, PushResult
     from paramserver.client.retry import SCHEDULER_UNAVAILABLE, Deadline, RetryState, retry_until

@@ -20,6 +20,7 @@ from paramserver.client.results import PulledTable
 from paramserver.client.retry import retry_until
 from paramserver.client.routing import Router, find_table
 from paramserver.client.sparse import SparseTableClient, sparse_table_spec
+from paramserver.client.stream import takes_deltas
 from paramserver.client.table import TableClient
 from paramserver.client.values import check_path, concatenate, split_value, unflatten
 from paramserver.cluster import ClusterMap, RemoteMap, TableEntry, last_change
@@ -28,6 +29,7 @@ from paramserver.config import (
     DEFAULT_ROW_SLICES,
     ClusterConfig,
     ClusterSecret,
+    Compression,
     Keyring,
     Optimizer,
     PeerConfig,
@@ -36,6 +38,7 @@ from paramserver.config import (
     TableSpec,
     TlsConfig,
     check_table_name,
+    is_loopback,
     is_peer_address,
     load,
     parse_table_spec,
@@ -133,6 +136,7 @@ class Client:
         name: str,
         initial: object,
         *,
+        statistics: object = None,
         optimizer: Optimizer | None = None,
         microbatches: int | None = None,
         versioned: bool = False,
@@ -149,6 +153,9 @@ class Client:
             name: 1 to 200 letters, digits and ``. _ - : /``.
             initial: The initial weights: an array, or nested dicts, lists and tuples of arrays. Pulls
                 return this structure, and gradients must match it; see `paramserver.client.values`.
+            statistics: For a table of deltas, the initial running statistics, such as those of batch
+                normalization. Deltas average them, because a sum could make a variance negative. The
+                table's structure is then the pair ``(initial, statistics)``.
             optimizer: Applies pushed gradients. Defaults to plain SGD with learning rate 0.1. Omit it
                 if you push deltas; see `TableClient.push_delta`.
             microbatches: If None, each push is applied as it arrives (ASP). Otherwise the table is
@@ -183,8 +190,18 @@ class Client:
             ```
         """
         check_table_name(name)
+        state = 0
+        if statistics is not None:
+            if optimizer is not None or microbatches is not None or versioned:
+                raise UserError(
+                    f"table {name!r} has statistics, which only deltas update: create it without "
+                    "optimizer, microbatches and versioned"
+                )
+            state = sum(array.size for array in split_value(name, statistics)[1].values())
+            initial = initial, statistics
         shapes, arrays = split_value(name, initial, exact=versioned)
         fields: dict[str, object] = {
+            "state": state,
             "size": sum(array.size for array in arrays.values()),
             "shapes": shapes,
             "min_slice_bytes": min_slice_bytes,
@@ -201,6 +218,9 @@ class Client:
             value = unpack(spec, pack(name, initial, spec))
         else:
             spec = parse_table_spec(name, fields)
+            if takes_deltas(spec):  # this costs nothing until a client sends a compressed request
+                # A run uses two bits, but a client's last delta may be large and is never corrected.
+                spec = parse_table_spec(name, fields | {"compression": Compression(codec="int4")})
             value = unflatten(spec, concatenate(name, arrays, spec))
         return await self._create_or_roll_back(name, spec, value, exist_ok=exist_ok)
 
@@ -377,7 +397,10 @@ class Client:
         the shards would mistake one handle's pushes for retries of another's.
         """
         router = Router(self._pool, self._maps, name, entry.attempt, timeout=self._timeout)
-        return TableClient(router, new_identity(self._me.name))
+        # Only a loopback address shows, without a DNS lookup, that a peer is on this machine.
+        hosts = (member.host for member in self._maps.view.map.members)
+        host = next(filter(is_loopback, hosts), "")
+        return TableClient(router, new_identity(self._me.name), host)
 
     async def _ask_leader(self, message: RequestMessage[TablesChanged], deadline: float) -> None:
         """Send the leader a request about tables, and wait for the cluster map that reflects it."""

@@ -1,4 +1,4 @@
-"""Sends a numbered push, which is an SSP or ASP update or a part of a DiLoCo round, to the primaries.
+"""Sends a numbered push, which is an SSP or ASP update, to the primaries.
 
 Retries reuse the push's number and ticket, so that the shards recognize them; see
 `paramserver.shard.dedup`.
@@ -6,7 +6,7 @@ Retries reuse the push's number and ticket, so that the shards recognize them; s
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from paramserver.base import Floats, PeerId
@@ -16,14 +16,7 @@ from paramserver.client.rows import RowPayload
 from paramserver.client.window import PushWindow
 from paramserver.errors import DeadlineExceeded, ShardFull, StaleSequence
 from paramserver.shard import EncodedGradient
-from paramserver.shard.messages import (
-    AwaitRound,
-    JoinRound,
-    Push,
-    PushedSlice,
-    PushReply,
-    RoundRules,
-)
+from paramserver.shard.messages import Push, PushedSlice, PushReply
 
 
 @dataclass(slots=True)
@@ -45,10 +38,10 @@ class NumberedPush:
     scale: float
     learning_rate: float | None
     rows: RowPayload | None
-    rules: Callable[[], RoundRules] | None
     sets_rows: bool
     is_delta: bool
-    pace: int
+    workers: int
+    length: int
     result: PushResult = field(default_factory=PushResult)
     refusals: dict[int, str] = field(default_factory=dict)
     _tickets: dict[int, int] = field(default_factory=dict)  # of the slices that it was sent to
@@ -96,9 +89,6 @@ class NumberedPush:
                     raise
                 tickets.update(dict.fromkeys(whole, ticket))
         self.window.ticket = max(self.window.ticket, reply.ticket)
-        if self.rules is not None:
-            await self._await_round(call, self.rules)
-            return replace(reply, committed=True)
         if not reply.committed:
             raise DeadlineExceeded(
                 f"push {self.sequence} to table {message.table!r} is still in progress at "
@@ -106,24 +96,9 @@ class NumberedPush:
             )
         return reply
 
-    def _message(self, call: GroupCall, ticket: int, rows: tuple[int, ...]) -> Push | JoinRound:
+    def _message(self, call: GroupCall, ticket: int, rows: tuple[int, ...]) -> Push:
         header = call.router.table, *self.me, self.sequence, self.window.acknowledged_below
         slices = [PushedSlice(*ref, self.versions[ref.slice]) for ref in call.group.refs]
         encoded = isinstance(self.values, EncodedGradient)
-        if self.rules is not None:
-            return JoinRound(*header, slices, self.rules(), ticket, encoded)
-        flags = encoded, self.sets_rows, self.is_delta, self.pace
+        flags = encoded, self.sets_rows, self.is_delta, self.workers, self.length
         return Push(*header, self.scale, slices, ticket, self.learning_rate, rows, *flags)
-
-    async def _await_round(self, call: GroupCall, rules: Callable[[], RoundRules]) -> None:
-        """Poll a primary until it has committed the DiLoCo round that this push has joined."""
-        router = call.router
-        committed = False
-        header = router.table, *self.me, self.sequence, self.window.acknowledged_below
-        while not committed:
-            poll = AwaitRound(*header, call.group.refs, rules())
-            committed = (await call.request(poll, timeout=router.timeout)).committed
-            # The shard is responsive, so neither this push nor its worker is stuck.
-            call.retry.restart()
-            router.record_progress(1)
-            call.raise_if_moved()

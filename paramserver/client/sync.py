@@ -15,12 +15,13 @@ from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
 from concurrent.futures import CancelledError, Future
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, Generic, NoReturn, Self, TypeVar
 
 from paramserver.base import Floats, run_loop
 from paramserver.client.connect import Client, connect
 from paramserver.client.results import PublishedVersion, PushResult
 from paramserver.client.sparse import DEFAULT_BATCH_SIZE, SparseTableClient, as_ids
+from paramserver.client.stream import DEFAULT_MAX_STEPS, DeltaStream
 from paramserver.client.table import TableClient
 from paramserver.client.values import as_array, assemble, split_value
 from paramserver.cluster import CLIENT_CLOSED_MESSAGE, ClusterMap
@@ -188,6 +189,35 @@ class _SyncHandle(Generic[Handle]):
         self._client.call(self._table.checkpoint())
 
 
+class SyncDeltaStream:
+    """The counterpart of `DeltaStream`, for a ``with`` block; see `SyncTable.stream_deltas`."""
+
+    def __init__(self, client: SyncClient, stream: DeltaStream) -> None:
+        self._call = client.call
+        self._stream = stream
+
+    def __enter__(self) -> Self:
+        self._stream.load(self._call(self._stream.open()))
+        return self
+
+    def __exit__(self, error_type: object, *_: object) -> None:
+        stream = self._stream
+        try:
+            if error_type is None:
+                self._call(stream.wait())
+                stream.load(self._call(stream.finish(stream.swap(is_last=True))))
+        finally:
+            with contextlib.suppress(ClientClosed):  # which has canceled the exchange
+                self._call(stream.close())
+
+    def step(self) -> None:
+        """Call this after each step of your optimizer; see `DeltaStream.step`."""
+        stream = self._stream
+        if stream.count_step():
+            self._call(stream.wait())
+            self._call(stream.start(stream.swap()))
+
+
 class SyncTable(_SyncHandle[TableClient]):
     """A handle to one table, with blocking calls: the counterpart of `TableClient`.
 
@@ -208,6 +238,11 @@ class SyncTable(_SyncHandle[TableClient]):
     def size(self) -> int:
         """The number of elements in the table."""
         return self._table.size
+
+    @property
+    def rate_factor(self) -> float:
+        """The multiplier for the learning rate of a worker's Adam; see `TableClient.rate_factor`."""
+        return self._table.rate_factor
 
     def pull(self, *, step: int | None = None) -> Any:
         """Pull the current weights, or those of a BSP step. In BSP, all weights are of one step.
@@ -272,9 +307,17 @@ class SyncTable(_SyncHandle[TableClient]):
             self._table.push(on_host, scale=scale, learning_rate=learning_rate)
         )
 
-    def push_delta(self, delta: object) -> PushResult:
+    def stream_deltas(
+        self, weights: object, *, max_steps: int = DEFAULT_MAX_STEPS, compress: bool = True
+    ) -> SyncDeltaStream:
+        """Train ``weights`` together with other workers; see `TableClient.stream_deltas`."""
+        stream = self._table.stream_deltas(weights, max_steps=max_steps, compress=compress)
+        return SyncDeltaStream(self._client, stream)
+
+    def push_delta(self, delta: object, *, compress: bool = True) -> PushResult:
         """Add the change that your own optimizer has made; see `TableClient.push_delta`."""
-        return self._client.call(self._table.push_delta(_to_host(self.name, delta)))
+        on_host = _to_host(self.name, delta)
+        return self._client.call(self._table.push_delta(on_host, compress=compress))
 
     def push_microbatch(
         self, gradient: object, *, step: int, microbatch: int, examples: int = 1
@@ -470,6 +513,7 @@ class SyncClient:
         name: str,
         initial: object,
         *,
+        statistics: object = None,
         optimizer: Optimizer | None = None,
         microbatches: int | None = None,
         versioned: bool = False,
@@ -481,6 +525,8 @@ class SyncClient:
         Args:
             name: 1 to 200 letters, digits and ``. _ - : /``.
             initial: The initial weights: an array, or nested dicts, lists and tuples of arrays.
+            statistics: The initial values of running statistics, which deltas average. The table's
+                structure is then the pair ``(initial, statistics)``.
             optimizer: Applies pushed gradients. Defaults to plain SGD with learning rate 0.1.
             microbatches: The number of microbatches per BSP step; if None, pushes are applied as they
                 arrive.
@@ -500,6 +546,7 @@ class SyncClient:
         creation = self._client.create_table(
             name,
             on_host,
+            statistics=None if statistics is None else _to_host(name, statistics),
             optimizer=optimizer,
             microbatches=microbatches,
             versioned=versioned,

@@ -22,12 +22,14 @@ from paramserver.client.results import PublishedVersion, PulledTable, PushResult
 from paramserver.client.retry import Deadline
 from paramserver.client.routing import GroupCall, Router
 from paramserver.client.rows import PulledRows, RowPayload, pull_rows
+from paramserver.client.shadows import ShadowClient
 from paramserver.client.steps import PartialSum, StepPush
+from paramserver.client.stream import DEFAULT_MAX_STEPS, DeltaStream, takes_deltas
 from paramserver.client.values import check_integer, check_number, flatten, unflatten
 from paramserver.client.vectors import TableVectors
 from paramserver.client.versions import read_one_step
 from paramserver.client.window import PushWindow
-from paramserver.config import MAX_RATE, Keys, Rows, TableSpec, optimizer_spec
+from paramserver.config import MAX_RATE, Keys, Rows, TableSpec
 from paramserver.errors import (
     DeadlineExceeded,
     NotReady,
@@ -36,18 +38,20 @@ from paramserver.errors import (
     ShardFull,
     UserError,
 )
-from paramserver.shard import EncodedGradient
+from paramserver.shard import EncodedGradient, ErrorFeedback, SliceCodec, rate_factor
 from paramserver.shard.messages import (
     Initialize,
     Pull,
     PullReply,
-    RoundRules,
 )
-from paramserver_kernels.engine.optimizer import is_plain_sgd
+from paramserver_kernels.codec import REFERENCE, CodecRunner
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+SMOOTHED_DELTAS = 16
+"""The number of recent deltas from which a handle estimates the number of workers."""
 
 
 class TableClient:
@@ -73,14 +77,19 @@ class TableClient:
         ```
     """
 
-    def __init__(self, router: Router, me: PeerId) -> None:
+    def __init__(self, router: Router, me: PeerId, host: str | None = None) -> None:
         self.name = router.table
         self.router = router
         self.me = me
+        self._host = host
+        self._shadows: ShadowClient | None = None
         self._window = PushWindow()
         self._pulled: list[int] | None = None
         """The version of each slice at the last `pull`."""
         self._step: int | None = None
+        self._workers = 1.0  # see `_count_workers`
+        self._delta_bases: dict[int, int] = {}
+        self._encoding = asyncio.Lock()
         self._last_microbatch: tuple[int, int] | None = None  # with its step
         self._seen = 0  # the newest version that this handle has published or pulled
         entry = router.source.view.map.tables.get(self.name)
@@ -110,6 +119,15 @@ class TableClient:
         if self._step is None:
             raise UserError(f"pull table {self.name!r} first: its step is known only after a pull")
         return self._step
+
+    @property
+    def rate_factor(self) -> float:
+        """The number by which a worker that pushes deltas should multiply the learning rate of Adam.
+
+        It is the square root of the number of workers, at most 4, and follows them as they join and
+        leave. It starts at 1. Do not use it for SGD, which a higher rate destabilizes.
+        """
+        return rate_factor("adam", self._workers)
 
     @property
     def _spec(self) -> TableSpec:
@@ -215,7 +233,7 @@ class TableClient:
             timeout: Seconds to wait for the weights to be ready.
             uncommitted: In BSP, do not wait until the previous step is replicated. A failover may
                 then undo it; see ``buffer.committed``.
-            approximate: True to let a run's worker pull a compressed approximation of the weights, if
+            approximate: True to let a training loop pull a compressed approximation of the weights, if
                 the table has compression; see `paramserver.shard.compression.shadows`.
             slices: If given, only these slices are pulled.
 
@@ -259,7 +277,21 @@ class TableClient:
         self, call: GroupCall, message: Pull, out: Floats, approximate: bool
     ) -> Awaitable[PullReply]:
         """Pull the weights of a group of slices into their range of ``out``, float32 [size]."""
+        if approximate and self._shadows is not None:
+            return self._shadows.pull(call, message, out)
         return call.request(message, into=[call.part(out)])
+
+    def use_compression(self, runner: CodecRunner = REFERENCE) -> None:
+        """Let ``runner`` decode approximate pulls from now on, if the table has compression."""
+        if self._spec.compression is not None:
+            self._shadows = ShadowClient(SliceCodec(self._spec), runner, str(self.me))
+
+    @property
+    def has_remote_replica(self) -> bool:
+        """True if some replica of the table is on another host than this handle."""
+        members = self.router.source.view.map.members
+        hosts = {members[at].host for block in self.router.entry.blocks for at in block.chain}
+        return self._host is not None and hosts != {self._host}
 
     async def pull_rows(
         self, keys: Sequence[Keys], *, step: int | None, zeros: bool, in_step: bool = False
@@ -436,7 +468,40 @@ class TableClient:
         values = flatten(self.name, gradient, self._spec)
         return await self.push_checked(values, scale=scale, learning_rate=learning_rate)
 
-    async def push_delta(self, delta: object) -> PushResult:
+    def stream_deltas(
+        self, weights: object, *, max_steps: int = DEFAULT_MAX_STEPS, compress: bool = True
+    ) -> DeltaStream:
+        """Train ``weights`` together with other workers, without waiting for the network.
+
+        While your optimizer trains on, the stream pushes short deltas by the rule of `push_delta`, and
+        adds the other workers' progress to your arrays. Each worker needs its own handle.
+
+        Args:
+            weights: Float32 NumPy arrays, or PyTorch tensors on any device, with the table's structure
+                and shapes. Your optimizer must update them in place, as the stream does.
+            max_steps: The most steps in a delta. If the network is slower than that, `DeltaStream.step`
+                waits. Long deltas learn less, so keep it below about a 24th of your steps.
+            compress: If False, pushes and pulls are exact; see `push_delta`.
+
+        Returns:
+            The stream, for an ``async with`` block.
+
+        Raises:
+            UserError: The table takes no deltas; see `push_delta`.
+
+        Example:
+            ```python
+            weights = await table.pull()
+            async with table.stream_deltas(weights) as stream:
+                for x, y in minibatches:
+                    weights -= 0.1 * gradient(weights, x, y)
+                    await stream.step()
+            ```
+        """
+        self._require_deltas()
+        return DeltaStream(self, weights, max_steps, compress)
+
+    async def push_delta(self, delta: object, *, compress: bool = True) -> PushResult:
         """Add the change that your own optimizer has made to pulled weights, and wait until done.
 
         Each slice divides the delta by one plus the number of pushes that it has applied since this
@@ -446,12 +511,16 @@ class TableClient:
         about the largest count of recent deltas, so short tasks may each open a new handle. To add up
         values exactly, use `push` with ``scale=-1`` and ``learning_rate=1``.
 
-        Only trainable weights belong in the table: deltas can overshoot, and so make a running variance
-        negative. As with `push`, one call applies its delta at most once.
+        As with `push`, one call applies its delta at most once. Workers that use `stream_deltas`
+        instead do not wait, and learn more from a step, because their deltas are shorter.
 
         Args:
             delta: The new weights minus the pulled ones, with the table's structure and shapes; cast to
-                float32. Must not be modified until the call returns.
+                float32. Must not be modified until the call returns. If the table has statistics, this
+                is the pair of that difference and of their new values.
+            compress: If True, the delta is rounded to four bits for each weight, and what that leaves
+                out is added to this handle's next delta. It is exact anyway if all of the table's
+                shards listen on the same loopback address.
 
         Returns:
             The push's staleness (in updates) and the number of duplicates, each summed over the slices.
@@ -469,16 +538,35 @@ class TableClient:
             await table.push_delta(train_for_ten_steps(weights.copy()) - weights)
             ```
         """
-        spec = self._spec
-        if spec.consistency == "bsp" or not is_plain_sgd(optimizer_spec(spec.optimizer)):
+        self._require_deltas()
+        if self._pulled is None:
+            raise UserError(f"pull table {self.name!r} with this handle before pushing a delta")
+        values = flatten(self.name, delta, self._spec)
+        body: Floats | EncodedGradient = values
+        if compress and self._spec.compression is not None and self.has_remote_replica:
+            async with self._encoding:
+                body = await asyncio.to_thread(self._delta_feedback.encode, values)
+        return await self.push_checked(body, scale=-1.0, learning_rate=1.0, is_delta=True)
+
+    @cached_property
+    def _delta_feedback(self) -> ErrorFeedback:
+        return ErrorFeedback(SliceCodec(self._spec))
+
+    def _require_deltas(self) -> None:
+        if not takes_deltas(self._spec):
             raise UserError(
                 f"table {self.name!r} takes no deltas: create it without optimizer, microbatches "
                 "and versioned"
             )
-        if self._pulled is None:
-            raise UserError(f"pull table {self.name!r} with this handle before pushing a delta")
-        values = flatten(self.name, delta, spec)
-        return await self.push_checked(values, scale=-1.0, learning_rate=1.0, is_delta=True)
+
+    def _count_workers(self, index: int, base: int) -> None:
+        """Update the estimate of the workers, for a delta from version ``base`` of slice ``index``.
+
+        With N equal workers, a slice advances by N versions from one of a worker's deltas to its next.
+        """
+        pushes = max(base - self._delta_bases.get(index, base), 1)
+        self._delta_bases[index] = base
+        self._workers += (pushes - self._workers) / SMOOTHED_DELTAS
 
     async def push_checked(
         self,
@@ -489,11 +577,11 @@ class TableClient:
         rows: Rows = (),
         sets_rows: bool = False,
         is_delta: bool = False,
-        pace: int = 0,
+        workers: int = 0,
+        length: int = 1,
         computed_from: Sequence[int] | None = None,
         timeout: float | None = None,
         slices: Sequence[int] | None = None,
-        rules: Callable[[], RoundRules] | None = None,
     ) -> PushResult:
         """Push a gradient that the caller has already flattened and checked for NaN and infinity.
 
@@ -507,12 +595,12 @@ class TableClient:
             rows: The finite gradients of the sparse tables, if the table has any.
             sets_rows: True if ``rows`` are new weights, or NaN to delete a row.
             is_delta: True if ``values`` are a delta, which the shards divide; see `push_delta`.
-            pace: For a delta of a run's worker, the least number by which they divide it.
+            workers: For a delta of a run's worker, the least number by which they divide it.
+            length: For such a delta, its steps as a multiple of the fewest that one can have.
             computed_from: The version of each slice in the weights that the gradient is based on,
                 for measuring staleness. Defaults to those of the last `pull`.
             timeout: Seconds for which failed requests are retried; defaults to the client's timeout.
             slices: If given, only these slices are pushed.
-            rules: If given, the push joins a DiLoCo round, and the call waits until the round closes.
 
         Raises:
             Evicted: This worker was evicted from the run.
@@ -524,6 +612,9 @@ class TableClient:
             learning_rate = check_number("learning_rate", learning_rate, 0, MAX_RATE)
         payload = RowPayload(self.name, rows, count) if rows else None
         versions = computed_from or self._pulled or [0] * count
+        if is_delta:
+            first = slices[0] if slices else 0
+            self._count_workers(first, versions[first])
         window = self._window
         sequence = await window.open()
         push = NumberedPush(
@@ -535,10 +626,10 @@ class TableClient:
             scale,
             learning_rate,
             payload,
-            rules,
             sets_rows,
             is_delta,
-            pace,
+            workers,
+            length,
         )
         deadline = Deadline(timeout or self.router.timeout, lambda: window.progressed_at)
         try:

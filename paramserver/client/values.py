@@ -13,7 +13,8 @@ import math
 import operator
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -66,7 +67,7 @@ def split_value(
         UserError: The value contains something that is not a numeric array.
     """
     arrays: Arrays = {}
-    shapes = _collect(table, arrays, value, "", 0, known, exact)
+    shapes = _collect(table, arrays, value, "", 0, known, partial(as_array, table, exact=exact))
     flat = isinstance(shapes, list) and len(shapes) == 1 and shapes[0] not in SEQUENCE_TAGS
     return (None if flat else shapes), arrays
 
@@ -74,12 +75,18 @@ def split_value(
 # The recursive functions in this module are not nested. A nested function that calls itself forms a
 # reference cycle with its closure, which keeps the arrays alive until the cycle collector runs.
 def _collect(
-    table: str, arrays: Arrays, value: Any, path: str, depth: int, known: Any, exact: bool
+    table: str,
+    arrays: Arrays,
+    value: Any,
+    path: str,
+    depth: int,
+    known: Any,
+    convert: Callable[[str, Any], Any],
 ) -> Any:
     """Walk the nested dicts and lists in ``value``, and add each array to ``arrays`` by its path.
 
-    ``path`` is the path of ``value`` itself. Returns the same nested structure with shapes in place of
-    the arrays.
+    ``path`` is the path of ``value`` itself, and ``convert`` makes an array of a path and a leaf.
+    Returns the same nested structure with shapes in place of the arrays.
     """
     if depth > MAX_DEPTH:
         raise UserError(f"table {table!r} expects at most {MAX_DEPTH} levels of nesting")
@@ -87,7 +94,7 @@ def _collect(
         children = known if isinstance(known, dict) else {}
         return {
             key: _collect(
-                table, arrays, item, key_path(path, key), depth + 1, children.get(key), exact
+                table, arrays, item, key_path(path, key), depth + 1, children.get(key), convert
             )
             for key, item in value.items()
         }
@@ -95,14 +102,20 @@ def _collect(
         children = dict(enumerate(known[1:])) if isinstance(known, list) else {}
         shapes = (
             _collect(
-                table, arrays, item, index_path(path, index), depth + 1, children.get(index), exact
+                table,
+                arrays,
+                item,
+                index_path(path, index),
+                depth + 1,
+                children.get(index),
+                convert,
             )
             for index, item in enumerate(value)
         )
         return ["tuple" if isinstance(value, tuple) else "list", *shapes]
     if path in arrays:
         raise UserError(f"table {table!r} expects unique paths, but two arrays have {path!r:.80}")
-    arrays[path] = as_array(table, path, value, exact=exact)
+    arrays[path] = convert(path, value)
     return list(arrays[path].shape)
 
 
@@ -182,6 +195,41 @@ def as_array(table: str, path: str, value: object, *, exact: bool = False) -> np
     return array
 
 
+def updatable_arrays(table: str, value: object, spec: TableSpec) -> dict[str, Any]:
+    """Return the NumPy arrays or PyTorch tensors in ``value`` themselves, by their paths.
+
+    Raises:
+        UserError: The structure or shapes differ from the table's, or an array cannot be updated in
+            place with float32 values. That includes one that occurs twice, and would be updated twice.
+    """
+    arrays: dict[str, Any] = {}
+    _collect(table, arrays, value, "", 0, spec.shapes, partial(_require_updatable, table))
+    require_shapes(table, arrays, spec)
+    paths: dict[int, str] = {}  # by the address of their first element
+    for path, array in arrays.items():
+        address = array.ctypes.data if isinstance(array, np.ndarray) else array.data_ptr()
+        if math.prod(array.shape) and (first := paths.setdefault(address, path)) != path:
+            raise UserError(
+                f"table {table!r} expects each array once, but {path!r:.80} is also {first!r:.80}: "
+                "leave one of them out of the table"
+            )
+    return arrays
+
+
+def _require_updatable(table: str, path: str, array: Any) -> Any:
+    """Return ``array``; raise `UserError` unless float32 values can be written to it."""
+    is_tensor = isinstance(array, getattr(sys.modules.get("torch"), "Tensor", ()))
+    is_writable = is_tensor or (isinstance(array, np.ndarray) and array.flags.writeable)
+    dtype = str(getattr(array, "dtype", "numbers")).removeprefix("torch.")
+    if not is_writable or dtype != "float32":
+        raise UserError(
+            f"table {table!r} expects a writable NumPy array or PyTorch tensor of float32"
+            f"{f' for {path!r:.80}' if path else ''}, not this {type(array).__name__} of {dtype}: "
+            "convert it, leave it out of the table, or use push_delta()"
+        )
+    return array
+
+
 def flatten(table: str, value: object, spec: TableSpec) -> Floats:
     """Convert a value to a table's flat array. A contiguous float32 array is not copied.
 
@@ -219,10 +267,10 @@ def concatenate(table: str, arrays: Arrays, spec: TableSpec) -> Floats:
             flat = np.ascontiguousarray(next(iter(arrays.values())), np.float32).reshape(-1)
         else:
             flat = aligned(spec.size)
-            for path, view in _views(spec, flat):
+            for path, view in views(spec, flat):
                 view[...] = arrays[path]
     if not is_finite(flat):
-        path = next(path for path, view in _views(spec, flat) if not np.isfinite(view).all())
+        path = next(path for path, view in views(spec, flat) if not np.isfinite(view).all())
         raise NonFinite(
             f"values for table {table!r} contain NaN or infinity{f' at {path!r:.80}' if path else ''}: "
             "not sent"
@@ -255,7 +303,7 @@ def _format_mismatches(arrays: Arrays, expected: dict[str, Shape]) -> str:
     return join_first(mismatches, MAX_LISTED, "; ")
 
 
-def _views(spec: TableSpec, flat: Floats) -> Iterator[tuple[str, Floats]]:
+def views(spec: TableSpec, flat: Floats) -> Iterator[tuple[str, Floats]]:
     """Yield the path of each of a table's arrays, and the array as a view of ``flat``."""
     start = 0
     for path, shape in spec.arrays.items():
@@ -266,7 +314,7 @@ def _views(spec: TableSpec, flat: Floats) -> Iterator[tuple[str, Floats]]:
 
 def unflatten(spec: TableSpec, flat: Floats) -> Any:
     """Convert a table's flat array to its original structure; the arrays are views of ``flat``."""
-    return flat if spec.shapes is None else assemble(spec.shapes, dict(_views(spec, flat)))
+    return flat if spec.shapes is None else assemble(spec.shapes, dict(views(spec, flat)))
 
 
 def assemble(shapes: Any, arrays: Arrays, path: str = "") -> Any:

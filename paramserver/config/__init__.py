@@ -161,7 +161,6 @@ if TYPE_CHECKING:
         MAX_EPOCHS,
         MAX_EXAMPLES,
         MAX_LOCAL_STEPS,
-        MAX_STEPS_PER_CALL,
         MAX_WEIGHT,
         MIN_LOCAL_STEPS,
         OVERFLOW_LOSS,
@@ -169,7 +168,6 @@ if TYPE_CHECKING:
         SCRIPT_TASK,
         Attempt,
         Count,
-        DilocoSpec,
         EarlyStoppingSpec,
         Mode,
         Phase,
@@ -195,6 +193,7 @@ if TYPE_CHECKING:
     )
     from paramserver.config.spec.slicing import (
         BATCH_BYTES,
+        FRAGMENTS,
         ITEMSIZE,
         MAX_SLICES,
         MIN_SLICE_BYTES,
@@ -202,11 +201,13 @@ if TYPE_CHECKING:
         slice_multiple_for,
     )
     from paramserver.config.spec.table import (
+        ADAM_OPTIMIZERS,
         DEFAULT_DENSITY,
         FOLDER_PATTERN,
         MAX_TABLE_MICROBATCHES,
         MOMENTUM_OPTIMIZERS,
         RESERVED_COPIES,
+        RUN_TABLE_SUFFIX,
         CodecName,
         Combine,
         Compression,

@@ -22,19 +22,23 @@ class Permission(NamedTuple):
         access_role: The least access role that may send it. A writer may do all that a reader may.
         table_field: The field that names its table, or None if it concerns no single table.
         reserved_fields: The fields that only peers may set. The client library leaves them empty.
+        writer_fields: The fields that a reader may not set.
     """
 
     access_role: AccessRole
     table_field: str | None = "table"
     reserved_fields: tuple[str, ...] = ()
+    writer_fields: tuple[str, ...] = ()
 
 
 PERMISSIONS: dict[type, Permission] = {
     GetMap: Permission("reader", table_field=None),
     AwaitRestore: Permission("reader", table_field=None),
     shard.CountUnloaded: Permission("reader"),
-    # A compressed pull would replace the shadow of the worker that it names.
-    shard.Pull: Permission("reader", reserved_fields=("uncommitted", "worker", "shadows")),
+    # A compressed pull takes memory on the shard, and replaces the shadow of the worker that it names.
+    shard.Pull: Permission(
+        "reader", reserved_fields=("uncommitted",), writer_fields=("worker", "shadows")
+    ),
     shard.PullRows: Permission("reader", reserved_fields=("in_step",)),
     shard.ListRows: Permission("reader"),
     shard.AwaitVersion: Permission("reader"),
@@ -45,7 +49,7 @@ PERMISSIONS: dict[type, Permission] = {
     shard.Initialize: Permission("writer"),
     shard.ClaimTable: Permission("writer"),
     shard.WriteVersion: Permission("writer"),
-    shard.Push: Permission("writer", reserved_fields=("encoded",)),
+    shard.Push: Permission("writer"),
     # ``rows_checked`` would bypass the shard's memory limit.
     shard.PushSums: Permission(
         "writer", reserved_fields=("early", "rows_checked", "encoded", "staged", "handed")
@@ -80,7 +84,8 @@ def authorize(grant: Grant | None, message: object, cluster_map: ClusterMap) -> 
     for field in permission.reserved_fields:
         if getattr(message, field):
             raise _denial(grant, f"{request} with the field {field!r}")
-    if grant.access_role not in (permission.access_role, "writer"):
+    writes = any(getattr(message, field) for field in permission.writer_fields)
+    if grant.access_role != "writer" and (writes or grant.access_role != permission.access_role):
         raise _denial(grant, request, needs="a writer's credential")
 
 

@@ -230,6 +230,7 @@ class Peer:
             if open_optimizer_device is None:
                 raise ValueError("shard=True requires open_optimizer_device")
             self._applier = paramserver.shard.Applier(open_optimizer_device)
+            self._reducer.find_runner = self._applier.inline_codec_runner
             self.shard = paramserver.shard.Shard(
                 me, self._applier, self.store, wait=LONG_POLL_FRACTION * timeout
             )

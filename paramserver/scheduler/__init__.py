@@ -25,17 +25,8 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
-    from paramserver.scheduler.advice import (
-        check_pushes,
-        check_rounds,
-        epochs_factor,
-    )
     from paramserver.scheduler.dispatch.evaluation import Split, evaluation_ranges
-    from paramserver.scheduler.dispatch.local_steps import (
-        LocalStepsTuner,
-        computing_share,
-        most_steps,
-    )
+    from paramserver.scheduler.dispatch.local_steps import most_steps
     from paramserver.scheduler.dispatch.outliers import (
         delta_excess,
         describe_excess,
@@ -43,7 +34,6 @@ if TYPE_CHECKING:
         growth,
         is_outlier,
     )
-    from paramserver.scheduler.dispatch.ranges import MAX_RESERVED
     from paramserver.scheduler.gaps import Gap, describe_gaps, merge_gaps
     from paramserver.scheduler.host import SchedulerHost
     from paramserver.scheduler.machine.kinds import StoredProgress, new_run, read_progress

@@ -406,7 +406,7 @@ class RunDocument(TypedDict):
         waits_for: What the run is blocked on, or None.
         curves: The "training" and "validation" curves.
         events: The most recent events of this attempt, ordered by sequence number.
-        local_steps: The steps of a delta or a script's round; None if workers push each gradient.
+        local_steps: The steps of a cycle; None if workers push each gradient.
         crash_risk: What the loss of the only host in use would cost, if the others are spare hosts.
         spares: The workers that are set aside, by name. They may also be among the `workers`.
         stragglers: Why each straggling worker is making no progress, by name.

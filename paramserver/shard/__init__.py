@@ -16,7 +16,6 @@ which serves pulls and pushes, and then read `slice`.
     memory              the allocation and reuse of arrays, and the rule of who owns them
     dense/              updates of dense weights: deltas and their rule, BSP steps, published versions
     rows/               sparse tables
-    rounds/             the outer step of DiLoCo
     vectors/            the vectors of solvers such as L-BFGS
     compression/        compressed pushes and pulls
     reducer/            the sums of a script's gradients
@@ -38,7 +37,7 @@ if TYPE_CHECKING:
         fits_event_loop,
     )
     from paramserver.shard.dedup import MAX_UNACKED
-    from paramserver.shard.dense.deltas import RATE_RAMP_STEPS, LookAhead, rate_factor, warmup_steps
+    from paramserver.shard.dense.deltas import RATE_RAMP_STEPS, rate_factor
     from paramserver.shard.dense.transaction import StepTransaction
     from paramserver.shard.loading import load_rows, require_room
     from paramserver.shard.memory import allocate_resident
@@ -58,6 +57,9 @@ if TYPE_CHECKING:
         decode_total,
         decompress,
         encode_sums,
+        join_payloads,
+        padded_size,
+        payload_parts,
         payload_size,
         total_room,
     )

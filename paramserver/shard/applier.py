@@ -29,7 +29,7 @@ from paramserver.errors import (
 from paramserver.shard.jobs import Job, Runners
 from paramserver.shard.rows.partition import RowPartition
 from paramserver.shard.table import ShardTable, Work
-from paramserver_kernels.codec import REFERENCE, CodecRunner
+from paramserver_kernels.codec import MIN_KERNEL_SIZE, REFERENCE, CodecName, CodecRunner
 from paramserver_kernels.engine.interface import OptimizerBackend
 from paramserver_kernels.errors import DeviceError, HostOutOfMemory, NotFinite
 from paramserver_kernels.factory import open_optimizer_device
@@ -79,6 +79,7 @@ class Applier:
         self._device: OptimizerBackend | None = None
         self._device_lock = threading.Lock()  # see `job_runner`
         self._codec_runner = REFERENCE
+        self._compiled_codecs: dict[CodecName, asyncio.Future[None]] = {}
         self._numpy = open_optimizer_device("numpy")
         self._optimizers: dict[OptimizerSpec, OptimizerRunner] = {}  # device runners, LRU order
         self._inline_runners: dict[OptimizerSpec, OptimizerRunner] = {}  # bit-identical, in NumPy
@@ -177,6 +178,19 @@ class Applier:
             return loop.run_in_executor(self._thread, function, self._codec_runner)
         except RuntimeError:
             raise ConnectionLost("this shard is shutting down") from None
+
+    def inline_codec_runner(self, name: CodecName, size: int) -> CodecRunner:
+        """Return a runner with which the event loop itself may encode or decode ``size`` elements.
+
+        The event loop must not wait for a compiler. So the first call has the codec's kernels compiled
+        on the applier's thread, and NumPy computes bit-identical results meanwhile.
+        """
+        if size < MIN_KERNEL_SIZE:
+            return REFERENCE
+        if name not in self._compiled_codecs:
+            self._compiled_codecs[name] = self.run_codec(lambda runner: runner.prepare(name))
+        is_ready = all(compiled.done() for compiled in self._compiled_codecs.values())
+        return self._codec_runner if is_ready else REFERENCE
 
     async def run_replay(self, table: ShardTable, replay: Callable[[Runners, CodecRunner], T]) -> T:
         """Run a backup's replay of updates from their gradients, and return its result.

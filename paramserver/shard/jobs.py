@@ -7,13 +7,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
+import xxhash
 
 from paramserver.base import Floats
 from paramserver.shard.memory import allocate
-from paramserver.shard.replication.messages import OuterStep
-from paramserver.shard.rounds.outer_step import apply_outer_step, checksum_of
 from paramserver_kernels.engine.magnitude import is_bounded, is_finite
-from paramserver_kernels.errors import HostOutOfMemory, NotFinite
+from paramserver_kernels.errors import NotFinite
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 
 Runners = Mapping[OptimizerSpec, OptimizerRunner]
@@ -69,21 +68,6 @@ class CheckBounded:
 
 
 @dataclass(slots=True)
-class Merge:
-    """An operation that applies a DiLoCo round, and stores the hash of the result in ``checksum``.
-
-    See `apply_outer_step` for the other fields.
-    """
-
-    step: OuterStep
-    total: Floats
-    trainable: int
-    old: Sequence[Floats]
-    new: Sequence[Floats]
-    checksum: str = ""
-
-
-@dataclass(slots=True)
 class Checksum:
     """An operation that stores the hash of ``arrays`` in ``result``."""
 
@@ -106,7 +90,7 @@ class Call:
     bounded: bool = True
 
 
-Op = Sum | Updates | CheckBounded | Merge | Checksum | Call
+Op = Sum | Updates | CheckBounded | Checksum | Call
 
 
 class Job:
@@ -148,9 +132,6 @@ class Job:
                 case Call() as op:
                     op.function()
                     self.bounded &= op.bounded
-                case Merge() as op:
-                    _merge(op)
-                    self.bounded = False
             self._done += 1
 
 
@@ -160,9 +141,6 @@ def _cost(op: Op) -> float:
         return sum([overhead + per_element * update.weights.size for update in op.updates])
     if isinstance(op, Call):
         return op.cost
-    if isinstance(op, Merge):
-        overhead, per_element = UPDATE_COST[len(op.old)]
-        return overhead + per_element * op.total.size
     if isinstance(op, Sum):
         return _elementwise_cost(op.total.size) * len(op.summands)
     return sum([_elementwise_cost(array.size) for array in op.arrays])
@@ -268,16 +246,6 @@ def _combine(summands: Sequence[tuple[float, Floats, Floats | None]], out: Float
         raise NotFinite("the linear combination contains NaN or infinity")
 
 
-def _merge(op: Merge) -> None:
-    try:
-        apply_outer_step(op.step, op.total, op.trainable, op.old, op.new)
-    except MemoryError:
-        raise HostOutOfMemory("out of memory while applying a round") from None
-    if not all(map(is_finite, op.new)):
-        raise NotFinite("the round's result contains NaN or infinity")
-    op.checksum = checksum_of(op.new)
-
-
 def _update(op: Updates, runners: Runners) -> bool:
     for array in op.zeroed:
         array.fill(0)
@@ -286,3 +254,11 @@ def _update(op: Updates, runners: Runners) -> bool:
             # For a stateless optimizer, checking the result costs no more than this check.
             update.bounded = update.bounded and bool(update.state) and is_bounded(update.gradient)
     return runners[op.optimizer].apply(op.updates)
+
+
+def checksum_of(arrays: Sequence[Floats]) -> str:
+    """Return a 128-bit hash of a slice's weights and optimizer state."""
+    digest = xxhash.xxh3_128()
+    for array in arrays:
+        digest.update(array.data)
+    return digest.hexdigest()

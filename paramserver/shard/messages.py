@@ -69,27 +69,6 @@ class PushedSlice(NamedTuple):
     n: Count
 
 
-class RoundRules(NamedTuple):
-    """The rules for closing the DiLoCo round that a push joins; see `paramserver.shard.rounds.state`.
-
-    Attributes:
-        examples: The push's weight in the round's mean.
-        workers: The round closes once it has this many pushes.
-        quorum: The round also closes ``grace`` seconds after it has this many pushes.
-        grace: Seconds for which a round that has its quorum waits for the other workers.
-        timeout: The round closes at the latest this many seconds after its first push.
-        sync: The number of the workers' synchronization to which the push belongs. If the open round
-            belongs to an earlier synchronization, it closes without this push.
-    """
-
-    examples: Annotated[int, Field(gt=0, le=1 << 53)]
-    workers: Count
-    quorum: Count
-    grace: Seconds
-    timeout: Seconds
-    sync: Count = 0
-
-
 class Subtree(NamedTuple):
     """Describes one partial sum in a `PushSums`, which covers the microbatches ``[start, stop)``.
 
@@ -287,7 +266,8 @@ class Push(RequestMessage[PushReply]):
             then deletes its key. The table must have no dense weights.
         is_delta: True if the body is the result of a worker's own optimizer steps, which each slice
             divides as `paramserver.shard.dense.deltas` describes. The table must have no rows.
-        pace: For a delta of a run's worker, the floor of that divisor; 0 for a client's.
+        workers: For a delta of a run's worker, the number of workers in the run; 0 for a client's.
+        length: For a delta, its local steps as a multiple of the fewest that a delta of its run has.
     """
 
     table: str
@@ -303,42 +283,8 @@ class Push(RequestMessage[PushReply]):
     encoded: bool = False
     sets_rows: bool = False
     is_delta: bool = False
-    pace: Count = 0
-
-
-@message(2013)
-class JoinRound(RequestMessage[PushReply]):
-    """Add a worker's change of the weights to the open DiLoCo round of slices. Body: the change.
-
-    It is identified and deduplicated like a `Push`. The reply does not wait for the round, because that
-    would keep the body in the receive budget.
-    """
-
-    table: str
-    worker: Name
-    incarnation: int
-    sequence: Count
-    acknowledged_below: Count
-    slices: list[PushedSlice]
-    rules: RoundRules
-    ticket: Count = 0
-    encoded: bool = False
-
-
-@message(2014)
-class AwaitRound(RequestMessage[PushReply]):
-    """Wait until a change that a worker has sent with `JoinRound` is applied and committed.
-
-    While the request waits, the shard closes each slice's DiLoCo round once the ``rules`` allow it.
-    """
-
-    table: str
-    worker: Name
-    incarnation: int
-    sequence: Count
-    acknowledged_below: Count
-    slices: list[SliceRef]
-    rules: RoundRules
+    workers: Count = 0
+    length: Annotated[int, Field(ge=1)] = 1
 
 
 @message(2015)

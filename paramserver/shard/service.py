@@ -20,7 +20,6 @@ from paramserver.shard.dense.transaction import StepTransaction, is_alone_at
 from paramserver.shard.handlers.control import ControlHandlers
 from paramserver.shard.handlers.pulls import PullHandlers
 from paramserver.shard.handlers.pushes import PushHandlers
-from paramserver.shard.handlers.rounds import RoundHandlers
 from paramserver.shard.handlers.steps import StepHandlers
 from paramserver.shard.handlers.versions import VersionHandlers
 from paramserver.shard.messages import (
@@ -46,7 +45,7 @@ class Shard:
         self._applier = applier
         self._store = store
         self._pulls = PullHandlers(me, applier, store, wait=wait)
-        others = StepHandlers, PushHandlers, RoundHandlers, VersionHandlers, ControlHandlers
+        others = StepHandlers, PushHandlers, VersionHandlers, ControlHandlers
         self._groups = [self._pulls, *(group(me, applier, store, wait=wait) for group in others)]
 
     def __repr__(self) -> str:
@@ -105,8 +104,11 @@ class Shard:
                 table_bytes(entry.spec, entry.replicas)
                 * len(positions_of(cluster_map, name, self._me))
                 // entry.slices
-                + shadow_bytes(entry.spec) * len(assigned.get(name, ())) // entry.slices
                 for name, entry in cluster_map.tables.items()
+            ) + sum(
+                shadow_bytes(entry.spec) * len(assigned.get(name, ())) // entry.slices
+                for name, entry in cluster_map.tables.items()
+                if cluster_map.run_of(name) is not None
             )
         self._applier.published.notify()
 

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from paramserver.base import Floats
 from paramserver.shard.compression.shadows import SliceShadows
 from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.memory import ArrayPool, tracked_view
-from paramserver.shard.replication.messages import DedupEntry, RoundUpdate, StepUpdate
+from paramserver.shard.replication.messages import MAX_ENCODED_PUSHES, DeltaUpdates, StepUpdate
 from paramserver.shard.rows.partition import RowPartition, RowSnapshot
 from paramserver.shard.vectors.store import SliceVectors
 
@@ -68,42 +67,32 @@ class HeldStep:
     readers: int = 0
 
 
-@dataclass(slots=True)
-class Round:
-    """The DiLoCo pushes that a slice has collected for its next outer step.
-
-    See `paramserver.shard.rounds.state`.
-
-    Attributes:
-        total: The sum of the pushes, each multiplied by its number of examples.
-        opened_at: The time at which the first push arrived, in seconds.
-        sync: The number of the synchronization to which the first push belongs.
-        quorum_at: The time at which the round reached its quorum of pushes.
-        workers: The number of workers that the round waits for.
-        version: The highest update count of the weights from which any of the pushes was computed.
-        examples: The total number of examples in the pushes.
-        pushes: The IDs of the pushes.
-        encoded: The example count and compressed payload of each push. It is empty if the backups are
-            not going to be sent the individual pushes.
-    """
-
-    total: Floats
-    opened_at: float
-    sync: int
-    quorum_at: float = math.inf
-    workers: int = 0
-    version: int = 0
-    examples: int = 0
-    pushes: list[DedupEntry] = field(default_factory=list)
-    encoded: list[tuple[int, Floats]] = field(default_factory=list)
-
-
 @dataclass(frozen=True, slots=True)
 class LastUpdate:
-    """The step or round that produced a replica's newest weights, in the form sent to its successor."""
+    """The step or the deltas that produced a replica's newest weights, as sent to its successor."""
 
-    update: StepUpdate | RoundUpdate
+    update: StepUpdate | DeltaUpdates
     payload: Sequence[Floats]
+
+    def after(self, earlier: LastUpdate | None, size: int) -> LastUpdate:
+        """Return these deltas, preceded by the ``earlier`` ones, which the successor may also lack.
+
+        The oldest are dropped once all of them would be larger than the slice's ``size`` weights.
+        """
+        update = self.update
+        if earlier is None or isinstance(update, StepUpdate):
+            return self
+        assert isinstance(earlier.update, DeltaUpdates)
+        joined = update._replace(encoded=[*earlier.update.encoded, *update.encoded])
+        room = min(max(size // self.payload[0].size, 1), MAX_ENCODED_PUSHES)
+        return LastUpdate(joined, [*earlier.payload, *self.payload]).newest(room)
+
+    def newest(self, count: int) -> LastUpdate:
+        """Return only the newest ``count`` deltas, where ``count`` is positive. A step stays whole."""
+        update = self.update
+        if isinstance(update, StepUpdate):
+            return self
+        return LastUpdate(update._replace(encoded=update.encoded[-count:]), self.payload[-count:])
 
 
 class SliceState:
@@ -119,8 +108,8 @@ class SliceState:
             newest first. Slices that have to repeat such a step need them for its norm.
         vectors: The solver vectors.
         rows: The slice's part of the sparse tables, if any. Unlike the weights, they change in place.
-        last_update: The step or round that produced ``current``, if the successor is to replay it. It
-            is kept until the successor has it.
+        last_update: The step or the deltas that produced ``current``, if the successor is to replay
+            them. They are kept until the successor has them.
     """
 
     def __init__(self) -> None:
@@ -193,9 +182,6 @@ class Slice(SliceState):
             update at once.
         retained_steps: The number of previous BSP steps whose weights are kept.
         held: The steps that pulls in progress need; see `hold`.
-        round: In DiLoCo, the open round, if any.
-        past_rounds: The number of examples in each of the latest rounds that this primary applied,
-            newest first.
         shadows: With compression, the weights that the workers hold.
         bounded: True if the weights and state are known to be below the overflow-safe bound of
             `paramserver_kernels.engine.magnitude`.
@@ -224,8 +210,6 @@ class Slice(SliceState):
         self.replicated = False
         self.retained_steps = 1
         self.held: dict[int, HeldStep] = {}
-        self.round: Round | None = None
-        self.past_rounds: tuple[int, ...] = ()
         self.shadows: SliceShadows | None = None
         self.bounded = False
         self.on_publish: list[Callable[[Slice], None]] = []

@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar, Protocol
 
-from paramserver.base import MeanAndMax, PeerId
+from paramserver.base import MeanAndMax
 from paramserver.config import TableSpec, optimizer_spec
 from paramserver.errors import Moved, NotReady, ParamserverError, Quarantined, Rejected
 from paramserver.shard.compression.shadows import SliceShadows
@@ -40,8 +40,8 @@ class TableReplication(Protocol):
     def record(self, slices: Iterable[Slice], entry: DedupEntry | None) -> None:
         """Append a change to the slices' replication logs; ``entry`` is None for a BSP step."""
 
-    def replays_steps(self, slice_: Slice) -> bool:
-        """Return True if a slice's successor may be sent a step's gradient instead of its result."""
+    def replays_updates(self, slice_: Slice) -> bool:
+        """Return True if a slice's successor may be sent an update's input instead of its result."""
 
     def has_successor(self, slices: Iterable[Slice]) -> bool:
         """Return True if a slice has a backup or a joining replica; raise `Moved` if one was lost."""
@@ -87,6 +87,8 @@ class ShardTable:
         self.has_steps = spec.consistency == "bsp"
         self.bounds = spec.bounds
         self.codec = SliceCodec(spec) if spec.compression is not None else None
+        # A table of deltas takes a share of the memory for shadows only from its first compressed pull.
+        self.has_shadows = self.codec is not None and not spec.has_compressed_deltas
         self.optimizer = optimizer_spec(spec.optimizer)
         self.optimizers: tuple[OptimizerSpec, ...] = ()
         """The optimizers that this table's jobs use; none if updates are averaged."""
@@ -149,12 +151,13 @@ class ShardTable:
         """
         return self.replication.transferred if self.replication is not None else 0
 
-    def replays_steps(self, slice_: Slice) -> bool:
-        """Return True if a slice's backup may replay BSP steps instead of receiving their results.
+    def replays_updates(self, slice_: Slice) -> bool:
+        """Return True if a slice's backup may replay updates instead of receiving their results.
 
-        The primary must then keep each step's gradient, in order to send it to the backup.
+        The primary must then keep each step's gradient, or each delta, in order to send it to the
+        backup.
         """
-        return self.replication is not None and self.replication.replays_steps(slice_)
+        return self.replication is not None and self.replication.replays_updates(slice_)
 
     def shares_state(self, slice_: Slice) -> bool:
         """Return True if a backup on this host may keep a slice's optimizer state without a copy.
@@ -162,7 +165,7 @@ class ShardTable:
         Each BSP step then writes the state to new arrays, which are in shared memory.
         """
         has_backups = self.replication is not None and self.replication.has_backups
-        return self.buffers.shared and has_backups and not self.replays_steps(slice_)
+        return self.buffers.shared and has_backups and not self.replays_updates(slice_)
 
     def add_slice(self, index: int, chain_version: int) -> None:
         """Add an uninitialized slice, or update the chain version of an existing one."""
@@ -187,17 +190,8 @@ class ShardTable:
         """Remove a slice, its partial sums and its deduplication records."""
         slice_ = self.slices.pop(index)
         slice_.sums.reset()
-        if slice_.round is not None:
-            self.end_pushes(slice_, slice_.round.pushes, applied=False)
-            slice_.round = None
         self.blocked.pop(index, None)
         self.dedup.drop(index)
-
-    def end_pushes(self, slice_: Slice, pushes: Iterable[DedupEntry], *, applied: bool) -> None:
-        """Record in the deduplication log that a DiLoCo round's pushes were applied or rolled back."""
-        bit = 1 << slice_.index
-        for name, incarnation, sequence, *_ in pushes:
-            self.dedup.end(PeerId(name, incarnation), sequence, bit, bit if applied else 0)
 
     def discard_sums(self) -> None:
         """Free the gradient sums of all unfinished BSP steps, because the table has stopped."""

@@ -46,8 +46,8 @@ class Result:
         speed: What each of the ``hosts`` added, the ``limit`` of a step, and the ``advice`` that would
             help most. It is None for a short run, a single worker, and modes other than plain BSP.
         spares: The reason for each worker that was a spare at the end, by name.
-        approximation: If the run uses compression or DiLoCo, one line that says which guarantee it
-            gives up.
+        approximation: If the run uses compression or a script's local steps, one line that says which
+            guarantee it gives up.
         loss: Training loss of the last epoch.
         objective: Final objective value of a full-batch solver, or None.
         test_loss: Loss on the test data, or None without test data.

@@ -200,11 +200,13 @@ class OptimizerStep(NamedTuple):
         momentum: The scheduled momentum, or None for the optimizer's default.
         number: Counts the optimizer's steps, as Adam's bias correction needs. The optimizer's state
             must be zeroed before each step whose number is 1, and is kept otherwise.
+        decay_rate: The learning rate for AdamW's weight decay, or None for ``rate``.
     """
 
     rate: float
     momentum: float | None
     number: int
+    decay_rate: float | None = None
 
 
 class LocalSteps(NamedTuple):
@@ -212,7 +214,7 @@ class LocalSteps(NamedTuple):
 
     Attributes:
         epoch: Index of the epoch, from 0.
-        batches: Positions of each step's minibatch in the epoch's order. In BSP, there may be none.
+        batches: Positions of each step's minibatch in the epoch's order. There is at least one.
         optimizer_steps: The hyperparameters of each step.
     """
 
@@ -225,22 +227,22 @@ class LocalSteps(NamedTuple):
 class LocalCompute(Protocol):
     """A `Compute` that can take optimizer steps on the worker's own copy of the weights.
 
-    Every training mode except "gradient" requires this method.
+    The mode "delta" requires these methods. The copy is one float32 vector of the table's size, which
+    is separate from the ``weights`` of `Compute`. It should stay on the device, because an asynchronous
+    worker reads and writes only a fragment of it between two steps.
     """
 
-    def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
-        """Take one optimizer step per minibatch, and write what `TableRunSpec.mode` asks for.
+    def write_weights(self, start: int, values: Floats) -> None:
+        """Copy ``values``, float32 [n], to the elements of the worker's weights from ``start`` on."""
 
-        - "delta": ``out`` receives the new weights minus the old ones, in BSP multiplied by the
-          number of examples.
-        - "diloco": ``out`` receives the new weights.
+    def read_weights(self, start: int, out: Floats) -> None:
+        """Copy the elements of the worker's weights from ``start`` on to ``out``, float32 [n]."""
 
-        The optimizer is `TableRunSpec.local_optimizer`.
+    def train_locally(self, steps: LocalSteps) -> StepResult:
+        """Update the worker's weights with one step of `TableRunSpec.local_optimizer` per minibatch.
 
         Args:
-            weights: The weights to start from, or None to start over from those of the previous call.
             steps: The minibatches and the hyperparameters.
-            out: Receives the result, float32 [table size].
 
         Returns:
             The metrics summed over all minibatches.

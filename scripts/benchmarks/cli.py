@@ -34,7 +34,7 @@ MODULES = (
     *(f"kernels.{name}" for name in KERNEL_SUITES),
     *("wire", "scheduler", "local", "train", "scaling", "checkpoint", "durability", "memory"),
     *("sparse", "billion", "start", "tables", "data", "managers", "serving", "torch"),
-    *("live", "lan", "hosts", "slowlink", "paced", "paced.pytorch"),
+    *("live", "lan", "hosts", "slowlink", "paced", "paced.tuning", "paced.pytorch"),
 )
 SUITES: dict[str, Suite] = {
     suite.name: suite
@@ -81,7 +81,7 @@ def bench(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="paced, paced-scripts, slowlink: reuse the runs in this file, and add new ones.",
+            help="The paced suites and slowlink: reuse the runs in this file, and add new ones.",
         ),
     ] = None,
     record: Annotated[

@@ -17,7 +17,8 @@ from paramserver_kernels.opencl.operations import HostOperations
 from paramserver_kernels.ops.codecs import PIECE, KernelRunner, decode, encode
 from tests.harness.devices import without_inline_queue
 
-CODECS = [Codec("bf16"), Codec("int8"), Codec("int4"), Codec("top_k", 0.01), Codec("top_k", 0.5)]
+CODECS = [Codec("bf16"), Codec("int8"), Codec("int4"), Codec("int2")]
+CODECS += [Codec("top_k", 0.01), Codec("top_k", 0.5)]
 each_codec = pytest.mark.parametrize("codec", CODECS, ids=lambda c: f"{c.name}-{c.density}")
 LARGEST = np.finfo(np.float32).max
 
@@ -187,5 +188,5 @@ def test_runner_uses_the_device_for_large_arrays_unless_it_is_faulty(
                 one.encode(codec, values, payload)
                 one.decode(codec, payload, outs[-1])
             assert outs[0].tobytes() == outs[1].tobytes()
-    assert (sizes.count(large - 1), sizes.count(large)) == (0, 0 if faulty else 8)
+    assert (sizes.count(large - 1), sizes.count(large)) == (0, 0 if faulty else 10)
     assert ("differ from the reference" in caplog.text) == faulty

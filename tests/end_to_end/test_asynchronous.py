@@ -9,7 +9,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from paramserver.base.arrays import Floats
 from paramserver.training.task import Compute, LocalSteps, StepResult
 from tests.harness.cluster import recipe_of, train
 from tests.harness.computes import Wrapped
@@ -40,19 +39,20 @@ async def test_a_lone_worker_learns_what_bsp_does(tmp_path: Path) -> None:
 
 
 class Unlucky(Wrapped):
-    """A `Compute` whose third call of local steps diverges. It records each call's first step."""
+    """A `Compute` whose 25th local step diverges. It records the optimizer's number of each step."""
 
     def __init__(self, inner: Compute, loss: float, numbers: list[int]) -> None:
         super().__init__(inner, lambda: None, lambda: None)
         self._loss = loss
         self._numbers = numbers
 
-    def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
-        result = super().train_locally(weights, steps, out)
-        self._numbers.append(steps.optimizer_steps[0].number)
-        if len(self._numbers) != 3:
+    def train_locally(self, steps: LocalSteps) -> StepResult:
+        result = super().train_locally(steps)
+        before = len(self._numbers)
+        self._numbers += [step.number for step in steps.optimizer_steps]
+        if not before < 25 <= len(self._numbers):
             return result
-        out[:] = self._loss
+        self.write_weights(0, np.full(1210, self._loss, np.float32))
         return StepResult(result.examples, {"loss": self._loss}, math.isfinite(self._loss))
 
 
@@ -63,8 +63,11 @@ async def test_a_delta_that_diverges_by_chance_is_trained_again(
     numbers: list[int] = []
     wrap = {"worker-1": partial(Unlucky, loss=loss, numbers=numbers)}
     recipe = recipe_of(consistency="ssp")
-    result, _ = await train(recipe, tmp_path, shards=1, workers=1, wrap=dict(wrap))
-    assert (result.status, result.examples, result.repeated_examples) == ("done", 2 * 1438, 0)
-    assert numbers == [1, 11, 21, 1, 4, 14, 24]
+    result, _ = await train(recipe, tmp_path, shards=1, workers=1, wrap=wrap)
+    assert (result.status, result.examples) == ("done", 2 * 1438)
+    assert result.repeated_examples <= 10 * 64, "only the cycle's steps may be trained again"
+    restart = numbers.index(1, 1)
+    assert 25 <= restart <= 35, "the worker trains on while its delta is checked"
+    assert numbers[restart:] == [*range(1, len(numbers) - restart + 1)]
     assert result.accuracy is not None
     assert result.accuracy > 0.8

@@ -37,8 +37,10 @@ def test_killed_main_workers_are_replaced_in_and_after_the_loop(tmp_path: Path) 
         assert len(forked) == 1
         assert not wait_for_exit(forked, 30)
         (home / "slow").unlink()
-        # The checkpoint is written in the background. Without it, the next attempt would start over.
-        running.wait_until(lambda: len(passed(home)) == 1 and bool(events(home, "checkpoint")))
+        # The last checkpoint is written in the background. Without it, epochs would be repeated.
+        last = regression.EPOCHS * regression.EXAMPLES // regression.BATCH_SIZE
+        running.wait_until(lambda: last in [one["step"] for one in events(home, "checkpoint")])
+        running.wait_until(lambda: len(passed(home)) == 1)
         os.kill(passed(home)[0], signal.SIGKILL)
         running.wait_until(lambda: len(passed(home)) == 2)
         (home / "finish").unlink()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -17,7 +17,7 @@ from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import MODEL_FILE, read_model
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.worker.compute import ModelCompute
-from nodes.builtin.worker.options import GradientClip, LocalTraining
+from nodes.builtin.worker.options import GradientClip
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.identity import new_identity
 from paramserver.base.spans import Span
@@ -151,7 +151,7 @@ async def cluster(
     workers: int = 0,
     device: str = "numpy",
     timeout: float = 4.0,
-    wrap: dict[str, Callable[[Compute], Compute]] | None = None,
+    wrap: Mapping[str, Callable[[Compute], Compute]] | None = None,
     zookeeper: str | None = None,
     before: Callable[[Peer], Awaitable[None]] | None = None,
     replicas: int = 1,
@@ -210,8 +210,9 @@ async def train(
     both: int = 0,
     shards: int = 0,
     workers: int = 0,
+    hosts: int = 1,
     device: str = "numpy",
-    wrap: dict[str, Callable[[Compute], Compute]] | None = None,
+    wrap: Mapping[str, Callable[[Compute], Compute]] | None = None,
     progress: Callable[[dict[str, Any]], None] = lambda _: None,
 ) -> tuple[Result, Floats]:
     """Train a recipe on a new cluster; return the result and the final weights."""
@@ -222,6 +223,7 @@ async def train(
         both=both,
         shards=shards,
         workers=workers,
+        hosts=hosts,
         device=device,
         timeout=recipe.cluster.timeout,
         wrap=wrap,
@@ -262,11 +264,7 @@ def train_reference(
     spec = plan.spec(workers=1, min_workers=1, min_shards=1)
     engine = open_engine(device)
     train = recipe.train
-    local = None
-    if spec.local_optimizer is not None:
-        local = LocalTraining(
-            optimizer_spec(spec.local_optimizer), spec.local_steps, spec.mode, weighted=True
-        )
+    local = None if spec.local_optimizer is None else optimizer_spec(spec.local_optimizer)
     clip = GradientClip(train.clip_value, train.clip_norm)
     compute = ModelCompute(
         engine,
@@ -303,8 +301,12 @@ def train_reference(
             else:
                 pieces = piece.split(train.local_steps)
                 rate, momentum, _ = spec.local_optimizer.hyperparameters_at(step)
-                compute.train_locally(weights, local_steps(epoch, pieces, rate, momentum), pushed)
-            leaves.append(pushed.copy() if spec.local_optimizer is None else -pushed)
+                compute.write_weights(0, weights)
+                if len(piece):
+                    compute.train_locally(local_steps(epoch, pieces, rate, momentum))
+                compute.read_weights(0, pushed)
+                pushed[:] = (weights - pushed) * np.float32(len(piece))
+            leaves.append(pushed.copy())
         total = tree_sum(leaves)
         summed[:] = total
         rate, momentum, number = optimizer.hyperparameters_at(step)

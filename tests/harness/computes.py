@@ -91,28 +91,34 @@ class Wrapped:
         self._after()
         return result
 
-    def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
+    def write_weights(self, start: int, values: Floats) -> None:
+        cast(LocalCompute, self._inner).write_weights(start, values)
+
+    def read_weights(self, start: int, out: Floats) -> None:
+        cast(LocalCompute, self._inner).read_weights(start, out)
+
+    def train_locally(self, steps: LocalSteps) -> StepResult:
         self._before()
-        result = cast(LocalCompute, self._inner).train_locally(weights, steps, out)
+        result = cast(LocalCompute, self._inner).train_locally(steps)
         self._after()
         return result
 
 
 class Poisoned(Wrapped):
-    """Writes a NaN into each gradient; reports it as non-finite only if ``reports_nan``."""
+    """Writes a NaN into each gradient or the local weights; reports it only if ``reports_nan``."""
 
     def __init__(self, inner: Compute, reports_nan: bool) -> None:
         super().__init__(inner, lambda: None, lambda: None)
         self._reports_nan = reports_nan
 
     def gradient(self, weights: Floats | None, *args: Any) -> StepResult:
-        return self._poison(super().gradient(weights, *args), args[3])
+        result = super().gradient(weights, *args)
+        args[3][3] = np.nan
+        return StepResult(result.examples, result.sums, not self._reports_nan)
 
-    def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
-        return self._poison(super().train_locally(weights, steps, out), out)
-
-    def _poison(self, result: StepResult, out: Floats) -> StepResult:
-        out[3] = np.nan
+    def train_locally(self, steps: LocalSteps) -> StepResult:
+        result = super().train_locally(steps)
+        self.write_weights(3, np.full(1, np.nan, np.float32))
         return StepResult(result.examples, result.sums, not self._reports_nan)
 
 

@@ -14,14 +14,31 @@ from unittest import mock
 
 import numpy as np
 
-from nodes.frameworks.group import Collective, LocalGroup, Place, SaveState, Total
+from nodes.frameworks.group import (
+    Collective,
+    Contribute,
+    LocalGroup,
+    Place,
+    SaveState,
+    StepSummary,
+    Total,
+)
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.state import NUMPY, Generators
 from paramserver.base import Span
 from paramserver.errors import UserError
-from paramserver.shard import STORAGE_TYPES, Elements, factor_of, round_into, widen
+from paramserver.shard import (
+    STORAGE_TYPES,
+    Elements,
+    compress,
+    decompress,
+    factor_of,
+    round_into,
+    widen,
+)
 from paramserver.shard.reducer.messages import FloatType, Weighting
+from paramserver_kernels.codec import Codec, CodecName
 
 
 class Threads:
@@ -96,7 +113,14 @@ class Threads:
 
 
 class _Worker(LocalGroup):
-    """One worker's `Group`."""
+    """One worker's `Group`.
+
+    Attributes:
+        own_parts: Its share of a local step's microbatches.
+        wanted_boundaries: The steps after which it asks for a boundary.
+        boundaries: The steps that it had taken at each of its boundaries.
+        dies_after: The label of the sum after which it fails.
+    """
 
     microbatches = initial_microbatches = 2
 
@@ -105,6 +129,11 @@ class _Worker(LocalGroup):
         self.name = name
         self.members = [name]
         self.own_parts = slice(None)
+        self.wanted_boundaries = set[int]()
+        self.boundaries = list[int]()
+        self.dies_after = ""
+        self._steps = 0
+        self._finish_sum: Callable[[], object] = lambda: None
         self._number = 0
         self._places = list[Place]()
         self._wants_step_barriers = False
@@ -126,12 +155,45 @@ class _Worker(LocalGroup):
     def confirm(self) -> None:
         self._threads.confirmed.add(self.name)
 
+    def report_step(self, summary: StepSummary) -> None:
+        self._steps = summary.step + 1
+
+    def wants_boundary(self, steps: int) -> bool:
+        return self._steps in self.wanted_boundaries
+
+    def start_sum(
+        self, label: str, size: int, codec: CodecName | None, contribute: Contribute
+    ) -> Callable[[], Total]:
+        """Begin a sum that makes no progress until its result is needed, the latest that it may."""
+        self._finish_sum()
+
+        @cache
+        def wait() -> Total:
+            self._finish_sum = lambda: None
+            array, note = contribute()
+            collective = self.begin(label, 0, [size], note)
+            shared = self._threads.collectives[self._number]
+            if array is not None:
+                values = np.empty(size, np.float32)
+                decompress(codec or "int8", array.view(np.uint8).data, values)
+                shared.terms.append(values)
+            total = collective.next()
+            assert isinstance(total, Total)
+            if label == self.dies_after:
+                raise OSError("killed")
+            summed = np.sum([np.zeros(size, np.float32), *shared.terms], 0)
+            return total._replace(arrays=[compress(Codec(codec), summed) if codec else summed])
+
+        self._finish_sum = wait
+        return wait
+
     def boundary(self, save: SaveState, *, checkpoint: bool = False, place: Place = "step") -> None:
         threads = self._threads
         collective = self.begin("a boundary", 0, ())
         total = collective.next()
         assert isinstance(total, Total)
         self._places.append(place)
+        self.boundaries.append(self._steps)
         newcomers = [k for k, v in threads.joins.items() if v == (place, self._places.count(place))]
         self.members = [*total.workers, *newcomers]
         for name in newcomers if self.is_main else ():
@@ -153,6 +215,7 @@ class _Worker(LocalGroup):
         exact: int = 0,
         any_order: bool = False,
     ) -> Collective:
+        self._finish_sum()
         self._number += 1
         shared = self._threads.collectives.setdefault(self._number, _Shared())
         shared.calls[self.name] = (label, parts, list(sizes)), note
@@ -169,6 +232,7 @@ class _Shared:
         self.parts: dict[int, tuple[dict[int, Any], bytes]] = {}
         self.dtypes: Sequence[FloatType] = ()
         self.weightings: dict[int, Weighting] = {}
+        self.terms: list[Elements] = []  # of `start_sum`
         self.total: Total | None = None
         self.has_step_barriers = False
 

@@ -6,8 +6,7 @@ import asyncio
 import contextlib
 import functools
 import weakref
-from collections.abc import AsyncIterator, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -21,20 +20,17 @@ from paramserver.config.spec.table import Compression, Optimizer, TableSpec
 from paramserver.errors import OutOfMemory, ParamserverError
 from paramserver.shard import loading
 from paramserver.shard.applier import Applier
-from paramserver.shard.dense.pushes import SequencedPush
+from paramserver.shard.dense.pushes import SequencedPush, replayed_payloads
 from paramserver.shard.dense.steps import StepWork, accept_sums
 from paramserver.shard.dense.sums import HeldBodies, HeldBody
 from paramserver.shard.messages import (
-    JoinRound,
     Push,
     PushedSlice,
     PushSums,
-    RoundRules,
     SliceRef,
     Subtree,
 )
 from paramserver.shard.pinning import PinAtWork
-from paramserver.shard.rounds.state import RoundWork, closes_at, join_rounds
 from paramserver.shard.slice import Slice
 from paramserver.shard.store import SliceStore
 from paramserver.shard.table import ShardTable, Work
@@ -141,9 +137,12 @@ class FakeShard:
         ticket: int = 0,
         *,
         is_delta: bool = False,
-        pace: int = 0,
+        workers: int = 0,
+        length: int = 1,
         pulled: int = 0,
+        encoded: bool = False,
     ) -> SequencedPush:
+        """Accept a push, which passes through the table's codec if it is ``encoded``."""
         to = self.slices if slices is None else slices
         size = sum(slice_.size for slice_ in to)
         message = Push(
@@ -156,34 +155,21 @@ class FakeShard:
             slices=[PushedSlice(slice_.index, 7, pulled) for slice_ in to],
             ticket=ticket,
             is_delta=is_delta,
-            pace=pace,
+            workers=workers,
+            length=length,
+            encoded=encoded,
         )
-        return SequencedPush(self.table, message, to, np.full(size, value, np.float32))
-
-    def round(
-        self,
-        pushes: Mapping[PeerId, tuple[float | Floats, int]],
-        sequence: int,
-        workers: int | None = None,
-        missed: int = 0,
-    ) -> RoundWork:
-        """Close a round of each worker's (values, examples), which are ``missed`` updates old."""
-        versions = [PushedSlice(slice_.index, 7, slice_.n - missed) for slice_ in self.slices]
-        for worker, (value, examples) in pushes.items():
-            rules = RoundRules(examples, workers or len(pushes), 1, 0.0, 0.0)
-            message = JoinRound("t", *worker, sequence, sequence, versions, rules)
-            values = np.full(SIZE, value, np.float32)
-            body = np.empty(0, np.uint8)
-            if (codec := self.table.codec) is not None:
-                parts = enumerate(np.split(values, codec.bounds[1:-1]))
-                body = np.concatenate([codec.encode(index, part) for index, part in parts])
-                values = codec.decode(range(3), body)
-                message = replace(message, encoded=True)
-            join_rounds(self.table, message, self.slices, values, body.data, 0.0)
-        for slice_ in self.slices:
-            assert slice_.round is not None
-            closes_at(slice_.round, rules, 0.0)
-        return RoundWork(self.table, self.slices)
+        values = np.full(size, value, np.float32)
+        payloads = None
+        if encoded:
+            codec = self.table.codec
+            assert codec is not None
+            indices = [slice_.index for slice_ in to]
+            parts = np.split(values, np.cumsum([slice_.size for slice_ in to[:-1]]))
+            body = np.concatenate([*map(codec.encode, indices, parts)])
+            values = codec.decode(indices, body)
+            payloads = replayed_payloads(self.table, message, to, body.data)
+        return SequencedPush(self.table, message, to, values, payloads=payloads)
 
     def push_microbatch(
         self,

@@ -297,6 +297,8 @@ _kernels.impl("_has_compatible_shallow_copy_type", lambda one, other: one.layout
 # The default kernels of these would not reach the fallback, or would round otherwise than the CPU's.
 for _name in ("convolution", "convolution_backward", "native_layer_norm", "native_group_norm"):
     _kernels.impl(_name, partial(_compute, getattr(aten, _name).default))
+# The default kernel wraps the scalar in a tensor, which a fallback in Python gets as a number again.
+_kernels.impl(aten.bitwise_and.Scalar, partial(_compute, aten.bitwise_and.Scalar))
 # Under a dispatch mode, torch.tensor() cannot use a fallback that is written in Python.
 for _operator in (aten.empty.memory_format, aten.empty_strided.default):
     _kernels.impl(_operator, partial(_compute, _operator))

@@ -5,19 +5,23 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
+from statistics import median
 
 import numpy as np
 import pytest
 import torch
+from torch.nn.functional import cross_entropy
 
 import paramserver
 from examples import pytorch_deltas
+from paramserver.errors import UserError
 from tests.harness.process import Running, run
 from tests.harness.shard_thread import shard_thread
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
 WORKERS = 4
+RATES = (0.01, 0.02, 0.04)
 
 
 @pytest.fixture(autouse=True)
@@ -26,6 +30,37 @@ def _one_thread() -> Iterator[None]:
     torch.set_num_threads(1)
     yield
     torch.set_num_threads(threads)
+
+
+def train(workers: int, *data: torch.Tensor, **options: float) -> torch.nn.Sequential:
+    """Train the example on a new shard, with a thread for each worker, and return the model."""
+    with shard_thread() as shard, paramserver.connect_sync(shard.address, timeout=60) as client:
+        with ThreadPoolExecutor(workers) as pool:
+            results = [
+                pool.submit(pytorch_deltas.train, client, *data, **options) for _ in range(workers)
+            ]
+        for result in results:
+            result.result()
+        model: torch.nn.Sequential = pytorch_deltas.pull_model(client)
+    return model.requires_grad_(False)
+
+
+def test_a_stream_updates_tensors_in_place() -> None:
+    weight = torch.zeros(2, 3, 4, 5).to(memory_format=torch.channels_last).requires_grad_()
+    step = torch.arange(120.0).reshape(weight.shape)
+    with shard_thread() as shard, paramserver.connect_sync(shard.address) as client:
+        table = client.create_table("w", step)
+        with table.stream_deltas(weight, max_steps=1) as stream:
+            for _ in range(3):
+                weight.detach().add_(step)
+                stream.step()
+        assert torch.equal(weight, 4 * step)
+        assert np.array_equal(table.pull(), 4 * step.numpy())
+        with (
+            pytest.raises(UserError, match="Tensor of bfloat16"),
+            table.stream_deltas(step.bfloat16()),
+        ):
+            pass
 
 
 def test_reader_gets_the_statistics_of_concurrent_workers(
@@ -38,21 +73,9 @@ def test_reader_gets_the_statistics_of_concurrent_workers(
     centers = torch.tensor(rng.normal(size=(10, 784)))
     images = (0.01 * (centers[labels] + torch.tensor(rng.normal(3, 1, (1000, 784))))).float()
 
-    with shard_thread() as shard, paramserver.connect_sync(shard.address) as client:
-        with ThreadPoolExecutor(WORKERS) as pool:
-            workers = [
-                pool.submit(pytorch_deltas.train, client, images, labels, rounds=8)
-                for _ in range(WORKERS)
-            ]
-        for worker in workers:
-            worker.result()
+    model = train(WORKERS, images, labels, steps=80, learning_rate=0.005)
 
-        assert pytorch_deltas.score(client, images, labels) > 0.95
-        model = pytorch_deltas.build_model()
-        pytorch_deltas.pull(
-            model, client.open_table("mnist"), client.open_table("mnist.statistics")
-        )
-
+    assert (model(images).argmax(dim=1) == labels).float().mean() > 0.95
     linear, batch_norm, *_ = model
     variance, mean = torch.var_mean(linear(images).detach(), dim=0)
     assert ((batch_norm.running_mean - mean).abs() / variance.sqrt()).median() < 0.2
@@ -70,9 +93,9 @@ def test_four_processes_learn_mnist_through_a_kill(tmp_path: Path, data_dir: Pat
             stack.enter_context(Running(example, "train", shard.address, cwd=tmp_path, **env))
             for _ in range(WORKERS)
         ]
-        victim.wait_until(lambda: "mnist.statistics" in client.tables(), seconds=300)
-        # Each round publishes about one version, so this is a quarter of the way.
-        assert client.open_table("mnist.statistics").wait_for_version(newer_than=200, timeout=300)
+        victim.wait_until(lambda: "mnist" in client.tables(), seconds=300)
+        # A worker pushes at least 60 deltas, so none of them has finished by then.
+        victim.wait_until(lambda: shard.store.tables["mnist"].applied >= 40, seconds=300)
         victim.signal(signal.SIGKILL)
         assert victim.process.wait(30) == -signal.SIGKILL
         for worker in survivors:
@@ -81,3 +104,31 @@ def test_four_processes_learn_mnist_through_a_kill(tmp_path: Path, data_dir: Pat
     assert result.returncode == 0, result.stderr
     print(result.stdout)
     assert float(result.stdout.removeprefix("accuracy ")) >= 0.975
+
+
+# `tests/end_to_end/test_client_deltas.py` checks the parts of the rule more cheaply.
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+def test_three_clients_need_half_the_steps_of_one(
+    data_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Compare the training losses, in the median of three seeds. With ``-s``, it prints them.
+
+    One client gets the best of three learning rates, and three clients get that same rate.
+    """
+    monkeypatch.setenv("PARAMSERVER_DATA", str(data_dir))
+    splits = [pytorch_deltas.load_mnist(training) for training in (True, False)]
+
+    def loss(workers: int, steps: int, rate: float) -> float:
+        losses = []
+        for seed in range(3):
+            torch.manual_seed(seed)
+            model = train(workers, *splits[0], steps=steps, learning_rate=rate)
+            losses.append([cross_entropy(model(x), y).item() for x, y in splits])
+        training, test = map(median, zip(*losses, strict=True))
+        print(f"{workers} x {steps} steps at {rate}: loss {training:.4f}, test loss {test:.4f}")
+        return float(training)
+
+    alone = {rate: loss(1, 2000, rate) for rate in RATES}
+    best = min(RATES, key=alone.__getitem__)
+    assert loss(3, 1000, best) <= alone[best]

@@ -12,9 +12,9 @@ from tests.harness.simulation.slow_network import generate_slow_network
 
 SEEDS_PER_TEST = 5
 CI_SEEDS = 10
-SLOW_NETWORK_SEEDS = 0, 3, 14, 55, 61, 67, 70, 78, 180, 231, 271, 503
-"""Short runs in which rounds close early, shadows are lost, and workers are interrupted."""
-DELTA_SEEDS = 0, 10
+SLOW_NETWORK_SEEDS = 0, 3
+DELTA_SEEDS = 31, 11, 3, 37, 39, 46
+"""Short runs that take most of `DELTA_PATHS`. The first two are in the default tier."""
 OVERLAP_PATHS = {
     "pushes of several staged sums",
     "microbatches started ahead",
@@ -35,23 +35,29 @@ BURST_PATHS = {
     "bursts after a second shard has left",
 }
 COMPRESSED_REPLAY_PATHS = {"steps replicated as pushes", "pushes handed to a backup"}
-ROUND_PATHS = {
-    "rounds closed by quorum",
-    "rounds closed by a later push",
+DELTA_PATHS = {
+    "pushes of a fragment",
+    "pushes acknowledged out of order",
+    "changes to more fragments",
+    "changes to fewer fragments",
+    "deltas divided by the workers",
+    "deltas divided by their staleness",
+    "deltas after a failover",
+    "deltas after a resume",
+    "deltas replicated as pushes",
+    "deltas forwarded by a backup",
+    "batches of several deltas",
+    "mismatched deltas",
     "lost shadows",
-    "partial steps",
-    "mismatched rounds",
-    "rounds forwarded by a backup",
-    "rounds replicated as pushes",
-    "rounds replicated as sums",
-    "rounds replicated in full",
+    "evaluations of deltas",
+    "exchanges at the staleness bound",
 }
 
 
-def unreached(paths: set[str], seeds: Iterable[int], *, slow_network: bool = False) -> set[str]:
+def unreached(paths: set[str], seeds: Iterable[int], **options: bool) -> set[str]:
     """Simulate seeds until each of ``paths`` has been taken, and return those that no seed takes."""
     for seed in seeds:
-        result = simulate(seed, slow_network=slow_network)
+        result = simulate(seed, **options)
         assert result.failure is None, seed
         paths = {path for path in paths if not result.events.get(path)}
         if not paths:
@@ -59,11 +65,11 @@ def unreached(paths: set[str], seeds: Iterable[int], *, slow_network: bool = Fal
     return paths
 
 
-def failures_of(seeds: Iterable[int], *, rows: bool = False, slow_network: bool = False) -> str:
-    results = (simulate(seed, rows=rows, slow_network=slow_network) for seed in seeds)
-    options = "--rows " * rows + "--slow-network " * slow_network
+def failures_of(seeds: Iterable[int], **options: bool) -> str:
+    results = (simulate(seed, **options) for seed in seeds)
+    flags = "".join(f"--{name.replace('_', '-')} " for name in options)
     return "\n".join(
-        f"scripts/simulate {options}--seed {result.seed}: {result.failure}"
+        f"scripts/simulate {flags}--seed {result.seed}: {result.failure}"
         for result in results
         if result.failure is not None
     )
@@ -127,30 +133,36 @@ def test_livelock_is_reported_as_the_failure_of_its_seed(monkeypatch: pytest.Mon
     assert "livelock" in str(simulate(19).failure)
 
 
-def test_deltas_are_divided_by_the_rule_through_failovers() -> None:
-    results = [simulate(seed, deltas=True) for seed in DELTA_SEEDS]
-    assert [result.failure for result in results] == [None] * len(results)
-    for event in ("deltas after a failover", "deltas divided by their pace"):
-        assert any(result.events.get(event) for result in results), event
+def test_invariants_hold_with_deltas() -> None:
+    assert failures_of(DELTA_SEEDS[:2], deltas=True) == ""
+
+
+@pytest.mark.system
+def test_further_seeds_with_deltas_reach_the_rare_paths() -> None:
+    assert not unreached(DELTA_PATHS, [*DELTA_SEEDS, *range(100)], deltas=True)
+
+
+@pytest.mark.system
+def test_evaluation_does_not_read_from_a_deposed_primary() -> None:
+    assert failures_of([142], deltas=True) == ""
+
+
+@pytest.mark.system
+def test_resumed_run_reports_the_deltas_that_overtook_its_checkpoint() -> None:
+    assert failures_of([100], deltas=True) == ""
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("first", range(0, 500, 50))
 def test_invariants_hold_for_many_more_seeds_with_deltas(first: int) -> None:
-    results = (simulate(seed, deltas=True) for seed in range(first, first + 50))
-    assert {result.seed: result.failure for result in results if result.failure} == {}
+    assert failures_of(range(first, first + 50), deltas=True) == ""
 
 
-def test_invariants_hold_with_compression_and_diloco() -> None:
-    assert failures_of(SLOW_NETWORK_SEEDS[:2], slow_network=True) == ""
-
-
-@pytest.mark.system
-def test_further_seeds_with_compression_and_diloco_reach_the_rare_paths() -> None:
-    assert not unreached(ROUND_PATHS, SLOW_NETWORK_SEEDS, slow_network=True)
+def test_invariants_hold_with_compression() -> None:
+    assert failures_of(SLOW_NETWORK_SEEDS, slow_network=True) == ""
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("first", range(0, 200, 50))
-def test_invariants_hold_for_many_more_seeds_with_compression_and_diloco(first: int) -> None:
+def test_invariants_hold_for_many_more_seeds_with_compression(first: int) -> None:
     assert failures_of(range(first, first + 50), slow_network=True) == ""

@@ -108,7 +108,7 @@ class Lab:
     async def _return_outputs(self) -> None:
         self.returns += 1
 
-    async def commit_state(self, file: Path, step: int, outcome: object) -> None:
+    async def commit_state(self, file: Path, step: int, outcome: object, stall: float) -> None:
         assert self.returns > len(self.commits), "the script's files arrive before its checkpoint"
         assert await asyncio.to_thread(file.read_bytes) == CONTENT
         self.commits.append(step)

@@ -56,7 +56,6 @@ SANS_IO = (
     "paramserver.shard.reducer.chunks",
     "paramserver.shard.reducer.precision",
     "paramserver.shard.replication.rows",
-    "paramserver.shard.rounds",
     "paramserver.shard.rows.requests",
     "paramserver.shard.slice",
     "paramserver.shard.loading",

@@ -15,6 +15,7 @@ typedef short16 unaligned_short16 __attribute__((aligned(4)));
 /* Magnitudes as bfloat16 bits. */
 #define TINY 0x0d80u
 #define LARGEST 0x7f7fu
+#define LARGEST_SCALE 0x7e7fu
 #define NOT_FINITE 0x7f80u
 /* Adding 1.5 * 2^23 rounds to an integer, which ends up in the low mantissa bits. */
 #define ROUNDER 12582912.0f
@@ -92,7 +93,8 @@ static inline uint block_scale(uint peak, int bits)
   const uint size = peak >> 1, shift = (bits - 1) << 7, rounded = (size + 0xffffu) >> 16;
   if (size >= NOT_FINITE << 16) return NOT_FINITE;
   if (rounded < TINY + shift) return 0;
-  return ((rounded > LARGEST ? LARGEST : rounded) - shift) | (~peak & 1u) << 15;
+  const uint scale = (rounded > LARGEST ? LARGEST : rounded) - shift;
+  return (scale > LARGEST_SCALE ? LARGEST_SCALE : scale) | (~peak & 1u) << 15;
 }
 
 /* 1 / scale to 22 bits, by integer division: OpenCL's float division may be off by 2.5 ULPs. */
@@ -138,8 +140,10 @@ static inline void quantize(
     __global uint *words = payload + (items + 1) / 2 + x * bits / 32;
     if (bits == 8)
       *(__global unaligned_uint4 *)words = quads;
-    else
+    else if (bits == 4)
       *(__global unaligned_uint2 *)words = quads.even | quads.odd << 16;
+    else
+      *words = quads.x | quads.y << 8 | quads.z << 16 | quads.w << 24;
     if (residual)
       store_partial(residual + x, total - (level - ROUNDER) * as_float(scale << 16), count);
   }
@@ -158,8 +162,10 @@ static inline void dequantize(
     if (bits == 8) {
       const uint4 four = *(const __global unaligned_uint4 *)words;
       spread = four.s0000111122223333;
-    } else {
+    } else if (bits == 4) {
       spread = (uint16)((uint8)(words[0]), (uint8)(words[1]));
+    } else {
+      spread = (uint16)(words[0]);
     }
     const int16 codes = as_int16(spread << to_top) >> (32 - bits);
     const float16 level = as_float16(codes + as_int(ROUNDER)) - ROUNDER;
@@ -182,6 +188,7 @@ static inline void dequantize(
 
 DEFINE_QUANTIZER(8, 256)
 DEFINE_QUANTIZER(4, 64)
+DEFINE_QUANTIZER(2, 64)
 
 static inline int count_at_least(const __global unaligned_short16 *halves, int vectors, short least)
 {

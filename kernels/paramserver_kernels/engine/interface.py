@@ -53,11 +53,11 @@ class DeviceOptimizer:
     Attributes:
         name: The optimizer's name.
         enqueue: The engine's function that enqueues one step. It takes the validated arrays as a list,
-            followed by the gradient's scale, the learning rate, the step number and the momentum.
+            followed by the keyword arguments of `__call__` in their order.
     """
 
     name: str
-    enqueue: Callable[[list[Array], float, float, int, float | None], None]
+    enqueue: Callable[[list[Array], float, float, int, float | None, float | None], None]
 
     def __call__(
         self,
@@ -70,6 +70,7 @@ class DeviceOptimizer:
         rate: float,
         step: int,
         momentum: float | None = None,
+        decay_rate: float | None = None,
     ) -> None:
         """Enqueue one optimizer step.
 
@@ -82,12 +83,13 @@ class DeviceOptimizer:
             rate: Learning rate.
             step: 1-based step number, for Adam's bias correction.
             momentum: Overrides the optimizer's momentum for this step.
+            decay_rate: If given, AdamW's weight decay uses this learning rate instead of `rate`.
         """
         if len(state) != (count := state_count(self.name)):
             raise KernelError(f"optimizer {self.name} needs {count} state arrays, got {len(state)}")
         arrays = [weights, out, gradient, *state]
         check_same_size(f"optimizer {self.name}", *arrays)
-        self.enqueue(arrays, scale, rate, step, momentum)
+        self.enqueue(arrays, scale, rate, step, momentum, decay_rate)
 
 
 class Replay(Protocol):

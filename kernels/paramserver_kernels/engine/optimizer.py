@@ -76,6 +76,7 @@ class Update:
             bit-identical to that for ``gradient + addend``.
         old_state: If given, the state is read from these arrays, which are not modified, and `state`
             only receives the new state.
+        decay_rate: If given, AdamW's weight decay uses this learning rate instead of `rate`.
     """
 
     weights: np.ndarray
@@ -89,6 +90,7 @@ class Update:
     momentum: float | None = None
     addend: np.ndarray | None = None
     old_state: tuple[np.ndarray, ...] = ()
+    decay_rate: float | None = None
 
 
 class Coefficients(NamedTuple):
@@ -116,9 +118,14 @@ class Coefficients(NamedTuple):
 
 
 def coefficients(
-    spec: OptimizerSpec, scale: float, rate: float, step: int, momentum: float | None = None
+    spec: OptimizerSpec,
+    scale: float,
+    rate: float,
+    step: int,
+    momentum: float | None = None,
+    decay_rate: float | None = None,
 ) -> Coefficients:
-    """Compute the scalars of one optimizer step, shared by the kernel and the reference."""
+    """Compute the scalars of an `Update`, which the kernel and the reference share."""
     beta1 = spec.momentum
     beta2 = 0.0
     step_size = rate
@@ -136,7 +143,7 @@ def coefficients(
         beta2 = spec.beta2
         step_size = rate / (1 - beta1**step)
         correction = (1 - beta2**step) ** -0.5
-    decay_factor = 1 - rate * spec.weight_decay
+    decay_factor = 1 - (rate if decay_rate is None else decay_rate) * spec.weight_decay
     betas = beta1, beta2, 1 - beta1, 1 - beta2
     constants = spec.epsilon, spec.weight_decay, spec.l1
     thresholds = _flush_thresholds(spec) if step % FLUSH_INTERVAL == 0 else (0.0, 0.0)
@@ -168,8 +175,8 @@ class CoefficientCache:
     def __init__(self, spec: OptimizerSpec) -> None:
         self._spec = spec
         self._depends_on_step = spec.name in ("adam", "adamw")
-        self._scale = self._rate = np.nan
-        self._momentum: float | None = None
+        self._scalars: tuple[float, float] | None = None
+        self._overrides: tuple[float | None, float | None] | None = None
         self._step = 0
         # Overflow to infinity is reported through `finite`, not as a warning. Reusing a prepared
         # context is faster than calling `np.errstate` on every step.
@@ -180,24 +187,22 @@ class CoefficientCache:
         self.finite = self._constants_finite
         """True if the most recent coefficients are all finite."""
 
-    def __call__(
-        self, scale: float, rate: float, step: int, momentum: float | None
-    ) -> Coefficients:
+    def __call__(self, update: Update) -> Coefficients:
         """Return the `coefficients` of one optimizer step, recomputing them only if necessary."""
+        step = update.step
+        scalars = update.scale, update.rate
+        overrides = update.momentum, update.decay_rate
         if (
-            rate != self._rate
-            or scale != self._scale
-            or momentum != self._momentum
+            scalars != self._scalars
+            or overrides != self._overrides
             or (self._depends_on_step and step != self._step)
             or (step % FLUSH_INTERVAL == 0) != (self._step % FLUSH_INTERVAL == 0)
         ):
-            self._scale = scale
-            self._rate = rate
+            self._scalars = scalars
+            self._overrides = overrides
             self._step = step
-            self._momentum = momentum
-            last = self._last = self._quiet.run(
-                coefficients, self._spec, scale, rate, step, momentum
-            )
+            last = self._quiet.run(coefficients, self._spec, *scalars, step, *overrides)
+            self._last = last
             changing = math.isfinite(last.scale) and math.isfinite(last.rate)
             self.finite = self._constants_finite and changing and math.isfinite(last.decay_factor)
         return self._last

@@ -197,7 +197,7 @@ class OptimizerKernel:
             if self._is_pocl:  # which needs no mapping either
                 self._launches[key] = launch
         self._in_flight.append(launch)
-        launch(self._coefficients(update.scale, update.rate, update.step, update.momentum))
+        launch(self._coefficients(update))
         for buffer in to_map:
             self._device.map_for_host(buffer, size)
 

@@ -4,10 +4,10 @@ The encoded form, called the payload, is an array of 32-bit words. For a given c
 only on the vector's length.
 
 - ``bf16`` stores the upper 16 bits of each float32, and pads the vector to a multiple of 16 values.
-- ``int8`` and ``int4`` quantize blocks of 256 or 64 values (Dettmers et al. 2022). The payload has a
-  bfloat16 scale for each block, padded to a whole word, and then a signed integer for each value. As in
-  ggml's Q4_0, the scale has a sign and maps the block's largest magnitude to the most negative integer,
-  so that every level is used.
+- ``int8`` quantizes blocks of 256 values (Dettmers et al. 2022), and ``int4`` and ``int2`` blocks of
+  64. The payload has a bfloat16 scale for each block, padded to a whole word, and then a signed integer
+  for each value. As in ggml's Q4_0, the scale has a sign and maps the block's largest magnitude to the
+  most negative integer, so that every level is used.
 - ``top_k`` keeps the values with the largest magnitudes in each block of up to 4,096 values (Lin et al.
   2018). Magnitudes are compared in bfloat16, and ties go to the lowest index. Each kept value is one
   word, with its bfloat16 in the upper half and its index in the lower half. A block's words are sorted
@@ -35,7 +35,7 @@ from paramserver_kernels.engine.magnitude import flush_tiny, is_finite
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError, MalformedPayload, NotFinite
 
-CodecName = Literal["bf16", "int8", "int4", "top_k"]
+CodecName = Literal["bf16", "int8", "int4", "int2", "top_k"]
 
 TOP_K_BLOCK = 4096
 """Top-k selects within blocks of at most this length, as SparseLoCo does."""
@@ -47,11 +47,14 @@ It is small enough for their temporary arrays to stay in the CPU's cache.
 NS_PER_VALUE = 1.0
 """The approximate nanoseconds that a kernel needs per value on one core."""
 
-_QUANTIZERS = {"int8": (8, 256), "int4": (4, 64)}
+QUANTIZERS = {"int8": (8, 256), "int4": (4, 64), "int2": (2, 64)}
+"""The bits per value and the values per block of each integer codec."""
 _TINY = 0x0D80
 """The bfloat16 bit pattern of 2**-100, the smallest scale of a block other than 0."""
 _LARGEST = 0x7F7F
 """The bit pattern of the largest finite bfloat16."""
+_LARGEST_SCALE = 0x7E7F
+"""The bit pattern of the largest bfloat16 whose reciprocal is not denormal. Only int2 reaches it."""
 _LARGEST_FLOAT = np.uint32(_LARGEST << 16).view(np.float32)
 
 
@@ -85,7 +88,7 @@ class Codec:
             block = -(-length // blocks)
             kept = math.ceil(self.density * block)
             return CodecLayout(blocks, block, kept, blocks * kept)
-        bits, block = _QUANTIZERS.get(self.name, (16, 16))
+        bits, block = QUANTIZERS.get(self.name, (16, 16))
         blocks = -(-length // block)
         scales = 0 if self.name == "bf16" else -(-blocks // 2)
         return CodecLayout(blocks, block, block, scales + blocks * block * bits // 32)
@@ -193,7 +196,7 @@ def _check_shapes(
 def _check_finite(codec: Codec, payload: np.ndarray, layout: CodecLayout) -> None:
     """Raise `NotFinite` if decoding the payload could produce NaN or infinity.
 
-    For int8 and int4, each block's scale must stay finite when multiplied by the largest integer.
+    For the integer codecs, each block's scale must stay finite when multiplied by the largest integer.
     """
     halves = payload.view(np.uint16)
     largest = _LARGEST
@@ -201,7 +204,7 @@ def _check_finite(codec: Codec, payload: np.ndarray, layout: CodecLayout) -> Non
         halves = halves[1::2]
     elif codec.name != "bf16":
         halves = halves[: layout.blocks]
-        largest = largest - (_QUANTIZERS[codec.name][0] - 1 << 7)
+        largest = largest - (QUANTIZERS[codec.name][0] - 1 << 7)
     # The largest positive and negative values, without a temporary array.
     if halves.view(np.int16).max() > largest or halves.max() > largest | 0x8000:
         raise NotFinite("the values contain NaN or infinity")
@@ -280,7 +283,7 @@ def _quantize(
     peaks = (total.view(np.uint32) << 1 | total.view(np.uint32) >> 31).max(axis=1)
     rounded = np.minimum((peaks >> 1) + 0xFFFF >> 16, _LARGEST)
     is_used = rounded >= _TINY + shift
-    scales = (rounded - shift | (~peaks & 1) << 15) * is_used
+    scales = (np.minimum(rounded - shift, _LARGEST_SCALE) | (~peaks & 1) << 15) * is_used
     quotients = ((1 << 30) // (128 | scales & 127)).astype(np.float32).view(np.uint32)
     inverses = (quotients + (104 - (scales >> 7 & 255) << 23) | (scales & 0x8000) << 16) * is_used
     levels = total * inverses.view(np.float32)[:, np.newaxis]
@@ -290,9 +293,13 @@ def _quantize(
     all_scales[layout.blocks :] = 0
     if bits == 8:
         codes[rows] = levels.astype(np.int8).view(np.uint8)
-    else:
+    elif bits == 4:
         pairs = levels.astype(np.int8).view(np.uint16)
         codes[rows] = pairs & 0x0F | pairs >> 4 & 0xF0
+    else:
+        quads = levels.astype(np.int8).view(np.uint32) & 0x03030303
+        quads |= quads >> 6
+        codes[rows] = quads | quads >> 12
     levels *= _from_bfloat16(scales)[:, np.newaxis]
     total -= levels
 
@@ -300,10 +307,15 @@ def _quantize(
 def _dequantize(bits: int, payload: np.ndarray, rows: slice, layout: CodecLayout) -> np.ndarray:
     halves, codes = (part[rows] for part in _scales_and_codes(payload, layout.blocks))
     scales = _from_bfloat16(halves)
-    if bits == 4:  # shifting a code into a byte's upper half keeps its sign but scales it by 16
+    # Each code moves to the top of its own byte, which keeps its sign but multiplies it.
+    if bits == 4:
         pairs = codes.astype(np.uint16)
         codes = (pairs << 4 | pairs << 8) & 0xF0F0
-        scales = scales * np.float32(1 / 16)
+    elif bits == 2:
+        quads = codes.astype(np.uint32)
+        quads |= quads << 12
+        codes = (quads << 6 | quads << 12) & 0xC0C0C0C0
+    scales *= np.float32(2.0 ** (bits - 8))
     levels: np.ndarray = codes.view(np.int8).astype(np.float32)
     levels *= scales[:, np.newaxis]
     return levels
@@ -361,7 +373,7 @@ def decode_reference(
     block: int,
     kept: int,
 ) -> None:
-    """Decode a bf16, int8 or int4 payload in NumPy.
+    """Decode a bf16 or integer payload in NumPy.
 
     ``unpack`` is the format's function that returns the decoded values of a range of blocks.
     """
@@ -401,6 +413,7 @@ ENCODERS = {
         ("bf16", _pack_bf16),
         ("int8", partial(_quantize, 8)),
         ("int4", partial(_quantize, 4)),
+        ("int2", partial(_quantize, 2)),
         ("top_k", _pack_top_k),
     )
 }
@@ -410,6 +423,7 @@ DECODERS = {
         ("bf16", partial(decode_reference, _unpack_bf16)),
         ("int8", partial(decode_reference, partial(_dequantize, 8))),
         ("int4", partial(decode_reference, partial(_dequantize, 4))),
+        ("int2", partial(decode_reference, partial(_dequantize, 2))),
         ("top_k", decode_top_k_reference),
     )
 }

@@ -90,8 +90,9 @@ class RecordedOperations:
 
     def __call__(self) -> None:
         """Run all recorded operations in order."""
-        for operation in self.operations:
-            operation()
+        with np.errstate(all="ignore"):  # see `NumpyEngine`
+            for operation in self.operations:
+                operation()
 
 
 class NumpyEngine(Engine):
@@ -99,6 +100,9 @@ class NumpyEngine(Engine):
 
     Matmuls use NumPy's BLAS, so unlike on the OpenCL engine a row's result may depend on the batch
     size.
+
+    Like a device, this engine shows a floating-point error only as NaN or infinity in its results.
+    NumPy's warnings rely on the CPU's flags, which OpenBLAS may also set for finite results.
     """
 
     def __init__(self, info: DeviceInfo) -> None:
@@ -126,7 +130,8 @@ class NumpyEngine(Engine):
     def _dispatch(self, operation: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Run an operation, or record it if a recording is active."""
         if self._recorded is None:
-            operation(*args, **kwargs)
+            with np.errstate(all="ignore"):
+                operation(*args, **kwargs)
         else:
             self._recorded.append(partial(operation, *args, **kwargs))
 
@@ -202,9 +207,9 @@ class NumpyEngine(Engine):
         def enqueue(arrays: list[Array], *scalars: Any) -> None:
             self.check_not_recording()
             old, new, grad, *state = map(self._ref, arrays)
-            scale, rate, step, momentum = scalars
-            update = Update(old, new, tuple(state), grad, scale, rate, step, momentum=momentum)
-            reference.apply(update)
+            scale, rate, step, momentum, decay_rate = scalars
+            required = old, new, tuple(state), grad, scale, rate, step
+            reference.apply(Update(*required, momentum=momentum, decay_rate=decay_rate))
 
         return DeviceOptimizer(spec.name, enqueue)
 

@@ -156,7 +156,7 @@ class ReferenceOptimizer:
         return self._coefficients.finite and not errors.raised
 
     def _apply(self, update: Update) -> None:
-        c = self._coefficients(update.scale, update.rate, update.step, update.momentum)
+        c = self._coefficients(update)
         for array, old in zip(update.state, update.old_state, strict=False):
             np.copyto(array, old)
         arrays = (update.weights, update.out, update.gradient, *update.state)

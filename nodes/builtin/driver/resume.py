@@ -36,7 +36,7 @@ from paramserver.training import Plan
 
 DERIVED_FIELDS = (
     *("seed", "table", "staleness", "local_steps", "local_optimizer"),
-    *("auto_local_steps", "diloco", "examples", "test_examples", "validation_examples"),
+    *("auto_local_steps", "examples", "test_examples", "validation_examples"),
 )
 """Fields of `TableRunSpec` that follow from the recipe and the data, and are checked against them."""
 

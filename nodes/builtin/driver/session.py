@@ -54,7 +54,6 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.operating_system import allowed_cores
-from paramserver.scheduler import check_pushes, check_rounds
 from paramserver.training import EventStream, Plan
 from paramserver_kernels.device.selection import select_device, select_gpus
 
@@ -86,16 +85,22 @@ def _describe_target_scale(dataset: Dataset) -> str:
 def _describe_method(recipe: Recipe) -> str:
     """Return the consistency model, and what the workers push how often unless the run is plain BSP."""
     train = recipe.train
-    method: str = "diloco" if recipe.mode == "diloco" else recipe.consistency
+    method: str = recipe.consistency
+    if recipe.has_async_deltas:
+        interval = (
+            ""
+            if train.local_steps == "auto"
+            else f" every {pluralize(train.first_local_steps, 'step')}"
+        )
+        codec = f", in {train.compression} between hosts" if train.compression else ""
+        return f"{method}, pushing deltas{interval}{codec}"
     if train.compression:
         method += f" with {train.compression}"
-    if recipe.mode == "diloco" or (recipe.mode, recipe.consistency) == ("gradient", "bsp"):
+    if (recipe.mode, recipe.consistency) == ("gradient", "bsp"):
         return method
     pushed = "deltas" if recipe.mode == "delta" else "gradients"
     steps = train.first_local_steps
     interval = f"{steps} minibatches" if steps > 1 else "minibatch"
-    if train.local_steps == "auto":
-        interval = f"{steps} or more minibatches"
     reason = " (no deltas with sparse layers)" if recipe.model.reads_ids else ""
     return f"{method}, pushing {pushed} every {interval}{reason}"
 
@@ -395,27 +400,12 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             warnings = check_data(dataset, dataset.examples if solves else recipe.train.batch_size)
             warnings += check_schedule(recipe.scheduled_train, dataset.examples)
         warnings += check_stale_momentum(recipe)
-        if checkpoint is None:  # else the local steps cannot change
-            warnings += self._check_local_steps(recipe, dataset)
         if solves:
             solver_warnings = check_solver(recipe, task.model, dataset)
             # A stored recipe has every key, even those that a solver ignores.
             if checkpoint is None:
                 warnings += solver_warnings
         return warnings
-
-    def _check_local_steps(self, recipe: Recipe, dataset: Dataset) -> list[str]:
-        """Return a warning if the run is too short for its local steps on this many workers."""
-        train = recipe.train
-        launched = self._launched
-        steps = -(-dataset.examples // train.batch_size)
-        workers = len(launched.peers.workers) if launched else recipe.cluster.min_workers
-        validations = train.epochs if len(dataset.validation) else 0
-        if recipe.mode == "diloco":
-            return check_rounds(train.epochs * steps, train.first_local_steps, workers, validations)
-        if recipe.has_async_deltas and validations:
-            return check_pushes(steps, train.first_local_steps, workers)
-        return []
 
     def _announce_run(self, task: RecipeTask) -> None:
         """Print the model's size, the training method, the run's length and where it resumes."""
@@ -479,7 +469,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         if result.failed_with(Diverged) and stream.run is not None:
             key, rate = suggest_learning_rate(stream.run, task.untrained_loss, recipe.pretrain)
             if key == "train.learning_rate" and recipe.has_async_deltas:
-                # The rates of deltas vary with their workers' pace, so a lower one may not be safer.
+                # The rates of deltas vary with the number of workers, so a lower one may not be safer.
                 workers = max(len(stream.run["time_breakdown"]["workers"]), 1)
                 rate = recipe.unscaled_rate(min(rate, stream.run["learning_rate"] / 10), workers)
             self._remedy = ("--set", f"{key}={rate:.3g}")

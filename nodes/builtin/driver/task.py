@@ -27,7 +27,6 @@ from paramserver.checkpoint import Checkpoint
 from paramserver.config import (
     BATCH_NORM_EXAMPLES,
     MAX_MICROBATCHES,
-    MIN_SLICE_BYTES,
     EarlyStoppingSpec,
     Optimizer,
     TableRunSpec,
@@ -103,7 +102,7 @@ class RecipeTask:
         return Plan(
             self,
             run,
-            checkpoint.every,
+            checkpoint.interval,
             checkpoint.keep,
             cluster_options=resume_options(self.recipe, join, peer_file),
             restores_best=self.recipe.early_stopping.restore_best,
@@ -131,12 +130,6 @@ class RecipeTask:
         optimizer = self._build_optimizer()
         trains_locally = recipe.mode != "gradient"
         shard_optimizer = APPLY_DELTA if trains_locally or solves else optimizer
-        diloco = None
-        min_slice_bytes = recipe.cluster.min_slice_bytes
-        if recipe.mode == "diloco":
-            shard_optimizer = recipe.diloco.build_optimizer()
-            diloco = recipe.diloco.build_spec()
-            min_slice_bytes = min_slice_bytes or MIN_SLICE_BYTES  # fragments consist of slices
         stopping = recipe.early_stopping  # restored weights are tested by the driver
         table = {
             "size": self.model.size,
@@ -145,7 +138,7 @@ class RecipeTask:
             "microbatches": microbatches,
             "combine": "solver" if solves else "update",
             "state": self.model.state,
-            "min_slice_bytes": min_slice_bytes,
+            "min_slice_bytes": recipe.cluster.min_slice_bytes,
             "compression": train.build_compression(),
             "rows": self.model.row_specs(recipe.seed),
             "row_slices": train.row_slices,
@@ -160,9 +153,7 @@ class RecipeTask:
             elastic_microbatches=train.microbatches is None and self._may_change_microbatches,
             local_steps=train.first_local_steps if not solves else 1,
             auto_local_steps=train.local_steps == "auto",
-            tuned_for_workers=train.tuned_for_workers,
             local_optimizer=optimizer if trains_locally else None,
-            diloco=diloco,
             epochs=train.epochs + self.pretraining.epochs,
             pretraining=self.pretraining.layers(),
             examples=examples,
@@ -208,17 +199,21 @@ class RecipeTask:
         return optimizer
 
     @property
+    def _fixed_microbatches(self) -> int | None:
+        """The user's number of microbatches, or None if there is none or the run is asynchronous."""
+        return self.recipe.train.microbatches if self.recipe.consistency == "bsp" else None
+
+    @property
     def min_examples(self) -> int:
-        """The fewest examples that a microbatch should have; see `TableRunSpec.min_examples`."""
-        train = self.recipe.train
-        if train.microbatches or not self.model.uses_batch_statistics:
+        """The fewest examples in a microbatch or a share; see `TableRunSpec.min_examples`."""
+        if self._fixed_microbatches or not self.model.uses_batch_statistics:
             return 1
-        return BATCH_NORM_EXAMPLES * train.gradient_chunks
+        return BATCH_NORM_EXAMPLES * self.recipe.train.gradient_chunks
 
     def batch_norm_warnings(self) -> list[str]:
         """Return a warning if the user's settings leave batch normalization too few examples."""
         train = self.recipe.train
-        parts = (train.microbatches or 1) * train.gradient_chunks
+        parts = (self._fixed_microbatches or 1) * train.gradient_chunks
         examples = train.batch_size // parts
         if not self.model.uses_batch_statistics or parts == 1 or examples >= BATCH_NORM_EXAMPLES:
             return []
@@ -242,7 +237,7 @@ class RecipeTask:
         """Raise `ConfigurationError` if a step cannot be split into this many microbatches."""
         batch_size = self.recipe.train.batch_size
         if self.model.uses_batch_statistics:
-            if self.recipe.consistency != "bsp" and self.recipe.mode not in ("delta", "diloco"):
+            if self.recipe.consistency != "bsp" and self.recipe.mode != "delta":
                 raise ConfigurationError(
                     "model.layers: stale gradients would corrupt the running statistics of "
                     'batch_norm: use the mode "delta", consistency = "bsp", or layer_norm'

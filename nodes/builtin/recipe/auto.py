@@ -26,7 +26,6 @@ from nodes.builtin.recipe import sparse_defaults
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.dense_defaults import PATIENCE, DataSize, default_model, default_training
 from nodes.builtin.recipe.image_defaults import image_recipe, load_directory
-from nodes.builtin.recipe.worker_defaults import tuned_for_workers
 from nodes.errors import DataError, EmptySplit, ModelError
 from paramserver.base import echo, join_first, mute_notes, pluralize, suppress_echo
 
@@ -57,23 +56,13 @@ def infer_recipe(
     Raises:
         DataError: The file is unreadable or plain text, or its label column is ambiguous.
     """
-    document, dataset = _infer_for_one_worker(recipe, given, base, own_model=own_model)
-    return tuned_for_workers(document, dataset, recipe, given)
-
-
-def _infer_for_one_worker(
-    recipe: Recipe, given: Collection[str], base: Pretrained | None, *, own_model: bool
-) -> tuple[dict[str, Any], Dataset]:
-    """Return the document of `infer_recipe` as it would be for one worker, and the dataset."""
     config = recipe.data
     solves = recipe.train.solver is not None
     if config.kind == "images":
         with local_sources(resolve_paths(config)) as local:
             images, keys = load_directory(local, given, base)
         document = image_recipe(images, given, keys)
-        return document | {
-            "model": _inherited_model(recipe, config.task) or document["model"]
-        }, images
+        return document | {"model": _inherited_model(recipe, config.task) or document["model"]}
     data, rows = infer_task(config, given)
     validates = not solves and not {"data.validation", "data.validation_path"} & set(given)
     if rows is not None and rows * VALIDATION < MIN_VALIDATION_ROWS:
@@ -101,7 +90,7 @@ def _infer_for_one_worker(
     inherited = _inherited_model(recipe, dataset.task)
     if dataset.schema.tabular is not None and dataset.schema.image_spans:
         document = image_recipe(dataset, given, data)
-        return document | {"model": inherited or document["model"]}, dataset
+        return document | {"model": inherited or document["model"]}
     if config.kind in TABULAR_FORMATS and not (base or {"data.task", "data.classes"} & set(given)):
         _check_inferred_classes(config, dataset)
     if base is not None and inherited is not None and not own_model:
@@ -109,7 +98,7 @@ def _infer_for_one_worker(
     own_model = own_model or inherited is not None
     # Arrays of pixels are recognized by their scale.
     if dataset.schema.image_spans and dataset.train.scale != 1 and not own_model:
-        return image_recipe(dataset, given, data), dataset
+        return image_recipe(dataset, given, data)
     if dataset.schema.ids is None:
         size = DataSize.of(dataset)
         patience = PATIENCE
@@ -129,7 +118,7 @@ def _infer_for_one_worker(
             _announce_sparse(config, dataset.schema)
     if len(dataset.validation) and not solves:
         document["early_stopping"] = {"patience": patience, "restore_best": True}
-    return {"data": data, **document, "model": inherited or document["model"]}, dataset
+    return {"data": data, **document, "model": inherited or document["model"]}
 
 
 def may_be_sparse(recipe: Recipe, given: Collection[str]) -> bool:

@@ -19,7 +19,7 @@ from nodes.builtin.data.following.config import FollowConfig
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.layer_config import SPARSE_TYPES
 from nodes.builtin.models.pretraining.config import PretrainConfig
-from nodes.run import DilocoConfig, LocalSteps, RunSettings, RunTrainConfig
+from nodes.run import LocalSteps, RunSettings, RunTrainConfig
 from paramserver.base import Consistency
 from paramserver.config import (
     MAX_EPOCHS,
@@ -44,6 +44,12 @@ MAX_BATCH_SIZE = 1 << 20
 DEFAULT_BATCH_SIZE = 128
 MAX_CLASS_WEIGHT = 1e9
 DEFAULT_ROW_SLICES = 4
+DELTA_CODEC = "int2"
+"""The default codec of deltas in SSP and ASP.
+
+On a slow link, fewer bytes shorten the cycles, in which the workers drift apart. That gains more than
+the coarse levels lose, because what a push leaves out is sent only a few steps later.
+"""
 STALE_MOMENTUM = {"momentum": 0.0, "beta1": 0.5}
 """The defaults of a sparse model in SSP and ASP, whose stale gradients act as a momentum themselves.
 
@@ -53,7 +59,6 @@ DEFAULT_SOLVER_EPOCHS = 500
 DEFAULT_SOLVER_LOCAL_STEPS = 20
 SolverName = Literal["lbfgs", "cg", "line_gradient_descent"]
 MODE_ALIASES: dict[str, tuple[Mode, Consistency]] = {
-    "diloco": ("diloco", "asp"),
     "hogwild": ("gradient", "asp"),
     "iterative_reduce": ("delta", "bsp"),
     "sandblaster": ("gradient", "bsp"),
@@ -62,6 +67,7 @@ MODES = tuple(dict.fromkeys((*get_args(Mode), *MODE_ALIASES)))
 REMOVED_MODES = {
     "average": "use --local-steps N in BSP, which averages the workers' weights too",
     "downpour": "use --consistency asp, whose workers take local steps and push deltas",
+    "diloco": "use --consistency asp, whose workers exchange compressed deltas while they train",
 }
 """Methods from the literature that a user may look for, with what to use instead."""
 OPTIMIZERS_OF_KEY = {
@@ -135,30 +141,29 @@ ClassWeights = Annotated[
 class TrainConfig(RunTrainConfig, Hyperparameters):
     """The `train` section of a recipe.
 
-    Schedules count updates applied by the shards, not epochs. In the mode `"diloco"`, and with deltas
-    in SSP and ASP, they count the minibatches of all workers.
+    Schedules count updates applied by the shards, not epochs. With deltas in SSP and ASP, they count
+    whole minibatches, as in BSP.
 
     Attributes:
-        batch_size: In BSP, the global minibatch of one step; in SSP and ASP, one worker's
-            minibatch. With a `solver` it defaults to the whole training set, up to 2^20 examples.
+        batch_size: The examples in a minibatch, which the workers share. An asynchronous worker's share
+            is at least a quarter of it, or an eighth with Adam, and with batch normalization at least
+            16 examples. Only a worker that pushes gradients in SSP or ASP takes a whole minibatch. With
+            a `solver` it defaults to the whole training set, up to 2^20 examples.
         microbatches: The number of microbatches that each BSP step is split into. Defaults to one
             per worker, or four per worker with a `solver`. The default adapts to workers that come,
             go or differ in speed, except with local steps, persistent chains or a `solver`. With batch
             normalization, it leaves each microbatch 16 examples. Set it to get bit-identical results
             for any number of workers, and after failures.
         epochs: The number of passes over the training data. With a `solver` it defaults to 500.
-        local_steps: The number of minibatches on which a worker trains by itself before it pushes a
-            delta. The default is 10 in SSP, and `"auto"` in ASP: the run then chooses the number from
-            measured times. In BSP it is 1, which pushes gradients, or 10 in the mode `"delta"`. With a
-            `solver`, the maximum number of passes over each of several minibatches, 20 by default. In
-            the mode `"diloco"`, the steps of the fastest worker between two synchronizations of each
-            weight, 100 by default.
-        tuned_for_workers: The number of asynchronous workers for which `epochs` and the schedule were
-            chosen. From four workers on, N of them need about N/2 times the epochs of one, and a run
-            warns if it has at most half of that. A recipe that is inferred from a data file chooses
-            its epochs for this number, which defaults to the workers that the run starts or waits for.
+        local_steps: The number of steps that a worker takes by itself between two pushes of each
+            weight. The default is 10 in SSP, and `"auto"` in ASP, where a worker then exchanges deltas
+            as often as it can. In BSP it is 1, which pushes gradients, or 10 in the mode `"delta"`.
+            With a `solver`, the maximum number of passes over each of several minibatches, 20 by
+            default.
         compression: Compresses the workers' pushes and pulls, with error feedback: `"bf16"` (2 times),
-            `"int8"` (3.9 times), `"int4"` (7.5 times) or `"top_k"`. Results are then not bit-identical.
+            `"int8"` (3.9 times), `"int4"` (7.5 times), `"int2"` (14 times), `"top_k"` or `"none"`.
+            Results are then not bit-identical. Deltas in SSP and ASP have the default `"int2"`, and
+            are compressed only between hosts.
         top_k_density: The fraction of the elements that `"top_k"` sends, in 4 bytes each.
         gradient_chunks: Computes each gradient in this many sequential chunks to save
             device memory. It does not change the batch size. In SSP and ASP, clipping applies to
@@ -179,7 +184,7 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
             `"step"` or `"exponential"` (with `start`, `factor`, `every`), or `"cosine"` (with
             `start`, `end`, `steps`).
         warmup: The number of updates over which the learning rate ramps up linearly. A worker that
-            pushes deltas in SSP or ASP counts its own minibatches, up to an eighth of them.
+            pushes deltas in SSP or ASP counts them from its own start.
         momentum: For `"momentum"` and `"nesterov"`: a number, or a list of `[update, momentum]`
             pairs. For a sparse model in SSP and ASP, the default is 0.
         beta1: Adam's decay rate for the first moment. For a sparse model in SSP and ASP, the default is
@@ -192,7 +197,7 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
         l1: Adds `l1 * sign(weights)` to the gradient.
         reset_every: Zeroes the optimizer's state at this interval of updates, which lets AdaGrad's
             step size recover. A worker that pushes deltas counts its own steps. Not available with
-            local steps in BSP, or in the mode `"diloco"`.
+            local steps in BSP.
         solver: A full-batch method to use instead of `optimizer`: `"lbfgs"`, `"cg"` (nonlinear
             conjugate gradient) or `"line_gradient_descent"`. It minimizes the sum of the losses
             plus the `l2` penalty. Requires BSP and the mode `"gradient"`.
@@ -212,7 +217,6 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
     batch_size: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = DEFAULT_BATCH_SIZE
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
     local_steps: LocalSteps = 1
-    tuned_for_workers: PositiveInt = 1
     gradient_chunks: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = 1
     class_weights: ClassWeights = None
     optimizer: OptimizerName = "momentum"
@@ -294,17 +298,16 @@ class Recipe(RunSettings, _LeadingKeys):
             randomness.
         consistency: `"bsp"` (bulk synchronous parallel), `"ssp"` (stale synchronous parallel: Ho et
             al. 2013) or `"asp"` (asynchronous parallel), for which `"async"` is an alias.
-        staleness: In SSP, the number of pushes that a worker may be ahead of the slowest one.
+        staleness: In SSP, the number of pushes of the whole model that a worker may be ahead of the
+            slowest one.
         mode: What workers push, which usually follows from `consistency` and `train.local_steps`.
             `"gradient"`: each minibatch's gradient, as in plain BSP or with sparse layers. `"delta"`:
-            the new weights minus the old ones, after local steps. `"diloco"`: likewise, but the shards
-            merge them in rounds (Douillard et al. 2023; implies ASP). There are three presets:
+            the new weights minus the old ones, after local steps. There are three presets:
             `"hogwild"` is `"gradient"` with ASP, `"iterative_reduce"` is `"delta"` with BSP, and
             `"sandblaster"` is `"gradient"` with BSP and `train.solver`, by default L-BFGS.
         model: The architecture, loss and initialization.
         data: The dataset and its preprocessing.
         train: The optimizer, batch size and number of epochs.
-        diloco: The outer optimizer and the rounds of the mode `"diloco"`.
         pretrain: Layer-wise unsupervised pretraining.
         cluster: The peers, replication and timeouts.
         launch: The cluster manager that starts the peers, and their resources.
@@ -321,13 +324,12 @@ class Recipe(RunSettings, _LeadingKeys):
         rf"{RunSettings.MUTABLE_KEYS}|early_stopping\.|staleness$|pretrain\.(learning_rate|momentum)$"
         r"|follow\.(poll|settle|guard|fail_on_data_loss|max_bad_fraction|ignored_columns)$"
         r"|data\.on_error$"
-        r"|train\.(epochs|tuned_for_workers|batch_size|learning_rate|warmup|momentum|beta1|beta2|decay|epsilon"
+        r"|train\.(epochs|batch_size|learning_rate|warmup|momentum|beta1|beta2|decay|epsilon"
         r"|weight_decay|l1|reset_every|clip_value|clip_norm)(\.|$)"
     )
 
     mode: Annotated[Mode, BeforeValidator(_check_mode)] = "gradient"
     train: TrainConfig = Field(default_factory=TrainConfig)
-    diloco: DilocoConfig = Field(default_factory=DilocoConfig)
     pretrain: PretrainConfig = Field(default_factory=PretrainConfig)
     early_stopping: EarlyStoppingConfig = Field(default_factory=EarlyStoppingConfig)
     follow: FollowConfig = Field(default_factory=FollowConfig)
@@ -383,6 +385,8 @@ class Recipe(RunSettings, _LeadingKeys):
             train._set_default(
                 "local_steps", "auto" if self.consistency == "asp" else MIN_LOCAL_STEPS
             )
+        if self.has_async_deltas:
+            train._set_default("compression", DELTA_CODEC)
 
     def unused_keys(self) -> dict[str, str]:
         """Return the keys that cannot affect this run whatever their value, each with the reason."""
@@ -392,8 +396,6 @@ class Recipe(RunSettings, _LeadingKeys):
             unused["staleness"] = f"only SSP has a bound, and this is {self.consistency.upper()}"
         if self.consistency != "bsp":
             unused["train.microbatches"] = "only BSP splits a minibatch among the workers"
-        if not self.has_async_deltas:
-            unused["train.tuned_for_workers"] = "it applies only to deltas in SSP and ASP"
         if not self.model.reads_ids:
             unused["train.row_slices"] = "the model has no sparse layers"
         for key, optimizers in OPTIMIZERS_OF_KEY.items():
@@ -459,9 +461,6 @@ class Recipe(RunSettings, _LeadingKeys):
             if self.has_async_deltas:
                 text += ", whose stale gradients can ruin a model: lower train.batch_size instead"
             yield "train.gradient_chunks", train.gradient_chunks != 1, text
-        if mode == "diloco":
-            yield "pretrain.method", pretrain.method, f'{excludes} mode "diloco"'
-            yield "train.reset_every", train.reset_every, f'{excludes} mode "diloco"'
         if mode == "delta" and self.consistency == "bsp":
             reason = "BSP resets the workers' optimizer after every push"
             yield "train.reset_every", train.reset_every, f"{excludes} local steps: {reason}"
@@ -485,10 +484,9 @@ class Recipe(RunSettings, _LeadingKeys):
     def scheduled_train(self) -> TrainConfig:
         """The `train` section to use when computing the learning rate schedule.
 
-        In DiLoCo and with asynchronous deltas, a schedule counts every minibatch, so ``local_steps`` is
-        1 there.
+        With asynchronous deltas, a schedule counts every minibatch, so ``local_steps`` is 1 there.
         """
-        update = {"local_steps": 1} if self.mode == "diloco" or self.has_async_deltas else {}
+        update = {"local_steps": 1} if self.has_async_deltas else {}
         return self.train.model_copy(update=update)
 
     def dump_explicit(self) -> dict[str, Any]:
@@ -501,6 +499,8 @@ class Recipe(RunSettings, _LeadingKeys):
         for key in self.unused_keys():
             section, _, name = key.rpartition(".")
             (document.get(section, {}) if section else document).pop(name, None)
+        if self.has_async_deltas and self.train.compression is None:
+            document["train"]["compression"] = "none"  # TOML has no null
         return document
 
     def dump_for_model(self) -> dict[str, object]:

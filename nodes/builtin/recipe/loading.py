@@ -132,9 +132,6 @@ def load_recipe(
         document = _with_defaults(document, resumed.model_dump(mode="json", include=INFERRED))
     if resumed is not None and resumed.mode == "gradient":  # the default may be another mode
         document = {"mode": resumed.mode, **document}
-    if resumed is not None and resumed.has_async_deltas:  # other workers must not change the epochs
-        workers = resumed.train.tuned_for_workers
-        document = _with_defaults(document, {"train": {"tuned_for_workers": workers}})
     # An override of one layer, such as `model.layers.1.frozen`, must wait until there are layers.
     sets_layers = "model" in keys.values() or "model.layers" in keys.values()
     late: dict[str, str] = {}

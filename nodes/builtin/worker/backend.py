@@ -12,11 +12,10 @@ from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.worker.class_weights import resolve_class_weights
 from nodes.builtin.worker.compute import ModelCompute
-from nodes.builtin.worker.options import GradientClip, LocalTraining
+from nodes.builtin.worker.options import GradientClip
 from nodes.builtin.worker.sparse_compute import SparseModelCompute
 from nodes.builtin.worker.trial import choose_device
 from paramserver.config import (
-    MAX_STEPS_PER_CALL,
     DeviceConfig,
     TableRunSpec,
     optimizer_spec,
@@ -121,19 +120,10 @@ class RecipeBackend:
             clip=None
             if spec.table.optimizer.clips
             else GradientClip(train.clip_value, train.clip_norm),
-            local=_local_training(spec),
+            local=None if spec.local_optimizer is None else optimizer_spec(spec.local_optimizer),
             pretraining=pretraining,
             class_weights=resolve_class_weights(train.class_weights, dataset),
             has_second_core=self._engine.info.compute_units > 1,
             fetch_files=(lambda digest: bytes(blobs.fetch(digest))) if spec.follows else None,
         )
         return compute, fingerprint
-
-
-def _local_training(spec: TableRunSpec) -> LocalTraining | None:
-    """Return the settings of a run's local steps, or None if workers push every gradient."""
-    if spec.local_optimizer is None:
-        return None
-    optimizer = optimizer_spec(spec.local_optimizer)
-    steps = spec.local_steps if spec.diloco is None else MAX_STEPS_PER_CALL
-    return LocalTraining(optimizer, steps, spec.mode, weighted=spec.table.consistency == "bsp")

@@ -24,7 +24,7 @@ from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.models.row_buffers import SparseInput
 from nodes.builtin.worker.accumulation import ALONE, Accumulation
 from nodes.builtin.worker.learner import MAX_ENQUEUED_STEPS, Learner, Minibatch
-from nodes.builtin.worker.options import BatchPosition, GradientClip, LocalTraining
+from nodes.builtin.worker.options import BatchPosition, GradientClip
 from nodes.builtin.worker.read_ahead import ReadAhead
 from paramserver.base import Floats, Span
 from paramserver.config import BATCH_NORM_EXAMPLES
@@ -32,6 +32,7 @@ from paramserver.scheduler import Split
 from paramserver.training import FULL_BATCH, LocalSteps, MicrobatchInfo, RowGradient, StepResult
 from paramserver_kernels.codec import CodecRunner
 from paramserver_kernels.engine.interface import Engine
+from paramserver_kernels.optimizer import OptimizerSpec
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +58,7 @@ class ModelCompute:
         gradient_chunks: Split each microbatch into this many passes, to save device memory.
         splits_to_fit: True if a larger microbatch than the device has room for may take more passes.
         clip: Gradient clipping.
-        local: Settings for local steps, if the run takes them.
+        local: The optimizer of the local steps, if the run takes them.
         pretraining: The layer-wise pretraining schedule.
         class_weights: float32 [classes]; weights the training and validation losses.
         has_second_core: True if another thread may gather examples while the device computes.
@@ -78,7 +79,7 @@ class ModelCompute:
         gradient_chunks: int = 1,
         splits_to_fit: bool = False,
         clip: GradientClip | None = None,
-        local: LocalTraining | None = None,
+        local: OptimizerSpec | None = None,
         pretraining: Pretraining | None = None,
         class_weights: Floats | None = None,
         has_second_core: bool = False,
@@ -120,8 +121,7 @@ class ModelCompute:
         staged_rows = 0
         if local is not None:
             row_bytes = 4 * dataset.features
-            steps = min(local.local_steps, MAX_ENQUEUED_STEPS)
-            staged_rows = min(max_batch * steps, MAX_STAGED_BYTES // row_bytes)
+            staged_rows = min(max_batch * MAX_ENQUEUED_STEPS, MAX_STAGED_BYTES // row_bytes)
         self._x, self._y, self._w = self._buffers(max(self._rows, staged_rows))
 
     def _buffers(self, rows: int) -> tuple[Floats, Labels, Floats]:
@@ -285,18 +285,21 @@ class ModelCompute:
         rows = self._test if split == "test" else self._dataset.validation
         return rows.read(span.start, span.stop, x, y, w)
 
-    def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
-        """Take one local optimizer step for each minibatch.
+    def write_weights(self, start: int, values: Floats) -> None:
+        """Copy ``values`` to the weights of the local steps; see `LocalCompute.write_weights`."""
+        self._learner.write_weights(start, values)
 
-        If there is none, ``out`` is filled with zeros.
-        """
-        if not steps.batches:
-            return self._empty_result(weights, out)
+    def read_weights(self, start: int, out: Floats) -> None:
+        """Copy weights of the local steps to ``out``; see `LocalCompute.read_weights`."""
+        self._learner.read_weights(start, out)
+
+    def train_locally(self, steps: LocalSteps) -> StepResult:
+        """Take one local optimizer step for each minibatch."""
         minibatches = self._minibatches(steps.epoch, steps.batches)
-        return self._learner.local_steps(weights, minibatches, steps.optimizer_steps, out)
+        return self._learner.local_steps(minibatches, steps.optimizer_steps)
 
     def _empty_result(
-        self, weights: Floats | None, out: Floats, accumulation: Accumulation = ALONE
+        self, weights: Floats | None, out: Floats, accumulation: Accumulation
     ) -> StepResult:
         """Produce a gradient of zeros, and return the result of a call that had no examples.
 

@@ -13,7 +13,7 @@ from nodes.builtin.models.execution import Parameters
 from nodes.builtin.worker.accumulation import Accumulation
 from nodes.errors import ModelError
 from paramserver.base import Floats
-from paramserver_kernels.engine.arrays import Array, MappedArray
+from paramserver_kernels.engine.arrays import MappedArray
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops import vectors
 
@@ -136,15 +136,12 @@ class HostVectors:
             # A shift of +0 would turn -0 into +0, and the sum would differ from the host's.
             vectors.affine(self._engine, top, below, shift=-0.0, accumulate=True)
 
-    def download(self, result: Parameters, out: Floats, what: Array | None = None) -> None:
-        """Enqueue the transfer of the device vector ``result`` to the host array ``out``.
-
-        If ``what`` is given, ``out`` receives that device array instead.
-        """
+    def download(self, result: Parameters, out: Floats) -> None:
+        """Enqueue the transfer of the device vector ``result`` to the host array ``out``."""
         if isinstance(result, _MappedParameters):
             result.mapping.to_host()
-        if what is not None or not isinstance(result, _MappedParameters):
-            self._engine.download(result.flat if what is None else what, out)
+        else:
+            self._engine.download(result.flat, out)
 
     def download_ranges(
         self, result: Parameters, out: Floats, parts: Iterable[Spans]

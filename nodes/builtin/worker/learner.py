@@ -31,7 +31,6 @@ from nodes.builtin.worker.options import (
     DEFAULT_POSITION,
     BatchPosition,
     GradientClip,
-    LocalTraining,
 )
 from nodes.builtin.worker.targets import Targets
 from nodes.errors import ModelError
@@ -43,6 +42,7 @@ from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
 from paramserver_kernels.errors import DeviceOutOfMemory
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.ops.random import rng_state
+from paramserver_kernels.optimizer import OptimizerSpec
 
 Minibatch = (
     tuple[Floats, npt.NDArray[Any], BatchPosition]
@@ -83,7 +83,7 @@ class Learner:
         model: The model.
         max_batch: Initial capacity in rows; a larger minibatch reallocates the buffers.
         clip: Gradient clipping, applied to every minibatch.
-        local: Settings for `local_steps`, which requires it.
+        local: The optimizer of `local_steps`, which requires it.
         pretraining: The layer-wise pretraining schedule of the first epochs.
         class_weights: float32 [classes]; the factor of each class in the loss.
         sample_weighted: True if every minibatch comes with sample weights. Otherwise they are ignored.
@@ -99,7 +99,7 @@ class Learner:
         max_batch: int,
         *,
         clip: GradientClip | None = None,
-        local: LocalTraining | None = None,
+        local: OptimizerSpec | None = None,
         pretraining: Pretraining | None = None,
         class_weights: Floats | None = None,
         sample_weighted: bool = False,
@@ -127,10 +127,9 @@ class Learner:
         self._row_bytes = (free - engine.free_memory()) / max_batch
         steps = 1
         if local is not None:
-            steps = min(local.local_steps, MAX_ENQUEUED_STEPS)
+            steps = MAX_ENQUEUED_STEPS
             self._trained = Parameters(model, engine.empty((model.size,)))
-            self._optimizer = LocalOptimizer(engine, local.optimizer, model.size, model.state)
-        self._local = local
+            self._optimizer = LocalOptimizer(engine, local, model.size, model.state)
         self._stats = engine.staging((steps, len(model.heads), 2))
         self._streams = np.zeros((steps, 4), np.int32)
         self._sums = reductions.workspace(engine, model.size)
@@ -246,32 +245,30 @@ class Learner:
         self._engine.wait()
         return StepResult(0, {"loss": 0.0}, accumulation.keep or is_finite(out))
 
+    def write_weights(self, start: int, values: Floats) -> None:
+        """Copy ``values``, float32 [n], to the weights of the local steps, from ``start`` on."""
+        self._engine.upload(self._trained.flat.view(start, values.shape), values)
+        self._engine.wait()
+
+    def read_weights(self, start: int, out: Floats) -> None:
+        """Copy the weights of the local steps from ``start`` on to ``out``, float32 [n]."""
+        self._engine.download(self._trained.flat.view(start, out.shape), out)
+        self._engine.wait()
+
     def local_steps(
-        self,
-        weights: Floats | None,
-        minibatches: Iterable[Minibatch],
-        optimizer_steps: Sequence[OptimizerStep],
-        out: Floats,
+        self, minibatches: Iterable[Minibatch], optimizer_steps: Sequence[OptimizerStep]
     ) -> StepResult:
         """Take one local optimizer step per minibatch, as `LocalCompute.train_locally` describes.
 
         The minibatches' arrays must not change until this call or `wait` returns.
 
         Args:
-            weights: float32 [size], or None if the worker has pulled no new weights.
             minibatches: At least one minibatch.
             optimizer_steps: The hyperparameters for each minibatch.
-            out: float32 [size]; receives what `LocalTraining.mode` selects.
 
         Returns:
-            The metrics summed over all minibatches.
+            The metrics summed over all minibatches. Only the loss is checked to be finite.
         """
-        engine = self._engine
-        local = self._local
-        assert local is not None
-        given = self._host.upload(weights)
-        result = self._host.result(out)
-        current = given
         examples = 0
         slot = 0
         earlier: list[StepStats] = []
@@ -279,17 +276,9 @@ class Learner:
             if slot == len(self._streams):
                 earlier += self._read_stats(slot)
                 slot = 0
-            # Until the end, `result` takes each step's gradient, which saves a vector.
-            examples += self._local_step(current, result, slot, minibatch, optimizer_step)
+            examples += self._local_step(slot, minibatch, optimizer_step)
             slot += 1
-            current = self._trained
-        if local.mode == "delta":
-            factor = examples if local.weighted else 1.0
-            vectors.difference(engine, current.flat, given.flat, result.flat, factor=factor)
-            self._host.download(result, out)
-        else:
-            self._host.download(result, out, current.flat)
-        return self._finish(examples, slot, out, minibatch[2], earlier=earlier)
+        return self._finish(examples, slot, None, minibatch[2], earlier=earlier)
 
     def evaluate(
         self,
@@ -337,9 +326,8 @@ class Learner:
             for epoch in begins:
                 self._enqueue_gradient(weights, 1, 0, gradient, BatchPosition(0, epoch, 0))
             self._enqueue_square_sum(gradient)
-            if self._local is not None or not self._engine.zero_copy:
+            if not self._engine.zero_copy:
                 vectors.fill(self._engine, gradient.flat, 0.0)
-                vectors.difference(self._engine, weights.flat, weights.flat, gradient.flat)
                 vectors.affine(self._engine, gradient.flat, gradient.flat)
 
     def _gradient_vectors(
@@ -411,27 +399,21 @@ class Learner:
             transfers.gradient_ready(start, stop)
         next(replays)()  # the sum of squares
 
-    def _local_step(
-        self,
-        current: Parameters,
-        gradient: Parameters,
-        step: int,
-        minibatch: Minibatch,
-        optimizer_step: OptimizerStep,
-    ) -> int:
-        """Enqueue one local step from the weights ``current``, and return its number of examples.
+    def _local_step(self, step: int, minibatch: Minibatch, optimizer_step: OptimizerStep) -> int:
+        """Enqueue one local step, and return its number of examples.
 
-        The step computes the minibatch's gradient, and writes the updated weights to ``_trained``.
         ``step`` is its slot for metrics and random numbers.
         """
+        weights = self._trained
+        gradient = self._host.stack_vector(0)
         x, y, position = minibatch[:3]
         rows = self._load(x, y, minibatch[3] if len(minibatch) == 4 else None)
         stage = self._stage_at(position)
         self._seed_rng(step, position)
         stage_key = self._pretrainer.replay_key(stage, position.microbatch)
         self._replay(
-            ("local", stage_key, rows, step, id(current), id(gradient)),
-            lambda: self._enqueue_gradient(current, rows, step, gradient, position),
+            ("local", stage_key, rows, step),
+            lambda: self._enqueue_gradient(weights, rows, step, gradient, position),
         )
         trainable = None
         if self._pretraining is not None:
@@ -439,14 +421,7 @@ class Learner:
         if optimizer_step.number == 1:
             self._optimizer.reset()
         self._optimizer(
-            current.flat,
-            self._trained.flat,
-            gradient.flat,
-            scale=1.0 / rows,
-            rate=optimizer_step.rate,
-            step=optimizer_step.number,
-            momentum=optimizer_step.momentum,
-            trainable=trainable,
+            weights.flat, gradient.flat, optimizer_step, scale=1.0 / rows, trainable=trainable
         )
         return rows
 

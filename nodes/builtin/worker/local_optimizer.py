@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from paramserver.training import OptimizerStep
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops import vectors
@@ -33,30 +34,33 @@ class LocalOptimizer:
     def __call__(
         self,
         vector: Array,
-        out: Array,
         gradient: Array,
+        step: OptimizerStep,
         *,
         scale: float,
-        rate: float,
-        step: int,
-        momentum: float | None,
         trainable: Sequence[tuple[int, int]] | None = None,
     ) -> None:
-        """Enqueue one optimizer step, which reads the weights ``vector`` and writes ``out``.
+        """Enqueue one optimizer step, which updates the weights ``vector`` in place.
 
-        If ``trainable`` is given, the optimizer updates only these (start, stop) ranges, and the other
-        weights are copied unchanged.
+        If ``trainable`` is given, the optimizer updates only these (start, stop) ranges.
         """
 
         def parts(start: int, stop: int, *arrays: Array) -> list[Array]:
             return [array.view(start, (stop - start,)) for array in arrays]
 
         if self._subtract is not None:
-            old, new, update = parts(self._weights, vector.size, vector, out, gradient)
-            self._subtract(old, new, update, [], scale=scale, rate=1.0, step=1)
-        spans = trainable if trainable is not None else [(0, self._weights)]
-        if sum(stop - start for start, stop in spans) < self._weights:
-            vectors.affine(self._engine, *parts(0, self._weights, vector, out))
-        for start, stop in spans:
-            old, new, grad, *state = parts(start, stop, vector, out, gradient, *self._state)
-            self._apply(old, new, grad, state, scale=scale, rate=rate, step=step, momentum=momentum)
+            values, update = parts(self._weights, vector.size, vector, gradient)
+            self._subtract(values, values, update, [], scale=scale, rate=1.0, step=1)
+        for start, stop in trainable if trainable is not None else [(0, self._weights)]:
+            values, grad, *state = parts(start, stop, vector, gradient, *self._state)
+            self._apply(
+                values,
+                values,
+                grad,
+                state,
+                scale=scale,
+                rate=step.rate,
+                step=step.number,
+                momentum=step.momentum,
+                decay_rate=step.decay_rate,
+            )

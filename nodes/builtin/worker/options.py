@@ -5,9 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paramserver.config import Mode
 from paramserver.training import FULL_BATCH, MicrobatchInfo
-from paramserver_kernels.optimizer import OptimizerSpec
 
 
 class BatchPosition(NamedTuple):
@@ -44,21 +42,3 @@ class GradientClip:
 
     value: float | None = None
     norm: float | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class LocalTraining:
-    """The settings of the local steps that a worker takes between two pushes.
-
-    Attributes:
-        optimizer: The optimizer of the local steps.
-        local_steps: The steps per call for which buffers are sized. A call may have more.
-        mode: The training mode, which determines what the local steps produce for the push; see
-            `paramserver.training.task.LocalCompute.train_locally`.
-        weighted: Multiply the result of the mode "delta" by the number of examples.
-    """
-
-    optimizer: OptimizerSpec
-    local_steps: int
-    mode: Mode = "delta"
-    weighted: bool = False

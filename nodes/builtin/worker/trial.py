@@ -248,7 +248,7 @@ def _kernel_checks(recipe: Recipe) -> list[str]:
     if train.clip_value is not None or train.clip_norm is not None:
         names += "clip_value", "clip_norm"
     if recipe.mode != "gradient":
-        names += "difference", *(name for name in verify.CHECKS if name.startswith("optimizer "))
+        names += [name for name in verify.CHECKS if name.startswith("optimizer ")]
     if recipe.pretrain.method is not None:
         names += PRETRAINING_CHECKS
     return names

@@ -82,5 +82,5 @@ class AdapterRun(TorchRun):
         return self._evaluate(data, function, sends_all=False)
 
     def synchronize(self) -> None:
-        """In DiLoCo, give all workers the same model, before the library evaluates or saves it."""
-        self._end_round()
+        """Give workers with local steps one model, before the library evaluates or saves it."""
+        self._merge(in_step=self._context.in_step)

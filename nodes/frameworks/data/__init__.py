@@ -10,7 +10,14 @@ imports no framework; `nodes.frameworks.torch.loading` adds PyTorch's ``DataLoad
 """
 
 from nodes.frameworks.data.accumulation import AccumulatingSource
-from nodes.frameworks.data.batches import Part, StepExamples, Uncollated, copy_batch, split_batch
+from nodes.frameworks.data.batches import (
+    MIN_MIXED_ROWS,
+    Part,
+    StepExamples,
+    Uncollated,
+    copy_batch,
+    split_batch,
+)
 from nodes.frameworks.data.probes import BatchSummary, children, probe_repeated, summarize
 from nodes.frameworks.data.sources import (
     OTHER_EXAMPLES_CAUSES,
@@ -22,6 +29,7 @@ from nodes.frameworks.data.sources import (
 )
 
 __all__ = [
+    "MIN_MIXED_ROWS",
     "OTHER_EXAMPLES_CAUSES",
     "AccumulatingSource",
     "BatchSource",

@@ -32,7 +32,7 @@ class JoinedBatches:
         for batch in self._batches:
             if part.start < batch.count:
                 break
-            part = part._replace(start=part.start - batch.count, stop=part.stop - batch.count)
+            part = part.shifted(-batch.count)
         assert part.stop <= batch.count
         return batch.load(part)
 

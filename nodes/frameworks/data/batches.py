@@ -13,11 +13,18 @@ import enum
 import numbers
 import os
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from functools import lru_cache, partial
 from typing import Any, NamedTuple, Protocol
 
-from nodes.frameworks.data.probes import BatchSummary, children, summarize
-from nodes.frameworks.state import Framework, Generators
+import numpy as np
+import numpy.typing as npt
 
+from nodes.frameworks.data.probes import BatchSummary, children, summarize
+from nodes.frameworks.state import NUMPY, Framework, Generators
+from paramserver.base import Span
+
+MIN_MIXED_ROWS = 4
+"""The fewest rows of which all neighbors can be separated."""
 _SCALARS = (str, bytes, numbers.Number, enum.Enum, os.PathLike, type(None))
 
 
@@ -26,12 +33,48 @@ class Part(NamedTuple):
 
     A loader first draws and drops the ``lead`` examples before them. They then get the augmentation
     that they would have in a part that begins so much earlier.
+
+    If ``mixed`` is set, those rows of the batch are first shuffled, by a permutation that depends only
+    on their number. The part then has the rows that land in ``[start, stop)``, in their original order,
+    so that a batch which is sorted by length stays sorted.
     """
 
     start: int
     stop: int
     seed: int
     lead: int = 0
+    mixed: Span | None = None
+
+    def shifted(self, offset: int) -> Part:
+        """Return the same examples, for a batch whose rows are numbered ``offset`` higher."""
+        mixed = self.mixed and Span(self.mixed.start + offset, self.mixed.stop + offset)
+        return self._replace(start=self.start + offset, stop=self.stop + offset, mixed=mixed)
+
+    def take(self, column: Any, framework: Framework = NUMPY) -> Any:
+        """Return this part's rows of a list, a tuple or an array."""
+        if self.mixed is None:
+            return column[self.start : self.stop]
+        first = self.mixed.start
+        rows = first + np.sort(
+            _permutation(len(self.mixed))[self.start - first : self.stop - first]
+        )
+        if isinstance(column, list | tuple):
+            return type(column)(column[row] for row in rows)
+        return framework.take_rows(column, rows)
+
+
+@lru_cache(maxsize=16)
+def _permutation(size: int) -> npt.NDArray[np.int64]:
+    """Return the fixed order of mixed rows. A RandomState gives the same one in any NumPy.
+
+    No two neighbors stay together, or the split check of a few rows could miss a loss of pairs. About
+    one permutation in seven is like that, if there are at least `MIN_MIXED_ROWS`.
+    """
+    random = np.random.RandomState(0)
+    while True:
+        order = random.permutation(size)
+        if size < MIN_MIXED_ROWS or (np.abs(np.diff(order)) > 1).all():
+            return order
 
 
 class StepExamples(Protocol):
@@ -88,7 +131,7 @@ class _Listed:
 
     def load(self, part: Part) -> Any:
         # A collator may change its examples, and an example may be loaded again.
-        examples = copy_batch(self._batch.examples[part.start : part.stop], self._framework)
+        examples = copy_batch(part.take(self._batch.examples), self._framework)
         with Generators(self._framework).seeded(part.seed):
             return self._batch.collate(examples)
 
@@ -134,7 +177,7 @@ class _Collated:
     def load(self, part: Part) -> Any:
         if part.stop - part.start == self.count:
             return copy_batch(self._batch, self._framework)
-        rows = _map_columns(self._batch, lambda column: column[part.start : part.stop], top=True)
+        rows = _map_columns(self._batch, partial(part.take, framework=self._framework), top=True)
         return copy_batch(rows, self._framework)
 
 

@@ -371,10 +371,11 @@ class ScriptSession(Session[ScriptPlan]):
         plan = ScriptPlan(
             task,
             run,
-            config.checkpoint.every,
+            config.checkpoint.interval,
             config.checkpoint.keep,
             cluster_options=self._resume_options(),
             script=tuple(self._script),
+            adapts_interval=config.checkpoint.every is None,
         )
         if checkpoint is not None:
             stored = stored_script_config(checkpoint)

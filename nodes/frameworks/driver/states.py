@@ -272,7 +272,8 @@ class StateService(FileStore):
                 folder.mkdir()
                 state.file.path.rename(folder / STATE_FILE)
             self._drop(message.name)
-            await driver.commit_state(folder / STATE_FILE, state.info.step, message.outcome)
+            file = folder / STATE_FILE
+            await driver.commit_state(file, state.info.step, message.outcome, message.stall)
             garbage = self._checkpoint
             self._checkpoint = folder
         finally:

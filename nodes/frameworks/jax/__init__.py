@@ -6,6 +6,7 @@ imports neither optax nor Flax: their objects are pytrees, and it knows Flax NNX
 - `run` has `prepare` and `JaxRun`, which the script calls. Start reading there.
 - `backend` gives the run access to the script's models and optimizers.
 - `gradients` adds up the gradients of a step's microbatches.
+- `arrays` computes the exchanges of local steps.
 - `variables` combines what the microbatches do to batch statistics, metrics and random streams.
 - `statistics` lets batch statistics travel as a sum.
 - `noise` turns off random numbers and batch statistics in the probes of a check.

@@ -6,13 +6,14 @@ import contextlib
 import os
 import re
 from collections import Counter
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
 from nodes.frameworks.description import Description, explain_idle_gpu
+from nodes.frameworks.jax.arrays import JaxArrays, JaxHostArrays
 from nodes.frameworks.jax.gradients import JaxGradients, Structure
 from nodes.frameworks.jax.noise import running_statistics
 from nodes.frameworks.jax.state import (
@@ -25,6 +26,7 @@ from nodes.frameworks.jax.state import (
 )
 from nodes.frameworks.jax.variables import Changes
 from nodes.frameworks.loop import (
+    DeviceArrays,
     FrameworkBackend,
     Microbatch,
     ModelTensors,
@@ -143,7 +145,7 @@ class JaxBackend(FrameworkBackend):
         return self.collecting
 
     def tensors(self) -> ModelTensors:
-        """Return the parameters and the other variables that DiLoCo synchronizes."""
+        """Return the parameters and the other variables that local steps average."""
         trained = {id(one) for one in self._parameters().values()}
         tensors = ModelTensors()
         if not trained:
@@ -155,7 +157,7 @@ class JaxBackend(FrameworkBackend):
             if not JAX.is_tensor(value) or is_kind(leaf, "OptState", "RngState"):
                 continue
             if is_kind(leaf, "Param") or re.match(r"run\.state\.(\w+\.)?params\b", name):
-                tensors[name] = value, "trained" if id(value) in trained else "averaged"
+                tensors[name] = value, "trained" if id(value) in trained else "parameter"
             elif is_variable(leaf) or "batch_stats" in name.split("."):
                 tensors[name] = value, "buffer"
         return tensors
@@ -169,16 +171,34 @@ class JaxBackend(FrameworkBackend):
                 yield name, value_of(leaf)
 
     def assign(self, name: str, tensor: Any, values: Any) -> None:
-        """Replace an array in its NNX variable, or in ``run.state``."""
-        new = JAX.from_bytes(JAX.to_bytes(values), JAX.layout(tensor), tensor)
-        leaf = named_leaves(self._tree)[name]
-        if is_variable(leaf):
-            leaf.set_raw_value(new)
-            return
-        key = name.split(".")[2]
-        old = self._state[key]
-        leaves = named_leaves({"run.state": {key: old}}) | {name: new}
-        self._state[key] = jax.tree.unflatten(jax.tree.structure(old, is_variable), leaves.values())
+        """Replace one array with a copy of ``values``."""
+        self.replace({name: JAX.from_bytes(JAX.to_bytes(values), JAX.layout(tensor), tensor)})
+
+    def replace(self, tensors: Mapping[str, Any]) -> None:
+        """Replace arrays in their NNX variables, or in ``run.state``."""
+        leaves = named_leaves(self._tree)
+        bare = {name: new for name, new in tensors.items() if not is_variable(leaves[name])}
+        for name in tensors.keys() - bare.keys():
+            leaves[name].set_raw_value(tensors[name])
+        for key in {name.split(".")[2] for name in bare}:
+            old = self._state[key]
+            own = named_leaves({"run.state": {key: old}})
+            new = [bare.get(name, leaf) for name, leaf in own.items()]
+            self._state[key] = jax.tree.unflatten(jax.tree.structure(old, is_variable), new)
+
+    def arrays(self, *, on_host: bool) -> DeviceArrays:
+        """See `FrameworkBackend.arrays`."""
+        return JaxHostArrays() if on_host else JaxArrays()
+
+    def describe_rate_factor(self, factor: float) -> str:
+        """Advise the factor if there is a state of Optax's Adam, whose rate the run cannot change."""
+        nodes = named_leaves(self._tree, lambda node: is_kind(node, "ScaleByAdamState")).values()
+        if not any(is_kind(node, "ScaleByAdamState") for node in nodes):
+            return ""
+        return (
+            "each worker's gradient is noisier than the whole batch's, so Adam learns more with "
+            f"{factor:.2g} times the learning rate that suits one process; the run cannot set it in JAX"
+        )
 
     def end_step(self) -> None:
         """Release the step's gradient."""

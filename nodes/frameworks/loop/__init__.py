@@ -15,9 +15,11 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 - `reading` opens a loop's data at the right batch.
 - `newcomer` gets a worker ready while the others train, and `pace` tells whether it can catch up.
 - `workers` passes values between the workers, and `main_worker` passes on the main one's decisions.
-- `rounds/` has DiLoCo, in which the workers take local steps, and average their changes in rounds.
+- `local_steps/` lets each worker step on its own, and averages their weights meanwhile.
+- `arrays` has the operations with which it computes on the model's device.
 """
 
+from nodes.frameworks.loop.arrays import DeviceArrays
 from nodes.frameworks.loop.backend import AdapterOptions, FrameworkBackend, ModelTensors
 from nodes.frameworks.loop.checks.comparison import Precision
 from nodes.frameworks.loop.run import Run, check_sizes
@@ -27,6 +29,7 @@ from nodes.frameworks.loop.step.sums import Gradients, Microbatch, SubtreeAccumu
 __all__ = [
     "AdapterOptions",
     "Batch",
+    "DeviceArrays",
     "FrameworkBackend",
     "Gradients",
     "Microbatch",

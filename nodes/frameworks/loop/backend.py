@@ -10,17 +10,14 @@ from typing import Any, Literal
 
 from nodes.frameworks.data import BatchSource, Predict, open_source
 from nodes.frameworks.description import Description
+from nodes.frameworks.loop.arrays import DeviceArrays
 from nodes.frameworks.loop.step.scaling import LossScaling
 from nodes.frameworks.loop.step.sums import Gradients, Microbatch
 from nodes.frameworks.memory import host_memory_use
 from nodes.frameworks.state import Framework, Generators, is_generator
 
-TensorRole = Literal["trained", "averaged", "buffer"]
-"""How DiLoCo merges a tensor at the end of a round.
-
-A "trained" tensor is updated by the outer optimizer. The other two kinds take the workers' mean, and
-a "buffer" is never compressed.
-"""
+TensorRole = Literal["trained", "parameter", "buffer"]
+"""What a tensor is: a parameter that is being trained, any other parameter, or a buffer."""
 ModelTensors = dict[str, tuple[Any, TensorRole]]
 
 
@@ -81,9 +78,11 @@ class FrameworkBackend(ABC):
         scaling: The script's loss scale.
         last_layer_arrays: How many of a gradient's first arrays belong to the model's last layer, as
             far as the framework's order of parameters tells that.
+        rate_factor: The factor by which the steps of Adam and its relatives should be lengthened.
     """
 
     last_layer_arrays = 0
+    rate_factor = 1.0
 
     def __init__(
         self, framework: Framework, objects: Sequence[object], description: Description
@@ -179,15 +178,26 @@ class FrameworkBackend(ABC):
         """Yield the names of the trained parameters that contain NaN or infinity."""
         return iter(())
 
-    # DiLoCo
+    # Local steps
 
     @abstractmethod
     def tensors(self) -> ModelTensors:
-        """Return the parameters and buffers that DiLoCo synchronizes, in a fixed order."""
+        """Return the parameters and buffers that local steps average, in a fixed order."""
 
     @abstractmethod
     def assign(self, name: str, tensor: Any, values: Any) -> None:
         """Give one of the `tensors` the values of a NumPy array."""
+
+    def arrays(self, *, on_host: bool) -> DeviceArrays:
+        """Return the operations on the model's device or, with ``on_host``, on the host."""
+        return DeviceArrays()
+
+    def replace(self, tensors: Mapping[str, Any]) -> None:  # noqa: B027 (overriding it is optional)
+        """Put the results of `DeviceArrays.write` in the place of the `tensors` with their names."""
+
+    def describe_rate_factor(self, factor: float) -> str:
+        """Return what the user should know about a `rate_factor`, or "" if no optimizer needs one."""
+        return ""
 
     def optimizer_state(self, parameter: Any) -> Iterable[tuple[str, Any]]:
         """Yield the name and value of each tensor that an optimizer may keep for one of `tensors`."""

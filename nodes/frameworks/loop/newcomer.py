@@ -86,7 +86,7 @@ class Newcomer:
         """Return False if the members' loop over steps is about to end, judging by their speed."""
         script = self._script
         length = script.saved["length"] or END
-        margin = MIN_BOUNDARIES_LEFT * script.local_steps
+        margin = MIN_BOUNDARIES_LEFT * script.boundary_interval
         if script.saved["place"] == "loop_end" or self._has_left_loop:
             return False
         cursor = self._joining.cursor

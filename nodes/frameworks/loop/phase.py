@@ -28,12 +28,13 @@ class LoopHistory:
         repeat_checks: The executions of the loop that have had the repeat check. The first loop of
             a step has the number 0, and a helper function may run the same loop again as number 1.
         split_checks: Those that have had the split check.
+        order_checks: Those that have had it with mixed rows too.
         second_checks: For those that have passed it only once, the step from which it is due again.
         first_split: The first step in which the loop has split a batch, if it has. It counts the steps
             of the whole run, as the names of checkpoints do.
         warned: The kinds of warning that have been logged about the loop.
         assumption: What the split check has taken the loss to be, until the user has been told.
-        metrics: In DiLoCo, the workers' mean metrics over the last round, once there are any.
+        metrics: With local steps, the workers' latest mean of each metric, for each execution.
     """
 
     calls: int = 0
@@ -42,11 +43,12 @@ class LoopHistory:
     unit: float = 1.0
     repeat_checks: list[int] = field(default_factory=list)
     split_checks: list[int] = field(default_factory=list)
+    order_checks: list[int] = field(default_factory=list)
     second_checks: dict[int, int] = field(default_factory=dict)
     first_split: int | None = None
     warned: list[str] = field(default_factory=list)
     assumption: str = ""
-    metrics: dict[str, float] | None = None
+    metrics: dict[int, dict[str, float]] = field(default_factory=dict)
 
 
 @dataclass
@@ -59,10 +61,13 @@ class PhaseState:
         seed: The root of `derive_seed`.
         seeds: The roots of the global generators' seeds; see `Script.seed`.
         step: The number of finished steps.
-        local_steps: The number of steps from one boundary to the next, which is 1 except in DiLoCo.
+        boundary_interval: The steps from one chance for a boundary to the next. It exceeds 1 only with
+            local steps, if an exchange lasts several steps.
         loops: The history of each loop over microbatches, by its place in the script.
         whole_batches: True if each batch is one microbatch, since one of them could not be split.
         has_failed_split_check: True if a failed split check keeps the batches whole.
+        mixes_rows: With local steps, True if each worker gets rows from all over a batch, and False if
+            the loss needs their order. It is None until a split check has shown which.
         has_size_limits: True if a worker has had a ``max_microbatch_size`` with fixed microbatches.
         statistics_until: The step before which the model counts as using batch statistics, or None
             until a loop over microbatches has shown whether it does.
@@ -74,10 +79,11 @@ class PhaseState:
     seed: int
     seeds: Seeds
     step: int = 0
-    local_steps: int = 1
+    boundary_interval: int = 1
     loops: dict[str, LoopHistory] = field(default_factory=dict)
     whole_batches: bool = False
     has_failed_split_check: bool = False
+    mixes_rows: bool | None = None
     has_size_limits: bool = False
     statistics_until: int | None = None
     shares_statistics: bool = False

@@ -78,7 +78,7 @@ class DataReader:
             counts = [count] * splitter.accumulate
             spans = splitter.spans(counts)
             return [
-                Part(part.start - offset, part.stop - offset, part.seed)
+                part.shifted(-offset)
                 for i in context.script.group.share(len(spans))
                 for part in splitter.pieces(step, spans[i], counts)
                 if offset <= part.start < offset + count

@@ -22,10 +22,10 @@ from nodes.frameworks.group import Place
 from nodes.frameworks.loop.backend import AdapterOptions, FrameworkBackend
 from nodes.frameworks.loop.checks.drift import is_due
 from nodes.frameworks.loop.evaluation import SharedEvaluation
+from nodes.frameworks.loop.local_steps import LocalSgd
 from nodes.frameworks.loop.newcomer import Newcomer
 from nodes.frameworks.loop.position import END, Loop
 from nodes.frameworks.loop.reading import DataReader
-from nodes.frameworks.loop.rounds import LocalRounds, OuterOptimizer
 from nodes.frameworks.loop.script import Script, script_of
 from nodes.frameworks.loop.step.batch import Batch
 from nodes.frameworks.loop.step.context import StepContext
@@ -122,14 +122,10 @@ class Run:
         max_microbatch_size: int | None = None,
     ) -> None:
         script = script_of(backend.framework)
-        objects = list(backend.objects)
-        outer = None
         if script.takes_local_steps:
-            backend.tensors()  # which refuses what DiLoCo cannot train
-            outer = OuterOptimizer(script.settings.diloco)
-            objects.append(outer)
+            backend.tensors()  # which refuses what local steps cannot train
         script.scaling = backend.scaling
-        phase = script.prepare(objects, backend.description, seed)
+        phase = script.prepare(backend.objects, backend.description, seed)
         splitter = StepSplitter(
             script,
             phase,
@@ -139,7 +135,7 @@ class Run:
         )
         self._script = script
         self._context = StepContext(script, backend, options, phase, splitter)
-        self._rounds = LocalRounds(self._context, outer) if outer else None
+        self._local_steps = LocalSgd(self._context) if script.takes_local_steps else None
         self._evaluation = SharedEvaluation(script)
         self._reader = DataReader(self._context)
         self._epochs_left = 1
@@ -242,7 +238,7 @@ class Run:
         if not self._context.in_step:
             raise UserError("call run.split() in a loop such as `for step in run.steps(1000):`")
         examples = split_batch(batch, self._script.framework)
-        return Batch(self._context, examples, self._rounds, compares_content=True)
+        return Batch(self._context, examples, self._local_steps, compares_content=True)
 
     def broadcast(self, value: T) -> T:
         """Return a copy of the main worker's value in every worker. All of them must call this method.
@@ -304,11 +300,11 @@ class Run:
         output is too large for its part of a collective.
         """
         self._context.require_whole_step("run.evaluate()")
-        self._end_round()
+        self._merge(in_step=self._context.in_step)
         script = self._script
         indices = range(0)
         is_shared = True
-        if not self._rounds:  # a score must not mix two models
+        if not self._local_steps:  # a score must not mix two models
             script.compare(always=len(script.loops) == 1)
             script.share_statistics()  # even if that check was skipped to save time
         limit = EVALUATED_PER_MICROBATCH * script.group.microbatches
@@ -363,7 +359,7 @@ class Run:
             if script.joining is not None and loop.index != END:
                 Newcomer(script, script.joining, loop).choose_epoch()
             while loop.index < len(values):
-                self._end_round()
+                self._merge()
                 self._enter(loop, "epoch_start")
                 script.mark((*loop.position, loop.index), opens_epoch=True)
                 script.seed(script.iteration)
@@ -376,7 +372,7 @@ class Run:
                     script.main.note_hidden_code()
                     self._end_epoch()
                 self._context.require_whole_step("the next epoch")
-                self._end_round()
+                self._merge()
                 script.main.share_state()
                 script.advance(loop)
             if script.is_catching_up and loop.index != END:  # a finished run is resumed
@@ -390,7 +386,7 @@ class Run:
         first = 0
         self._context.require_whole_step("run.steps()")
         self._context.splitter.accumulate = accumulate
-        self._end_round()
+        self._merge()
         if isinstance(data, range):
             data, first = _extend_to_zero(data[start:])
             start = 0
@@ -400,9 +396,9 @@ class Run:
                 return
             if script.rehearsal is not None:
                 loop.stop = script.rehearsal.cut(loop.position, first + start, "steps")
-            # A loop of one step has no other boundary, and DiLoCo's last loop may have had none.
+            # A loop of one step has no other boundary, and local steps may have left out the others.
             is_short = self._is_near_end(_count_steps(data, accumulate), first + start)
-            if script.is_catching_up or self._rounds or is_short:
+            if script.is_catching_up or self._local_steps or is_short:
                 self._enter(loop, "loop_end" if is_short else "step")
             if loop.index:  # the run's position counts, not that of the script's own checkpoint
                 start = 0
@@ -416,16 +412,20 @@ class Run:
                 try:
                     yield from self._take_steps(loop, loop.source, until)
                 except GeneratorExit:  # the script has left the loop, with `break` or an exception
-                    if self._rounds and not self._context.in_microbatches and loop in script.loops:
-                        self._rounds.synchronize_quietly()
+                    if (
+                        self._local_steps
+                        and not self._context.in_microbatches
+                        and loop in script.loops
+                    ):
+                        self._local_steps.merge_quietly()
                     if len(loop.position) == 1 and loop in script.loops:
                         self._end_epoch()
                     raise
-            self._end_round()
+            self._merge()
             loop.can_grow = isinstance(data, range)
             if len(loop.position) == 1:
                 self._end_epoch()
-            if not self._rounds:
+            if not self._local_steps:
                 script.compare(always=self._epochs_left == 1)
             if len(loop.position) == 1:
                 script.main.share_state()
@@ -466,24 +466,25 @@ class Run:
             self._context.begin_step()
             script.main.begin_step()
             script.seed(script.iteration)
-            if self._rounds:
-                self._rounds.begin_step()
+            if self._local_steps:
+                self._local_steps.begin_step()
             compares = not loop.index or self.step % COMPARE_DATA_EVERY == 0
             try:
                 if isinstance(drawn, int):
                     yield drawn
                 else:
-                    yield Batch(self._context, drawn, self._rounds, compares_content=compares)
+                    yield Batch(self._context, drawn, self._local_steps, compares_content=compares)
             finally:
                 script.main.end_step()
                 self._end_step()
             self._context.require_whole_step("the next step")
             script.advance(loop)
             self._check_after_step()
-            if self._rounds:
-                if not (self._rounds.is_due or loop.index == loop.length):
+            if self._local_steps:
+                is_end = loop.index == loop.length or self._is_near_end(loop.length, loop.index)
+                if not (is_end or until() or self._local_steps.end_step()):
                     continue
-                self._end_round()
+                self._merge()
                 script.main.share_state()
             self._pass_boundary(loop, until, time.monotonic() - started)
 
@@ -512,16 +513,16 @@ class Run:
         """Return True if the boundary before step ``index`` is the last one in its loop."""
         if length is None or self._context.options.saves_after_last_step:
             return False
-        return 0 < length - index <= self._context.phase.local_steps
+        return length - index == 1
 
     def _check_after_step(self) -> None:
         """Compare the workers' state if that is due, and admit the newcomers that are still here."""
         script = self._script
         admits = self._context.passes > 0 and script.has_newcomers
-        if not self._rounds and (admits or is_due(self.step)):  # DiLoCo compares in its rounds
+        if not self._local_steps and (admits or is_due(self.step)):
             script.compare(always=admits)
             script.main.share_state()
-        elif not self._rounds:
+        elif not self._local_steps:
             script.main.step_barrier()
         if admits:
             script.admit()
@@ -536,16 +537,14 @@ class Run:
                 if name == "loss" or math.isfinite(value):
                     weight = summary.weights.get(name, summary.examples)
                     add_metrics(progress.epoch_sums, {name: value}, weight)
-            if self._rounds:
-                summary = summary._replace(local=self._rounds.pop_work())
+            if self._local_steps:
+                summary = summary._replace(local=self._local_steps.pop_work())
             self._script.group.report_step(summary)
 
-    def _end_round(self) -> None:
-        """In DiLoCo, give all workers the same model. The rest of a step belongs to the next round."""
-        if self._rounds:
-            self._rounds.synchronize()
-            if self._context.in_step:
-                self._rounds.reopen()
+    def _merge(self, *, in_step: bool = False) -> None:
+        """With local steps, give all workers the same model; see `LocalSgd.merge`."""
+        if self._local_steps:
+            self._local_steps.merge(in_step=in_step)
 
     def _end_epoch(self) -> None:
         if self._context.in_microbatches:  # the script has failed, and the others finish the epoch

@@ -98,7 +98,7 @@ class Script:
         rehearsal: The group, if ``paramserver check`` has started the run.
         settings: The run's settings, or None without a run.
         warn_only: See `ScriptConfig.warn_only`.
-        takes_local_steps: True if the run trains with DiLoCo.
+        takes_local_steps: True if each worker steps on its own share of the batch.
         loops: The open loops, outermost first, after one entry for the script itself.
         skipped_steps: The number of steps that the run had taken when this worker joined.
         planned_steps: The number of steps at which the current loops will end, if that is known.
@@ -108,6 +108,7 @@ class Script:
         saved: The boundary of the last state or preview that this worker has got.
         saved_source: The position in the data at which this worker has joined, until it is there.
         check_state: A weak reference to a method that raises an error if the state must not be saved.
+        deferred_error: An error that arose where it could not be raised, as after a ``break``.
         before_save: Brings what is not in the state, such as sparse tables, to the state's step.
     """
 
@@ -144,6 +145,7 @@ class Script:
         self.scaling = LossScaling()
         self.saved_source: Any = None
         self.check_state: Callable[[], Callable[[], None] | None] = lambda: None
+        self.deferred_error: BaseException | None = None
         self.before_save: Callable[[], None] = lambda: None
 
     @property
@@ -167,9 +169,10 @@ class Script:
         return self._position is not None
 
     @property
-    def local_steps(self) -> int:
-        """See `PhaseState.local_steps`."""
-        return self.progress.phases[self._phase_position].local_steps
+    def boundary_interval(self) -> int:
+        """See `PhaseState.boundary_interval`."""
+        phase = self.progress.phases[self._phase_position]
+        return phase.boundary_interval if self.takes_local_steps else 1
 
     def report_length(self, steps: int | None, epochs: int | None) -> None:
         """See `Group.report_length`."""
@@ -215,8 +218,6 @@ class Script:
         phases = self.progress.phases
         if not self.is_catching_up:
             phase = PhaseState(seed, self.generators.new_seeds())
-            if self.takes_local_steps:
-                phase.local_steps = self.settings.train.first_local_steps
             if not is_first and not self.is_local:
                 phase = self.main.begin_phase(phase)
             phases[position] = phase
@@ -591,7 +592,7 @@ class Script:
             if may_switch and self.group.must_switch:
                 self.main.switch()
             self.group.boundary(self._save, checkpoint=checkpoint, place=place)
-            # The plan that was just adopted may have spares, for which a whole round would wait. A
+            # The plan that was just adopted may have spares, for which the next steps would wait. A
             # newcomer arrives only once at this boundary, so it could not take part in their switch.
             is_urgent = self.takes_local_steps and not self.has_newcomers
             if may_switch and self.group.must_switch and is_urgent:
@@ -605,7 +606,7 @@ class Script:
 
         That step may need several more tries. With a checkpoint here, those repeat no earlier step.
         """
-        stride = self.local_steps
+        stride = self.boundary_interval
         # After the last boundary of a loop, the next checkpoint follows the next loop's first step.
         reach = {"step": stride, "loop_end": 2 * stride}.get(place, 0)
         return self.memory.has_run_out(range(self.progress.steps, self.progress.steps + reach))
@@ -651,10 +652,16 @@ class Script:
         if advice:
             log.warning(f"the script may not continue as it would have without the resume{advice}")
 
+    def raise_deferred_error(self) -> None:
+        """Raise `deferred_error`, if there is one."""
+        if self.deferred_error is not None:
+            raise self.deferred_error
+
     def _save(self, path: Path, *, preview: bool = False) -> None:
         if self.is_catching_up:
             raise UserError("the script has ended before the loop in which its state was saved")
         if not preview:
+            self.raise_deferred_error()
             check = self.check_state()
             if check is not None:
                 check()

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, TypeVar
 
 from nodes.errors import NotAdmitted
 from nodes.frameworks.group import Collective, Group, Total
 from nodes.frameworks.state import Framework, decode, encode
 from paramserver.base import Span
 from paramserver.errors import UserError
+
+T = TypeVar("T")
 
 PIECE_BYTES = 16 << 20
 """The most bytes of a value in one collective."""
@@ -19,9 +21,14 @@ NEWCOMER = sys.maxsize
 
 
 def next_work(collective: Collective) -> Span | Total:
-    """Call `Collective.next`. If the workers' scripts have diverged, add advice to the error."""
+    """Call `Collective.next`; see `advise_on_divergence`."""
+    return advise_on_divergence(collective.next)
+
+
+def advise_on_divergence(wait: Callable[[], T]) -> T:
+    """Wait for a collective. If the workers' scripts have diverged, add advice to the error."""
     try:
-        return collective.next()
+        return wait()
     except UserError as error:
         raise UserError(
             f"{error}. Load the same data, and branch or leave a loop only on batch.loss, "

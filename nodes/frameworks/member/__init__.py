@@ -9,6 +9,7 @@
 - `main_role` and `skipped` find the steps whose work was lost with a main worker.
 - `layout` divides a collective into chunks, and its parts among the workers.
 - `collective` sends one collective's arrays to the shards, and receives their totals.
+- `background` is a collective that goes on while the script trains.
 - `totals` stores those totals, and limits the chunks that are in flight.
 - `rows` reads and updates the run's sparse tables.
 - `costs` measures the time that a step takes besides its microbatches.

@@ -59,6 +59,7 @@ from paramserver.shard import (
     decode_total,
     decompress,
     encode_sums,
+    padded_size,
     payload_size,
     round_into,
     total_room,
@@ -78,7 +79,7 @@ from paramserver.shard.reducer.messages import (
     unframe,
 )
 from paramserver.training import TRANSIENT_ERRORS, Pacing, bytes_in_flight
-from paramserver_kernels.codec import Codec
+from paramserver_kernels.codec import Codec, CodecName
 from paramserver_kernels.engine.magnitude import is_bounded
 
 A = TypeVar("A")
@@ -91,7 +92,10 @@ END_LABEL = "the end of the script"
 
 
 class CollectiveCall(NamedTuple):
-    """The arguments of `ScriptMember.begin`, the collective's number, and the `RoleNote`."""
+    """The arguments of `ScriptMember.begin`, the collective's number, and the `RoleNote`.
+
+    If ``codec`` is set, the script itself encodes its array and decodes the total; see `BackgroundSum`.
+    """
 
     number: int
     label: str
@@ -102,6 +106,7 @@ class CollectiveCall(NamedTuple):
     any_order: bool
     note: bytes
     role: RoleNote
+    codec: CodecName | None = None
 
     def describe(self) -> str:
         """Return the label and the sizes, for the error that says that the members have diverged."""
@@ -113,10 +118,12 @@ class CollectiveCall(NamedTuple):
     def signature(self, *extra: object) -> int:
         """Return a hash of the arguments that must be equal in all workers, and of ``extra``."""
         shared = (self.label, self.parts, self.sizes, self.dtypes, self.exact, self.any_order)
-        return xxhash.xxh3_64_intdigest(repr((shared, extra)).encode()) >> 1
+        return xxhash.xxh3_64_intdigest(repr((shared, self.codec, extra)).encode()) >> 1
 
     def payload(self, spec: ScriptRunSpec, *, is_compressible: bool) -> int:
         """Return about how many bytes the total of the arrays would have on the network."""
+        if self.codec is not None:
+            return payload_size(Codec(self.codec), sum(self.sizes))
         lossy = spec.compression
         if is_compressible and lossy is not None and any(self.sizes):
             return payload_size(Codec(lossy.codec, lossy.density), sum(self.sizes))
@@ -177,6 +184,8 @@ class MemberCollective:
     ) -> None:
         lossy = session.spec.compression if residual is not None else None
         self._codec = Codec(lossy.codec, lossy.density) if lossy else None
+        if call.codec is not None:
+            self._codec = Codec(call.codec)
         self._residual = residual
         self._dealt = dealt
         self._session = session
@@ -194,12 +203,15 @@ class MemberCollective:
         payload = call.payload(session.spec, is_compressible=bool(lossy))
         pacing = Pacing(hosts, in_flight * sum(call.sizes) // max(payload, 1))
         apart = call.exact if self._codec else 0
+        unit = padded_size(call.codec, 1)
         self._layout = layout_of(
-            call.sizes, call.dtypes, len(plan.members), hosts, apart, pacing.chunk_size
+            call.sizes, call.dtypes, len(plan.members), hosts, apart, pacing.chunk_size, unit
         )
         largest = max(map(len, self._layout.chunks))
         self._open_chunks = pacing.open_chunks(largest)
-        self._window = TotalWindow(self._layout, buffer, self._open_chunks)
+        self._window = TotalWindow(
+            self._layout, buffer, self._open_chunks, is_decoded=call.codec is None
+        )
         self._signatures = (
             call.signature(),
             call.signature(pacing),
@@ -238,19 +250,33 @@ class MemberCollective:
             UserError: The oldest worker has begun a different collective, or the parts are too large.
             ParamserverError: See `ScriptMember`.
         """
+        await self._wait(lambda: self._result or self._next_subtree)
+        if self._result is not None:
+            return self._pop_result()
+        self._session.set_activity("computing")
+        return self._take_subtree()
+
+    async def _wait(self, predicate: Callable[[], object]) -> None:
+        """Let the script wait until a condition holds."""
         session = self._session
-        layout = self._layout
         session.set_activity("ending" if self._call.label == END_LABEL else "waiting")
         try:
-            await session.until(lambda: self._result or self._next_subtree)
+            await session.until(predicate)
         finally:
             session.observe()
-        if self._result is not None:
-            session.set_activity("script")
-            self._on_result(self._roles)
-            result = self._result
-            self._result = result._replace(arrays=())  # so that the script can free them
-            return result
+
+    def _pop_result(self) -> Total:
+        """Hand the result over to the script."""
+        result = self._result
+        assert result is not None
+        self._session.set_activity("script")
+        self._on_result(self._roles)
+        self._result = result._replace(arrays=())  # so that the script can free them
+        return result
+
+    def _take_subtree(self) -> Span:
+        """Begin the next subtree that this worker has to compute, and return its parts."""
+        layout = self._layout
         subtree = self._subtree = self._next_subtree
         assert subtree is not None
         offset = self._groups[subtree.group].start
@@ -259,7 +285,6 @@ class MemberCollective:
         self._next_subtree = self._first_untaken()
         self._weighting = None
         self._missing = [max(len(pieces), 1) for pieces in layout.pieces]  # chunk 0 awaits `finish`
-        session.set_activity("computing")
         return parts
 
     def _first_untaken(self) -> GroupSubtree | None:
@@ -289,6 +314,10 @@ class MemberCollective:
             if array.dtype not in (np.float32, STORAGE_TYPES[dtype]) or array.size != size:
                 raise ValueError(f"array {index} must have {size} {dtype} elements")
             array = array.reshape(-1)
+        self._add_array(index, array)
+
+    def _add_array(self, index: int, array: Elements | None) -> None:
+        """Add a valid, flat array to the current subtree, and send the chunks that it completes."""
         self._arrays[index] = array
         if self._is_alone:
             return
@@ -338,6 +367,10 @@ class MemberCollective:
         ``parts`` has the bytes to share for each of its parts, such as a microbatch's metrics, and
         ``examples`` is the number of examples computed. Arrays that were not sent count as zeros.
         """
+        self._end_subtree(parts)
+        self._session.set_activity("script", examples)
+
+    def _end_subtree(self, parts: Sequence[bytes]) -> None:
         subtree = self._subtree
         indices = range(len(self._call.sizes))
         if subtree is None or len(parts) != len(subtree.span):
@@ -359,7 +392,6 @@ class MemberCollective:
             self._contribute(0, [frame(parts)])
         self._subtree = None
         self._arrays = {}
-        self._session.set_activity("script", examples)
 
     # The reducers' side
 
@@ -540,16 +572,7 @@ class MemberCollective:
             _cancel(self._previous._restores)
             self._previous = None
         window = self._window
-        codec = self._codec_of(chunk)
-        if codec and total:
-            total = bytes(total)  # the buffer that has received it is much larger
-            room = window.room(chunk)
-            values = room if room.dtype == np.float32 else np.empty(room.size, np.float32)
-            decompress(codec.name, total, values)
-            self._has_overflowed |= not is_bounded(values)
-            if values is not room:
-                round_into(room, values)
-        window.store(chunk, total, is_lossy=codec is not None)
+        self._store(chunk, total)
         self._sums.pop(chunk, None)
         del self._exchanges[chunk]
         if not window.has_arrays:
@@ -560,6 +583,24 @@ class MemberCollective:
             _cancel(self._exchanges.values())
             self._exchanges = {}
             self._start([0])
+
+    def _store(self, chunk: int, total: Buffer) -> None:
+        """Put a chunk's total into the window, and decode it if it is compressed."""
+        window = self._window
+        codec = self._codec_of(chunk)
+        if codec and total:
+            total = bytes(total)  # the buffer that has received it is much larger
+            room = window.room(chunk)
+            values = room if room.dtype == np.float32 else np.empty(room.size, np.float32)
+            decompress(codec.name, total, values)
+            self._has_overflowed |= not is_bounded(values)
+            if values is not room:
+                round_into(room, values)
+        window.store(chunk, total, is_lossy=codec is not None)
+
+    def _take_arrays(self) -> list[Elements | None]:
+        """Return the total of each array, once all chunks have arrived."""
+        return self._window.take_arrays()
 
     def _complete(self) -> None:
         """Set the result, now that all totals have arrived."""
@@ -576,7 +617,7 @@ class MemberCollective:
         self._figures = (check_ins[0].hosts, check_ins[0].in_flight)
         self._roles = {self._plan.members[one.rank]: one.role for one in check_ins}
         notes = {self._plan.members[one.rank].name: one.note for one in check_ins}
-        self._result = Total(window.take_arrays(), items[:parts], notes, not window.is_large)
+        self._result = Total(self._take_arrays(), items[:parts], notes, not window.is_large)
         self._session.learn(self.offered)
 
     async def _request(

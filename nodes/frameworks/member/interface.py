@@ -21,13 +21,19 @@ class Total(NamedTuple):
         parts: The bytes of each part, in order.
         workers: The note of each worker that took part, by name, with the oldest worker first.
         is_borrowed: If True, the caller must not modify the arrays, and may read them only until it
-            begins the next collective. Otherwise it owns them.
+            begins the next collective that has arrays. Otherwise it owns them.
+        seconds: For `Group.start_sum`, the time from this worker's contribution until the total.
     """
 
     arrays: Sequence[Elements | None]
     parts: Sequence[bytes]
     workers: Mapping[str, bytes]
     is_borrowed: bool = True
+    seconds: float = 0.0
+
+
+Contribute = Callable[[], tuple[Elements | None, bytes]]
+"""Returns a worker's array for `Group.start_sum`, or None for zeros, and its note."""
 
 
 class StepSummary(NamedTuple):
@@ -38,8 +44,8 @@ class StepSummary(NamedTuple):
         examples: The examples of the whole step.
         metrics: The step's mean of each metric. One of them is "loss".
         learning_rate: The rate of the first parameter group, if the framework exposes it.
-        local: In DiLoCo, the examples that this worker has computed outside of collectives, and the
-            seconds that they took.
+        local: With local steps, the examples that this worker has computed outside of collectives,
+            and the seconds that they took.
         weights: The weight of a metric in the mean of its epoch. The default is ``examples``.
         max_microbatches: The most parts into which the step could be divided; 0 for one per example.
     """
@@ -62,12 +68,14 @@ class SavedState(NamedTuple):
             checkpoint with ``TakeSnapshot(run, 0, committed=step)``.
         checkpoint: True if the driver must commit the state as the run's next checkpoint.
         outcome: If set, this state is the worker's last, and also a checkpoint.
+        stall: The seconds for which training has paused to save it.
     """
 
     file: Path
     step: int
     checkpoint: bool
     outcome: Outcome | None = None
+    stall: float = 0.0
 
 
 class StateKey(NamedTuple):

@@ -61,16 +61,18 @@ def layout_of(
     hosts: int,
     apart: int = 0,
     limit: int = 0,
+    unit: int = 1,
 ) -> ChunkLayout:
     """Cut arrays of these sizes and types into chunks, for ``workers`` and reducers on ``hosts``.
 
     The last ``apart`` arrays share no chunk with the others. Unless ``limit`` is 0, no chunk has more
-    elements than that.
+    elements than that. A ``unit`` above 1 is for a single compressed array: the chunks are multiples
+    of it, and are spread however small they are, because the array was compressed for a slow link.
     """
     widths = [STORAGE_TYPES[dtype].itemsize for dtype in dtypes]
     total_bytes = sum(size * width for size, width in zip(sizes, widths, strict=True))
     # Two workers on two hosts send equally many bytes, whichever host adds a chunk.
-    if total_bytes < MIN_SPREAD_BYTES or max(workers, hosts) <= 2:
+    if (total_bytes < MIN_SPREAD_BYTES and unit == 1) or max(workers, hosts) <= 2:
         hosts = 1
     arrays = [Span(0, 0)] * len(sizes)
     spans: list[Span] = []
@@ -86,6 +88,9 @@ def layout_of(
             shares = hosts * (end - start) * STORAGE_TYPES[dtype].itemsize / total_bytes
             spread = min(math.ceil(shares / NEGLIGIBLE_SHARE), hosts)
             spans += _cut(Span(start, end), workers, spread, limit or MAX_CHUNK_SIZE)
+    if unit > 1:
+        edges = sorted({end, *(span.start // unit * unit for span in spans)})
+        spans = [Span(*pair) for pair in pairwise(edges)]
     stops = [span.stop for span in spans]
     pieces: list[list[tuple[int, int, int]]] = [[] for _ in spans]
     for index, array in enumerate(arrays):

@@ -8,12 +8,14 @@ import logging
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 
+from nodes.frameworks.member.background import BackgroundSum
 from nodes.frameworks.member.collective import END_LABEL, CollectiveCall, MemberCollective
 from nodes.frameworks.member.interface import (
+    Contribute,
     SavedState,
     StateKey,
     StateStore,
@@ -32,17 +34,20 @@ from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
 from paramserver.scheduler.messages import (
     MAX_REASON_CHARS,
     Cursor,
+    LocalStepsReport,
     MemberPlan,
     Outcome,
     Place,
     Readiness,
     RoleNote,
-    RoundReport,
     ScriptRecord,
 )
 from paramserver.shard.reducer.messages import MAX_PARTS, FloatType
+from paramserver_kernels.codec import CodecName
 
 log = logging.getLogger(__name__)
+
+C = TypeVar("C", bound=MemberCollective)
 
 STOP_PATIENCE = 1.0
 """The seconds for which a stopping worker waits for its script to reach a boundary, if all of the
@@ -297,14 +302,33 @@ class ScriptMember:
         admitting = self._adopt()
         self.main_role.is_at_step_start = place == "step"
         self._closing_step = session.step if checkpoint else None
-        is_busy = self._publishing is not None or session.clock() < self._retry_at
-        # A new main worker is about to become the source. Only it can vouch for its latest files.
-        is_busy |= self._plan.main not in (None, self._plan.source)
-        is_due = session.state.checkpoint > self._checkpoint and not is_busy
-        checkpoint = (checkpoint or is_due) and place != "epoch_start"
+        checkpoint = (checkpoint or self._is_checkpoint_due) and place != "epoch_start"
         if not session.is_source or not (admitting or checkpoint):
             return False
         return await self._ask_to_save(_Purpose(admitting, checkpoint, place=place))
+
+    @property
+    def _is_checkpoint_due(self) -> bool:
+        """True if a checkpoint has been requested, and this worker could save it now as the source."""
+        session = self._session
+        is_busy = self._publishing is not None or session.clock() < self._retry_at
+        # A new main worker is about to become the source. Only it can vouch for its latest files.
+        is_busy |= self._plan.main not in (None, self._plan.source)
+        return session.state.checkpoint > self._checkpoint and not is_busy
+
+    @property
+    def wants_boundary(self) -> bool:
+        """True if `boundary` or `switch` would now have anything to do in this worker."""
+        session = self._session
+        has_new_plan = session.latest.generation > self._plan.generation
+        must_save = session.is_source and self._is_checkpoint_due
+        must_save |= self.joins.due_preview is not None
+        return has_new_plan or must_save or self.must_switch or self._leaving or session.state.stop
+
+    @property
+    def spans_hosts(self) -> bool:
+        """True if the workers of the adopted plan are on more than one host."""
+        return len(set(self._plan.hosts)) > 1
 
     @property
     def must_switch(self) -> bool:
@@ -548,8 +572,11 @@ class ScriptMember:
         """
         session = self._session
         purpose = self._purpose
-        session.costs.seconds -= session.clock() - self._asked_at  # any other source would save too
-        state = SavedState(file, session.step, purpose.checkpoint, purpose.outcome)
+        stall = session.clock() - self._asked_at
+        session.costs.seconds -= stall  # any other source would save too
+        if session.local_steps is not None:
+            stall += session.local_steps.merge_seconds
+        state = SavedState(file, session.step, purpose.checkpoint, purpose.outcome, stall)
         self._report_logged()
         # A worker that gets this state does not know what was skipped before. A worker has skipped
         # nothing while it was the main one, so this matters only shortly after that role has changed.
@@ -640,40 +667,54 @@ class ScriptMember:
             any_order: True if the total's last bits may depend on the workers. The parts of each host
                 are then added first, and a sum of bfloat16 arrays leaves the host in 16 bits.
         """
+        if not 0 < parts <= MAX_PARTS:
+            raise UserError(f"{label}: the workers cannot share {parts:,} parts")
+        dtypes = dtypes or ["float32" for _ in sizes]
+        number, role = self._check_in()
+        call = CollectiveCall(
+            number, label, parts, tuple(sizes), tuple(dtypes), exact, any_order, note, role
+        )
+        return self._open(MemberCollective, call, self._shares(parts), stream)
+
+    def start_sum(
+        self, label: str, size: int, codec: CodecName | None, contribute: Contribute
+    ) -> BackgroundSum:
+        """Begin the next collective as a sum in the background; see `Group.start_sum`."""
+        workers = len(self._plan.members)
+        number, role = self._check_in()
+        call = CollectiveCall(
+            number, label, workers, (size,), ("float32",), 0, True, b"", role, codec
+        )
+        collective = self._open(BackgroundSum, call, [1] * workers, "")
+        self._session.spawn(collective.run(contribute))
+        return collective
+
+    def _check_in(self) -> tuple[int, RoleNote]:
+        """Count a new collective, and return its number and this worker's note about the main role."""
+        # A newcomer knows only the plan under which it starts, so the count restarts with each plan.
+        self._session.collective = (self._plan.generation << 32) + self._count
+        self._count += 1
+        self._is_admitting = False
+        return self._session.collective, self.main_role.check_in(leaving=self._leaving)
+
+    def _open(self, kind: type[C], call: CollectiveCall, shares: Sequence[int], stream: str) -> C:
+        """Create the current collective, whose parts the workers divide in proportion to ``shares``."""
         session = self._session
         plan = self._plan
         previous = self._current
-        if not 0 < parts <= MAX_PARTS:
-            raise UserError(f"{label}: the workers cannot share {parts:,} parts")
         if previous is not None and previous.offered.generation > self._offered.generation:
             self._offered = previous.offered
-        size = buffer_size(sum(sizes))
+        size = 0 if call.codec else buffer_size(sum(call.sizes))
         if size > self._buffer.size:
             self._buffer = aligned(size)
-        # A newcomer knows only the plan under which it starts, so the count restarts with each plan.
-        session.collective = (plan.generation << 32) + self._count
-        self._count += 1
-        self._is_admitting = False
-        role = self.main_role.check_in(leaving=self._leaving)
-        dtypes = dtypes or ["float32" for _ in sizes]
-        call = CollectiveCall(
-            session.collective,
-            label,
-            parts,
-            tuple(sizes),
-            tuple(dtypes),
-            exact,
-            any_order,
-            note,
-            role,
-        )
         session.costs.payload += call.payload(self.spec, is_compressible=bool(stream))
         residual = self._residual(stream, call.sizes) if stream else None
-        dealt = deal(parts, self._shares(parts), plan.hosts)
-        self._current = MemberCollective(
+        dealt = deal(call.parts, shares, plan.hosts)
+        collective = kind(
             session, plan, call, self._buffer, dealt, previous, residual, self._receive_roles
         )
-        return self._current
+        self._current = collective
+        return collective
 
     def _receive_roles(self, notes: Mapping[PeerId, RoleNote]) -> None:
         self.main_role.receive(notes, self._agreed_plan().main)
@@ -682,13 +723,7 @@ class ScriptMember:
         """Return a stream's accumulated compression error, or None if nothing is compressed."""
         residuals = self._residuals
         key = (stream, sizes)
-        # Rounds are compressed by default, which on a single host would only cost time.
-        is_on_one_host = self.spec.uses_diloco and len(set(self._plan.hosts)) == 1
-        if (
-            self.spec.compression is None
-            or is_on_one_host
-            or len(self._session.live(self._plan)) == 1
-        ):
+        if self.spec.compression is None or len(self._session.live(self._plan)) == 1:
             residuals.clear()
             return None
         if key in residuals:
@@ -756,9 +791,9 @@ class ScriptMember:
         """Report the numbers of steps and epochs at which the current loops will end, if known."""
         self._session.news["length"] = steps, epochs
 
-    def report_rounds(self, rounds: RoundReport) -> None:
-        """Report the length of the rounds of local steps."""
-        self._session.rounds = rounds
+    def report_local_steps(self, report: LocalStepsReport) -> None:
+        """Report the number of local steps."""
+        self._session.local_steps = report
 
     def report_inexact(self, reason: str) -> None:
         """Report why the run is not bit-identical to others. A repeated reason counts once."""

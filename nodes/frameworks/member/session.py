@@ -31,6 +31,7 @@ from paramserver.scheduler.messages import (
     Activity,
     AwaitPlan,
     Cursor,
+    LocalStepsReport,
     MemberPlan,
     MemberProgress,
     Outcome,
@@ -38,7 +39,6 @@ from paramserver.scheduler.messages import (
     PlanState,
     Readiness,
     Rejection,
-    RoundReport,
     ScriptRecord,
     Speed,
 )
@@ -80,7 +80,7 @@ class SchedulerSession:
         wanted_preview: The lowest number of a preview that this newcomer can use, or 0 for none.
         readiness: The kind of boundary at which this newcomer is ready to join, if any.
         cursor: The script's position after its last step.
-        rounds: The length of its rounds, if it takes local steps.
+        local_steps: Its last report about local steps, if it takes any.
         generation: The generation of the plan that this worker has adopted.
         collective: The number of the last collective that it has begun.
         step: The steps that its script has taken.
@@ -124,7 +124,7 @@ class SchedulerSession:
         self.wanted_preview = 1
         self.readiness: Readiness | None = None
         self.cursor: Cursor | None = None
-        self.rounds: RoundReport | None = None
+        self.local_steps: LocalStepsReport | None = None
         self.generation = 0
         self.collective = 0
         self.step = 0
@@ -347,7 +347,7 @@ class SchedulerSession:
         now = self.clock()
         self.meter.start_microbatch(self._step_examples, 0, now - self._step_seconds)
         self.meter.end_microbatch(now, typical=True)
-        if seconds:  # a long round is no hang, although it has no collective
+        if seconds:  # a local step is progress, even if it has no collective
             self.costs.seconds += now - self._since - seconds
             self.record_progress()
         self.costs.end_step(now)
@@ -486,7 +486,7 @@ class SchedulerSession:
             switch_obstacle=self.switch_obstacle,
             delivers_files=self.join_status.delivers_files,
             has_main_code=self.join_status.has_main_code,
-            rounds=self.rounds,
+            local_steps=self.local_steps,
             **news,
         )
 

@@ -44,6 +44,7 @@ class TotalWindow:
         layout: The collective's chunks.
         buffer: The worker's buffer.
         limit: The most chunks of elements in the window.
+        is_decoded: False if the totals stay in a codec's format, and so need no buffer.
 
     Attributes:
         is_large: True if the totals do not fit in the buffer together.
@@ -51,11 +52,13 @@ class TotalWindow:
         first_lacking: The first chunk of elements that is not in `held`, or the number of chunks.
     """
 
-    def __init__(self, layout: ChunkLayout, buffer: Floats, limit: int) -> None:
+    def __init__(
+        self, layout: ChunkLayout, buffer: Floats, limit: int, *, is_decoded: bool = True
+    ) -> None:
         self._layout = layout
         self._buffer = buffer
         sizes = [len(chunk) for chunk in layout.chunks]
-        self.is_large = sum(sizes) > WINDOW_SIZE
+        self.is_large = is_decoded and sum(sizes) > WINDOW_SIZE
         self.held: dict[int, list[Buffer]] = {}
         self.first_lacking = 1
         self._arrays: dict[int, Elements] = {}  # of a large collective

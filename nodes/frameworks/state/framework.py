@@ -160,6 +160,10 @@ class Framework:
         """Return a copy of a tensor. An immutable tensor may be returned as it is."""
         return tensor.copy("K") if isinstance(tensor, np.ndarray) else tensor
 
+    def take_rows(self, array: Any, rows: npt.NDArray[np.int64]) -> Any:
+        """Return some rows of a tensor, or of any other array, without waiting for a device."""
+        return getattr(array, "iloc", array)[rows]  # a DataFrame would select columns
+
     def alias(self, tensor: Any, layout: TensorLayout) -> Any:
         """Return a tensor that shares the memory of ``tensor``, for state that had two views of it.
 

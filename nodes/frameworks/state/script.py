@@ -48,7 +48,7 @@ from paramserver.errors import BadCheckpoint, UserError
 
 log = logging.getLogger(__name__)
 
-FORMAT = StoredFormat("paramserver-script-state", version=7, oldest=7)
+FORMAT = StoredFormat("paramserver-script-state", version=8, oldest=8)
 MAX_LIGHT_BYTES = 4 << 20
 """The size in bytes above which a light file omits a model, an optimizer or a rebound variable."""
 MAX_TREE_BYTES = 4 << 30
@@ -293,6 +293,7 @@ class ScriptState:
             infos,
             {"format": FORMAT.tag},
             lambda name: map(framework.to_bytes, framework.split(tensors[name])),
+            durable=False,  # the workers wait, and the driver's checkpoint is what must last
         )
 
     def _is_trained(self, value: Any) -> bool:

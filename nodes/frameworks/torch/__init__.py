@@ -6,6 +6,7 @@ The part that does not depend on the framework is in `nodes.frameworks.loop`.
 - `backend` gives the run access to the script's models and optimizers, and `scalers` to its loss scale.
 - `gradients` turns the microbatches' gradients into the step's.
 - `transfers` moves gradients between a device and the host.
+- `arrays` computes the exchanges of local steps, and `learning_rates` lengthens Adam's steps in them.
 - `buffers/` combines the changes that the microbatches make to a model's buffers.
 - `loading` loads this worker's microbatches with the settings of the script's ``DataLoader``.
 - `state/` converts tensors, modules and optimizers for the state file.

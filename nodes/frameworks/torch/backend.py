@@ -20,8 +20,10 @@ from nodes.frameworks.memory import find_memory_error
 from nodes.frameworks.state import Generators, contents, discover, encode, is_generator
 from nodes.frameworks.state.trees import Packer
 from nodes.frameworks.torch import devices, internals
+from nodes.frameworks.torch.arrays import TorchArrays
 from nodes.frameworks.torch.buffers.combining import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
+from nodes.frameworks.torch.learning_rates import SCALED_OPTIMIZERS
 from nodes.frameworks.torch.loading import open_source
 from nodes.frameworks.torch.noise import running_statistics, without_noise
 from nodes.frameworks.torch.precision import precision_of_products, without_autocast
@@ -300,7 +302,7 @@ class TorchBackend(FrameworkBackend):
         return internals.uses_compiler()
 
     def tensors(self) -> ModelTensors:
-        """Return the parameters and buffers that DiLoCo synchronizes."""
+        """Return the parameters and buffers that local steps average."""
         self._buffers.warn_of_partial_counts(
             list(self._buffers.counters()), "local steps", "pass the counts to run.log() instead"
         )
@@ -312,7 +314,7 @@ class TorchBackend(FrameworkBackend):
             if name in tensors:
                 name += f" ({number})"
             if TORCH.is_tensor(parameter):
-                tensors[name] = parameter, "trained" if is_trained else "averaged"
+                tensors[name] = parameter, "trained" if is_trained else "parameter"
             elif parameter.requires_grad:
                 raise UserError(
                     f"local steps cannot train {name}, a {type(parameter).__name__}: freeze it"
@@ -338,6 +340,22 @@ class TorchBackend(FrameworkBackend):
     def assign(self, name: str, tensor: Any, values: Any) -> None:
         """Overwrite a tensor in place."""
         tensor.detach().copy_(torch.from_numpy(values))
+
+    def arrays(self, *, on_host: bool) -> TorchArrays:
+        """See `FrameworkBackend.arrays`."""
+        return TorchArrays(torch.device("cpu") if on_host else self._device())
+
+    def describe_rate_factor(self, factor: float) -> str:
+        """Say which optimizers take longer steps. accelerate wraps the one that steps."""
+        inner = [getattr(one, "optimizer", one) for one in self._optimizers]
+        names = {type(one).__name__ for one in inner if isinstance(one, SCALED_OPTIMIZERS)}
+        if not names:
+            return ""
+        return (
+            f"each worker's gradient is noisier than the whole batch's, so "
+            f"{' and '.join(sorted(names))} will step with {factor:.2g} times the script's learning "
+            "rate; to turn that off, pass --set scale_learning_rate=false"
+        )
 
     def open_source(
         self, data: Iterable[Any], generators: Generators, predict: Predict

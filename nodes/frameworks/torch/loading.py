@@ -84,7 +84,8 @@ def _keys(wanted: deque[_Request], sent: deque[_Request | None]) -> Iterator[tup
             yield (), Part(0, 0, 0), 0
         else:
             batch, part, times = request
-            yield batch.indices[part.start - part.lead : part.stop], part, times
+            with_lead = part._replace(start=part.start - part.lead)
+            yield with_lead.take(batch.indices), part, times
 
 
 class _Prefetcher:

@@ -7,7 +7,10 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 
 from nodes.frameworks.description import ROW_SLICES
 from nodes.frameworks.loop import (
@@ -17,6 +20,7 @@ from nodes.frameworks.loop import (
 )
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.torch.backend import TorchBackend
+from nodes.frameworks.torch.learning_rates import restore_rates, scale_step
 from paramserver.errors import UserError
 
 
@@ -111,7 +115,7 @@ _contexts = weakref.WeakSet[StepContext]()
 
 
 def _before_step(optimizer: Any, *_: object) -> None:
-    """Refuse a step of any optimizer that would apply one worker's gradients."""
+    """Refuse a step of any optimizer that would apply one worker's gradients, or scale its rate."""
     for context in _contexts:
         if context.microbatch is not None:
             raise UserError(
@@ -121,6 +125,8 @@ def _before_step(optimizer: Any, *_: object) -> None:
         if context.in_step and context.passes:
             assert isinstance(context.backend, TorchBackend)
             context.backend.check_optimizer(optimizer)
+            scale_step(optimizer, context.backend.rate_factor)
 
 
 register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
+register_optimizer_step_post_hook(torch.compiler.disable(restore_rates))

@@ -17,12 +17,13 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
 from nodes.frameworks.description import Description
-from nodes.frameworks.group import Cursor, Joining, Place, RoundReport, SaveState
+from nodes.frameworks.group import Contribute, Cursor, Joining, LocalStepsReport, Place, SaveState
+from nodes.frameworks.member.background import BackgroundSum
 from nodes.frameworks.member.collective import MemberCollective
 from nodes.frameworks.member.interface import StepSummary, Total
 from nodes.frameworks.member.member import ScriptMember
@@ -39,6 +40,7 @@ from paramserver.errors import NotReady, RunEnded, TryAgain, UserError
 from paramserver.scheduler.messages import MAX_REASON_CHARS, merge_warnings
 from paramserver.shard import Elements
 from paramserver.shard.reducer.messages import FloatType, Weighting
+from paramserver_kernels.codec import CodecName
 
 log = logging.getLogger(__name__)
 
@@ -101,6 +103,8 @@ class ClusterGroup:
         self.code: UserCode
         self._member: ScriptMember
         self._collective: MemberCollective
+        self._sum: BackgroundSum
+        self._finish_sum: Callable[[], object] = lambda: None  # waits for the last `start_sum`
 
     @property
     def is_main(self) -> bool:
@@ -131,6 +135,11 @@ class ClusterGroup:
     def merged(self) -> Sequence[int]:
         """See `Group.merged`."""
         return self._member.merged
+
+    @property
+    def spans_hosts(self) -> bool:
+        """See `Group.spans_hosts`."""
+        return self._member.spans_hosts
 
     @property
     def out_of_memory_at(self) -> int | None:
@@ -245,6 +254,7 @@ class ClusterGroup:
 
     def switch(self) -> None:
         """See `Group.switch`."""
+        self._finish_sum()
         worker = self._worker
         was_main = self.is_main
         obstacle = None
@@ -287,11 +297,19 @@ class ClusterGroup:
 
     def roll_back(self, reason: str) -> NoReturn:
         """See `Group.roll_back`."""
+        self._finish_sum()
         self._call(partial(self._member.roll_back, reason))
         raise AssertionError("the attempt has not ended")
 
+    def wants_boundary(self, steps: int) -> bool:
+        """See `Group.wants_boundary`, and `_may_hang_soon`."""
+        stalled = self._worker.stalled_step
+        may_hang = stalled != self._stalled_step or self.step <= stalled <= self.step + steps
+        return may_hang or self._member.wants_boundary
+
     def boundary(self, save: SaveState, *, checkpoint: bool = False, place: Place = "step") -> None:
         """See `Group.boundary`."""
+        self._finish_sum()
         self.arrive()
         if place != "epoch_start" and self._may_hang_soon():
             checkpoint = True
@@ -327,6 +345,7 @@ class ClusterGroup:
         assert self._save is not None
         if self._start is not None:
             raise UserError("the script has ended before the loop in which its state was saved")
+        self._finish_sum()
         # Once the others know that the main worker has got here, they finish the run without it.
         self._worker.project.capture()
         self._call(partial(self._worker.project.upload, "ended"))
@@ -362,6 +381,7 @@ class ClusterGroup:
         any_order: bool = False,
     ) -> ClusterGroup:
         """See `Group.begin`."""
+        self._finish_sum()
         if sizes:  # the first gradient
             self._end_setup()
 
@@ -372,6 +392,20 @@ class ClusterGroup:
 
         self._post(begin, wake=False)
         return self
+
+    def start_sum(
+        self, label: str, size: int, codec: CodecName | None, contribute: Contribute
+    ) -> Callable[[], Total]:
+        """See `Group.start_sum`."""
+        self._finish_sum()
+
+        def start() -> None:
+            self._sum = self._member.start_sum(label, size, codec, contribute)
+
+        self._post(start)
+        wait = cache(lambda: self._call(lambda: self._sum.result()))
+        self._finish_sum = wait
+        return wait
 
     def next(self) -> Span | Total:
         """See `Collective.next`."""
@@ -407,7 +441,7 @@ class ClusterGroup:
         """See `Group.report_step`."""
         self._end_setup()  # a worker that is alone sends no gradient
         self._output.step = summary.step + 1
-        # After a local step, nothing else may wake the event loop until the round ends.
+        # After a local step, nothing else may wake the event loop until the next exchange.
         is_due = any(summary.local) and time.monotonic() > self._drained_at + MIN_REPORT_INTERVAL
         self._post(partial(self._member.report_step, summary), wake=is_due)
 
@@ -431,9 +465,9 @@ class ClusterGroup:
         """See `Group.report_length`."""
         self._post(partial(self._member.report_length, steps, epochs))
 
-    def report_rounds(self, rounds: RoundReport) -> None:
-        """See `Group.report_rounds`."""
-        self._post(partial(self._member.report_rounds, rounds))
+    def report_local_steps(self, report: LocalStepsReport) -> None:
+        """See `Group.report_local_steps`."""
+        self._post(partial(self._member.report_local_steps, report))
 
     def report_inexact(self, reason: str) -> None:
         """See `Group.report_inexact`."""

@@ -268,7 +268,7 @@ class WorkerStore(FileStore):
         name = state.file.name
         try:
             await self._upload_checkpoint(state)
-            request = CommitState(self._spec.attempt, name, state.outcome)
+            request = CommitState(self._spec.attempt, name, state.outcome, state.stall)
             while (await self._driver.request(request)).is_pending:
                 pass
         except ParamserverError:

@@ -379,8 +379,9 @@ def _worker_device(settings: RunSettings) -> str:
 
 def _shard_device(settings: RunSettings, *, script: bool) -> str:
     """Return the value of ``device.select`` for a dedicated shard, which reserves no GPU."""
-    if script:  # its shards only add gradients and update rows, which needs no device
-        return "numpy" if settings.device.select == "auto" else settings.device.select
+    if script:  # its shards add gradients and update rows in NumPy, but a device decodes faster
+        needs_no_device = settings.device.select == "auto" and settings.train.compression is None
+        return "numpy" if needs_no_device else settings.device.select
     select = _worker_device(settings)
     return select if settings.launch.on == "local" or select == "numpy" else "cpu"
 

@@ -9,13 +9,13 @@ import logging
 import math
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from paramserver.base import gather_or_cancel
 from paramserver.checkpoint.messages import PinSlices
 from paramserver.checkpoint.slices.primaries import Primaries
 from paramserver.client import Router
-from paramserver.config import RunSpec
+from paramserver.config import RunSpec, TableRunSpec
 from paramserver.errors import (
     Moved,
     NonFinite,
@@ -247,6 +247,8 @@ class RunSnapshots:
         # A deposed primary would lack pushes that the scheduler's state counts.
         await self.router.wait_for_chain_version(now.chain_version)
         table = await pin(None)
+        if isinstance(self.spec, TableRunSpec) and self.spec.has_async_deltas:
+            return await self._with_later_deltas(now.state), table
         steps = {step for _, step in table.versions}
         if now.step is None or steps == {now.step}:
             return now.state, table
@@ -256,6 +258,18 @@ class RunSnapshots:
             TakeSnapshot(run=self.spec.name, ahead=self._ahead, committed=min(steps))
         )
         return (updated.state, table) if updated.state and {updated.step} == steps else None
+
+    async def _with_later_deltas(self, state: dict[str, object]) -> dict[str, object]:
+        """Return a ``state`` that counts as repeated what may have been pushed since it was taken.
+
+        A resumed run cannot infer that from the slices' updates, because a delta has any number of
+        examples. So the scheduler is asked again, now that the slices are pinned. It counts each
+        example that they may contain either as trained or, if a worker still holds it, as repeated.
+        """
+        reply = await self._request(TakeSnapshot(run=self.spec.name, ahead=0))
+        later = cast(dict[str, int], reply.state)
+        trained_since = later["examples"] - cast(int, state["examples"])
+        return {**state, "repeated_examples": later["repeated_examples"] + trained_since}
 
     async def _scheduler_state_at(self, step: int) -> dict[str, object]:
         """Wait for the scheduler's state at the start of ``step``, as long as it responds."""

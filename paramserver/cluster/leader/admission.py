@@ -25,10 +25,6 @@ MAX_QUEUED_RUNS = 100
 """The most runs that the map lists as queued; further ones enter the queue as it advances."""
 BSP_VERSIONS = 3
 """Versions of a replicated BSP slice's weights: the current one, and those of the retained steps."""
-ROUND_COPIES = 2
-"""The extra copies of a slice that DiLoCo needs: one for the open round, and one for the round that is
-being applied.
-"""
 STAGED_COPIES = 2
 """The most memory that a shard uses for staged sums, as a multiple of the whole table's weights."""
 MAX_IMBALANCE = 2
@@ -195,14 +191,13 @@ def _most_bytes(view: LeaderView, cluster_map: ClusterMap, name: str, hosts: int
 def _primary_bytes(view: LeaderView, cluster_map: ClusterMap, name: str) -> int:
     """Estimate the extra bytes that a table's primaries need in total, beyond `table_bytes`.
 
-    They hold the state for checkpoints, compression and DiLoCo rounds, if the table uses these, and
+    They hold the state for checkpoints and compression, if the table uses these, and
     the gradients of BSP steps between hosts.
     """
     entry = cluster_map.tables[name]
-    is_saved = entry.storage is not None or cluster_map.run_of(name) is not None
-    size = shadow_bytes(entry.spec) + (checkpoint_bytes(entry.spec) if is_saved else 0)
-    if any(run.table_name == name and run.uses_diloco for run in view.runs.values()):
-        size += ROUND_COPIES * ITEMSIZE * entry.spec.size
+    is_run = cluster_map.run_of(name) is not None
+    size = shadow_bytes(entry.spec) if is_run else 0
+    size += checkpoint_bytes(entry.spec) if is_run or entry.storage is not None else 0
     if len({peer.host for peer in view.present.values() if peer.roles}) > 1:
         size += gradient_bytes(entry.spec, len({block.chain[0] for block in entry.blocks}))
     return size

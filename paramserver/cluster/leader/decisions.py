@@ -178,8 +178,11 @@ def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
 
 
 def _flatten_spec(spec: TableSpec) -> dict[str, object]:
-    """Flatten a table spec, its optimizer settings, array shapes and sparse tables into one dict."""
-    values = spec.model_dump(mode="json", exclude={"size", "shapes", "dtypes"})
+    """Flatten a table spec, its optimizer settings, array shapes and sparse tables into one dict.
+
+    It omits the compression, which a client does not choose, and which an older table lacks.
+    """
+    values = spec.model_dump(mode="json", exclude={"size", "shapes", "dtypes", "compression"})
     optimizer = {f"optimizer.{key}": value for key, value in values.pop("optimizer").items()}
     rows: dict[str, object] = {}
     for name, table in values.pop("rows").items():

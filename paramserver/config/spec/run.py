@@ -21,6 +21,7 @@ from paramserver.config.spec.metrics import MetricName
 from paramserver.config.spec.models import FrozenModel
 from paramserver.config.spec.rates import MAX_SAFE_INTEGER
 from paramserver.config.spec.table import (
+    ADAM_OPTIMIZERS,
     MAX_TABLE_MICROBATCHES,
     RUN_TABLE_SUFFIX,
     Compression,
@@ -29,17 +30,19 @@ from paramserver.config.spec.table import (
 )
 from paramserver.config.untrusted import parse_strict
 
-Mode = Literal["gradient", "delta", "diloco"]
+Mode = Literal["gradient", "delta"]
 
 MAX_EXAMPLES = 1 << 31
 MAX_LOCAL_STEPS = 10_000
 MIN_LOCAL_STEPS = 10
-"""The usual length of an asynchronous delta, and the least that a run chooses by itself.
+"""The default number of local steps, and the lowest limit that a run sets for them by itself."""
+MAX_SHARES = 4
+"""The most shares into which asynchronous workers divide a batch, however many they are.
 
-Shorter deltas learn less from an example if the optimizer has a momentum, which then outlasts them.
+A worker takes its steps at the recipe's learning rate, which would not bear the noise of smaller ones.
 """
-MAX_STEPS_PER_CALL = 16
-"""In DiLoCo, the most local steps in one call of `LocalCompute.train_locally`."""
+MAX_ADAM_SHARES = 8
+"""The same for Adam and AdamW, whose steps do not grow with the noise."""
 MAX_ATTEMPTS = 1 << 30
 MAX_EPOCHS = 1_000_000
 
@@ -138,22 +141,6 @@ class PretrainedLayer(FrozenModel):
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)]
 
 
-class DilocoSpec(FrozenModel):
-    """How the workers of a DiLoCo run synchronize (Douillard et al. 2023, 2025).
-
-    Attributes:
-        fragments: The number of parts of the model that synchronize in turn; at most one per slice.
-        overlap: True to continue training while a fragment synchronizes.
-        quorum: The fraction of the workers that must have pushed before a round can close.
-        grace: Seconds for which a round that has its quorum waits for the remaining workers.
-    """
-
-    fragments: Annotated[int, Field(gt=0, le=4096)] = 4
-    overlap: bool = True
-    quorum: Annotated[float, Field(gt=0, le=1)] = 0.5
-    grace: Annotated[float, Field(ge=0, le=3600)] = 2.0
-
-
 class RunSpec(FrozenModel):
     """What the driver, scheduler, shards and workers know about a run of either kind.
 
@@ -214,10 +201,6 @@ class RunSpec(FrozenModel):
         def microbatches(self) -> int:
             """The number of microbatches per step with which the run starts."""
 
-        @property
-        def uses_diloco(self) -> bool:
-            """True if the workers train on their own between rounds of DiLoCo."""
-
     @model_validator(mode="after")
     def _check_workers(self) -> Self:
         if self.max_workers is not None and self.max_workers < self.min_workers:
@@ -231,7 +214,7 @@ class RunSpec(FrozenModel):
     def approximation(self) -> str | None:
         """A note for the run's summary on why its results are not bit-identical, or None.
 
-        Only runs that use compression or DiLoCo have such a note.
+        Only runs that compress gradients, and scripts with local steps, have such a note.
         """
 
     @property
@@ -253,16 +236,15 @@ class TableRunSpec(RunSpec):
     Attributes:
         table: The table that holds the weights.
         staleness: In SSP, the number of steps that a worker may be ahead of the slowest worker.
-        batch_size: Examples per global minibatch in BSP, and per worker minibatch in SSP and ASP.
-        min_examples: The fewest examples in a BSP microbatch, unless the whole step has fewer.
-        local_steps: The number of minibatches that one step or push covers.
-        auto_local_steps: True if ``local_steps`` is only the number with which the run starts. It
-            requires deltas in ASP; see `paramserver.scheduler.dispatch.local_steps`.
-        tuned_for_workers: The number of asynchronous workers for which ``epochs`` was chosen.
+        batch_size: Examples per minibatch, which the workers share. Only a worker that pushes gradients
+            in SSP or ASP takes a whole one.
+        min_examples: The fewest examples in a BSP microbatch or in a worker's share, unless the whole
+            minibatch has fewer.
+        local_steps: A worker's steps between two pushes of each weight.
+        auto_local_steps: True if workers ignore ``local_steps``, and exchange deltas as often as they
+            can. It requires deltas in ASP.
         local_optimizer: The optimizer that workers apply between pushes; None if they push gradients.
-            Its schedule counts pushes in BSP, and the minibatches of all workers otherwise.
-        diloco: If set (ASP only), the table's optimizer applies the workers' mean change after every
-            ``local_steps`` steps of the fastest worker.
+            Its schedule counts pushes in BSP, and whole minibatches otherwise.
         epochs: The total number of epochs, including pretraining.
         pretraining: The layers that are pretrained, in order, during the first epochs.
         examples: The size of the training set.
@@ -285,9 +267,7 @@ class TableRunSpec(RunSpec):
     min_examples: Count = 1
     local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
     auto_local_steps: bool = False
-    tuned_for_workers: Count = 1
     local_optimizer: Optimizer | None = None
-    diloco: DilocoSpec | None = None
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
     pretraining: Annotated[tuple[PretrainedLayer, ...], Field(max_length=64)] = ()
     examples: Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
@@ -307,11 +287,6 @@ class TableRunSpec(RunSpec):
             raise ValueError(
                 'sparse tables require mode "gradient", a dense weight, and no pretraining'
             )
-        has_optimizer = self.local_optimizer is not None
-        if self.diloco is not None and (
-            self.table.consistency != "asp" or not has_optimizer or self.pretraining
-        ):
-            raise ValueError("diloco requires ASP and a local optimizer, without pretraining")
         if self.auto_local_steps and (self.mode, self.table.consistency) != ("delta", "asp"):
             raise ValueError('auto_local_steps requires ASP and the mode "delta"')
         is_plain = self.mode == "gradient" and not self.uses_solver
@@ -329,37 +304,35 @@ class TableRunSpec(RunSpec):
         return self.table.microbatches
 
     @property
-    def uses_diloco(self) -> bool:
-        """True if the workers train on their own between rounds of DiLoCo."""
-        return self.diloco is not None
-
-    @property
     def approximation(self) -> str | None:
         """Why the run's results are not bit-identical; see `RunSpec.approximation`."""
-        if self.diloco is not None:
-            return (
-                "DiLoCo is not bit-identical: its rounds depend on timing, and a lost worker takes "
-                "its optimizer state with it"
-            )
-        if self.table.compression is not None:
-            return _COMPRESSION_NOTE
-        return None
+        is_compressed = self.table.compression is not None and not self.has_async_deltas
+        return _COMPRESSION_NOTE if is_compressed else None
 
     @property
     def mode(self) -> Mode:
         """The kind of value that workers push.
 
-        In the mode "gradient", they push a gradient. In the others, they push the change that their
+        In the mode "gradient", they push a gradient. In the other, they push the change that their
         local steps have made to the weights.
         """
-        if self.diloco is not None:
-            return "diloco"
         return "gradient" if self.local_optimizer is None else "delta"
 
     @property
     def has_async_deltas(self) -> bool:
         """True if workers push deltas in SSP or ASP; see `paramserver.shard.dense.deltas`."""
         return self.mode == "delta" and self.table.consistency != "bsp"
+
+    def share_of(self, batch_size: int, workers: int) -> int:
+        """Return the examples in a local step, if asynchronous ``workers`` share a ``batch_size``."""
+        batch_size = min(batch_size, self.examples)
+        most = MAX_ADAM_SHARES if self.optimizer.name in ADAM_OPTIMIZERS else MAX_SHARES
+        share = -(-batch_size // min(workers, most))
+        return min(max(share, self.min_examples), batch_size)
+
+    def minibatch_at(self, epoch: int, position: int, batch_size: int) -> int:
+        """Return the index in the run of the minibatch that contains a ``position`` of an ``epoch``."""
+        return epoch * -(-self.examples // batch_size) + position // batch_size
 
     @property
     def optimizer(self) -> Optimizer:
@@ -412,7 +385,8 @@ class ScriptRunSpec(RunSpec):
         microbatches: The number of microbatches per step with which the run starts.
         compression: How the workers compress what they send to the reducers, if at all.
         lossless_compression: Whether they compress it without loss; None lets each of them decide.
-        uses_diloco: True if the workers train on their own between rounds of DiLoCo.
+        uses_diloco: True if the workers take local steps, and average their weights.
+        was_approximate: True if an earlier attempt has had an `approximation`.
         waits_for_main: False if the workers train on while the main worker's role is vacant.
     """
 
@@ -424,6 +398,7 @@ class ScriptRunSpec(RunSpec):
     compression: Compression | None = None
     lossless_compression: bool | None = None
     uses_diloco: bool = False
+    was_approximate: bool = False
     waits_for_main: bool = True
 
     @model_validator(mode="after")
@@ -438,10 +413,12 @@ class ScriptRunSpec(RunSpec):
         if self.uses_diloco:
             return (
                 "local steps are not bit-identical: their result depends on the workers and on timing, "
-                "and if a worker fails, its examples of that round are not trained again"
+                "and if a worker fails, its examples of the last cycle are not trained again"
             )
         if self.compression is not None:
             return _COMPRESSION_NOTE
+        if self.was_approximate:
+            return "the run is not bit-identical, because it has had local steps or compression"
         return None
 
 

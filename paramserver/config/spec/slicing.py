@@ -29,6 +29,8 @@ For a smaller model, the additional requests would cost more than they save.
 BATCH_BYTES = 500_000
 """The most bytes of adjacent slices that share a request, if a table is spread over many hosts."""
 MAX_SLICES = 4096
+FRAGMENTS = 4
+"""The usual number of groups of adjacent slices whose deltas a worker exchanges in turn."""
 MAX_MIXED_SLICE_BYTES = 16 * 1024 * 1024
 """The most bytes of dense weights in a slice that also has rows. It is larger than `MAX_SLICE_BYTES`
 because each additional slice makes requests for rows more expensive.

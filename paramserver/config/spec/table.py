@@ -61,6 +61,7 @@ FOLDER_PATTERN = r"^[A-Za-z0-9_-]{1,200}$"
 """The names of a durable table's folders in ``cluster.storage``."""
 MOMENTUM_OPTIMIZERS: tuple[OptimizerName, ...] = ("momentum", "nesterov")
 """The optimizers that use ``momentum``; the others ignore it."""
+ADAM_OPTIMIZERS: tuple[OptimizerName, ...] = ("adam", "adamw")
 _NAME = re.compile(r"[A-Za-z0-9._:/-]{1,200}")
 
 
@@ -225,10 +226,10 @@ class Optimizer(Hyperparameters, FrozenModel):
 
 
 class Compression(FrozenModel):
-    """How the workers of a run compress their pushes and pulls.
+    """How workers compress their pushes and pulls.
 
     Attributes:
-        codec: "bf16", "int8" and "int4" round each element; "top_k" sends only the largest.
+        codec: "top_k" sends only the largest elements, and the others round each element.
         density: The fraction of the elements that "top_k" sends.
     """
 
@@ -293,6 +294,12 @@ class TableSpec(FrozenModel):
         Only such tables use staging, bursts and the replay of steps.
         """
         return self.consistency == "bsp" and self.combine == "update" and not self.rows
+
+    @property
+    def has_compressed_deltas(self) -> bool:
+        """True if the table may be pushed compressed deltas, which its backups can then replay."""
+        is_stateless = self.optimizer.name == "sgd" and not self.rows
+        return self.compression is not None and self.consistency != "bsp" and is_stateless
 
     @property
     def is_versioned(self) -> bool:
@@ -418,8 +425,9 @@ needs the shadows of two steps, and the difference between them.
 
 
 def shadow_bytes(spec: TableSpec) -> int:
-    """Return the bytes that a table's primaries reserve for compression; 0 if it is off.
+    """Return the bytes that the primaries of a run's table reserve for compression; 0 if it is off.
 
-    With compression, a primary tracks the copy of each slice that a worker holds (its shadow).
+    With compression, a primary tracks the copy of each slice that a worker holds (its shadow). A
+    client's table may never get a compressed pull, so its shadows use only memory that is free.
     """
     return 0 if spec.compression is None else RESERVED_COPIES * ITEMSIZE * spec.size

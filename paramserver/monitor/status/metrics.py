@@ -91,7 +91,7 @@ REPLICATION: tuple[MetricSpec[dict[str, int]], ...] = (
     ),
     MetricSpec(
         "replication_replayed_updates_total",
-        "BSP steps and DiLoCo rounds that this peer replayed as a backup, counted per slice.",
+        "BSP steps and batches of deltas that this peer replayed as a backup, counted per slice.",
         "replayed_updates",
     ),
     MetricSpec(
@@ -220,7 +220,7 @@ RUN_COUNTERS: tuple[MetricSpec[RunDocument], ...] = (
     MetricSpec("run_examples_total", "Examples trained.", "examples"),
     MetricSpec(
         "run_repeated_examples_total",
-        "Examples retrained after a worker was evicted.",
+        "Examples that SSP or ASP may have trained twice.",
         "repeated_examples",
     ),
     MetricSpec("run_training_seconds_total", "Time spent in training.", "seconds"),

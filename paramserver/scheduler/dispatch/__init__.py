@@ -6,9 +6,9 @@ These modules do no I/O. They do not decide which phase a run is in or which wor
     step          BSP: assigns windows of steps, and closes committed steps; start reading here
     balancing     BSP: divides a step's microbatches among workers by their speed
     microbatches  BSP: lets the number of microbatches follow the workers
-    ranges        SSP, ASP and DiLoCo: assigns ranges of an epoch's examples
-    local_steps   ASP: chooses the number of local steps from measured times
-    deltas        SSP and ASP: sizes each delta so that no worker holds up a barrier
+    ranges        SSP and ASP: assigns ranges of an epoch's examples
+    local_steps   limits the local steps of ASP and of scripts
+    deltas        SSP and ASP: sizes the assignments for deltas, so that no worker holds up a barrier
     outliers      SSP and ASP: tells whether a delta is far too large to be right
     staleness     SSP: holds back the workers that are too far ahead
     evaluation    divides a validation or test pass into ranges

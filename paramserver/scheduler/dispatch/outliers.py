@@ -6,7 +6,7 @@ depends on the model, the optimizer and the learning rate. But the other workers
 a change is an *outlier* if its norm exceeds `OUTLIER_FACTOR` times the median of what their changes
 lead one to expect. A worker's own changes could not show that it was faulty from the start.
 
-This rule applies to deltas (`paramserver.scheduler.machine.table.suspects`) and to a script's rounds.
+This rule applies to deltas (`paramserver.scheduler.machine.table.suspects`) and to local steps.
 """
 
 from __future__ import annotations

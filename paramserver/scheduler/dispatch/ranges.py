@@ -8,8 +8,8 @@ A disabled worker needs no fencing: its assignment ends with its next report of 
 again only after the reply to that report.
 
 A worker computes one minibatch ahead of its pushes. To keep doing so at the end of an assignment, it
-reserves its next assignment. In DiLoCo it reserves many assignments, because it reports examples only a
-round after training them.
+reserves its next assignment. A worker that pushes deltas reserves several, because it reports examples
+only a cycle after training them, and it finishes them all even if it is disabled.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from paramserver.base import Count, Span
 from paramserver.config import TableRunSpec
 from paramserver.errors import BadMessage
 from paramserver.scheduler.dispatch.staleness import StalenessBound
-from paramserver.scheduler.messages import AssignedRange, SyncProgress, TrainRange
+from paramserver.scheduler.messages import TrainRange
 from paramserver.scheduler.state.records import Assignment, MetricSums, Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
 from paramserver.scheduler.state.statistics import TableStatistics
@@ -100,8 +100,6 @@ class RangeAssigner:
         queue: Examples that remain to be assigned.
         withheld: Assignments of evicted workers that are not fenced off yet, each with the number of
             pushes that the worker reported.
-        due: In DiLoCo, the number of the newest synchronization that any worker has begun.
-        closed: In DiLoCo, the number of the newest synchronization whose round is known to be closed.
     """
 
     spec: Spec[TableRunSpec] = field(repr=False)
@@ -109,8 +107,6 @@ class RangeAssigner:
     granted: int = 0
     queue: EpochQueue = field(default_factory=EpochQueue)
     withheld: dict[Peer, tuple[Assignment, int]] = field(default_factory=dict)
-    due: int = 0
-    closed: int = 0
 
     def grant(self, epoch: int, span: Span, *, evaluate: bool = False) -> Assignment:
         """Create the assignment of the examples `span` of an epoch, and give it a unique number."""
@@ -152,15 +148,8 @@ class RangeAssigner:
     ) -> TrainRange:
         """Return the task that trains on the unreported part of an assignment, starting at `step`."""
         span = work.remaining
-        schedule = statistics.fixed_rate, statistics.minibatches, self.spec.local_steps
-        return TrainRange(work.number, work.epoch, span.start, span.stop, stride, step, *schedule)
-
-    def in_next_range(self) -> int:
-        """Return the most examples that the next assignment can have, as it never spans two epochs."""
-        queue = self.queue
-        if queue.requeued:
-            return len(queue.requeued[0][1])
-        return self.spec.examples - queue.epochs.get(queue.next_epoch, Epoch()).assigned
+        rate = statistics.fixed_rate
+        return TrainRange(work.number, work.epoch, span.start, span.stop, stride, step, rate)
 
     def until_barrier(self, epochs_done: int) -> int:
         """Return the unassigned examples before the next validation, the next stage or the end."""
@@ -209,65 +198,24 @@ class RangeAssigner:
             worker.reserved.append(self.grant(*work))
         return self._train_range(worker.reserved[0], stride, step, statistics)
 
-    def extend(
-        self,
-        worker: Worker,
-        progress: SyncProgress,
-        batch_size: int,
-        workers: int,
-        statistics: TableStatistics,
-        *,
-        stopping: bool,
-    ) -> tuple[list[AssignedRange], bool]:
-        """Reserve another range for a DiLoCo worker that asks for more minibatches.
+    def extend(self, worker: Worker, examples: int, statistics: TableStatistics) -> bool:
+        """Give a worker that pushes deltas up to ``examples`` more; return False if there are none."""
+        if len(worker.reserved) >= MAX_RESERVED:
+            return False
+        if (work := self._next_range(worker, examples, 1, statistics)) is None:
+            return False
+        if worker.training:
+            worker.reserved.append(self.grant(*work))
+        else:
+            worker.assignment = self.grant(*work)
+            self._enter(worker)
+        return True
 
-        If the worker holds assignments that it does not know, an earlier reply was lost. Those
-        assignments are then returned again, and nothing new is reserved.
-
-        Returns:
-            The assignments that are new to the worker, and a flag that is True if no further assignment
-            is available for now.
-        """
-        held = worker.training  # even the first is new if the worker has reported all that it knows
-        new = [x for x in held if x.number > progress.known]
-        drained = stopping or not held or len(held) > MAX_RESERVED
-        if progress.wanted and not new and not drained:
-            wanted = progress.wanted
-            queue = self.queue
-            if self.spec.validation_examples or queue.next_epoch + 1 >= self.spec.epochs:
-                # Assignments shrink toward a barrier, so that the workers reach it together.
-                assigned = queue.epochs.get(queue.next_epoch, Epoch()).assigned
-                unassigned = self.spec.examples - assigned
-                wanted = min(wanted, unassigned // (workers * batch_size))
-            work = self._next_range(worker, batch_size, workers, statistics, max(wanted, 1))
-            drained = work is None
-            new = [] if work is None else [self.grant(*work)]
-            worker.reserved += new
-        return [AssignedRange(x.number, x.epoch, x.span.start, x.span.stop) for x in new], drained
-
-    def record_sync(self, worker: Worker, progress: SyncProgress) -> None:
-        """Record which synchronizations a DiLoCo worker has begun, and which it has seen close."""
-        self.due = max(self.due, progress.sync)
-        self.closed = max(self.closed, progress.closed)
-        if progress.pushed != worker.pushed:
-            excused = self.due if worker.excused < self.closed else worker.excused
-            worker.pushed = progress.pushed
-            worker.excused = max(progress.pushed, excused)
-
-    def stalled(self, workers: Iterable[Worker]) -> int:
-        """Return how many of the DiLoCo workers that hold assignments a round should not wait for.
-
-        A worker is stalled if a round has closed for which it has not even begun a push.
-        That round has waited a whole grace period in vain, and every later one would do so again
-        until the worker is evicted, which takes long if it still sends heartbeats. The worker's next
-        push ends the stall, even if that push is late. Otherwise, a worker that has fallen behind could
-        never catch up with rounds that do not wait for it.
-
-        For example, a worker pushes for synchronization 7 and freezes. Round 8 closes after the grace
-        period, and rounds 9 to 20 close as soon as the others have pushed. The worker wakes up and
-        pushes while synchronization 20 is the newest, so round 21 waits for it again.
-        """
-        return sum(worker.excused < self.closed and bool(worker.training) for worker in workers)
+    def advance(self, worker: Worker, steps: int) -> None:
+        """Record that a worker has pushed ``steps`` more gradients, or cycles of deltas."""
+        if worker.training:
+            self.bound.advance(worker.step, steps)
+        worker.step += steps
 
     def _next_range(
         self,
@@ -275,12 +223,11 @@ class RangeAssigner:
         stride: int,
         workers: int,
         statistics: TableStatistics,
-        pushes: int = 0,
     ) -> tuple[int, Span] | None:
         """Return the next (epoch, range) for a worker, or None if there is none now.
 
         Requeued ranges go first. A new range is a whole number of pushes, and a single push until
-        the worker's speed is known. Every delta is a range of its own, because each is sized for its
+        the worker's speed is known. For deltas, ``stride`` is already sized for the
         worker. Epochs must not overlap if the run validates, which needs the weights at the end of an
         epoch, or if the next epoch starts a new pretraining stage.
         """
@@ -303,7 +250,7 @@ class RangeAssigner:
         by_share = examples // (8 * workers * stride)
         by_time = int(TARGET_ASSIGNMENT_SECONDS / worker.push_seconds) if worker.push_seconds else 1
         most = 1 if is_delta else MAX_ASSIGNMENT_PUSHES
-        pushes = pushes or max(min(by_share, by_time, most), 1)
+        pushes = max(min(by_share, by_time, most), 1)
         start = epoch.assigned
         epoch.assigned = min(start + pushes * stride, examples)
         if epoch.assigned == examples:
@@ -319,7 +266,7 @@ class RangeAssigner:
         statistics: TableStatistics,
         now: float,
     ) -> Assignment | None:
-        """Record that a worker advanced assignment `number` to `position` with one push.
+        """Record that a worker advanced assignment `number` to `position`.
 
         Returns:
             The assignment, or None if the report is a duplicate or the assignment has ended.
@@ -333,11 +280,13 @@ class RangeAssigner:
         if position > assignment.span.stop or position - assignment.position != sums.examples:
             raise BadMessage(f"reported position {position} does not match {assignment}")
         assignment.position = position
-        worker.pushes += 1
-        self.bound.advance(worker.step)
-        worker.step += 1
         worker.examples += sums.examples
-        statistics.count_steps(sums, sums.examples, now)
+        if self.spec.has_async_deltas:  # whose steps are their cycles
+            statistics.count_examples(sums, sums.examples, now)
+        else:
+            worker.pushes += 1
+            self.advance(worker, 1)
+            statistics.count_steps(sums, sums.examples, now)
         self.queue.epochs[assignment.epoch].sums.add(sums)
         return assignment
 

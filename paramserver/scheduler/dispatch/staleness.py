@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right, insort
+from bisect import bisect_left, insort
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -23,6 +23,10 @@ class StalenessBound:
     staleness`. Without the bound, a fast worker's gradients could be based on weights that lack
     arbitrarily many updates of a slow worker. Workers without an assignment are left out, because they
     will not advance and would block the others forever.
+
+    A worker that pushes deltas advances with each cycle through the fragments of the model. Its pulls
+    for step `s` are those of the cycle that follows, and it takes only the local steps for one more
+    fragment while it waits.
 
     For example, let `staleness` be 2, with w1 at step 5 and w2 at step 7. Then w2 may pull for step 7,
     because 5 >= 7 - 2. Its pull for step 8 waits until w1 has reported a push and so reached step 6, or
@@ -62,10 +66,10 @@ class StalenessBound:
         if self.steps:
             self.floor = self.steps[0]
 
-    def advance(self, step: int) -> None:
-        """Record that a worker advanced from `step` to `step + 1`."""
-        self.steps[bisect_right(self.steps, step) - 1] += 1
-        self.floor = self.steps[0]
+    def advance(self, step: int, count: int = 1) -> None:
+        """Record that a worker advanced from `step` to `step + count`."""
+        self.leave(step)
+        self.enter(step + count)
 
     def only_one_before(self, step: int) -> bool:
         """Return True if exactly one of several workers with assignments has not reached `step`."""

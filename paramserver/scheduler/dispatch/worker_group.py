@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from paramserver.base import PeerId, pluralize
-from paramserver.config import MAX_TABLE_MICROBATCHES
+from paramserver.config import MAX_TABLE_MICROBATCHES, ScriptRunSpec
 from paramserver.scheduler.advice import microbatches_option
 from paramserver.scheduler.dispatch.balancing import planned_shares
 from paramserver.scheduler.dispatch.microbatches import fit_microbatches
@@ -332,7 +332,8 @@ class WorkerGroup:
         The workers' shares follow their `planned_speeds`.
         """
         assert self.plan is not None
-        if count != self.plan.microbatches and not workers.spec.uses_diloco:  # never bit-identical
+        is_exact = isinstance(workers.spec, ScriptRunSpec) and not workers.spec.uses_diloco
+        if count != self.plan.microbatches and is_exact:
             message = (
                 f"a step now has {pluralize(count, 'microbatch', 'microbatches')}, which changes the "
                 f"rounding; set {microbatches_option()} for bit-identical results"

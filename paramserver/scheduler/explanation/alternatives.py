@@ -9,29 +9,33 @@ from typing import NamedTuple
 
 from paramserver.config import (
     BATCH_NORM_EXAMPLES,
+    MIN_LOCAL_STEPS,
     RECIPE_TASK,
     RunSpec,
     ScriptRunSpec,
     TableRunSpec,
 )
-from paramserver.scheduler.advice import microbatches_option, most_local_steps
+from paramserver.scheduler.advice import ENOUGH_ROUNDS, microbatches_option
 from paramserver.scheduler.dispatch.balancing import suggest_microbatches
 from paramserver.scheduler.dispatch.local_steps import most_steps
 from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.spares.choice import SpareLimits
 from paramserver.scheduler.spares.model import StepModel
+from paramserver_kernels.codec import QUANTIZERS
 
 NO_MINIMUM = "--set cluster.min_in_use=1"
 EXACT_PREFERENCE = 2.0
 """The `Alternative.preference` of a setting that only changes the microbatches or the spares."""
 COMPRESSION_PREFERENCE = 1.3
-"""The `Alternative.preference` of compression. That of DiLoCo is 1."""
+"""The `Alternative.preference` of compression. That of local steps is 1."""
 BATCH_PREFERENCES = {2: 1.25, 4: 1.0, 8: 0.75}
 """The `Alternative.preference` of a larger batch, by the factor by which the batch grows."""
 MIN_STEPS = 200
 """A larger batch must leave a run this many steps."""
+MIN_STEPS_FOR_LOCAL_STEPS = ENOUGH_ROUNDS * MIN_LOCAL_STEPS
 MAX_ADVISED_LOCAL_STEPS = 100
 LOCAL_STEPS_CAVEAT = "local steps learn somewhat less from each example, so compare the loss"
+RUN_DIRECTORY = "RUN_DIRECTORY"
 CODEC_SECONDS_PER_BYTE = 2e-9
 """A rough CPU time for compressing and restoring a byte of gradient, which a plain run cannot measure.
 
@@ -64,8 +68,7 @@ class Alternative:
         caveat: How it changes what is learned; None if only by rounding.
         limits: What the run would have to keep in use, if the setting changes that.
         local_steps: The number of steps after which the workers communicate.
-        is_auto: True for a script's rounds, which have at most ``local_steps``, and wait for no worker
-            without a share.
+        is_auto: True for a script's local steps, which wait for no worker without a share.
         codec_seconds: The time of a step that compression takes.
     """
 
@@ -94,9 +97,9 @@ def list_alternatives(
     if len(model.hosts(model.workers)) > 1 and not has_rows:
         yield from _compression(spec, model)
         if isinstance(spec, ScriptRunSpec):
-            yield from _script_rounds(spec, model, bounds)
+            yield from _script_local_steps(spec, model, bounds)
         elif isinstance(spec, TableRunSpec):
-            yield from _diloco(spec, model, bounds)
+            yield from _asynchronous(spec, model, bounds)
 
 
 def _microbatches(spec: RunSpec, model: StepModel, bounds: RunBounds) -> Iterator[Alternative]:
@@ -161,31 +164,25 @@ def _compression(spec: RunSpec, model: StepModel) -> Iterator[Alternative]:
     )
 
 
-def _script_rounds(
+def _script_local_steps(
     spec: ScriptRunSpec, model: StepModel, bounds: RunBounds
 ) -> Iterator[Alternative]:
-    is_refused = spec.compression is not None and spec.compression.codec == "top_k"
-    if is_refused or most_local_steps(bounds.steps) is None:
+    is_refused = spec.compression is not None and spec.compression.codec not in QUANTIZERS
+    if is_refused or bounds.steps < MIN_STEPS_FOR_LOCAL_STEPS:
         return
-    steps = int(min(most_steps(bounds.steps), bounds.epoch_steps))  # each loop ends a round
+    steps = int(min(most_steps(bounds.steps), bounds.epoch_steps))  # each loop ends with a merge
     if steps > 1:
-        yield Alternative(
-            "--local-steps auto", model, 1.0, LOCAL_STEPS_CAVEAT, local_steps=steps, is_auto=True
-        )
+        setting = "--local-steps auto"
+        command = spec.RESUME_COMMAND.format(f"{RUN_DIRECTORY} {setting}")
+        caveat = f"{LOCAL_STEPS_CAVEAT}; to switch now, stop the run, and then enter `{command}`"
+        yield Alternative(setting, model, 1.0, caveat, local_steps=steps, is_auto=True)
 
 
-def _diloco(spec: TableRunSpec, model: StepModel, bounds: RunBounds) -> Iterator[Alternative]:
-    if spec.pretraining or spec.follows:
+def _asynchronous(spec: TableRunSpec, model: StepModel, bounds: RunBounds) -> Iterator[Alternative]:
+    is_refused = spec.pretraining or spec.follows or not spec.elastic_microbatches
+    if is_refused or bounds.steps < MIN_STEPS_FOR_LOCAL_STEPS:
         return
-    # Each worker takes whole minibatches, at its own pace.
-    batches = len(model.workers)
-    model = replace(_with_batch(model, batches), microbatches=batches * model.examples)
-    compression = spec.table.compression
-    longest_round = bounds.epoch_steps if spec.validation_examples else bounds.steps
-    steps = most_local_steps(bounds.steps / batches)
-    if steps is None or (compression is not None and compression.codec == "top_k"):
-        return
-    steps = int(min(steps, longest_round / batches, MAX_ADVISED_LOCAL_STEPS))
+    until_barrier = bounds.epoch_steps if spec.validation_examples else bounds.steps
+    steps = int(min(most_steps(bounds.steps), until_barrier, MAX_ADVISED_LOCAL_STEPS))
     if steps > 1:
-        setting = f"--set mode=diloco --local-steps {steps}"
-        yield Alternative(setting, model, 1.0, LOCAL_STEPS_CAVEAT, local_steps=steps)
+        yield Alternative("--consistency asp", model, 1.0, LOCAL_STEPS_CAVEAT, local_steps=steps)

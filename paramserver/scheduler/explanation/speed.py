@@ -6,7 +6,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_low
 
 from paramserver.base import pluralize
-from paramserver.scheduler.dispatch.local_steps import suited_steps
 from paramserver.scheduler.explanation.alternatives import Alternative
 from paramserver.scheduler.messages import LinkSpeed
 from paramserver.scheduler.run_document import AdviceDocument, HostGain, SpeedDocument, StepLimit
@@ -167,10 +166,7 @@ def _estimate(
         cost = model.predict(names)
         own = cost.compute + cost.fixed
         exchange = max(estimates.longest(names) - own, cost.network)
-        steps = alternative.local_steps
-        if alternative.is_auto:
-            steps = suited_steps(exchange / own, steps)
-        return names, model.examples / (own + exchange / steps)
+        return names, model.examples / (own + exchange / alternative.local_steps)
 
     def seconds(names: Names) -> float:
         step = _likely_step(model, estimates, names)

@@ -9,17 +9,17 @@ from paramserver.errors import Evicted, ParamserverError
 from paramserver.scheduler.messages import (
     Ack,
     CheckpointRequested,
+    DeltaPlan,
     EvalStatsChunk,
     PlanState,
     SnapshotAt,
     StepLoss,
     StepPlan,
-    SyncState,
     TrainRange,
     Work,
 )
 
-Answer = Ack | StepPlan | SyncState | TrainRange | CheckpointRequested | SnapshotAt
+Answer = Ack | StepPlan | DeltaPlan | TrainRange | CheckpointRequested | SnapshotAt
 """The messages with which a run replies to a request that does not wait for a task."""
 
 

@@ -20,11 +20,13 @@ class BestWeights(NamedTuple):
         pass_id: The validation pass.
         step: In BSP, the weights at the start of this step. None means the current weights.
         validation: The validation result.
+        chain_version: See `SnapshotAt.chain_version`.
     """
 
     pass_id: int
     step: int | None
     validation: Validation
+    chain_version: int
 
 
 class LoneHost(NamedTuple):

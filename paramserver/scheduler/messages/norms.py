@@ -18,7 +18,7 @@ class DeltaNorm(NamedTuple):
     Attributes:
         norm: The norm of its trainable part, at most `MAX_NORM`.
         steps: The number of local steps.
-        examples: The number of examples in all of them.
+        examples: Their number times the harmonic mean of their examples.
         rate: The learning rate of the last one, times the factor by which momentum lengthened them.
         stage: The first epoch of its stage of training. Deltas of other stages are not comparable.
     """

@@ -12,7 +12,7 @@ from paramserver.scheduler.messages.common import Ack, Duration, Increment, Weig
 from paramserver.scheduler.messages.norms import DeltaNorm
 from paramserver.scheduler.messages.scripts import MemberProgress, Reason
 from paramserver.scheduler.messages.speeds import Speed
-from paramserver.scheduler.messages.work import SyncState, Work
+from paramserver.scheduler.messages.work import Work
 
 
 class MicrobatchDone(NamedTuple):
@@ -46,30 +46,24 @@ class StepProgress(NamedTuple):
     remaining: Duration | None = None
 
 
-class SyncProgress(NamedTuple):
-    """The part of a `Report` in which a DiLoCo worker states its progress and asks for more work.
+class DeltaProgress(NamedTuple):
+    """The part of a `Report` in which a worker that pushes deltas states its progress while it trains.
 
     Attributes:
-        sync: The number of the last synchronization that it began.
         known: The number of the newest assignment that it knows.
-        wanted: The number of further minibatches that the worker asks to be assigned.
-        trained: The examples that it has trained since it last asked for work.
-        pushed: The newest synchronization for which it began a push. This number exceeds ``sync`` while
-            the worker pushes all fragments before a validation or at the end.
-        closed: The newest synchronization whose round it has seen close, not counting the pushes before
-            a validation or at the end.
+        queued: The examples of its assignments that it has not trained yet.
+        wants_more: True if it asks for another assignment.
+        step_seconds: The duration of a local step, if it has measured one since its last report.
     """
 
-    sync: Increment
     known: Increment
-    wanted: Increment
-    trained: Increment
-    pushed: Increment = 0
-    closed: Increment = 0
+    queued: Increment
+    wants_more: bool
+    step_seconds: Duration | None
 
 
 class RangeDone(NamedTuple):
-    """The metrics of one SSP or ASP push, with which a worker has trained up to `position`."""
+    """The metrics of SSP or ASP examples up to `position`, which every slice has learned from."""
 
     assignment: int
     position: int
@@ -126,7 +120,7 @@ class TimeBreakdown(NamedTuple):
 
 
 @message(3011)
-class Report(RequestMessage[Ack | SyncState | Work]):
+class Report(RequestMessage[Ack | Work]):
     """A worker's results since its previous report, optionally with a request for work.
 
     The body may contain evaluation statistics for the test examples in `evaluated`, which then has
@@ -155,12 +149,14 @@ class Report(RequestMessage[Ack | SyncState | Work]):
         kind: Device kind. Devices of the same kind produce bit-identical results.
         chain_version: Newest chain version of the table that the worker knew after the last of
             `ranges` was applied.
-        sync: The worker's position in DiLoCo, to which the reply is a `SyncState`.
+        deltas: The progress of a worker that pushes deltas, to which the reply is a `DeltaPlan`.
+        cycles: The cycles through all fragments that such a worker has completed.
+        cycle_steps: The local steps in the last of them, or 0 if it ended early.
         host: The host part of the worker's address.
         member: The position of a script's worker.
         learning_rate: The rate of the last local step in `ranges`, if they are deltas.
-        norm: The norm of the delta in `ranges` or, without those, of one that was not pushed.
-        outlier: Describes the first attempt at that delta, if it was an outlier.
+        norm: The largest norm of the deltas for `ranges` or, without those, of one that was not pushed.
+        outlier: Describes the first attempt at those examples, if it was an outlier.
     """
 
     control = True  # reports must not queue behind pushes and pulls
@@ -189,7 +185,9 @@ class Report(RequestMessage[Ack | SyncState | Work]):
     transient_error: str | None = None
     kind: str = ""
     chain_version: int = 0
-    sync: SyncProgress | None = None
+    deltas: DeltaProgress | None = None
+    cycles: Increment = 0
+    cycle_steps: Increment = 0
     full_shard: str | None = None
     host: str = ""
     member: MemberProgress | None = None

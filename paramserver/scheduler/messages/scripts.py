@@ -206,17 +206,19 @@ class RoleNote(NamedTuple):
     wants_step_barriers: bool = False
 
 
-class RoundReport(NamedTuple):
-    """How long the rounds of a script with local steps are.
+class LocalStepsReport(NamedTuple):
+    """How a script's workers take their local steps.
 
     Attributes:
-        local_steps: The steps of a round.
+        local_steps: The steps of a cycle, in which each weight is averaged once.
         computing: If the run has chosen that number, and it has settled, the part of their time for
             which the workers compute.
+        merge_seconds: The duration of the last merge of the whole model.
     """
 
     local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)]
     computing: Annotated[float, Field(ge=0, le=1)] | None = None
+    merge_seconds: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
 
 
 class MemberProgress(NamedTuple):
@@ -260,7 +262,7 @@ class MemberProgress(NamedTuple):
         switch_obstacle: Why it must not start its script again in that switch.
         delivers_files: False if the files that it would write as the main worker stay on another host.
         has_main_code: True if its script has code that only the main worker runs.
-        rounds: The length of its rounds, if it takes local steps.
+        local_steps: Its last report about local steps, if it takes any.
     """
 
     generation: Increment
@@ -298,7 +300,7 @@ class MemberProgress(NamedTuple):
     switch_obstacle: str | None = None
     delivers_files: bool = True
     has_main_code: bool = False
-    rounds: RoundReport | None = None
+    local_steps: LocalStepsReport | None = None
 
 
 @message(3008)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import field
 from typing import NamedTuple
 
 from paramserver.config import Window
@@ -61,17 +60,12 @@ class Calibrate:
 
 @message(3004)
 class TrainRange:
-    """SSP or ASP task: train on positions `[start, stop)` of an epoch.
+    """SSP or ASP task: push the gradients of positions `[start, stop)` of an epoch.
 
     Attributes:
         batch_size: Examples per push.
         step: The worker's step as counted by the scheduler.
         learning_rate: The rate that an operator has set, or None to follow the schedule.
-        minibatches: The number of minibatches that the run has trained on. The schedule of a worker
-            that pushes deltas goes on from there.
-        local_steps: Minibatches per push.
-        workers: The number of workers that push deltas.
-        histories: What the worker compares the norm of its delta with.
     """
 
     assignment: int
@@ -81,10 +75,6 @@ class TrainRange:
     batch_size: int
     step: int
     learning_rate: float | None = None
-    minibatches: int = 0
-    local_steps: int = 1
-    workers: int = 1
-    histories: list[NormHistory] = field(default_factory=list)
 
 
 @message(3005)
@@ -129,30 +119,35 @@ class AssignedRange(NamedTuple):
 
 
 @message(3007)
-class SyncState:
-    """Reply to the report of a worker that trains with DiLoCo.
+class DeltaPlan:
+    """The task of an SSP or ASP worker that pushes deltas, and the reply to its `DeltaProgress`.
 
     Attributes:
-        due: The number of the newest synchronization that any worker has begun.
-        workers: The number of workers that hold assignments, and so take part in a round.
-        stalled: How many of the ``workers`` a round does not wait for; see `RangeAssigner.stalled`.
-        assignments: This worker's assignments that it did not know yet, in order.
-        drained: True if the worker gets no further assignment for now, so it must synchronize all its
-            changes.
-        batch_size: Examples per local step.
-        learning_rate: See `TrainRange`.
+        ranges: The worker's assignments that it did not know yet, in order.
+        drained: True if it gets no further assignment for now, so it must push all its changes.
+        batch_size: The examples in a minibatch, which the ``workers`` share.
+        workers: The number of workers.
+        rank: This worker's position among them, which selects its first fragment.
+        max_steps: The most local steps in one cycle through the fragments.
+        step: The worker's cycles as counted by the scheduler, which SSP's bound applies to.
+        schedule_offset: What to add to `TableRunSpec.minibatch_at` for the position in the schedule.
+        learning_rate: The rate that an operator has set, or None to follow the schedule.
+        histories: What the worker compares the norms of its deltas with.
     """
 
-    due: int
-    workers: int
-    stalled: int
-    assignments: list[AssignedRange]
+    ranges: list[AssignedRange]
     drained: bool
     batch_size: int
+    workers: int
+    rank: int
+    max_steps: int
+    step: int
+    schedule_offset: int
     learning_rate: float | None
+    histories: list[NormHistory]
 
 
-Work = InitWeights | StepPlan | Calibrate | TrainRange | Evaluate | Finished
+Work = InitWeights | StepPlan | Calibrate | TrainRange | DeltaPlan | Evaluate | Finished
 
 
 @message(3013)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from statistics import median_low
 
+from paramserver.config import ScriptRunSpec, TableRunSpec
 from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.messages import ReportLinkReply
 
@@ -18,10 +19,13 @@ def reply_to_link_report(run: BaseRun, host: str) -> ReportLinkReply:
     own = [worker for worker in workers.enabled if worker.host == host]
     limit = SLOW_FACTOR * min((link.byte for link in workers.links.values()), default=0.0)
     others = [link for name, link in workers.links.items() if name != host and link.byte]
+    spec = run.spec
+    saves_traffic = isinstance(spec, ScriptRunSpec) and spec.uses_diloco
+    saves_traffic |= isinstance(spec, TableRunSpec) and spec.has_async_deltas
     return ReportLinkReply(
         step=median_low(steps or [0.0]),
         is_spare=bool(own) and all(map(workers.is_spare, own)),
-        saves_traffic=run.spec.uses_diloco,
+        saves_traffic=saves_traffic,
         fastest=min(others, default=None),
         slow_hosts=sorted(name for name, link in workers.links.items() if link.byte > limit),
     )

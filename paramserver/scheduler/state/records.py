@@ -240,29 +240,6 @@ class Assignment:
         return Span(self.position, self.span.stop)
 
 
-@dataclass(frozen=True, slots=True)
-class DeltaTiming:
-    """The times of a worker's last delta, in seconds.
-
-    Attributes:
-        step: The computation of one minibatch.
-        exchange: Everything else: the pull, the push and the report.
-        expires_at: The time from which these figures are too old to keep the worker idle.
-    """
-
-    step: float
-    exchange: float
-    expires_at: float = math.inf
-
-    def seconds(self, steps: int) -> float:
-        """Return the duration of a delta of ``steps`` minibatches."""
-        return steps * self.step + self.exchange
-
-    def steps_within(self, seconds: float) -> int:
-        """Return the number of minibatches in the longest delta that takes at most ``seconds``."""
-        return max(int((seconds - self.exchange) / self.step), 0)
-
-
 @dataclass(slots=True)
 class Suspicion:
     """A delta that a worker has withheld; see `paramserver.scheduler.machine.table.suspects`.
@@ -270,13 +247,13 @@ class Suspicion:
     Attributes:
         delta: Its norm.
         reason: The worker's description of it.
-        work: The assignment that it was for.
+        work: The assignments that its worker held.
         unchecked: How many of those examples other workers have yet to train.
     """
 
     delta: DeltaNorm
     reason: str
-    work: Assignment
+    work: list[Assignment]
     unchecked: int
 
 
@@ -299,16 +276,13 @@ class Worker:
         pushes: SSP or ASP pushes that it reported, whether applied or abandoned.
         examples: Examples that it has trained on.
         assignment: Its current assignment.
-        reserved: The training assignments that follow `assignment`: at most one, except in DiLoCo.
-        trained: In DiLoCo, see `SyncProgress`.
-        pushed: In DiLoCo, see `SyncProgress`; None until its first report.
-        excused: In DiLoCo, the number of the newest synchronization that may close without this
-            worker's push, and without the worker counting as stalled.
+        reserved: The training assignments that follow `assignment`: at most one, except for deltas.
         assigned_at: Time at which it last got a task or reported progress; None while it waits for
             a task or for other workers.
         transferred_at: Time at which its heartbeat last reported progress of a slow transfer.
         push_seconds: Time per push in its last SSP or ASP task.
-        timing: The times of its last delta in SSP or ASP; None before the first.
+        step_seconds: The duration of its local steps in SSP or ASP; None until it is measured.
+        timed_at: Time at which it reported that duration.
         norms: The norms of its deltas; None before the first.
         is_on_trial: True if the latest of those norms is that of its trial.
         suspicion: Set while it waits for other workers to check a delta that it has withheld.
@@ -341,13 +315,11 @@ class Worker:
     examples: int = 0
     assignment: Assignment | None = None
     reserved: list[Assignment] = field(default_factory=list)
-    trained: int = 0
-    pushed: int | None = None
-    excused: int = 0
     assigned_at: float | None = None
     transferred_at: float | None = None
     push_seconds: float | None = None
-    timing: DeltaTiming | None = None
+    step_seconds: float | None = None
+    timed_at: float = 0.0
     norms: NormHistory | None = None
     is_on_trial: bool = False
     suspicion: Suspicion | None = None

@@ -75,7 +75,7 @@ class Totals:
     """The statistics that accumulate over all attempts of a run and are stored in checkpoints.
 
     Attributes:
-        steps: Weight updates: steps in BSP, pushes in SSP and ASP.
+        steps: Weight updates: steps in BSP, and pushes of the whole model in SSP and ASP.
         examples: Examples trained on, each counted once per epoch.
         epochs_done: Completed epochs.
         last_epoch: Metrics of the last completed epoch.
@@ -165,13 +165,17 @@ class Statistics(Totals, ABC):
 
         The training curve must have `Curve.room` for that many.
         """
-        self.examples += examples
         self.steps += count - 1  # the curve gets the learning rate of the last of them
+        self.count_examples(result, examples, now, count)
+        self.steps += 1
+
+    def count_examples(self, result: MetricSums, examples: int, now: float, count: int = 1) -> None:
+        """Record the examples and the total metrics of `count` results, without counting any step."""
+        self.examples += examples
         self.training.add(result, self.examples, self.learning_rate, count)
         if self.recent.examples >= RECENT_EXAMPLES or not self.recent.has_room_for(result):
             self.recent = MetricSums()
         self.recent.add(result)
-        self.steps += 1
         if now - self.last_step_at > self.longest_pause:
             self.longest_pause = now - self.last_step_at
         self.last_step_at = now
@@ -212,7 +216,8 @@ class PushTotals:
         versions: The total staleness of all pushes, measured in updates, and the number of slices that
             the sum covers.
         pushes: Numbers of applied, duplicate and rejected pushes.
-        minibatches: Minibatches in the reported deltas (SSP, ASP), which the schedule counts.
+        schedule_offset: Keeps the schedule of deltas in its place when the batch size changes; see
+            `DeltaPlan`.
     """
 
     repeated_examples: Count = 0
@@ -221,7 +226,7 @@ class PushTotals:
     pushes: Annotated[list[Count], Field(min_length=3, max_length=3)] = field(
         default_factory=[0, 0, 0].copy
     )
-    minibatches: Count = 0
+    schedule_offset: int = 0
 
 
 @dataclass(kw_only=True)
@@ -246,8 +251,14 @@ class TableStatistics(Statistics, PushTotals):
         """The learning rate of the next update, or that of the latest asynchronous delta."""
         if self.fixed_rate is None and self.delta_rate is not None:
             return self.delta_rate
-        update = self.minibatches if self.spec.has_async_deltas else self.steps
+        update = self.steps
+        if self.spec.has_async_deltas:
+            update = max(self.minibatches(self.spec.batch_size) + self.schedule_offset, 0)
         return self.spec.optimizer.rate_at(update, self.fixed_rate)
+
+    def minibatches(self, batch_size: int) -> int:
+        """Return how many minibatches of ``batch_size`` the examples so far would have made."""
+        return self.spec.minibatch_at(*divmod(self.examples, self.spec.examples), batch_size)
 
     @property
     def total_examples(self) -> int:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from paramserver.base import Floats
-from paramserver.config import ITEMSIZE
+from paramserver.config import ITEMSIZE, RESERVED_COPIES, RUN_TABLE_SUFFIX
 from paramserver.errors import BadMessage, OutOfMemory, ShadowLost
 from paramserver.rpc import HandlerResult, Response, await_response
 from paramserver.shard.applier import Applier
@@ -27,7 +27,7 @@ The frame limit does not bound this size, because top-k data can grow a thousand
 SHADOW_FRACTION = 0.5
 """The fraction of a shard's free memory that shadows may use.
 
-The rest is left for checkpoints and DiLoCo rounds.
+The rest is left for checkpoints.
 """
 
 
@@ -77,7 +77,7 @@ def extra_copies(store: SliceStore) -> float:
 
     The copies may take `SHADOW_FRACTION` of the unused part of ``cluster.shard_memory``.
     """
-    compressed = [table for table in store.tables.values() if table.codec is not None]
+    compressed = [table for table in store.tables.values() if table.has_shadows]
     size = sum([len(table.slices) * table.bounds[1] * ITEMSIZE for table in compressed])
     return SHADOW_FRACTION * max(store.memory.limit - store.memory.used, 0) / max(size, 1)
 
@@ -104,6 +104,8 @@ def pull_reply(
     found = {slice_: slice_.version(message.step, uncommitted=uncommitted) for slice_ in slices}
     versions = [SliceVersion(s.chain_version, v.n, v.step) for s, v in found.items()]
     committed = committed_step(slices)
+    if not table.name.endswith(RUN_TABLE_SUFFIX):
+        extra -= RESERVED_COPIES  # nothing is reserved for a client's table
 
     def reply(runner: CodecRunner) -> Response:
         if not all(own.knows(name) for own, name in zip(shadows, message.shadows, strict=True)):

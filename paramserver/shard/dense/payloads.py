@@ -75,7 +75,7 @@ class DenseWeights(Payload):
             if s.is_state_shared or table.shares_state(s)
         }
         self._outputs = [table.buffers.empty(slice_.size) for slice_ in slices]
-        self._kept = {s: table.gradients.empty(s.size) for s in slices if table.replays_steps(s)}
+        self._kept = {s: table.gradients.empty(s.size) for s in slices if table.replays_updates(s)}
         self._replayed: list[tuple[Change, list[EncodedSum], list[Floats], Checksum]] = []
 
     def plan(self, totals: Sequence[SubtreeSum]) -> list[Op]:

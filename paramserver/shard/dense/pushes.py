@@ -11,17 +11,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+import numpy as np
+
 from paramserver.base import Floats, PeerId
 from paramserver.config import Rows
 from paramserver.errors import NonFinite, OutOfMemory, ParamserverError, Rejected, ShardFull
 from paramserver.shard.dedup import UNSEEN
 from paramserver.shard.dense.deltas import Divisor, choose_divisor
-from paramserver.shard.dense.update_ops import Change, plan_rows, update_ops
-from paramserver.shard.jobs import Job, Op
+from paramserver.shard.dense.update_ops import Change, delta_change, plan_rows, update_ops
+from paramserver.shard.jobs import Checksum, Job, Op
 from paramserver.shard.messages import Push
-from paramserver.shard.replication.messages import DedupEntry
+from paramserver.shard.replication.messages import AppliedDelta, DedupEntry, DeltaUpdates
 from paramserver.shard.rows.update import RowUpdate
-from paramserver.shard.slice import Slice
+from paramserver.shard.slice import LastUpdate, Slice
 from paramserver.shard.table import ShardTable, Work
 from paramserver_kernels.engine.magnitude import is_bounded
 from paramserver_kernels.errors import HostOutOfMemory, NotFinite
@@ -38,7 +40,7 @@ def _divisor_of(table: ShardTable, message: Push, slice_: Slice, pulled: int) ->
     previous = table.dedup.delta_version(PeerId(message.worker, message.incarnation), slice_.index)
     missed = max(slice_.n - (previous or pulled), 0)
     recent = table.dedup.recent_divisor(slice_.index)
-    return choose_divisor(missed, message.pace, recent, is_first=not previous)
+    return choose_divisor(missed, message.length, message.workers, recent, is_first=not previous)
 
 
 def _log_push(table: ShardTable, message: Push, divisors: Mapping[Slice, Divisor]) -> None:
@@ -51,6 +53,25 @@ def _log_push(table: ShardTable, message: Push, divisors: Mapping[Slice, Divisor
             entry = entry._replace(delta_version=slice_.n, recent_divisor=divisor.recent)
         if table.replication is not None:
             table.replication.record((slice_,), entry)
+
+
+def replayed_payloads(
+    table: ShardTable, message: Push, slices: Sequence[Slice], body: memoryview
+) -> dict[Slice, Floats]:
+    """Return a copy of each slice's compressed delta, if its backup is to get that and not the weights.
+
+    The caller must have checked the size of the push's ``body``.
+    """
+    if not (message.is_delta and message.encoded and table.spec.has_compressed_deltas):
+        return {}
+    assert table.codec is not None
+    rest = np.frombuffer(body, np.float32)
+    payloads = {}
+    for slice_ in slices:
+        payload, rest = np.split(rest, [table.codec.sizes[slice_.index] // rest.itemsize])
+        if table.replays_updates(slice_):
+            payloads[slice_] = payload.copy()
+    return payloads
 
 
 def apply_directly(
@@ -125,6 +146,8 @@ class SequencedPush(Work):
         slices: Sequence[Slice],
         gradient: Floats,
         rows: Sequence[Rows] = (),
+        *,
+        payloads: Mapping[Slice, Floats] | None = None,
     ) -> None:
         """Validate and accept a push. A rejected push changes nothing.
 
@@ -134,6 +157,7 @@ class SequencedPush(Work):
             slices: The target slices.
             gradient: The slices' concatenated gradient ranges.
             rows: The gradients of each slice's rows, if the table has sparse tables.
+            payloads: The result of `replayed_payloads`.
 
         Raises:
             Evicted: The worker was evicted.
@@ -151,6 +175,8 @@ class SequencedPush(Work):
         self.staleness: list[int] = []
         self._changes: list[Change] = []
         self._divisors: dict[Slice, Divisor] = {}
+        self._payloads = payloads or {}
+        self._checksums: dict[Slice, Checksum] = {}
         self._rows = dict(zip(slices, rows, strict=False))
         self._row_update: RowUpdate | None = None
         if table.has_steps:
@@ -199,23 +225,40 @@ class SequencedPush(Work):
                 self.table, gradients, rate, may_refuse=True, sets_rows=self._message.sets_rows
             )
         self._changes = [*map(self._plan_change, self.new, self._gradients)]
-        return Job(ops + update_ops(self.table, self._changes))
+        ops += update_ops(self.table, self._changes)
+        self._checksums = {
+            change.slice: Checksum((change.out,))
+            for change in self._changes
+            if change.slice in self._payloads
+        }
+        return Job([*ops, *self._checksums.values()])
 
     def _plan_change(self, slice_: Slice, gradient: Floats) -> Change:
         """Plan the update of one slice's dense elements, which no other work may precede any more."""
         message = self._message
-        divisor = _divisor_of(self.table, message, slice_, self._pulled[slice_.index])
-        self._divisors[slice_] = divisor
-        share = 1 / divisor.value
-        return Change(
-            slice_,
-            gradient,
-            message.scale * share,
-            None,
-            self.table.buffers.empty(slice_.size),
-            learning_rate=message.learning_rate,
-            state_share=(share if slice_.n else 1.0) if message.is_delta else None,
+        out = self.table.buffers.empty(slice_.size)
+        self._divisors[slice_] = _divisor_of(
+            self.table, message, slice_, self._pulled[slice_.index]
         )
+        if message.is_delta:
+            return delta_change(slice_, gradient, self._applied_delta(slice_), out)
+        return Change(
+            slice_, gradient, message.scale, None, out, learning_rate=message.learning_rate
+        )
+
+    def _applied_delta(self, slice_: Slice) -> AppliedDelta:
+        message = self._message
+        return AppliedDelta(message.scale, message.learning_rate, self._divisors[slice_].value)
+
+    def _publish(self, change: Change, *, bounded: bool) -> None:
+        """Publish a slice's new weights, and keep the compressed delta if a backup will replay it."""
+        slice_ = change.slice
+        earlier = slice_.last_update
+        slice_.publish(change.out, bounded=bounded)
+        if slice_ in self._payloads:
+            update = DeltaUpdates([self._applied_delta(slice_)], self._checksums[slice_].result)
+            last = LastUpdate(update, [self._payloads[slice_]])
+            slice_.last_update = last.after(earlier, slice_.size)
 
     def finish(self, job: Job) -> None:
         """Publish the new weights, and record the push as applied along with its staleness."""
@@ -228,7 +271,7 @@ class SequencedPush(Work):
         if self._row_update is not None:
             self._row_update.apply()
         for change in self._changes:
-            change.slice.publish(change.out, bounded=job.bounded)
+            self._publish(change, bounded=job.bounded)
         _log_push(table, self._message, self._divisors)
         self._end([slice_ for slice_ in self.new if table.holds(slice_)])
 
@@ -249,3 +292,5 @@ class SequencedPush(Work):
         # the reply may wait long for the commit
         self._gradients = []
         self._changes = []
+        self._payloads = {}
+        self._checksums = {}

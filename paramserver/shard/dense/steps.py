@@ -81,7 +81,7 @@ def accept_sums(
         _require_room(table, new_rows)
     # Only a push to a single slice is kept in compressed form. Workers on other hosts send no others.
     payloads: list[Floats] = []
-    if encoded and len(slices) == 1 and table.replays_steps(slices[0]):
+    if encoded and len(slices) == 1 and table.replays_updates(slices[0]):
         payloads = np.split(table.gradients.copy(np.frombuffer(encoded, np.float32)), len(spans))
     start = 0
     stride = sum([slice_.size for slice_ in slices])

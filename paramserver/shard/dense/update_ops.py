@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from paramserver.base import Floats
 from paramserver.errors import OutOfMemory
 from paramserver.shard.jobs import Call, CheckBounded, Op, Updates, clamp_op, copy_op, squares_op
+from paramserver.shard.replication.messages import AppliedDelta
 from paramserver.shard.rows.update import RowAssignment, RowGradients, RowSums, RowUpdate
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import AVERAGE, SUBTRACT, ShardTable
@@ -47,6 +48,20 @@ class Change:
     state_scale: float | None = None
     state_share: float | None = None
     new_state: tuple[Floats, ...] = ()
+
+
+def delta_change(slice_: Slice, values: Floats, delta: AppliedDelta, out: Floats) -> Change:
+    """Return the change by which a slice's primary, or a backup that replays it, applies a delta."""
+    share = 1 / delta.divisor
+    return Change(
+        slice_,
+        values,
+        delta.scale * share,
+        None,
+        out,
+        learning_rate=delta.learning_rate,
+        state_share=share if slice_.n else 1.0,
+    )
 
 
 def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:

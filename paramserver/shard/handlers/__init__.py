@@ -7,7 +7,6 @@ neighboring packages. Start reading at `base`, and then read `steps`.
     pulls      pulls of weights and of rows
     steps      the partial sums of BSP steps
     pushes     SSP and ASP pushes
-    rounds     the pushes of DiLoCo rounds
     versions   the writers and readers of versioned tables
     control    initialization, solver vectors and evictions
 """

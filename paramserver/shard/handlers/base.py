@@ -24,7 +24,6 @@ from paramserver.rpc import (
 from paramserver.shard.applier import Applier
 from paramserver.shard.compression import service as compressed
 from paramserver.shard.messages import (
-    JoinRound,
     Push,
     PushedSlice,
     PushSums,
@@ -163,7 +162,7 @@ class ShardHandlers:
 
     def _after_decoding(
         self,
-        request: Request[Push | JoinRound | PushSums],
+        request: Request[Push | PushSums],
         count: int,
         then: Callable[[Floats | None], HandlerResult],
     ) -> HandlerResult:

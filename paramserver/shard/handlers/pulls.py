@@ -62,6 +62,7 @@ class PullHandlers(ShardHandlers):
                 reason = replies.why_unreadable(table, slices, message.step)
                 return Response(PullReply(False, [], reason=reason))
             if message.shadows:
+                table.has_shadows = table.codec is not None
                 extra = compressed.extra_copies(self._store)
                 return compressed.pull_reply(
                     self._applier, table, slices, message, uncommitted=uncommitted, extra=extra

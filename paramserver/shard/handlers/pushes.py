@@ -20,7 +20,7 @@ from paramserver.rpc import (
     handles,
 )
 from paramserver.shard import replies
-from paramserver.shard.dense.pushes import SequencedPush, apply_directly
+from paramserver.shard.dense.pushes import SequencedPush, apply_directly, replayed_payloads
 from paramserver.shard.handlers.base import AnyRequest, ShardHandlers
 from paramserver.shard.messages import (
     Push,
@@ -48,14 +48,16 @@ class PushHandlers(ShardHandlers):
         )
         if table.update_limit is not None:
             table.raise_if_paused(min(slice_.n for slice_ in slices))
-        runner = self._applier.inline_runner(table, gradient.size) if len(slices) == 1 else None
+        payloads = replayed_payloads(table, message, slices, request.body)
+        is_simple = len(slices) == 1 and not payloads
+        runner = self._applier.inline_runner(table, gradient.size) if is_simple else None
         staleness = apply_directly(table, message, slices[0], gradient, runner) if runner else None
         if staleness is not None:
             response = Response(PushReply(True, 0, staleness, 1, table.dedup.ticket))
             if slices[0].replicated and slices[0].is_committed:  # a chain of one
                 return response
             return self._after_commit(request, table, slices, lambda: response)
-        push = SequencedPush(table, message, slices, gradient, *rows)
+        push = SequencedPush(table, message, slices, gradient, *rows, payloads=payloads)
         if push.has_job:
             done = self._applier.submit(push, request.keep().release)
             reply = partial(self._applied, request, push, slices, done)

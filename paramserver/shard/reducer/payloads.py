@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from paramserver.base import Floats
+from paramserver.base import Floats, Span
 from paramserver.errors import BadMessage
 from paramserver.rpc import Buffer
 from paramserver.shard.compression.slices import Bytes
@@ -27,8 +27,8 @@ from paramserver.shard.reducer.messages import (
     SumHeader,
     Weighting,
 )
-from paramserver.shard.reducer.precision import STORAGE_TYPES
-from paramserver_kernels.codec import REFERENCE, Codec, CodecName
+from paramserver.shard.reducer.precision import STORAGE_TYPES, Elements
+from paramserver_kernels.codec import QUANTIZERS, REFERENCE, Codec, CodecName, CodecRunner
 from paramserver_kernels.engine.magnitude import is_bounded
 from paramserver_kernels.errors import KernelError, MalformedPayload, NotFinite
 
@@ -83,7 +83,44 @@ def payload_size(codec: Codec, size: int) -> int:
     return 4 * min(codec.layout(size).words, size)
 
 
-def compress(codec: Codec, values: Floats, residual: Floats | None = None) -> Bytes:
+def padded_size(name: CodecName | None, size: int) -> int:
+    """Round a number of elements up, so that payloads of an integer codec can be cut and joined there.
+
+    The scales of two blocks share a word, so that is a multiple of two blocks.
+    """
+    unit = 2 * QUANTIZERS[name][1] if name else 1
+    return -(-size // unit) * unit
+
+
+def payload_parts(name: CodecName | None, payload: Elements, span: Span) -> list[Elements]:
+    """Return the views of a vector's payload that, one after the other, encode the elements ``span``.
+
+    Args:
+        name: An integer codec, whose payload is uint8, or None for a vector of float32.
+        payload: The payload. The vector's length and both ends of ``span`` are a `padded_size`.
+        span: The elements.
+
+    Returns:
+        The scales and the integers or, without a codec, the elements.
+    """
+    if name is None:
+        return [payload[span.start : span.stop]]
+    bits, block = QUANTIZERS[name]
+    scales = 2 * (payload.size // (2 + block * bits // 8))
+    return [
+        payload[2 * span.start // block : 2 * span.stop // block],
+        payload[scales + span.start * bits // 8 : scales + span.stop * bits // 8],
+    ]
+
+
+def join_payloads(spans: Sequence[Sequence[Elements]]) -> Elements:
+    """Return a vector's payload, given the `payload_parts` of its consecutive spans."""
+    return np.concatenate([part for parts in zip(*spans, strict=True) for part in parts])
+
+
+def compress(
+    codec: Codec, values: Floats, residual: Floats | None = None, runner: CodecRunner = REFERENCE
+) -> Bytes:
     """Compress a chunk's float32 ``values`` for sending, with error feedback in ``residual`` if given.
 
     Values that the codec cannot represent or would not shrink are sent uncompressed. The result is then
@@ -93,11 +130,11 @@ def compress(codec: Codec, values: Floats, residual: Floats | None = None) -> By
     if words == values.size or not is_bounded(values):
         return values.view(np.uint8)
     payload = np.empty(words, np.uint32)
-    REFERENCE.encode(codec, values, payload, residual=residual)
+    runner.encode(codec, values, payload, residual=residual)
     return payload.view(np.uint8)
 
 
-def compress_total(name: CodecName, total: Floats) -> Bytes:
+def compress_total(name: CodecName, total: Floats, runner: CodecRunner = REFERENCE) -> Bytes:
     """Compress a chunk's total with the codec ``name``, for a reducer's reply to the workers.
 
     A reducer has no error feedback, so top-k keeps every value that some worker has sent.
@@ -106,10 +143,12 @@ def compress_total(name: CodecName, total: Floats) -> Bytes:
     if name == "top_k":
         starts = np.arange(0, total.size, Codec(name).layout(total.size).block)
         kept = max(int(np.add.reduceat(total != 0, starts, dtype=np.int32).max()), 1)
-    return compress(_keeping(name, total.size, kept), total)
+    return compress(_keeping(name, total.size, kept), total, runner=runner)
 
 
-def decompress(name: CodecName, payload: Buffer, out: Floats) -> None:
+def decompress(
+    name: CodecName, payload: Buffer, out: Floats, runner: CodecRunner = REFERENCE
+) -> None:
     """Decode an untrusted payload into ``out``, or raise `BadMessage`."""
     if len(payload) == out.nbytes:
         out[:] = np.frombuffer(payload, np.float32)
@@ -117,7 +156,7 @@ def decompress(name: CodecName, payload: Buffer, out: Floats) -> None:
     kept = len(payload) // 4 // Codec(name).layout(out.size).blocks
     codec = _keeping(name, out.size, max(kept, 1))
     try:
-        REFERENCE.decode(codec, np.frombuffer(payload, np.uint32), out)
+        runner.decode(codec, np.frombuffer(payload, np.uint32), out)
     except (KernelError, MalformedPayload, NotFinite, ValueError) as error:
         raise BadMessage(f"a compressed chunk is invalid: {error}") from None
 

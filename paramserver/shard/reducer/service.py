@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -35,6 +36,7 @@ from paramserver.shard.reducer.lossless import compress_lossless, decompress_los
 from paramserver.shard.reducer.messages import ChunkRef, ChunkTotal, ReduceChunk, RestoreTotal
 from paramserver.shard.reducer.payloads import compress_total, decompress
 from paramserver.shard.reducer.precision import STORAGE_TYPES
+from paramserver_kernels.codec import REFERENCE, CodecName, CodecRunner
 
 MAX_INLINE_SIZE = 1 << 19
 """The most elements of a chunk that is added on the event loop (about 0.2 ms)."""
@@ -69,6 +71,10 @@ class Reducer:
         pool: Connections to the other reducers.
         memory: The most bytes that one run's chunks may take, in each of the two roles.
         timeout: The cluster's request timeout, in seconds.
+
+    Attributes:
+        find_runner: Returns what encodes and decodes chunks, given their codec and their size. A shard
+            with a device replaces the default, which uses NumPy.
     """
 
     def __init__(self, me: PeerId, pool: ConnectionPool, *, memory: int, timeout: float) -> None:
@@ -76,6 +82,7 @@ class Reducer:
         self._pool = pool
         self._memory = memory
         self._timeout = timeout
+        self.find_runner: Callable[[CodecName, int], CodecRunner] = lambda *_: REFERENCE
         self._served: dict[str, _Served] = {}
         self._bodies = HeldBodies()
         self._changes = Notifier()  # the topic is a chunk's number
@@ -157,11 +164,12 @@ class Reducer:
         # A sum becomes float32, however small it is on the network.
         decoded = 4 * ref.size * sum(1 for header in message.sums if header.size)
         chunk = reduction.chunk(ref, max(len(request.body), decoded))
+        runner = self.find_runner(ref.codec, ref.size) if ref.codec else REFERENCE
         held = self._hold(request)
         try:
             if chunk is not None and chunk.total is None:
                 try:
-                    _store(request, held, reduction, chunk)
+                    _store(request, held, reduction, chunk, runner)
                 finally:
                     self._settle(served, reduction, ref, chunk)
         finally:
@@ -179,10 +187,10 @@ class Reducer:
             return reduction.oldest_label(ref, message.live[0]) is not None
 
         if has_reply():
-            return _reply(message, reduction, chunk)
+            return _reply(message, reduction, chunk, runner)
         wait = LONG_POLL_FRACTION * self._timeout
         poll = LongPoll(request, has_reply, self._changes, wait, topic=str(ref.number))
-        return DeferredResponse(poll, lambda _: _reply(message, reduction, chunk))
+        return DeferredResponse(poll, lambda _: _reply(message, reduction, chunk, runner))
 
     def _settle(
         self, served: _Served, reduction: Reduction[Any], ref: ChunkRef, chunk: ReducedChunk
@@ -233,7 +241,11 @@ def _run(additions: list[Addition]) -> None:
 
 
 def _store(
-    request: Request[ReduceChunk], held: HeldBody, reduction: Reduction[Any], chunk: ReducedChunk
+    request: Request[ReduceChunk],
+    held: HeldBody,
+    reduction: Reduction[Any],
+    chunk: ReducedChunk,
+    runner: CodecRunner,
 ) -> None:
     """Add a request's sums to an open chunk, and record its check-in.
 
@@ -247,7 +259,7 @@ def _store(
     if sum(header.size for header in message.sums) > len(rest):
         raise BadMessage(f"the body has only {len(rest)} bytes, fewer than its sums")
     for header in message.sums:
-        term = _decode(ref, rest[: header.size], header.original_size, held)
+        term = _decode(ref, rest[: header.size], header.original_size, held, runner)
         reduction.contribute(chunk, header.subtree, term, header.weighting)
         rest = rest[header.size :]
     note = bytes(rest)
@@ -260,7 +272,9 @@ def _store(
         chunk.request = message
 
 
-def _decode(ref: ChunkRef, body: memoryview, original_size: int, held: HeldBody) -> ChunkSum:
+def _decode(
+    ref: ChunkRef, body: memoryview, original_size: int, held: HeldBody, runner: CodecRunner
+) -> ChunkSum:
     """Return the sum whose bytes are ``body``, a part of ``held``. It takes no reference to that."""
     if not body:
         return ChunkSum(None)
@@ -268,7 +282,7 @@ def _decode(ref: ChunkRef, body: memoryview, original_size: int, held: HeldBody)
         return ChunkSum(np.frombuffer(bytes(body), np.uint8))
     if ref.codec:
         values = np.empty(ref.size, np.float32)
-        decompress(ref.codec, body, values)
+        decompress(ref.codec, body, values, runner)
         return ChunkSum(values)
     size = original_size or len(body)
     dtype = STORAGE_TYPES["float32" if size == 4 * ref.size else ref.dtype]
@@ -281,7 +295,9 @@ def _decode(ref: ChunkRef, body: memoryview, original_size: int, held: HeldBody)
     return ChunkSum(values)
 
 
-def _reply(message: ReduceChunk, reduction: Reduction[Any], chunk: ReducedChunk | None) -> Response:
+def _reply(
+    message: ReduceChunk, reduction: Reduction[Any], chunk: ReducedChunk | None, runner: CodecRunner
+) -> Response:
     """Return the total if it is ready.
 
     Raises:
@@ -300,7 +316,7 @@ def _reply(message: ReduceChunk, reduction: Reduction[Any], chunk: ReducedChunk 
     if (values := chunk.total.values) is None:
         return Response(ChunkTotal(0, evicted=evicted))
     if ref.codec and values.dtype == np.float32:  # only the first reply encodes it
-        values = compress_total(ref.codec, values)
+        values = compress_total(ref.codec, values, runner)
         chunk.total = ChunkSum(values)
     check_gathered(values.nbytes)
     total = values.view(np.uint8).data

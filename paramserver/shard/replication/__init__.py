@@ -10,6 +10,6 @@ The state machine of a chain is in `paramserver.cluster.chain`. The leader chang
     slice_replica      one replica of one slice, and the promotion of a backup
     batching           builds the outgoing batches
     rows               the rows of sparse tables in a batch
-    replay             the replay and verification of a BSP step or a DiLoCo round on a backup
+    replay             the replay and verification of a BSP step or of compressed deltas on a backup
     messages           the messages between replicas, and the reports to the leader
 """

@@ -184,7 +184,7 @@ def _build(
 ) -> OutgoingBatch:
     """Return the message and the payload with which the batch ``issued`` is sent to the successor.
 
-    If the batch has a single update that the successor can replay, the payload is that update's input.
+    If the successor can replay the batch's updates, the payload is their input.
     Otherwise it consists of the weights, optimizer state, rows and vectors that have changed.
     """
     source = local.state
@@ -236,7 +236,7 @@ def _sendable(batch: ChangeBatch[Change]) -> ChangeBatch[Change]:
 
 
 def _only_update(source: SliceState, batch: ChangeBatch[Change]) -> LastUpdate | None:
-    """Return the slice's latest step or round if that is the only update in ``batch``, else None.
+    """Return the slice's latest step or deltas if ``batch`` has no other updates, else None.
 
     The batch may also contain evictions, which do not change the weights.
     """
@@ -245,7 +245,8 @@ def _only_update(source: SliceState, batch: ChangeBatch[Change]) -> LastUpdate |
         c is not None and c.kind is EntryKind.VECTORS_CHANGED for c in batch.changes
     ):
         return None
-    return applied if count_updates(batch.changes) == pushes_of(applied.update) else None
+    count = count_updates(batch.changes)
+    return applied.newest(count) if 0 < count <= pushes_of(applied.update) else None
 
 
 def _needs_weights(batch: ChangeBatch[Change]) -> bool:

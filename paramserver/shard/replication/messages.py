@@ -10,12 +10,12 @@ from pydantic import Field, Strict
 from paramserver.base import ChainOwner
 from paramserver.config import MAX_SLICES, RateValue
 from paramserver.rpc import Count, Done, RequestMessage, Seconds, message
-from paramserver.shard.messages import Magnitude, Name, PullReply, SliceRef
+from paramserver.shard.messages import Magnitude, Name, PullReply, Scale, SliceRef
 
 SNAPSHOT_ROWS = -1
 """The value of `RowPiece.update` for rows that belong to a snapshot, not to the log of an update."""
 MAX_ENCODED_PUSHES = 64
-"""The maximum number of encoded pushes in a round or a step, all of which a backup has to decode."""
+"""The maximum number of encoded pushes of a slice in one batch, all of which a backup has to decode."""
 STEP_LANES = 2
 """The number of messages with BSP steps that may be in flight to a successor on another host.
 
@@ -120,37 +120,23 @@ class RowsBatch(NamedTuple):
     staged: Count = 0
 
 
-class OuterStep(NamedTuple):
-    """The coefficients of a DiLoCo round; see `paramserver.shard.rounds.outer_step.apply_outer_step`.
+class AppliedDelta(NamedTuple):
+    """How a slice has applied a delta: with its push's ``scale`` and rate, divided by ``divisor``."""
+
+    scale: Scale
+    learning_rate: RateValue | None
+    divisor: Annotated[Count, Field(gt=0)]
+
+
+class DeltaUpdates(NamedTuple):
+    """Consecutive compressed deltas, from which a backup computes the new weights itself.
 
     Attributes:
-        examples: The total number of examples in the round's pushes.
-        share: The fraction of a whole outer step that the round takes.
-        rate: The outer learning rate.
-        momentum: The outer momentum.
+        encoded: How each delta in the payload was applied, oldest first.
+        checksum: The hash of the primary's weights after the last one.
     """
 
-    examples: Annotated[float, Field(ge=1)]
-    share: Annotated[float, Field(gt=0, le=1)]
-    rate: Magnitude
-    momentum: Annotated[float, Field(ge=0, lt=1)]
-
-
-class RoundUpdate(NamedTuple):
-    """A DiLoCo round, from which a backup computes the new weights and optimizer state itself.
-
-    Attributes:
-        step: The coefficients.
-        pushes: The number of pushes in the round.
-        encoded: The number of examples in each push, if the payload consists of the compressed pushes
-            in the order in which they were added. It is empty if the payload is the weighted sum of the
-            pushes.
-        checksum: The hash of the primary's result.
-    """
-
-    step: OuterStep
-    pushes: Annotated[int, Field(gt=0)]
-    encoded: Annotated[list[Annotated[Count, Field(gt=0)]], Field(max_length=MAX_ENCODED_PUSHES)]
+    encoded: Annotated[list[AppliedDelta], Field(min_length=1, max_length=MAX_ENCODED_PUSHES)]
     checksum: Annotated[str, Field(max_length=32)]
 
 
@@ -207,8 +193,8 @@ class SliceBatch(NamedTuple):
         vectors: The solver vectors' metadata, or None if they are unchanged.
         squares: See `paramserver.shard.slice.Slice`; valid if the payload has weights.
         rows: The changes of its rows, if the table has sparse tables and the payload has weights.
-        update: If given, this BSP step or DiLoCo round is the only update among the changes. The
-            payload is then its pushes or their sum, instead of the weights.
+        update: If given, this BSP step or these deltas are the only updates among the changes. The
+            payload is then the pushes or their sum, instead of the weights.
     """
 
     slice: int
@@ -223,7 +209,7 @@ class SliceBatch(NamedTuple):
     vectors: VectorsState | None
     squares: tuple[Magnitude, ...] = ()
     rows: RowsBatch | None = None
-    update: StepUpdate | RoundUpdate | None = None
+    update: StepUpdate | DeltaUpdates | None = None
 
 
 @message(2200)

@@ -1,11 +1,11 @@
 """Replicates an update by sending its gradient, from which the backup computes the result. No I/O.
 
 With Adam, the result of a BSP step is three times as large as its summed gradient, and compressed
-pushes are smaller still. The same holds for a DiLoCo round. But replicas must be bit-identical, or a
-failover would silently change the weights. So the batch carries a checksum of the primary's result.
-The backup *replays* the update into new arrays, and keeps them only if their checksum is the same. It
-then has exactly the state that an ordinary batch would have carried. If the batch is not acknowledged,
-for whatever reason, the primary sends the weights and the optimizer state instead.
+pushes are smaller still. So is a compressed delta, with its divisor. But replicas must be
+bit-identical, or a failover would silently change the weights. So the batch carries a checksum of the
+primary's result. The backup *replays* the update into new arrays, and keeps them only if their checksum
+is the same. It then has exactly the state that an ordinary batch would have carried. If the batch is
+not acknowledged, for whatever reason, the primary sends the weights and the optimizer state instead.
 
 For example, primary A applies a step of Adam to a 4 MB slice, and sends backup B the 4 MB of the summed
 gradient instead of 12 MB of weights and moments. If B's result differs in a single bit, B discards it,
@@ -26,18 +26,17 @@ from paramserver.base import Floats, PeerId, Span
 from paramserver.config import SumTree, is_subtree
 from paramserver.errors import BadMessage, OutOfMemory
 from paramserver.shard.dense.sums import Staging
-from paramserver.shard.dense.update_ops import Change, update_ops
-from paramserver.shard.jobs import Job, Runners
-from paramserver.shard.memory import allocate_resident
+from paramserver.shard.dense.update_ops import Change, delta_change, update_ops
+from paramserver.shard.jobs import Job, Runners, checksum_of
 from paramserver.shard.replication.messages import (
+    AppliedDelta,
     DedupEntry,
+    DeltaUpdates,
     EncodedSum,
     EntryKind,
-    RoundUpdate,
     SliceBatch,
     StepUpdate,
 )
-from paramserver.shard.rounds.outer_step import add_push, apply_outer_step, checksum_of, has_rounds
 from paramserver.shard.slice import LastUpdate
 from paramserver.shard.table import ShardTable
 from paramserver_kernels.codec import CodecRunner
@@ -45,38 +44,38 @@ from paramserver_kernels.errors import KernelError, NotFinite
 
 
 def count_updates(changes: Sequence[DedupEntry | None]) -> int:
-    """Return the number of changes that alter the weights. Each push of a DiLoCo round is a change."""
+    """Return the number of changes that alter the weights."""
     return sum([entry is None or entry.kind is EntryKind.PUSH for entry in changes])
 
 
-def pushes_of(update: StepUpdate | RoundUpdate) -> int:
+def pushes_of(update: StepUpdate | DeltaUpdates) -> int:
     """Return the number of changes that an update adds to a slice's replication log."""
-    return update.pushes if isinstance(update, RoundUpdate) else 1
+    return len(update.encoded) if isinstance(update, DeltaUpdates) else 1
 
 
-def payload_size(table: ShardTable, batch: SliceBatch, update: StepUpdate | RoundUpdate) -> int:
+def payload_size(table: ShardTable, batch: SliceBatch, update: StepUpdate | DeltaUpdates) -> int:
     """Return the size, in float32 words, of the payload of a batch that carries an update.
 
     The caller must have checked the batch's slice index.
 
     Raises:
-        BadMessage: The batch is not one step or round of this table.
+        BadMessage: The batch is neither one step of this table nor a sequence of its deltas.
     """
     index = batch.slice
+    spec = table.spec
     is_step = isinstance(update, StepUpdate)
     if (
-        not (table.spec.has_dense_steps if is_step else has_rounds(table.spec))
+        not (spec.has_dense_steps if is_step else spec.has_compressed_deltas)
         or batch.arrays
         or batch.vectors is not None
         or count_updates(batch.changes) != pushes_of(update)
         or (update.encoded and table.codec is None)
-        or (not is_step and len(update.encoded) not in (0, pushes_of(update)))
     ):
         raise BadMessage(f"the update in a batch for slice {index} does not match the batch")
     size = table.bounds[index + 1] - table.bounds[index]
     if table.codec is None or not update.encoded:
         return size
-    included = [push for push in update.encoded if isinstance(push, int) or not push.token]
+    included = [push for push in update.encoded if isinstance(push, AppliedDelta) or not push.token]
     return len(included) * table.codec.sizes[index] // 4
 
 
@@ -96,7 +95,7 @@ def gather_pushes(
         return LastUpdate(update, [payload])
     size = table.codec.sizes[batch.slice] // 4
     included = iter(payload.reshape(-1, size))
-    if isinstance(update, RoundUpdate):
+    if isinstance(update, DeltaUpdates):
         return LastUpdate(update, [*included])
     staged: dict[tuple[PeerId, int], Floats | None] = {}
     parts = []
@@ -123,7 +122,7 @@ class UpdateReplay:
     Attributes:
         table: Describes the table, and holds no slices.
         index: The slice.
-        n: The number of updates before this one.
+        n: The number of updates before the first one in ``source``.
         source: The result of `gather_pushes`.
         old: The slice's weights and optimizer state before the update.
         new: Receives the weights and optimizer state after the update.
@@ -148,7 +147,7 @@ class UpdateReplay:
             if isinstance(update, StepUpdate):
                 self._apply_step(update, runners, codec)
             else:
-                self._apply_round(update, codec)
+                self._apply_deltas(update, runners, codec)
         except MemoryError:
             raise OutOfMemory("out of memory while replaying an update") from None
         except (NotFinite, KernelError):  # the primary had neither error
@@ -178,16 +177,14 @@ class UpdateReplay:
             end = stop
         return tree.sums[0]
 
-    def _apply_round(self, round_: RoundUpdate, codec: CodecRunner) -> None:
-        spec = self.table.spec
-        size = self.old[0].size
-        trainable = min(max(spec.size - spec.state - self.table.bounds[self.index], 0), size)
-        total = allocate_resident(size) if round_.encoded else self.source.payload[0]
-        earlier = 0
-        for push, examples in zip(self.source.payload, round_.encoded, strict=False):
-            add_push(total, self._decode(push, codec), examples, earlier, trainable)
-            earlier += examples
-        apply_outer_step(round_.step, total, trainable, self.old, self.new)
+    def _apply_deltas(self, deltas: DeltaUpdates, runners: Runners, codec: CodecRunner) -> None:
+        slice_ = self.table.new_slice(self.index, 0)
+        slice_.restore(self.old, self.n, 0)
+        slice_.bounded = True  # the checksum catches an overflow
+        for delta, payload in zip(deltas.encoded, self.source.payload, strict=True):
+            change = delta_change(slice_, self._decode(payload, codec), delta, self.new[0])
+            Job(update_ops(self.table, [change])).run(runners)
+            slice_.publish(change.out, bounded=True)
 
     def _decode(self, push: Floats, codec: CodecRunner) -> Floats:
         assert self.table.codec is not None

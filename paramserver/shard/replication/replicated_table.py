@@ -23,7 +23,12 @@ from paramserver.shard.replication.messages import (
     SliceBatch,
     StageRows,
 )
-from paramserver.shard.replication.replay import UpdateReplay, gather_pushes, payload_size
+from paramserver.shard.replication.replay import (
+    UpdateReplay,
+    gather_pushes,
+    payload_size,
+    pushes_of,
+)
 from paramserver.shard.replication.rows import IncomingRows
 from paramserver.shard.replication.slice_replica import Change, SliceReplica
 from paramserver.shard.rows.partition import RowMemory, RowPartition, store_widths
@@ -87,7 +92,7 @@ class ReplicatedTable:
         self.remote: set[PeerId] = set()
         """The peers on other hosts. Within a host, copying a step's result is cheaper than a replay."""
         self.mismatched: set[PeerId] = set()
-        """The successors that have failed to reproduce an update. They replay no further BSP steps."""
+        """The successors that have failed to reproduce an update. They replay no further ones."""
 
     def __repr__(self) -> str:
         return f"<ReplicatedTable of {self.name}: {len(self.slices)} slices>"
@@ -124,7 +129,7 @@ class ReplicatedTable:
             self._notify(local)
 
     def replays_on(self, successor: PeerId | None) -> bool:
-        """Return True if ``successor`` is to be sent a BSP step's gradient instead of its result."""
+        """Return True if ``successor`` is to be sent an update's input instead of its result."""
         return successor in self.remote and successor not in self.mismatched
 
     def _notify(self, local: SliceReplica) -> None:
@@ -142,8 +147,8 @@ class ReplicatedTable:
                 local.commit()
                 self._notify(local)
 
-    def replays_steps(self, slice_: Slice) -> bool:
-        """Return True if a slice's successor may be sent a step's gradient instead of its result."""
+    def replays_updates(self, slice_: Slice) -> bool:
+        """Return True if a slice's successor may be sent an update's input instead of its result."""
         local = self.slices.get(slice_.index)
         return local is not None and self.replays_on(local.replica.position.successor)
 
@@ -271,7 +276,7 @@ class ReplicatedTable:
     def plan_replays(
         self, batches: Sequence[SliceBatch], body: Sequence[Floats], staging: Staging | None
     ) -> list[UpdateReplay]:
-        """Return a `UpdateReplay` for each step or round in a message that is its slice's next update.
+        """Return a `UpdateReplay` for each batch that continues from its slice's present weights.
 
         Raises:
             BadMessage: See `split_body`.
@@ -280,15 +285,16 @@ class ReplicatedTable:
         replays: list[UpdateReplay] = []
         for batch, (arrays, _) in zip(batches, self.split_body(batches, body), strict=True):
             local = self.slices.get(batch.slice)
-            if batch.update is None or local is None or local.backup.n + 1 != batch.n:
+            if batch.update is None or local is None:
+                continue
+            before = batch.n - pushes_of(batch.update)
+            if local.backup.n != before:
                 continue
             source = gather_pushes(self.layout, batch, arrays[0], staging)
             if local.backup.current is not None and source is not None:
                 old = [local.backup.current.array, *local.backup.share_state()]
                 new = [self._copies.empty(array.size) for array in old]
-                replays.append(
-                    UpdateReplay(self.layout, batch.slice, batch.n - 1, source, old, new)
-                )
+                replays.append(UpdateReplay(self.layout, batch.slice, before, source, old, new))
         return replays
 
     def backup_at(self, ref: SliceRef) -> SliceState:
@@ -452,8 +458,9 @@ class ReplicatedTable:
                 raise Rejected(f"slice {self.name}/{batch.slice} needs the result of its update")
             successor = local.replica.position.successor
             source = replayed.source
-            if successor is not None and (self.replays_on(successor) or not batch.step):
+            if self.replays_on(successor):
                 applied = LastUpdate(source.update, [*map(self._copies.copy, source.payload)])
+                applied = applied.after(local.backup.last_update, replayed.new[0].size)
             batch = batch._replace(arrays=len(replayed.new))
             arrays = replayed.new
         is_owned = shared or batch.update is not None

@@ -122,7 +122,7 @@ class ReplicationCounters:
 
     Attributes:
         sent_bytes: The payload bytes of the messages that this peer's successors have answered.
-        replayed_updates: The BSP steps and DiLoCo rounds that this peer has replayed as a backup,
+        replayed_updates: The BSP steps and batches of deltas that this peer has replayed as a backup,
             counted per slice.
         mismatched_updates: The replayed updates whose result differed from the primary's, and was
             discarded.
@@ -194,7 +194,8 @@ class Replicator:
                     self._leases.sender.wake,
                 )
                 self._tables[name] = replicated
-            replicated.remote = remote if entry.spec.has_dense_steps else set()
+            is_replayable = entry.spec.has_dense_steps or entry.spec.has_compressed_deltas
+            replicated.remote = remote if is_replayable else set()
             replicated.mismatched &= {member.id for member in cluster_map.members}
             table = self.store.tables.get(name)
             if table is not None:
@@ -510,7 +511,7 @@ class Replicator:
         return await await_response(self._store_batches(request, replayed, mismatched=mismatched))
 
     async def _replay(self, request: Request[ReplicateSlices]) -> list[tuple[UpdateReplay, bool]]:
-        """Recompute the steps and rounds in a replication message, without changing any replica.
+        """Recompute the steps and deltas in a replication message, without changing any replica.
 
         Returns:
             Each replay, and whether its result is the same as the primary's.

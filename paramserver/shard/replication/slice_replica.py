@@ -118,7 +118,7 @@ class SliceReplica:
         self.trim()
 
     def discard_update(self) -> None:
-        """Forget the latest step or round, so that a successor that lacks it is sent the weights."""
+        """Forget the latest step or deltas, so that a successor that lacks them is sent the weights."""
         self.state.last_update = None
 
     def trim(self) -> None:

@@ -111,7 +111,8 @@ class CopyKeeper:
             if self._directive.state["checkpoint"]["error"] is not None:
                 await self._take_checkpoint()  # moving slices can make a single one fail
             interval = self._plan.checkpoint_interval
-            place = f"every {interval:g} s, kept {await self._secure(is_own=is_own)}"
+            longer = " or more" if self._plan.adapts_interval else ""
+            place = f"every {interval:g} s{longer}, kept {await self._secure(is_own=is_own)}"
             if place != reported:
                 await self._request(SetSafeguard(self._spec.name, lone.number, place, None))
                 reported = place

@@ -35,11 +35,11 @@ T = TypeVar("T", bound=Task, covariant=True)
 MUTABLE_ON_RESUME = (
     *("staleness", "local_optimizer", "epochs", "untrained_loss", "early_stopping"),
     *("workers", "min_workers", "min_shards", "timeout", "recovery_timeout", "recipe"),
-    *("elastic_microbatches", "max_workers", "pause_timeout", "tenure", "diloco", "uses_diloco"),
+    *("elastic_microbatches", "max_workers", "pause_timeout", "tenure", "uses_diloco"),
+    *("was_approximate", "compression"),
     "waits_for_main",
     "lossless_compression",
     "min_in_use",
-    "tuned_for_workers",
     "progress_timeout",
 )
 """Fields of a specification that a resumed run takes from its task instead of from its checkpoint."""
@@ -101,6 +101,7 @@ class BasePlan(ABC, Generic[S_co]):
         task: What to train.
         run: The run's name.
         checkpoint_interval: Seconds between periodic checkpoints.
+        adapts_interval: True if that interval grows when a checkpoint stalls training for long.
         keep_checkpoints: Number of checkpoints to retain.
         resume: The checkpoint to resume from, if any.
         cluster_options: Command-line options that a resume command needs to reach the cluster.
@@ -124,6 +125,7 @@ class BasePlan(ABC, Generic[S_co]):
     url: str | None = None
     upload: Callable[[], None] | None = None
     pause_timeout: float | None = None
+    adapts_interval: bool = False
     tenure: int = 0
     site: DriverSite | None = None
 

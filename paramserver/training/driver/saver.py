@@ -81,6 +81,7 @@ class RunSaver(ABC):
         scheduler = partial(peer.runs.address, spec.name)
         self._checkpointer = Checkpointer(spec, self._router, scheduler, output)
         self.close = self._checkpointer.close
+        self._interval = plan.checkpoint_interval
         self._saved_at = self._loop.time()
         self._transfers = 0  # the snapshots that were pinned
 
@@ -109,7 +110,7 @@ class RunSaver(ABC):
     @property
     def _is_due(self) -> bool:
         """True if it is time for a periodic checkpoint, or to retry one that could not be stored."""
-        interval = self._plan.checkpoint_interval
+        interval = self._interval
         if self._log.write_error is not None:
             interval = min(interval, self._spec.timeout)
         return self._loop.time() - self._saved_at >= interval

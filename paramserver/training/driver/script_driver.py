@@ -55,7 +55,9 @@ class ScriptDriver(BaseDriver):
         self._committing = asyncio.Lock()
         self._position = (0, False)  # of the newest state; see `_advance_to`
 
-    async def commit_state(self, file: Path, step: int, outcome: Outcome | None) -> None:
+    async def commit_state(
+        self, file: Path, step: int, outcome: Outcome | None, stall: float
+    ) -> None:
         """Commit the state that a script has saved after ``step`` steps as the run's next checkpoint.
 
         As with any periodic checkpoint, a failure of the storage is only logged and reported.
@@ -65,6 +67,7 @@ class ScriptDriver(BaseDriver):
                 returned or the attempt has ended.
             step: The number of steps that the script had taken.
             outcome: How the worker is about to end, if this state is its last.
+            stall: The seconds for which training has paused to save it.
 
         Raises:
             TryAgain: The attempt has ended, or its scheduler is unreachable.
@@ -77,6 +80,7 @@ class ScriptDriver(BaseDriver):
             if self._saver is not None and outcome in ("done", "stopped"):
                 ending = await self._saver.fetch_ending(outcome, self._final_timeout)
             if self._saver is not None:
+                self._saver.record_stall(stall)
                 commit = self._commit = asyncio.create_task(self._saver.commit(file, step, ending))
                 await asyncio.wait({commit})
                 if not commit.cancelled():

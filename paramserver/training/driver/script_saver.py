@@ -20,6 +20,12 @@ from paramserver.training.driver.plan import ScriptPlan
 from paramserver.training.driver.saver import RunSaver
 from paramserver.training.result import Result
 
+STALL_FRACTION = 0.015
+"""The part of the time for which checkpoints may stall a script by default.
+
+That leaves room below 2 % for their uploads, which take some CPU time from the training.
+"""
+
 
 class ScriptSaver(RunSaver):
     """The `RunSaver` of a script, whose state is in its workers and not on the shards.
@@ -51,6 +57,11 @@ class ScriptSaver(RunSaver):
         if not requested and self._is_due:
             self._saved_at = self._loop.time()
             group.create_task(self._request_checkpoint())
+
+    def record_stall(self, seconds: float) -> None:
+        """Fit a default interval to a checkpoint that has stalled the script for this long."""
+        if self._plan.adapts_interval:
+            self._interval = max(self._plan.checkpoint_interval, seconds / STALL_FRACTION)
 
     async def _request_checkpoint(self) -> None:
         with contextlib.suppress(ParamserverError):  # the next interval asks again

@@ -6,7 +6,7 @@ that it expects. If many more arrive, the driver saves a checkpoint and starts a
 
 from __future__ import annotations
 
-from paramserver.config import TableRunSpec, slice_multiple_for
+from paramserver.config import FRAGMENTS, TableRunSpec, slice_multiple_for
 
 SETTLING_SECONDS = 10.0
 """How long the number of hosts must be constant before a run restarts, since hosts arrive in groups."""
@@ -23,13 +23,14 @@ def spread_over(spec: TableRunSpec, hosts: int, *, has_trained: bool) -> TableRu
     products work slice by slice, and so round differently with other slices. If the microbatches are
     fixed, the weights must not depend on the hosts. The first two then get the slices for one host per
     microbatch, which is as many as can compute. A solver communicates little, and keeps its slices.
+    Asynchronous workers on several hosts need at least one slice for each fragment of the model.
 
     A run that ``has_trained`` gets other slices only in BSP, where all slices are at the same step. A
     follow run keeps them too, because it can return to its older versions.
     """
     table = spec.table
     is_bsp = table.consistency == "bsp"
-    if table.rows or table.min_slice_bytes or spec.uses_solver or spec.uses_diloco:
+    if table.rows or table.min_slice_bytes or spec.uses_solver:
         return spec
     if has_trained and (spec.follows or not is_bsp):
         return spec
@@ -37,6 +38,8 @@ def spread_over(spec: TableRunSpec, hosts: int, *, has_trained: bool) -> TableRu
     if is_bsp and rounds_by_slice and not spec.elastic_microbatches:
         hosts = table.microbatches
     multiple = slice_multiple_for(table.size, hosts)
+    if spec.has_async_deltas and hosts > 1:
+        multiple = max(multiple, FRAGMENTS)
     if multiple <= table.slice_multiple:
         return spec
     return spec.model_copy(update={"table": table.model_copy(update={"slice_multiple": multiple})})

@@ -218,12 +218,14 @@ class TableSaver(RunSaver):
 
     async def save_best(self, best: BestWeights) -> None:
         """Write the weights of the best validation so far. The scheduler pauses training meanwhile."""
-        pass_id, step, validation = best
+        pass_id, step, validation, chain_version = best
         if pass_id == self._best_pass:
             return
         metadata = {best_model.VALIDATION_KEY: json.dumps(validation)}
         reporting = asyncio.create_task(self._report_download(pass_id))
         try:
+            # A deposed primary may lack the last pushes of the weights that were validated.
+            await self._router.wait_for_chain_version(chain_version)
             with self._checkpointer.new_export() as export:
                 if (weights := await self._download_best(step, export)) is None:
                     return

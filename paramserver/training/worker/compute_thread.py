@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Executor
@@ -24,20 +23,20 @@ from paramserver.training.task import (
     FULL_BATCH,
     CheckedCompute,
     Compute,
+    DeviceCompute,
     LocalCompute,
     LocalSteps,
     MicrobatchInfo,
+    OptimizerStep,
     OverlapCompute,
     SparseCompute,
     StepResult,
     SummingCompute,
 )
-from paramserver.training.worker.local_schedule import LocalSchedule
 from paramserver.training.worker.reporter import Reporter
 from paramserver.training.worker.rows import RowCall, RowFetcher
+from paramserver_kernels.codec import REFERENCE
 from paramserver_kernels.engine.magnitude import euclidean_norm
-
-log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -107,8 +106,10 @@ class ComputeThread:
         self._spec = spec
         self.compute = compute
         self._local = compute if isinstance(compute, LocalCompute) else None
-        self.schedule = LocalSchedule(spec)
-        """Plans the steps of the worker's own optimizer."""
+        self.codec_runner = (
+            compute.codec_runner() if isinstance(compute, DeviceCompute) else REFERENCE
+        )
+        """Compresses on the worker's device if that is possible, and otherwise with NumPy."""
         self._executor = executor
         self._reporter = reporter
         self._rows = RowFetcher(spec.table, table) if spec.table.rows else None
@@ -248,11 +249,12 @@ class ComputeThread:
         """Compute the push for a span of the epoch: its gradient or, in BSP, its negated delta.
 
         Args:
-            weights: float32 [size], or None if they are unchanged since the previous call.
+            weights: float32 [size], or, for a gradient, None if they are unchanged since the previous
+                call.
             epoch: Index of the epoch, from 0.
             span: Positions in the epoch's order.
             batches: The minibatches of the local steps.
-            update: The position of the first local step in the run's schedule.
+            update: The position of the local steps in the run's schedule.
             out: Receives the push, float32 [size].
             fixed_rate: If given, the local steps use it instead of the scheduled learning rate.
             info: The microbatch's position within its BSP step.
@@ -266,9 +268,13 @@ class ComputeThread:
             StepPassed, ParamserverError: A read of rows failed.
         """
         if self._spec.mode != "gradient":
-            result = await self.train_locally(weights, epoch, batches, update, out, fixed_rate)
-            await self.run(np.negative, out, out)  # the shards subtract the mean of a BSP step
-            return result, ()
+            assert weights is not None
+            # A BSP step must not depend on its workers, so each push starts with a fresh optimizer.
+            rate, momentum, _ = self._spec.optimizer.hyperparameters_at(update, fixed_rate)
+            batches = [batch for batch in batches if len(batch)]
+            plan = [OptimizerStep(rate, momentum, 1 + taken) for taken in range(len(batches))]
+            result = await self.run(self._bsp_delta, weights, LocalSteps(epoch, batches, plan), out)
+            return self._checked(result), ()
         rows: Rows = ()
         gradient = partial(self.compute.gradient, weights, epoch, span.start, span.stop, out, info)
         if call is not None:
@@ -289,27 +295,32 @@ class ComputeThread:
         result = self._checked(result, info)
         return result if self._checks_finite or not result.finite else _measured(result, out)
 
-    async def train_locally(
-        self,
-        weights: Floats | None,
-        epoch: int,
-        batches: Sequence[Span],
-        update: int,
-        out: Floats,
-        fixed_rate: float | None,
-    ) -> StepResult:
-        """Take one local step per minibatch; `train` and `LocalSteps` describe the arguments.
-
-        Raises:
-            UserError: The `Compute` cannot take the local steps of this run's mode.
-        """
+    @property
+    def local(self) -> LocalCompute:
+        """The `Compute`, as one that takes local steps; raises `UserError` if it cannot."""
         if self._local is None:
             raise UserError(f"this task cannot take the local steps of the mode {self._spec.mode}")
-        batches = [span for span in batches if len(span)]
-        steps = LocalSteps(epoch, batches, self.schedule.plan(update, len(batches), fixed_rate))
-        result = await self.run(self._local.train_locally, weights, steps, out)
-        self.schedule.record(len(batches))
-        return self._checked(result)
+        return self._local
+
+    async def train_locally(self, steps: LocalSteps) -> StepResult:
+        """Take local steps on the worker's own weights, and validate their result."""
+        return self._checked(await self.run(self.local.train_locally, steps))
+
+    def _bsp_delta(self, weights: Floats, steps: LocalSteps, out: Floats) -> StepResult:
+        """Take local steps from ``weights``, and write their negated delta, times their examples.
+
+        The shards subtract the sum of a step's pushes, divided by its examples.
+        """
+        if not steps.batches:
+            out[:] = 0
+            return StepResult(0, {"loss": 0.0})
+        self.local.write_weights(0, weights)
+        result = self.local.train_locally(steps)
+        self.local.read_weights(0, out)
+        with np.errstate(all="ignore"):
+            np.subtract(weights, out, out=out)
+            out *= np.float32(result.examples)
+        return _measured(result, out) if result.finite else result
 
     def _checked(self, result: StepResult, info: MicrobatchInfo = FULL_BATCH) -> StepResult:
         """Validate the loss weight of a training result, if it has one, and return the result.
@@ -329,19 +340,14 @@ class ComputeThread:
         Each shard sees only its part of an update. If the check were left to the shards, those with
         a finite part would apply it.
         """
-        return result if self._checks_finite else await self.measured(result, update)
-
-    async def measured(self, result: StepResult, update: Floats) -> StepResult:
-        """Like `verified`, but also set the ``norm``, and without trusting the device's own check."""
-        return await self.run(_measured, result, update) if result.finite else result
+        if self._checks_finite or not result.finite:
+            return result
+        return await self.run(_measured, result, update)
 
     def check_finite(self, result: StepResult, what: str) -> bool:
         """Return True if a result is finite; otherwise put the error into the next report."""
         if result.finite:
             return True
         made = "gradient of" if self._spec.mode == "gradient" else "local training on"
-        self._reporter.pending.non_finite_error = (
-            f"its {made} {what} contained NaN or infinity on {self._reporter.device}"
-        )
-        log.error("%s", self._reporter.pending.non_finite_error)
+        self._reporter.record_non_finite(f"{made} {what}")
         return False

@@ -27,6 +27,7 @@ from paramserver.errors import (
 from paramserver.scheduler import Split
 from paramserver.scheduler.messages import (
     Calibrate,
+    DeltaPlan,
     Evaluate,
     Finished,
     InitWeights,
@@ -36,18 +37,16 @@ from paramserver.scheduler.messages import (
 )
 from paramserver.shard import Shard
 from paramserver.training.blobs.client import BlobClient
-from paramserver.training.task import Compute, DeviceCompute
+from paramserver.training.task import Compute
 from paramserver.training.worker.bsp.trainer import BspTrainer
 from paramserver.training.worker.compute_thread import ComputeThread, SparseExamples
-from paramserver.training.worker.deltas import DeltaTrainer
-from paramserver.training.worker.diloco import DilocoTrainer
+from paramserver.training.worker.deltas.trainer import DeltaTrainer
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
 from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.stale_gradients import StaleGradientTrainer
 from paramserver.training.worker.stopwatch import Stopwatch
 from paramserver.training.worker.table import WorkerTable
-from paramserver_kernels.codec import REFERENCE
 
 log = logging.getLogger(__name__)
 
@@ -89,15 +88,9 @@ class RunWorker:
         )
         shared = spec, reporter, table, self._prefetcher, self._thread, self._stopwatch
         self._bsp = BspTrainer(*shared, self.shard)
-        self._ranges: DeltaTrainer | DilocoTrainer | StaleGradientTrainer
-        if spec.has_async_deltas:
-            self._ranges = DeltaTrainer(*shared)
-        else:
-            self._ranges = (
-                StaleGradientTrainer(*shared) if spec.diloco is None else DilocoTrainer(*shared)
-            )
-        runner = compute.codec_runner() if isinstance(compute, DeviceCompute) else REFERENCE
-        table.use_compression(runner)
+        self._deltas = DeltaTrainer(*shared)
+        self._gradients = StaleGradientTrainer(*shared)
+        table.use_compression(self._thread.codec_runner)
         self._leaving = False
         self._eval_pass = 0
         self._missed_data: str | None = ""
@@ -112,7 +105,8 @@ class RunWorker:
     def leave(self) -> None:
         """Ask the loop to finish the current step, report it, and leave the run."""
         self._leaving = True
-        self._ranges.leave()
+        self._deltas.leave()
+        self._gradients.leave()
         self._bsp.leave()
 
     async def run(self) -> Finished:
@@ -216,8 +210,10 @@ class RunWorker:
             elif isinstance(work, Calibrate):
                 self._stopwatch.start()
                 await self._bsp.calibrate(work)
+            elif isinstance(work, DeltaPlan):
+                await self._deltas.train(work)
             elif isinstance(work, TrainRange):
-                await self._ranges.train(work, group)
+                await self._gradients.train(work, group)
             elif isinstance(work, Evaluate):
                 self._stopwatch.stop()
                 await self._evaluate(work)
@@ -235,6 +231,8 @@ class RunWorker:
             if not await self._prefetcher.pull_committed(work.step):
                 return
         elif self._eval_pass != work.pass_id:
+            # A deposed primary may lack the last pushes. No bound holds back a permit for step 0.
+            await self._wait_for_permit(0)
             await self._prefetcher.pull_latest()
         self._eval_pass = work.pass_id
         span = Span(work.start, work.stop)

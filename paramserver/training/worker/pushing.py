@@ -1,4 +1,4 @@
-"""Sends the pushes of an SSP or ASP worker, whether they are deltas or gradients."""
+"""Sends the gradients of an SSP or ASP worker."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class PreparedPush(NamedTuple):
 
 
 class PushingTrainer(Trainer):
-    """The base class of the loops whose pushes the shards apply as they arrive.
+    """The part of `StaleGradientTrainer` that sends gradients, which the shards apply as they arrive.
 
     Attributes:
         is_pushing: True while a push is in flight.
@@ -58,20 +58,19 @@ class PushingTrainer(Trainer):
                 values = await self.thread.run(self.table.encode, update)
         return PreparedPush(result, values, self.prefetcher.front.versions.tolist(), rows)
 
-    async def push(self, work: TrainRange, span: Span, update: PreparedPush, pace: int = 0) -> bool:
+    async def push(self, work: TrainRange, span: Span, update: PreparedPush) -> bool:
         """Push an update and add it to the pending report; return False if it was refused.
 
         Args:
             work: The assignment.
             span: The positions of its examples that the update was computed from.
             update: The update.
-            pace: For a delta, the worker's `LookAhead.pace`.
         """
         reporter = self.reporter
         self.is_pushing = True
         try:
             with self.stopwatch.measure("network"):
-                outcome = await self._send(update, len(span), work.learning_rate, pace)
+                outcome = await self._send(update, len(span), work.learning_rate)
         except NonFinite as error:
             reporter.pending.count_pushes(refused=1)
             reporter.pending.non_finite_error = str(error)
@@ -90,7 +89,7 @@ class PushingTrainer(Trainer):
         return True
 
     async def _send(
-        self, update: PreparedPush, examples: int, fixed_rate: float | None, pace: int
+        self, update: PreparedPush, examples: int, fixed_rate: float | None
     ) -> PushResult:
         """Send a push, retrying for ``recovery_timeout`` seconds.
 
@@ -101,12 +100,10 @@ class PushingTrainer(Trainer):
             async with asyncio.timeout(None) as self._push_timeout:
                 return await self.table.push_checked(
                     update.values,
-                    scale=-1.0 if self.spec.has_async_deltas else 1.0 / examples,  # shards subtract
-                    is_delta=self.spec.has_async_deltas,
-                    pace=pace,
+                    scale=1.0 / examples,
                     computed_from=update.versions,
                     rows=update.rows,
-                    learning_rate=self.spec.shard_rate(fixed_rate),
+                    learning_rate=fixed_rate,
                     timeout=self.spec.timeout if self.is_leaving else self.spec.recovery_timeout,
                 )
         except TimeoutError:

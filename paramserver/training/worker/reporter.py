@@ -26,6 +26,7 @@ from paramserver.rpc import ConnectionPool, RequestMessage
 from paramserver.scheduler.messages import (
     Ack,
     DeltaNorm,
+    DeltaProgress,
     Heartbeat,
     Leave,
     MemberProgress,
@@ -37,8 +38,6 @@ from paramserver.scheduler.messages import (
     RequestPull,
     Speed,
     StepProgress,
-    SyncProgress,
-    SyncState,
     TimeBreakdown,
     VersionStaleness,
     Work,
@@ -78,7 +77,9 @@ class PendingReport:
     transient_error: str | None = None
     fatal_error: str | None = None
     fatal_cause: str | None = None
-    sync: SyncProgress | None = None
+    deltas: DeltaProgress | None = None
+    cycles: int = 0
+    cycle_steps: int = 0
     full_shard: str | None = None
     member: MemberProgress | None = None
     learning_rate: float | None = None
@@ -169,7 +170,7 @@ class Reporter:
         """Seconds since the scheduler last replied, excluding any pauses of this process."""
         return self._clock.read(asyncio.get_running_loop().time()) - self._last_reply
 
-    async def report(self, *, wants_work: bool, reserve: bool = False) -> Ack | SyncState | Work:
+    async def report(self, *, wants_work: bool, reserve: bool = False) -> Ack | Work:
         """Send the pending report, after resending any earlier ones that were not acknowledged.
 
         A report that the scheduler rejects is discarded, so that the next report can explain the
@@ -180,7 +181,7 @@ class Reporter:
             reserve: Ask for the assignment that follows the current one, without waiting for it.
 
         Returns:
-            An assignment, a changed `StepPlan`, or `Ack` if there is neither.
+            An assignment, a changed plan, or `Ack` if there is neither.
 
         Raises:
             RequestFailed: The scheduler did not reply.
@@ -210,7 +211,9 @@ class Reporter:
             last = len(self._unacked) == 1
             try:
                 reply = await self._request(
-                    report if last else replace(report, wants_work=False, reserve=False, sync=None),
+                    report
+                    if last
+                    else replace(report, wants_work=False, reserve=False, deltas=None),
                     body,
                 )
             except ParamserverError as error:
@@ -222,7 +225,7 @@ class Reporter:
             if last:
                 return reply
 
-    async def report_in_background(self) -> Ack | SyncState | Work | None:
+    async def report_in_background(self) -> Ack | Work | None:
         """Send the pending report while training continues, even if the scheduler is failing over.
 
         Returns:
@@ -238,6 +241,11 @@ class Reporter:
                 raise
             log.debug("a report failed and will be sent again: %s", error)
             return None
+
+    def record_non_finite(self, what: str) -> None:
+        """Log that the worker's result for ``what`` is not finite, and report that next."""
+        self.pending.non_finite_error = f"its {what} contained NaN or infinity on {self.device}"
+        log.error("%s", self.pending.non_finite_error)
 
     def set_activity(self, activity: str) -> None:
         """Set the activity that heartbeats report, such as "loading data". Any thread may call this."""

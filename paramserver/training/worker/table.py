@@ -15,12 +15,11 @@ import contextlib
 import itertools
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
 
 from paramserver.base import Floats, PeerId
 from paramserver.client import (
     MAX_ORDERING_DELAY,
-    GroupCall,
     Overlapped,
     PartialSum,
     PulledTable,
@@ -34,13 +33,10 @@ from paramserver.cluster import STAGED_COPIES, Member
 from paramserver.errors import ParamserverError
 from paramserver.shard import EncodedGradient, ErrorFeedback, SliceCodec
 from paramserver.shard.messages import (
-    Pull,
-    PullReply,
     PushSums,
     SliceRef,
     StageSums,
 )
-from paramserver.training.worker.shadows import ShadowClient
 from paramserver_kernels.codec import REFERENCE, CodecRunner
 
 log = logging.getLogger(__name__)
@@ -53,11 +49,9 @@ class WorkerTable(TableClient):
     """
 
     def __init__(self, router: Router, me: PeerId, host: str | None = None) -> None:
-        super().__init__(router, me)
-        self._host = host
+        super().__init__(router, me, host)
         self._crosses_hosts: tuple[object, bool] | None = None  # for the router's current groups
         self._tokens = itertools.count(1)
-        self._shadows: ShadowClient | None = None
         self._feedback: ErrorFeedback | None = None
 
     @property
@@ -147,11 +141,9 @@ class WorkerTable(TableClient):
 
     def use_compression(self, runner: CodecRunner = REFERENCE) -> None:
         """Set up the state for compressing pushes and pulls, if the table uses compression."""
-        spec = self._spec
-        if spec.compression is not None:
-            codec = SliceCodec(spec)
-            self._shadows = ShadowClient(codec, runner, str(self.me))
-            self._feedback = ErrorFeedback(codec, runner)
+        super().use_compression(runner)
+        if self._spec.compression is not None:
+            self._feedback = ErrorFeedback(SliceCodec(self._spec), runner)
 
     def encode(
         self, gradient: Floats, slices: Sequence[int] | None = None, *, feedback: bool = True
@@ -169,13 +161,6 @@ class WorkerTable(TableClient):
         if self._feedback is None:
             return gradient
         return self._feedback.encode(gradient, slices, feedback=feedback)
-
-    def _request_weights(
-        self, call: GroupCall, message: Pull, out: Floats, approximate: bool
-    ) -> Awaitable[PullReply]:
-        if approximate and self._shadows is not None:
-            return self._shadows.pull(call, message, out)
-        return super()._request_weights(call, message, out, approximate)
 
     async def push_sums(
         self,

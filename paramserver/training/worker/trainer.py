@@ -1,4 +1,4 @@
-"""The base class of a worker's training loops: BSP, SSP and ASP, and DiLoCo."""
+"""The base class of a worker's training loops: BSP, and SSP or ASP with deltas or gradients."""
 
 from __future__ import annotations
 

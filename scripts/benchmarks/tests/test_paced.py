@@ -13,11 +13,15 @@ from paramserver.errors import NotReady
 from scripts.benchmarks.harness.journal import Record
 from scripts.benchmarks.harness.results import Row
 from scripts.benchmarks.suites.jobs import set_options
+from scripts.benchmarks.suites.paced.pacing import sitecustomize
 from scripts.benchmarks.suites.paced.rows import mean_row, time_row
 from scripts.benchmarks.suites.paced.scenarios import paced_hosts
 from scripts.benchmarks.suites.paced.search import Outcome, time_to_quality
 from scripts.benchmarks.suites.paced.sides import Side
-from scripts.benchmarks.suites.paced.workloads import LENET, MNIST, TRANSFORMER, Workload
+from scripts.benchmarks.suites.paced.tuning import neighbors
+from scripts.benchmarks.suites.paced.workloads import LENET, MNIST, TRANSFORMER, Goal, Workload
+
+GOAL = Goal(parameters=1, quality=0.0972, needed_steps=704, pace=0.01)
 
 
 async def power_law(index: int) -> Outcome:
@@ -49,12 +53,45 @@ async def test_time_is_not_interpolated_from_a_run_that_diverged() -> None:
 
 
 @pytest.mark.parametrize("workload", [MNIST, LENET, TRANSFORMER])
-def test_schedule_is_the_recipes_own_stretched_to_the_length(workload: Workload) -> None:
+def test_schedule_is_the_recipes_own_stretched_and_scaled(workload: Workload) -> None:
     original = load_recipe(workload.recipe).config.train.build_optimizer()
     sets = set_options(workload.job(2 * workload.steps, seed=1).overrides)
     stretched = load_recipe(workload.recipe, sets=sets).config.train.build_optimizer()
     for step in range(110, workload.steps, 70):
-        assert stretched.rate_at(2 * step) == pytest.approx(original.rate_at(step), rel=0.02)
+        expected = workload.rate_factor * original.rate_at(step)
+        assert stretched.rate_at(2 * step) == pytest.approx(expected, rel=0.02)
+
+
+def test_tuning_tries_the_same_factors_from_any_start() -> None:
+    assert neighbors(4) == [2, 2.83, 5.66, 8]
+    assert neighbors(5.66) == [2.83, 4, 8, 11.31]
+
+
+class LateClock:
+    """Stands in for the module `time`, with sleeps that end a millisecond late."""
+
+    now = 0.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds + 0.001
+
+
+@pytest.mark.parametrize(("stall", "seconds"), [(0.0, 4.001), (1.02, 4.962)])
+def test_pace_charges_each_step_and_makes_up_for_at_most_one(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, stall: float, seconds: float
+) -> None:
+    clock = LateClock()
+    monkeypatch.setattr(sitecustomize, "time", clock)
+    with (tmp_path / "log").open("ab") as log:
+        pace = sitecustomize.Pace(step_seconds=0.01, example_seconds=0.001, log=log.fileno())
+        for call in range(100):
+            start = clock.now
+            clock.now += stall if call == 0 else 0.0
+            pace.finish(start, steps=2, examples=20)
+    assert clock.now == pytest.approx(seconds)
 
 
 def test_epochs_are_shorter_than_the_data_only_if_the_run_is() -> None:
@@ -73,12 +110,12 @@ def test_link_sends_the_model_in_r_steps(count: int) -> None:
 
 
 def new_side(first: int = 0) -> Side:
-    """Return a side whose first seed needs 1,000 steps of 10 ms for the quality of `MNIST`."""
+    """Return a side whose first seed needs 1,000 steps of 10 ms for the quality of `GOAL`."""
 
     async def train(steps: int, seed: int) -> Record:
-        return {"seconds": steps / 100, "loss": MNIST.quality * seed * 1000 / steps}
+        return {"seconds": steps / 100, "loss": GOAL.quality * seed * 1000 / steps}
 
-    return Side(train, MNIST, first, quick=False)
+    return Side(train, GOAL, first, quick=False)
 
 
 def row_of_times(ours: list[float], other: list[float]) -> Row:
@@ -113,13 +150,14 @@ def test_baseline_with_one_seed_is_compared_with_each_of_ours() -> None:
 @pytest.mark.integration
 @pytest.mark.long
 @pytest.mark.usefixtures("_namespaces", "no_orphans")
-def test_paced_hosts_are_no_faster_than_their_pace() -> None:
-    options = "--quick", "--json", "--device=numpy", "--case=4-hosts/r1/mnist"
+@pytest.mark.parametrize(("case", "limit"), [("4-hosts", 4), ("fixed-fifth", 2.5)])
+def test_paced_hosts_are_no_faster_than_their_pace(case: str, limit: float) -> None:
+    options = "--quick", "--json", "--device=numpy", f"--case={case}/r1/mnist"
     command = [sys.executable, "-m", "scripts.benchmarks", "paced", *options]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
     row = json.loads(result.stdout.splitlines()[0])
-    assert 0 < row["ratio"] <= 4
+    assert 0 < row["ratio"] <= limit
     assert "overran their pace" in result.stderr
 
 

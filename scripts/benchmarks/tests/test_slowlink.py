@@ -103,8 +103,7 @@ def test_traffic_is_counted_once_and_runs_are_reused() -> None:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("_namespaces")
-def test_diloco_survives_a_straggler_and_a_kill() -> None:
-    rows, notes = bench("--case=straggler", "--case=kills")
-    assert 0 < rows["straggler"]["ours"] <= 3 / 0.06 * 1.05, "no faster than the devices"
+def test_asynchronous_training_survives_a_kill() -> None:
+    rows, notes = bench("--case=kills")
     assert "kills: 1 per run" in notes
     assert rows["kills"]["ours"] == pytest.approx(rows["kills"]["other"], rel=0.2)

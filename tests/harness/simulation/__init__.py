@@ -11,7 +11,10 @@ cluster       peers that start, crash and restart
 training      the simulated task, and a handle on the driver
 faults        fault injection
 scenario      generates a cluster, a run and a fault schedule from a seed
-slow_network  scenarios with compression or DiLoCo, and the checks of shadows and rounds
+slow_network  scenarios with compressed gradients, and the check of shadows
+deltas        scenarios whose workers stream deltas
+delta_ledger  follows each local step through the deltas into the weights
+delta_cycles  checks the length of a worker's cycles, and its lead in SSP
 invariants    properties that must hold under any fault
 publishing    checks that a client's pull of a synchronous table returns one version
 replicas      compares the rows of a slice's replicas

@@ -55,7 +55,7 @@ def simulate(
         bool, typer.Option("--storage", help="Let the shards write the runs' checkpoints.")
     ] = False,
     slow_network: Annotated[
-        bool, typer.Option("--slow-network", help="Give every run compression or DiLoCo.")
+        bool, typer.Option("--slow-network", help="Let every run compress its gradients.")
     ] = False,
     deltas: Annotated[
         bool, typer.Option("--deltas", help="Let every run push deltas, in SSP or ASP.")

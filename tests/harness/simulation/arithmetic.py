@@ -88,6 +88,7 @@ class Arithmetic:
         self._callback = -1  # the callback of the loop in which the last gradient was computed
         self._cache = cache
         self._weights = np.empty(0, np.float32)
+        self._own_weights = np.full(spec.table.size, GARBAGE, np.float32)
         self._blocked: dict[Overlap, Blocking] = {}
 
     def __repr__(self) -> str:
@@ -211,16 +212,20 @@ class Arithmetic:
             self._sum = out.copy() if is_first else self._sum + out
             out[:] = self._sum if info.microbatch == subtree.stop - 1 else GARBAGE
 
-    def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
-        """Write what the run's mode pushes after plain SGD steps."""
-        marked = out.reshape(-1, self._spec.examples)
-        assert weights is not None
+    def write_weights(self, start: int, values: Floats) -> None:
+        """Overwrite a part of the worker's own weights."""
+        self._own_weights[start : start + values.size] = values
+
+    def read_weights(self, start: int, out: Floats) -> None:
+        """Copy a part of the worker's own weights."""
+        out[:] = self._own_weights[start : start + out.size]
+
+    def train_locally(self, steps: LocalSteps) -> StepResult:
+        """Take plain SGD steps, in which an example counts the same whatever the size of its share."""
         self._cache.require(steps.batches[0].start)
-        out[:] = weights
+        marked = self._own_weights.reshape(-1, self._spec.examples)
         for batch, step in zip(steps.batches, steps.optimizer_steps, strict=True):
             marked[:, batch.start : batch.stop] -= step.rate / self._spec.batch_size
-        if self._spec.mode == "delta":
-            out -= weights
         return _result(sum(map(len, steps.batches)))
 
     def evaluate(

@@ -68,7 +68,7 @@ class Setup:
     def exchange(self) -> Exchange:
         """One step."""
         cluster = Cluster(self.workers, self.shards, self.replicas, self.colocated)
-        return exchange_of(self.table, cluster, self.workers, rounds=False)
+        return exchange_of(self.table, cluster, self.workers)
 
     def predict(self, seconds: float) -> dict[str, Cost]:
         """Return the cost of each component of the model, per step of ``seconds``."""

@@ -1,181 +1,155 @@
-"""Runs that push deltas in SSP and ASP, and a model of how far each delta may move a slice."""
+"""Generates the scenarios whose workers stream deltas in SSP and ASP."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-import math
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import replace
-from itertools import pairwise
 from random import Random
-from typing import NamedTuple
+from string import ascii_lowercase
+from typing import Any
 from unittest import mock
 
-import numpy as np
+from paramserver.checkpoint.runs.snapshots import RunSnapshots
+from paramserver.config.spec.run import PretrainedLayer, TableRunSpec
+from paramserver.config.spec.table import Compression, Optimizer
+from paramserver.errors import RequestFailed
+from paramserver.scheduler.messages import Report
+from paramserver.training.worker.reporter import Reporter
+from tests.harness.simulation.faults import TERMINATE, Fault
+from tests.harness.simulation.scenario import Scenario, generate_dense, with_hosts, with_lost_slices
+from tests.harness.simulation.slow_network import CODECS
 
-from paramserver.base.arrays import Floats
-from paramserver.base.identity import PeerId
-from paramserver.config.spec.run import TableRunSpec
-from paramserver.shard.dense import pushes
-from paramserver.shard.dense.deltas import Divisor, LookAhead
-from paramserver.shard.messages import Push
-from paramserver.shard.slice import Slice
-from paramserver.shard.table import ShardTable
-from tests.harness.simulation.arithmetic import INITIAL_WEIGHT
-from tests.harness.simulation.loop import InvariantViolation
-from tests.harness.simulation.scenario import Scenario, generate_dense, with_hosts
-from tests.harness.simulation.slow_network import ROUNDING, SGD
-from tests.harness.simulation.training import RunOutcome
+SGD = Optimizer(name="sgd", learning_rate=1.0)
+SIZES = 0, 4096, 4096, 6144
+"""The least sizes of a table. The larger ones have a slice for each fragment, or more."""
+COMPRESSION_RATE = 0.8
+"""Fraction of the runs that have a codec, which they use only between hosts."""
+SLOW_LINK_EVERY = 6
+"""In one of this many seeds, a slow link makes ASP workers change their number of fragments."""
+SLOW_LINK_SIZE = 7168
+LOST_PLANS_EVERY = 8
+"""In one of this many seeds, workers miss `LOST_PLAN_RATE` of the replies to their reports."""
+LOST_PLAN_RATE = 0.1
+MAX_SNAPSHOT_DELAY = 1.0
+"""Seconds between a checkpoint's progress and its weights, at most."""
+SPREAD_RATE = 0.5
+"""Fraction of the scenarios that give each member its own host, before `with_hosts` spreads more."""
 
 
 def generate_deltas(seed: int) -> Scenario:
     """Generate an SSP or ASP scenario in which unequal workers push deltas."""
     rng = Random(f"deltas {seed}")
     scenario = generate_dense(rng, seed, plain=True)
-    while scenario.spec.table.consistency == "bsp":
+    has_slow_link = seed % SLOW_LINK_EVERY == SLOW_LINK_EVERY - 1
+    while scenario.spec.table.consistency not in (("asp",) if has_slow_link else ("asp", "ssp")):
         scenario = generate_dense(rng, seed, plain=True)
-    changes = {
-        "local_optimizer": SGD,
-        "local_steps": rng.choice((1, 2, 3)),
-        "batch_size": scenario.spec.batch_size // 2,
-        "validation_examples": rng.choice((0, 0, 16)),
-    }
-    if scenario.spec.table.consistency == "asp" and seed % 2:
-        changes["auto_local_steps"] = True
+    spec = _with_local_steps(rng, scenario.spec)
+    stretch = rng.choice((1, 3))  # shares and exchanges make the run longer than one with gradients
+    stalls = rng.random() < 0.5
     scenario = replace(
         scenario,
-        spec=scenario.spec.model_copy(update=changes),
-        speeds=tuple(rng.choice((1, 1, 3)) for _ in scenario.members),
-        controlled=False,  # the model assumes a learning rate of 1
+        spec=spec,
+        faults=tuple(one._replace(at=one.at * stretch, stalls=stalls) for one in scenario.faults),
+        shard_memory=None,  # it was only enough for the smaller table
+        speeds=tuple(rng.choice((1, 1, 3, 20)) for _ in scenario.members),
+        bandwidth=rng.choice((None, None, None, 4 * spec.table.size / 0.1)),
+        has_gpus=rng.random() < 0.7,
     )
+    if has_slow_link:
+        scenario = _with_slow_link(rng, scenario)
+    if not scenario.resizes and not scenario.neighbors:
+        scenario = _with_interruption(rng, scenario)
+    if rng.random() < SPREAD_RATE:
+        hosts = ascii_lowercase[: len(scenario.members)]
+        return replace(scenario, hosts=hosts)
     return with_hosts(rng, scenario)
 
 
-class History(NamedTuple):
-    """The pushes that one version of a slice contains.
-
-    Attributes:
-        applied: How often each element's example was applied, float32 [slice size].
-        attempt: The attempt of the run that applied the last push.
-        latest: For each worker of that attempt, the slice's update count after its last push.
-        recent: The slice's recent divisor in that attempt.
-        primary: The replica that applied the last push.
-    """
-
-    applied: Floats
-    attempt: int
-    latest: dict[PeerId, int]
-    recent: float
-    primary: Slice
-
-
-def _pace_of(message: Push) -> int:
-    """Return the pace with which a push is applied; 0 if it stands in for a client's."""
-    return 0 if (message.incarnation + message.sequence) % 3 == 0 else message.pace
+def _with_local_steps(rng: Random, spec: TableRunSpec) -> TableRunSpec:
+    """Let a run push deltas, perhaps with several fragments, a codec and barriers."""
+    compression = Compression(codec=rng.choice((*CODECS, "int2", "int2")), density=0.5)
+    table = {
+        "size": max(spec.table.size, rng.choice(SIZES)),
+        "compression": compression if rng.random() < COMPRESSION_RATE else None,
+    }
+    pretrains = spec.epochs > 1 and rng.random() < 0.2
+    changes = {
+        "table": spec.table.model_copy(update=table),
+        "local_optimizer": SGD,
+        "local_steps": rng.choice((1, 2, 4, 4, 9)),
+        "auto_local_steps": spec.table.consistency == "asp" and rng.random() < 0.7,
+        "validation_examples": rng.choice((0, 0, 16)),
+        "pretraining": (PretrainedLayer(name="first", epochs=1),) * pretrains,
+    }
+    return spec.model_copy(update=changes)
 
 
-class DeltaChecker:
-    """Checks that every delta is divided by the right number, whichever replica applies it.
+def _with_slow_link(rng: Random, scenario: Scenario) -> Scenario:
+    """Let the exchange of a quarter of the model take several steps, with slices for smaller parts."""
+    table = scenario.spec.table.model_copy(update={"size": SLOW_LINK_SIZE})
+    changes = {"table": table, "auto_local_steps": True, "epochs": 3 * scenario.spec.epochs}
+    return replace(
+        scenario,
+        spec=scenario.spec.model_copy(update=changes),
+        work=min(scenario.work, 0.01),
+        bandwidth=4 * SLOW_LINK_SIZE / rng.choice((0.02, 0.05, 0.2)),
+        has_gpus=True,
+    )
 
-    The checker knows nothing of replication. It files the `History` of each version of a slice under
-    the bytes of its weights. A promoted backup must therefore go on from weights that a primary has
-    computed, bit for bit, and with the divisors that those weights imply.
 
-    Workers do not look ahead, so that each element still counts one example, but they do measure their
-    pace. Every third push is treated as a client's, which has none.
-    """
-
-    def __init__(
-        self, spec: TableRunSpec, fail: Callable[[str], None], events: Counter[str]
-    ) -> None:
-        self._spec = spec
-        self._fail = fail
-        self._events = events
-        self._histories: dict[tuple[int, int, bytes], History] = {}  # by slice, update and weights
-        self._before: dict[Slice, Floats] = {}
-
-    @contextlib.contextmanager
-    def installed(self) -> Iterator[None]:
-        """Observe the pushes that primaries apply, for the duration of a ``with`` block."""
-        publish = Slice.publish
-        log_push = pushes._log_push
-        divisor_of = pushes._divisor_of
-        start = LookAhead.start
-
-        def start_in_place(
-            self: LookAhead, pulled: Floats, versions: list[int], workers: int, _: object
-        ) -> Floats:
-            return start(self, pulled, versions, workers, ())
-
-        def mixed_divisor(table: ShardTable, message: Push, slice_: Slice, pulled: int) -> Divisor:
-            return divisor_of(table, replace(message, pace=_pace_of(message)), slice_, pulled)
-
-        def on_publish(slice_: Slice, array: Floats, *, bounded: bool) -> None:
-            self._before[slice_] = slice_.weights.array.copy()
-            publish(slice_, array, bounded=bounded)
-
-        def on_push(table: ShardTable, message: Push, slices: Mapping[Slice, Divisor]) -> None:
-            if table.name == self._spec.table_name:
-                for slice_ in slices:
-                    self._check(table, message, slice_)
-            log_push(table, message, slices)
-
-        with (
-            mock.patch.object(Slice, "publish", on_publish),
-            mock.patch.object(pushes, "_log_push", on_push),
-            mock.patch.object(pushes, "_divisor_of", mixed_divisor),
-            mock.patch.object(LookAhead, "start", start_in_place),
-        ):
-            yield
-
-    def _check(self, table: ShardTable, message: Push, slice_: Slice) -> None:
-        """Check the push that a slice has just applied, and file the new version's history."""
-        attempt = table.attempt
-        old = self._before.pop(slice_)
-        new = slice_.weights.array
-        history: History | None = History(np.zeros_like(old), attempt, {}, 0.0, slice_)
-        if slice_.n > 1:
-            history = self._histories.get((slice_.index, slice_.n - 1, old.tobytes()))
-        if history is None:
-            self._fail(f"{slice_} had weights that no primary has computed")
-            return
-        worker = PeerId(message.worker, message.incarnation)
-        latest = history.latest if history.attempt == attempt else {}
-        (pulled,) = (one.n for one in message.slices if one.slice == slice_.index)
-        recent = history.recent if history.attempt == attempt else 0.0
-        counted = max(slice_.n - latest.get(worker, pulled), 1)
-        floor = _pace_of(message) or (0 if worker in latest else math.ceil(recent))
-        divisor = max(counted, floor)
-        if message.pace < 1:
-            self._fail(f"push {message.sequence} of {worker} has no pace")
-        if table.dedup.recent_divisor(slice_.index) != recent:
-            self._fail(f"{slice_} has lost its recent divisor of {recent}")
-        moved = old != new
-        if not np.allclose((old - new)[moved], 1 / (divisor * self._spec.batch_size), 0, ROUNDING):
-            self._fail(f"{slice_} did not divide push {message.sequence} of {worker} by {divisor}")
-        self._events["divided deltas"] += divisor > 1
-        self._events["deltas divided by their pace"] += _pace_of(message) > counted
-        self._events["deltas after a failover"] += (
-            worker in latest and slice_ is not history.primary
+def _with_interruption(rng: Random, scenario: Scenario) -> Scenario:
+    """Perhaps stop the run, let a worker come and go, terminate a peer, or lose a last replica."""
+    kind = rng.choice(("stop", "visit", "terminate", "restore", *["none"] * 5))
+    at = rng.uniform(1.0, 2.0 + 10 * scenario.work)
+    seconds = rng.uniform(0.1, 3.0)
+    count = len(scenario.members)
+    quiet = replace(scenario, faults=(), lossy=0.0, controlled=False)
+    if kind == "stop":
+        return replace(quiet, stops_after=rng.randint(1, 4))
+    if kind == "visit":
+        return replace(
+            quiet,
+            members=(*scenario.members, (False, True)),
+            work=max(scenario.work, 0.1),
+            joins=((rng.uniform(0.0, 1.0), f"peer-{count}"),),
+            faults=(Fault(TERMINATE, at, seconds, f"peer-{count}", "host"),),
         )
-        recent = sorted((recent - 0.25, counted, recent + 1))[1]
-        latest = {**latest, worker: slice_.n}
-        history = History(history.applied + moved, attempt, latest, recent, slice_)
-        self._histories[slice_.index, slice_.n, new.tobytes()] = history
+    if kind == "terminate":
+        fault = Fault(TERMINATE, at, seconds, f"peer-{rng.randrange(count)}", "host")
+        return replace(scenario, faults=(*scenario.faults, fault))
+    if kind == "restore":
+        return with_lost_slices(rng, scenario)
+    return scenario
 
-    def summed(self, outcome: RunOutcome) -> RunOutcome:
-        """Return the outcome with the weights that it would have if no delta had been divided.
 
-        Raises:
-            InvariantViolation: No primary has computed these weights.
-        """
-        known = {(index, weights): one for (index, _, weights), one in self._histories.items()}
-        parts = []
-        for index, (start, stop) in enumerate(pairwise(outcome.spec.table.bounds)):
-            history = known.get((index, outcome.weights[start:stop].tobytes()))
-            if history is None:
-                raise InvariantViolation(f"no primary has computed the result of slice {index}")
-            parts.append(history.applied)
-        weights = INITIAL_WEIGHT - np.concatenate(parts) / self._spec.batch_size
-        return replace(outcome, weights=weights.astype(np.float32))
+@contextlib.contextmanager
+def late_snapshots(seed: int) -> Iterator[None]:
+    """Let a checkpoint's weights get well ahead of its progress, as they do if a shard is busy."""
+    rng = Random(f"snapshots {seed}")
+    take = RunSnapshots._snapshot_now
+
+    async def take_late(snapshots: RunSnapshots, *arguments: Any) -> Any:
+        await asyncio.sleep(rng.choice((0.0, MAX_SNAPSHOT_DELAY)) * rng.random())
+        return await take(snapshots, *arguments)
+
+    with mock.patch.object(RunSnapshots, "_snapshot_now", take_late):
+        yield
+
+
+@contextlib.contextmanager
+def lost_plans(seed: int) -> Iterator[None]:
+    """Perhaps lose some plans on their way to a training worker, which must cost it no examples."""
+    rng = Random(f"plans {seed}")
+    rate = LOST_PLAN_RATE if seed % LOST_PLANS_EVERY == 6 else 0.0
+    request = Reporter._request
+
+    async def request_lossily(reporter: Reporter, message: Any, body: bytes = b"") -> Any:
+        reply = await request(reporter, message, body)
+        if isinstance(message, Report) and message.deltas is not None and rng.random() < rate:
+            raise RequestFailed("the simulator has dropped a plan")
+        return reply
+
+    with mock.patch.object(Reporter, "_request", request_lossily):
+        yield

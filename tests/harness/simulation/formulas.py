@@ -53,7 +53,7 @@ class Cluster:
 class Exchange:
     """The unit of communication that a run repeats, and what is sent in it.
 
-    An exchange is a step in BSP, a round in DiLoCo, and one push and pull per worker in SSP and ASP.
+    An exchange is a step in BSP, and one push and pull per worker in SSP and ASP.
 
     Attributes:
         cluster: The machines.
@@ -133,11 +133,8 @@ class Exchange:
         return links
 
 
-def exchange_of(table: TableSpec, cluster: Cluster, workers: int, *, rounds: bool) -> Exchange:
-    """Return the traffic that one update of a table by ``workers`` workers causes.
-
-    If ``rounds`` is True, the update is a DiLoCo round instead of a step.
-    """
+def exchange_of(table: TableSpec, cluster: Cluster, workers: int) -> Exchange:
+    """Return the traffic that one update of a table by ``workers`` workers causes."""
     size = table.size * ITEMSIZE
     pushed = pulled = size if table.compression is None else sum(SliceCodec(table).sizes)
     replicated = (1 + state_count(table.optimizer.name)) * size
@@ -145,8 +142,6 @@ def exchange_of(table: TableSpec, cluster: Cluster, workers: int, *, rounds: boo
     if table.consistency == "bsp":
         microbatches = table.microbatches
         pushes = _count_subtrees(microbatches, workers)
-    elif rounds:  # backups repeat a round from its pushes, or from their sum
-        replicated = min(workers * pushed, size) if workers <= MAX_ENCODED_PUSHES else size
     else:
         replicated *= min(workers, 2)  # pushes that arrive during a batch share the next one
         pulled = pulled if workers <= MAX_SHADOWS else size

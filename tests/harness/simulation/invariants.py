@@ -258,7 +258,7 @@ def check_final_state(
         )
     if state["examples"] != expected:
         raise InvariantViolation(f"{state['examples']} examples were reported, not {expected}")
-    if surplus > state["repeated_examples"] and spec.attempt == 1:
+    if surplus > state["repeated_examples"] and (spec.attempt == 1 or spec.has_async_deltas):
         raise InvariantViolation(
             f"{surplus} examples were counted twice, not {state['repeated_examples']}"
         )

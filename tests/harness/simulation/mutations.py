@@ -3,7 +3,7 @@
 A mutation is a TOML file in ``tests/mutations``. Its ``bug`` describes the defect, and each of its
 ``edits`` replaces the text ``old``, which must occur exactly once in ``file``, with ``new``. With
 ``durable = true``, the seeds simulate a durable table instead of a run; with ``rows = true``, every
-run has sparse tables; with ``slow-network = true``, compression or DiLoCo; with
+run has sparse tables; with ``slow-network = true``, compressed gradients; with
 ``deltas = true``, asynchronous deltas. With ``faulty-disk = true``, they damage checkpoints. With
 ``scripts = true``, the workers execute a script.
 With ``lost-state = true``, the coordinator restarts. With ``follow = true``, the run follows files.

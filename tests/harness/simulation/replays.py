@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from random import Random
 from typing import Any
 from unittest import mock
@@ -13,28 +13,32 @@ import numpy as np
 
 from paramserver.client.routing import GroupCall
 from paramserver.client.steps import StepPush
+from paramserver.shard.dense import pushes
+from paramserver.shard.dense.deltas import Divisor
 from paramserver.shard.dense.steps import StepWork
 from paramserver.shard.jobs import Job
-from paramserver.shard.messages import SliceVersion
-from paramserver.shard.replication.messages import SliceBatch, StepUpdate
-from paramserver.shard.replication.replay import UpdateReplay
+from paramserver.shard.messages import Push, SliceVersion
+from paramserver.shard.replication.messages import DeltaUpdates, SliceBatch, StepUpdate
+from paramserver.shard.replication.replay import UpdateReplay, count_updates
 from paramserver.shard.replication.replicated_table import ReplicatedTable
 from paramserver.shard.replication.replicator import Replicator
-from paramserver.shard.rounds.state import RoundWork
 from paramserver.shard.slice import Slice, SliceState
 from paramserver.shard.table import ShardTable
+from tests.harness.simulation.loop import InvariantViolation
+from tests.harness.simulation.scenario import Scenario
 
 FAULT_RATES = 0.0, 0.0, 0.0, 0.02, 0.1, 1.0
 """A seed's fraction of the replays whose result is wrong in the last bit of one element."""
+SINGLE_DELTAS_IN_FULL = "single deltas replicated in full"
 
 
 class ReplayChecker:
-    """Makes some replays of steps and rounds disagree, and compares every state of a backup.
+    """Makes some replays of steps and deltas disagree, and compares every state of a backup.
 
     Args:
         seed: Chooses the replays that disagree.
         fail: Aborts the simulation with a message.
-        events: Counts the steps and rounds by how they were replicated.
+        events: Counts the steps and deltas by how they were replicated.
     """
 
     def __init__(self, seed: int, fail: Callable[[str], None], events: Counter[str]) -> None:
@@ -48,16 +52,17 @@ class ReplayChecker:
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
-        """Observe all steps, rounds, batches, and pulls from backups."""
-        finish_round = RoundWork.finish
+        """Observe all steps, deltas, batches, and pulls from backups."""
+        log_push = pushes._log_push
         finish_step = StepWork.finish
         replay_all = Replicator._replay
         receive = ReplicatedTable.receive
         pull = StepPush._pull_backup
 
-        def on_round(work: RoundWork, job: Job) -> None:
-            finish_round(work, job)
-            self._record(work.table, [*work._rounds])
+        def on_push(table: ShardTable, message: Push, slices: Mapping[Slice, Divisor]) -> None:
+            if message.is_delta:
+                self._record(table, [*slices])
+            log_push(table, message, slices)
 
         def on_step(work: StepWork, job: Job) -> None:
             before = {slice_: slice_.n for slice_ in work._closing}
@@ -72,7 +77,7 @@ class ReplayChecker:
         ) -> list[tuple[UpdateReplay, bool]]:
             results = await replay_all(replicator, request)
             for replay, matches in results:
-                kind = "step" if isinstance(replay.source.update, StepUpdate) else "round"
+                kind = "step" if isinstance(replay.source.update, StepUpdate) else "delta"
                 self._events[f"mismatched {kind}s"] += not matches
                 if self._spoiled.pop(id(replay), None) is None and not matches:
                     self._fail(f"a backup of slice {replay.index} could not reproduce a {kind}")
@@ -91,11 +96,11 @@ class ReplayChecker:
             return versions
 
         with (
-            mock.patch.object(RoundWork, "finish", on_round),
+            mock.patch.object(pushes, "_log_push", on_push),
             mock.patch.object(StepWork, "finish", on_step),
             mock.patch.object(UpdateReplay, "_apply_step", self._faulty(UpdateReplay._apply_step)),
             mock.patch.object(
-                UpdateReplay, "_apply_round", self._faulty(UpdateReplay._apply_round)
+                UpdateReplay, "_apply_deltas", self._faulty(UpdateReplay._apply_deltas)
             ),
             mock.patch.object(Replicator, "_replay", on_replay),
             mock.patch.object(ReplicatedTable, "receive", on_receive),
@@ -125,15 +130,19 @@ class ReplayChecker:
         update = batch.update
         states = self._states.get((table.name, table.attempt, batch.slice, local.backup.n), ())
         if not states and update is None:
-            return  # initial or restored weights, or a table that has neither steps nor rounds
+            return  # initial or restored weights, or a table that has neither steps nor deltas
         if local.backup.n < batch.n or _bits(local.backup) not in states:
             self._fail(f"a backup of slice {batch.slice} differs from its primary at {batch.n}")
-        kind = "steps" if table.layout.has_steps else "rounds"
+        kind = "steps" if table.layout.has_steps else "deltas"
         if update is not None:
             self._events[f"{kind} replicated as {'pushes' if update.encoded else 'sums'}"] += 1
             self._events[f"{kind} forwarded by a backup"] += local.replica.position.depth > 1
         elif batch.arrays and batch.prev_index is not None:
             self._events[f"{kind} replicated in full"] += 1
+            if not table.layout.has_steps and count_updates(batch.changes) == 1:
+                self._events[SINGLE_DELTAS_IN_FULL] += 1
+        if isinstance(update, DeltaUpdates):
+            self._events["batches of several deltas"] += len(update.encoded) > 1
         if isinstance(update, StepUpdate):
             self._events["steps replayed with clipping"] += table.layout.spec.optimizer.clips
             self._events["pushes handed to a backup"] += any(s.token for s in update.encoded)
@@ -147,6 +156,18 @@ class ReplayChecker:
             states = self._states.get((call.router.table, call.router.attempt, index, step), ())
             if not any(state.startswith(weights) for state in states):
                 self._fail(f"a backup served weights that slice {index} never had at step {step}")
+
+
+def check_deltas_stayed_compressed(scenario: Scenario, events: Counter[str]) -> None:
+    """Raise `InvariantViolation` if a backup got a whole slice for one delta, without a reason.
+
+    A slow link is a reason: a batch that is acknowledged too late is sent again in full.
+    """
+    is_spread = len(set(scenario.hosts)) == len(scenario.members) > 1
+    may_replay = scenario.spec.table.has_compressed_deltas and not events["mismatched deltas"]
+    is_quiet = scenario.is_fault_free and scenario.bandwidth is None
+    if is_quiet and is_spread and may_replay and events[SINGLE_DELTAS_IN_FULL]:
+        raise InvariantViolation("a backup on another host got a whole slice for one delta")
 
 
 def _bits(replica: SliceState) -> bytes:

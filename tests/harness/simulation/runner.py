@@ -19,13 +19,16 @@ from unittest import mock
 
 from paramserver.base.wording import suppress_echo
 from paramserver.scheduler.run_document import RunDocument
+from paramserver_kernels.codec import CodecRunner
 from tests.harness.simulation.arithmetic import counts
 from tests.harness.simulation.bursts import checked_bursts
 from tests.harness.simulation.clocks import jumping_clocks
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.controls import Controls
 from tests.harness.simulation.daemons.scenario import TakeoverScenario, run_takeover_scenario
-from tests.harness.simulation.deltas import DeltaChecker, generate_deltas
+from tests.harness.simulation.delta_cycles import CycleChecker
+from tests.harness.simulation.delta_ledger import Ledger
+from tests.harness.simulation.deltas import generate_deltas, late_snapshots, lost_plans
 from tests.harness.simulation.detached import DetachedScenario, run_detached_scenario
 from tests.harness.simulation.disk_faults import DiskScenario, run_disk_scenario
 from tests.harness.simulation.durability import (
@@ -42,7 +45,7 @@ from tests.harness.simulation.moves import Library
 from tests.harness.simulation.neighbors import allotment_errors, train_neighbor
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.publishing import Publisher
-from tests.harness.simulation.replays import ReplayChecker
+from tests.harness.simulation.replays import ReplayChecker, check_deltas_stayed_compressed
 from tests.harness.simulation.replicas import ReplicaChecker
 from tests.harness.simulation.row_edits import RowEditScenario, run_row_edit_scenario
 from tests.harness.simulation.rows import small_limits
@@ -50,7 +53,7 @@ from tests.harness.simulation.scenario import RECOVERY_TIMEOUT, Scenario, genera
 from tests.harness.simulation.scripts.operating_system import simulated_system
 from tests.harness.simulation.scripts.run import run_script_scenario
 from tests.harness.simulation.scripts.scenario import ScriptScenario
-from tests.harness.simulation.slow_network import Ledger, ShadowChecker, generate_slow_network
+from tests.harness.simulation.slow_network import ShadowChecker, generate_slow_network
 from tests.harness.simulation.spares import chosen_spares, random_spares
 from tests.harness.simulation.staging import StagingChecker
 from tests.harness.simulation.takeovers import checked_takeovers
@@ -82,8 +85,8 @@ class SeedResult:
         cpu: Real CPU time in seconds.
         failure: The end of the traceback, or None if the seed passed.
         trace: The last traced events.
-        events: How often the rare paths were taken, such as each way to replicate a step, to end a
-            round or to end a restore.
+        events: How often the rare paths were taken, such as each way to replicate a step or a delta,
+            or to end a restore.
     """
 
     seed: int
@@ -116,7 +119,7 @@ def simulate(
     """Simulate a seed's run, or else its durable table or detached run, and check all invariants.
 
     With ``rows``, the run always has sparse tables, or the table is sparse. With ``storage``, the
-    shards have one. With ``slow_network``, the run has compression or DiLoCo. With ``faulty_disk``,
+    shards have one. With ``slow_network``, the run has compressed gradients. With ``faulty_disk``,
     a table or a run has its checkpoints on a disk that fails. With ``scripts``, the workers execute a
     script. With ``lost_state``, the coordinator restarts under a library's table. With ``follow``, the
     run's data arrives file by file. With ``library``, clients publish and pull versions, or with
@@ -149,7 +152,7 @@ def simulate(
         if deltas
         else generate(seed, rows=rows)
     )
-    return simulate_scenario(scenario, seed, storage=storage, slow_network=slow_network)
+    return simulate_scenario(scenario, seed, storage=storage)
 
 
 def simulate_scenario(
@@ -166,7 +169,6 @@ def simulate_scenario(
     seed: int,
     *,
     storage: bool = False,
-    slow_network: bool = False,
 ) -> SeedResult:
     """Simulate a scenario with the interleaving of a seed; see `simulate`."""
     started = time.process_time()
@@ -176,7 +178,7 @@ def simulate_scenario(
     random.seed(seed)  # for the backoff jitter
     names = random.Random(seed)  # for the IDs of drivers, which are part of their files' names
     failure = None
-    ledger: Ledger | DeltaChecker | None = None
+    ledger: Ledger | None = None
     events = Counter[str]()
     with (
         tempfile.TemporaryDirectory(dir=TMPFS if TMPFS.is_dir() else None) as directory,
@@ -191,14 +193,17 @@ def simulate_scenario(
         checked_bursts(loop.violations.append, events),
         ExitStack() as observers,
     ):
-        if slow_network and isinstance(scenario, Scenario):
+        if isinstance(scenario, Scenario) and scenario.spec.table.compression is not None:
             observers.enter_context(ShadowChecker(loop.violations.append, events).installed())
-            if scenario.spec.diloco is not None:
-                ledger = Ledger(scenario.spec, loop.violations.append, events)
-                observers.enter_context(ledger.installed())
         if isinstance(scenario, Scenario) and scenario.spec.has_async_deltas:
-            ledger = DeltaChecker(scenario.spec, loop.violations.append, events)
+            ledger = Ledger(scenario.spec, loop.violations.append, events)
+            cycles = CycleChecker(scenario.spec, loop.violations.append, events)
             observers.enter_context(ledger.installed())
+            observers.enter_context(cycles.installed())
+            observers.enter_context(late_snapshots(seed))
+            observers.enter_context(lost_plans(seed))
+            uses_cpu = not scenario.has_gpus
+            observers.enter_context(mock.patch.object(CodecRunner, "uses_cpu", uses_cpu))
         if isinstance(scenario, ScriptScenario):
             observers.enter_context(simulated_system(loop, Path(directory)))
             if scenario.spares:  # which the policy would recall
@@ -231,6 +236,8 @@ def simulate_scenario(
                 if isinstance(scenario, DetachedScenario)
                 else _run_scenario(scenario, loop, trace, Path(directory), ledger, storage=storage)
             )
+            if isinstance(scenario, Scenario):
+                check_deltas_stayed_compressed(scenario, events)
             pending = [task for task in asyncio.all_tasks(loop) if not task.done()]
             gc.collect(0)  # reports task exceptions that were never retrieved
             if pending or loop.violations:
@@ -279,7 +286,7 @@ async def _run_scenario(
     loop: SimulatedLoop,
     trace: Trace,
     directory: Path,
-    ledger: Ledger | DeltaChecker | None,
+    ledger: Ledger | None,
     *,
     storage: bool,
 ) -> None:
@@ -370,8 +377,11 @@ async def _run_scenario(
     outcome = training.result() if ledger is None else ledger.summed(training.result())
     applied = controls.check(outcome) if controls is not None else None
     check_final_state(outcome, fault_free=scenario.is_fault_free, applied=applied)
-    if scenario.stops_after and (counts(spec, outcome.weights) != spec.epochs).any():
-        raise InvariantViolation("examples were trained again after a graceful stop")
+    is_exact = scenario.stops_after or (spec.has_async_deltas and scenario.is_graceful)
+    if is_exact and (counts(spec, outcome.weights) != spec.epochs).any():
+        raise InvariantViolation("examples were trained again, although nothing failed")
+    if is_exact and spec.has_async_deltas and outcome.state["repeated_examples"]:
+        raise InvariantViolation("examples were reported as repeated, although nothing failed")
     if scenario.keeps_a_replica and outcome.spec.attempt > 1 + bool(scenario.stops_after):
         raise InvariantViolation(
             f"attempt {outcome.spec.attempt - 1} was lost, although a replica survived"

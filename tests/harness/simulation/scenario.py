@@ -13,7 +13,7 @@ from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from tests.harness.simulation.arithmetic import LAYERS, MAX_PAUSE, WEIGHTED_RATE
 from tests.harness.simulation.blobs import SimulatedData
-from tests.harness.simulation.faults import KINDS, LOST_STATE, NOT_FINITE, Fault
+from tests.harness.simulation.faults import KINDS, LOST_STATE, NOT_FINITE, TERMINATE, Fault
 from tests.harness.simulation.neighbors import Neighbor, draw_neighbors
 from tests.harness.simulation.network import MAX_SLOW_LATENCY
 from tests.harness.simulation.rows import describe_rows, draw_limits, draw_rows
@@ -108,6 +108,7 @@ class Scenario:
         hosts: One letter for the host of each member; by default, all share one.
         publishes: Whether clients write and pull a synchronous table beside the run.
         switches: Whether BSP runs set random workers aside as spares, and use them again.
+        has_gpus: Whether workers exchange deltas as often as if they did not train on the CPU.
     """
 
     members: tuple[tuple[bool, bool], ...]
@@ -130,11 +131,20 @@ class Scenario:
     hosts: str = ""
     publishes: bool = False
     switches: bool = False
+    has_gpus: bool = False
 
     @property
     def is_fault_free(self) -> bool:
         """True if there are no faults, no message loss, no moves and no other runs."""
         return not (self.faults or self.lossy or self.resizes or self.neighbors or self.switches)
+
+    @property
+    def is_graceful(self) -> bool:
+        """True if nothing goes wrong, although the run may be stopped, and workers may come and go."""
+        visitors = {f"peer-{index}" for index, (shard, _) in enumerate(self.members) if not shard}
+        faults = [one for one in self.faults if one.kind != TERMINATE or one.target not in visitors]
+        joins = [join for join in self.joins if join[1] not in visitors]
+        return replace(self, faults=tuple(faults), joins=tuple(joins)).is_fault_free
 
     @property
     def resizes(self) -> bool:
@@ -184,7 +194,9 @@ class Scenario:
         if self.hosts:  # the pauses between layers, and a trip to a backup before or after the push
             messages = messages + 4
             work = work * (1 + LAYERS * MAX_PAUSE)
-        if self.limits:
+        if spec.has_async_deltas:  # after a step, a worker may read a fragment and merge another
+            steps = 3 * steps
+        if self.limits or self.bandwidth:
             return math.inf
         slow = steps * (messages + forwarded * (replicas - 1)) * self.slow
         delays = (slow + SLOW_MARGIN * math.sqrt(slow)) * MAX_SLOW_LATENCY
@@ -209,7 +221,11 @@ class Scenario:
             + "; switches" * self.switches
             + "; controlled" * self.controlled
             + f"; stops after step {self.stops_after}" * (self.stops_after is not None)
-            + f"; diloco {spec.diloco}" * (spec.diloco is not None)
+            + "; auto local steps" * spec.auto_local_steps
+            + f"; staleness {spec.staleness}" * (spec.table.consistency == "ssp")
+            + "; validates" * bool(spec.validation_examples)
+            + "; pretrains" * bool(spec.pretraining)
+            + "; GPUs" * self.has_gpus
             + (f"; {spec.table.compression.codec}" if spec.table.compression else "")
             + f"; speeds {self.speeds}, bandwidth {self.bandwidth}" * bool(self.speeds)
             + "; weighted" * (optimizer.learning_rate == WEIGHTED_RATE)
@@ -229,7 +245,7 @@ def generate_scenario(seed: int, *, rows: bool = False) -> Scenario:
         return _draw_lone_peer(rng)
     scenario = generate_dense(rng, seed, plain=rows)
     if seed % RESTORE_EVERY == RESTORE_EVERY - 1 and not (scenario.resizes or scenario.neighbors):
-        scenario = _with_lost_slices(rng, scenario)
+        scenario = with_lost_slices(rng, scenario)
     may_have_rows = not scenario.spec.uses_solver and scenario.spec.mode == "gradient"
     if may_have_rows and (rng.random() < ROWS_RATE or rows):
         scenario = with_rows(rng, scenario)
@@ -427,7 +443,7 @@ def _with_serial_crashes(rng: Random, scenario: Scenario) -> Scenario:
     )
 
 
-def _with_lost_slices(rng: Random, scenario: Scenario) -> Scenario:
+def with_lost_slices(rng: Random, scenario: Scenario) -> Scenario:
     """Crash a shard without backups after a checkpoint, from which the run must then restart.
 
     A random crash rarely does this: most spare a replica, or come before the first checkpoint.

@@ -51,8 +51,8 @@ class ThrottleHook(importlib.abc.MetaPathFinder):
                 time.sleep(sleep_seconds())
                 return result
 
-            def throttled_locally(compute: Any, weights: Any, steps: Any, out: Any) -> Any:
-                result = train_locally(compute, weights, steps, out)
+            def throttled_locally(compute: Any, steps: Any) -> Any:
+                result = train_locally(compute, steps)
                 time.sleep(sum(sleep_seconds() for _ in steps.batches))
                 return result
 

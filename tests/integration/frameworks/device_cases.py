@@ -21,6 +21,7 @@ from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.state import Generators, decode, encode
 from nodes.frameworks.state.variables import fingerprint
 from nodes.frameworks.torch import devices, internals, transfers
+from nodes.frameworks.torch.arrays import TorchArrays
 from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.torch import prepare
 from tests.harness.script_threads import Threads
@@ -134,17 +135,19 @@ def test_a_gradient_crosses_to_the_host_once_each_way(dtype: Any, tmp_path: Path
     assert used["waits"] < 10
 
 
-def test_a_local_step_waits_for_the_device_only_to_read_its_batch_and_its_loss(
-    tmp_path: Path,
-) -> None:
+def test_local_steps_download_only_compressed_bytes_and_add_no_wait(tmp_path: Path) -> None:
+    """A step waits for the device to read its batch and its loss."""
+    weights = 256 * 256
+
     def script(device: str) -> Any:
-        model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4)).to(device)
+        torch.manual_seed(0)
+        model = torch.nn.Sequential(torch.nn.Linear(256, 256), torch.nn.BatchNorm1d(256)).to(device)
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
         run = prepare(model, optimizer)
-        for batch in run.steps([torch.randn(32, 4).to(device)] * 6):
+        for batch in run.steps([torch.randn(32, 256).to(device)] * 12):
             if run.step == 4:
                 before = COUNTS.copy()
-            if run.step == 5:
+            if run.step == 8:
                 used = COUNTS - before
             optimizer.zero_grad()
             for x in batch:
@@ -153,9 +156,35 @@ def test_a_local_step_waits_for_the_device_only_to_read_its_batch_and_its_loss(
         return used
 
     threads = UnlikeThreads(tmp_path, b=("prepare", 1))
-    threads.take_local_steps()
-    used, _ = threads.results(script, "sim", "sim")
-    assert (used["waits"], used["uploaded bytes"]) == (2, 0)
+    threads.take_local_steps("train.local_steps=4")
+    for worker in threads.workers.values():
+        worker.spans_hosts = True
+    used, _ = threads.results(script, "sim", "cpu")
+    batches = 4 * 4 * 4096  # the samples with which the workers compare them
+    assert weights / 2 < used["downloaded bytes"] < 4 * weights / 5 + batches
+    assert used["uploaded bytes"] < 4 * weights / 3
+    assert used["waits"] == 4 * 2
+
+
+def test_a_base_that_does_not_fit_on_the_device_stays_on_the_host(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    read = TorchArrays.read
+
+    def fail_on_the_device(arrays: TorchArrays, *arguments: Any) -> Any:
+        values = read(arrays, *arguments)
+        if not values.is_cpu:
+            raise torch.OutOfMemoryError("sim")
+        return values
+
+    def train(*places: str) -> list[Any]:
+        threads = UnlikeThreads(tmp_path, b=("prepare", 1))
+        threads.take_local_steps("train.local_steps=2")
+        return threads.results(partial(execute, "outputs_and_validation"), *places)
+
+    monkeypatch.setattr(TorchArrays, "read", fail_on_the_device)
+    assert_close(train("sim", "cpu"), train("cpu", "cpu"))
+    assert "keeps that copy on the host" in caplog.text
 
 
 def test_a_large_gradient_passes_through_little_pinned_memory(

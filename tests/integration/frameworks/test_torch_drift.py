@@ -197,9 +197,7 @@ def test_unlike_devices_may_compute_other_updates(
     assert "round differently" in caplog.text
 
 
-def test_diloco_gives_all_workers_the_base_that_a_merge_has_rounded(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_diloco_gives_all_workers_the_base_that_a_merge_has_rounded(tmp_path: Path) -> None:
     torch.manual_seed(0)
     initial: Any = nn.Sequential(linear().requires_grad_(False), linear()).bfloat16()
 
@@ -214,7 +212,6 @@ def test_diloco_gives_all_workers_the_base_that_a_merge_has_rounded(
                     run.backward(model(x).mean())
         return model[0].weight
 
-    monkeypatch.setattr("nodes.frameworks.loop.rounds.merging.MAX_COPIED_BYTES", 0)
     threads = Threads(tmp_path, b=("prepare", 1))
     for worker in threads.workers.values():
         worker.settings = ScriptConfig(mode="diloco")

@@ -12,7 +12,6 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import paramserver.torch
-from nodes.frameworks.loop import rounds
 from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.state import OpenState
 from nodes.frameworks.state.framework import PIECE_BYTES
@@ -160,7 +159,7 @@ def test_the_sums_that_an_accelerator_computes_see_small_changes() -> None:
     assert torch.equal(sums_of(unaligned), sums_of(unaligned.clone()))
 
 
-def test_diloco_averages_a_base_of_which_it_has_no_copy(
+def test_local_steps_average_a_frozen_base_that_differs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def script(name: str) -> Any:
@@ -170,8 +169,7 @@ def test_diloco_averages_a_base_of_which_it_has_no_copy(
 
         return train(before_step, frozen=True)
 
-    monkeypatch.setattr(rounds.merging, "MAX_COPIED_BYTES", 0)
-    # Within a round, one thread steps while the other's run, which lacks that optimizer, is in a step.
+    # One thread steps while the other's run, which lacks that optimizer, is in a step.
     monkeypatch.setattr(TorchBackend, "check_optimizer", lambda *_: None)
     threads = Threads(tmp_path, b=("prepare", 1))
     for worker in threads.workers.values():

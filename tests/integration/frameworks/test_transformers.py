@@ -399,7 +399,7 @@ def test_local_steps_evaluate_and_save_the_mean_of_the_workers(tmp_path: Path) -
         prepare(trainer).train()
 
     threads = Threads(tmp_path, b=("prepare", 1))
-    threads.take_local_steps("diloco.momentum=0.5", "diloco.momentum_warmup=false")
+    threads.take_local_steps()
     for worker in threads.run(work).values():
         worker.result()
     assert not torch.equal(*own[2])
@@ -407,7 +407,7 @@ def test_local_steps_evaluate_and_save_the_mean_of_the_workers(tmp_path: Path) -
     torch.testing.assert_close(evaluated[2], mean)
     saved = load_file(tmp_path / "out/checkpoint-2/model.safetensors")
     torch.testing.assert_close(saved["lm_head.weight"], mean)
-    torch.testing.assert_close(trained_from[2], mean + (mean - trained_from[0]) / 2)
+    torch.testing.assert_close(trained_from[2], mean)
 
 
 class Counting(Trainer):

@@ -185,11 +185,12 @@ async def test_runs_and_the_fields_of_peers_are_for_administrators(rig: Rig) -> 
     pull = rig.aimed_at("asp", Pull)
     checkpoint = rig.aimed_at("asp", CheckpointTable)
     for message in (
-        replace(pull, worker="worker-1", shadows=(0,)),
         replace(pull, uncommitted=True),
         replace(checkpoint, leaving=rig.shard.me),
     ):
         assert isinstance(await rig.send(rig.writer, message), PermissionDenied)
+    compressed = replace(pull, worker="worker-1", shadows=(0,))
+    assert isinstance(await rig.send(rig.reader, compressed), PermissionDenied)
     # A timer that is set to NaN would disorder all timers of the event loop.
     assert isinstance(await rig.send(rig.reader, GetMap(MapVersion(), np.nan)), BadMessage)
 

@@ -29,7 +29,7 @@ from paramserver.training.worker.bsp.gradients import StepGradients
 from paramserver.training.worker.table import WorkerTable
 from tests.harness.cluster import Cluster, cluster, plan_of, recipe_of, train_reference, until
 from tests.harness.computes import StartTogether
-from tests.system.cluster.test_replicated_rounds import counted
+from tests.system.cluster.test_replicated_deltas import counted
 
 MICROBATCHES = 7
 STEPS = 12

@@ -17,8 +17,9 @@ from paramserver.checkpoint.runs.saved import Checkpoint, load_latest
 from paramserver.client.routing import Router
 from paramserver.client.table import TableClient
 from paramserver.errors import BadCheckpoint
+from paramserver.scheduler.dispatch.local_steps import most_steps
 from paramserver.training.result import Result
-from tests.harness.checkpoints import FIRST_SLICE, act_like_a_fuse_mount, checkpoints_of
+from tests.harness.checkpoints import act_like_a_fuse_mount, checkpoints_of
 from tests.harness.cluster import cluster, plan_of, recipe_of, train
 from tests.harness.coordination_clusters import put_config
 
@@ -136,22 +137,24 @@ async def test_resumed_asp_run_counts_every_example_once(
         assert (result.status, result.epochs) == ("done", 4)
         assert result.examples == baseline.examples
         ahead = max(stored.updates for stored in one.manifest.slices) - one.run["steps"]
-        assert 0 <= ahead * 64 <= result.repeated_examples
-        assert result.repeated_examples <= (ahead + 3) * 64
+        if recipe.has_async_deltas:
+            # Each of the two workers holds the assignments of its last cycle, and two more.
+            assignment = most_steps(4 * 1438 / 32) * 16
+            assert 0 <= min(ahead, 1) <= result.repeated_examples <= 2 * 4 * assignment
+        else:
+            assert 0 <= ahead * 64 <= result.repeated_examples <= (ahead + 3) * 64
 
 
-async def test_resumed_diloco_run_keeps_its_outer_state_and_supersedes_later_checkpoints(
+async def test_resumed_asp_run_keeps_its_weights_and_supersedes_later_checkpoints(
     tmp_path: Path,
 ) -> None:
-    keys = {"mode": "diloco", "train__local_steps": 4, "diloco": {"fragments": 2, "momentum": 0.5}}
-    short, longer = (recipe_of(**keys, train__epochs=epochs) for epochs in (1, 2))
+    short, longer = (recipe_of(consistency="asp", train__epochs=epochs) for epochs in (1, 2))
     await train(short, tmp_path, both=1)
     first = load_latest(load_latest(tmp_path).directory)
     result, _ = await resume_run(longer, first, tmp_path, shards=1, workers=2)
     assert (result.status, result.examples) == ("done", 2 * 1438)
     await resume_run(short, first, tmp_path, shards=2, workers=1)
     again = load_latest(tmp_path)
-    assert b"state.0" in again.read(FIRST_SLICE)
     assert (again.spec.attempt, again.manifest.slices) == (2, first.manifest.slices)
     assert again.previous(BadCheckpoint("damaged")).directory == first.directory
 

@@ -226,8 +226,14 @@ async def test_run_fails_if_the_cluster_map_is_full(
         ) as client,
     ):
         names = (f"{number:020}" for number in range(limit))
-        while len(json.dumps((await client.cluster_map()).dump())) < limit - 250:
+        size = len(json.dumps((await client.cluster_map()).dump()))
+        largest_entry = 0
+        # The entries differ by some digits, and a run's is much larger than a table's.
+        while size + 1.2 * largest_entry < limit:
             await client.create_table(next(names), np.zeros(1, np.float32))
+            before = size
+            size = len(json.dumps((await client.cluster_map()).dump()))
+            largest_entry = max(largest_entry, size - before)
         plan = plan_of(recipe_of(train__epochs=1))
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
         with pytest.raises(ParamserverError, match="cluster map .* `paramserver tables`"):

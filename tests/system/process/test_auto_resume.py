@@ -130,7 +130,7 @@ def test_the_same_command_resumes_a_script(tmp_path: Path) -> None:
         assert running.finish()[1]["status"] == "stopped"
     (home / "slow").unlink()
     assert "script: " in refusal(home, "run", *job[:-1], "--epochs=41")
-    assert "mode: cannot change" in refusal(home, "run", "--set=mode=diloco", *job)
+    assert "seed: cannot change" in refusal(home, "run", "--set=seed=1", *job)
     with start(home, *job) as running:
         code, result = running.finish()
     assert code == 0, running.stderr

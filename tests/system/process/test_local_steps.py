@@ -1,5 +1,6 @@
 """``paramserver run --local-steps``, with real workers of which one is far too slow."""
 
+import signal
 from pathlib import Path
 
 import numpy as np
@@ -19,14 +20,14 @@ for step in run.steps(1_000_000):
         time.sleep(len(x) * (0.02 if is_slow else 0.001))
         run.backward(0.0, model.weights - 1)
     model.weights -= 0.1 * model.gradient
-    if run.broadcast(pathlib.Path("stop").exists()):
+    if run.broadcast(pathlib.Path("stop").exists()) and step >= 50:
         break
 if run.is_main:
     np.save("weights", model.weights)
 """
 
 
-def test_a_worker_without_a_share_becomes_a_spare_and_the_rounds_settle(tmp_path: Path) -> None:
+def test_a_worker_without_a_share_becomes_a_spare_and_the_cycle_settles(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     options = ("--json", "--workers", "3", "--local-steps", "auto", "--output", "out")
     with Running(
@@ -62,7 +63,7 @@ for step in run.steps(1_000_000):
         pathlib.Path("log.txt").write_text("the first step")
     if is_replacement:
         pathlib.Path("stop").touch()
-    if run.broadcast(pathlib.Path("stop").exists()):
+    if run.broadcast(pathlib.Path("stop").exists()) and step >= 50:
         break
 if run.is_main:
     np.save("weights", model.weights)
@@ -78,5 +79,47 @@ def test_a_faulty_worker_is_replaced_and_the_summary_repeats_the_warnings(tmp_pa
     assert abs(np.load(tmp_path / "weights.npy") - 1) < 0.1
     assert "quarantined" in result["turned_away"]["worker-1"]
     warnings = "\n".join(result["warnings"])
-    assert "were lost with worker-1, because its change on NumPy" in warnings
+    assert "were lost with worker-1, because its change was" in warnings
     assert "erased some of log.txt: append" in warnings
+
+
+SWITCHING_SCRIPT = """
+import pathlib, sys, time
+import numpy as np
+from tests.harness.numpy_scripts.adapter import Model, NumpyRun
+
+run = NumpyRun(model := Model(1))
+for step in run.steps(1_000_000):
+    for x in run.split(np.ones((8, 1))):
+        time.sleep(0.005)
+        run.backward(0.0, x.mean(0))
+    model.weights += model.gradient
+    if step >= run._script.skipped_steps + 20:
+        pathlib.Path("running").touch()
+    if run.broadcast(pathlib.Path("stop").exists()) and step >= 50:
+        break
+if run.is_main:
+    np.save("weights", model.weights)
+"""
+
+
+def test_a_run_is_resumed_with_local_steps_and_back(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SWITCHING_SCRIPT)
+    first = ("--workers", "2", "--output", "out")
+    for options in first, ("--resume", "out", "--local-steps", "50"):
+        with Running(
+            "paramserver", "run", "--json", *options, "train.py", cwd=tmp_path, **ENV
+        ) as run:
+            run.wait_until((tmp_path / "running").exists)
+            run.signal(signal.SIGTERM)
+            _, result = run.finish(120)
+        assert result["status"] == "stopped", run.stderr
+        (tmp_path / "running").unlink()
+    assert result["approximation"].startswith("local steps")
+    (tmp_path / "stop").touch()
+    options = ("--json", "--resume", "out", "--local-steps", "1")
+    with Running("paramserver", "run", *options, "train.py", cwd=tmp_path, **ENV) as run:
+        code, result = run.finish(120)
+    assert code == 0, run.stderr
+    assert "has had local steps" in result["approximation"]
+    assert abs(np.load(tmp_path / "weights.npy") - result["steps"]) < 0.01

@@ -26,7 +26,9 @@ def test_mnist_converges_with_a_tenth_of_the_pushes(
         assert done.returncode == 0, done.stderr
         result = json.loads(done.stdout)
         assert result["examples"] == 300_000
-        # Gradient mode would push the same number of bytes 469 times per epoch.
-        assert result["steps"] <= 5 * 469 / 8
+        # In the mode "gradient", each worker would push the same number of bytes 469 times per epoch.
+        # A step of BSP has a push of every worker, whereas any other step is one worker's cycle.
+        workers = 1 if consistency == "bsp" else len(result["time_breakdown"]["workers"])
+        assert result["steps"] / workers <= 5 * 469 / 8
         reached.append(result["accuracy"])
     assert statistics.median(reached) >= 0.965, reached

@@ -15,7 +15,7 @@ JOIN = f"{NEAR_ADDRESS}:7000"
 
 
 @pytest.mark.long
-def test_worker_behind_nat_trains_with_diloco(tmp_path: Path) -> None:
+def test_worker_behind_nat_trains_with_compressed_deltas(tmp_path: Path) -> None:
     (tmp_path / "hidden").mkdir()
     env = {"HOME": str(tmp_path), "PARAMSERVER_DEVICE__SELECT": "numpy"}
     with (
@@ -34,9 +34,8 @@ def test_worker_behind_nat_trains_with_diloco(tmp_path: Path) -> None:
         worker.wait_until(lambda: "listening on" in worker.stderr)
         dial = ["timeout", "8", "bash", "-c", "exec 3<>/dev/tcp/10.78.0.2/7001"]
         assert subprocess.run([*near, *dial], check=False).returncode == 124, "it must time out"
-        sets = ("mode=diloco", "train.local_steps=20", "train.compression=int8")
         train = ("train", "digits", "--epochs=10", "--json", "--join", JOIN)
-        driver = start(near, *train, *(f"--set={setting}" for setting in sets))
+        driver = start(near, *train, "--consistency=asp")
         code, result = driver.finish(240)
         assert (code, result["status"], result["repeated_examples"]) == (0, "done", 0), (
             driver.stderr

@@ -98,5 +98,5 @@ def test_restart_excludes_a_drained_peer(tmp_path: Path, by_command: bool) -> No
 @pytest.mark.parametrize("consistency", ["bsp", "ssp", "asp"])
 async def test_peers_killed_every_few_seconds(tmp_path: Path, consistency: str, seed: int) -> None:
     training = Training("digits", epochs=60, peers=3, consistency=consistency)
-    async for outcome in run_trial(training, 5.0, 3, random.Random(seed), tmp_path):
+    async for outcome in run_trial(training, 2.0, 3, random.Random(seed), tmp_path):
         assert not outcome.failures, outcome

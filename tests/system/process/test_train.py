@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.scheduler.dispatch.local_steps import most_steps
 from tests.harness.process import THROTTLED_ENV, Running, run, wait_for_exit
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
@@ -83,7 +84,8 @@ def test_work_of_a_dead_or_frozen_worker_is_reassigned(
         assert result["repeated_examples"] == 0
         assert result["steps"] == 15 * 45
     else:
-        assert 0 <= result["repeated_examples"] <= 10 * 32  # one delta
+        # A worker holds the assignments of its last cycle, and two more. Its share is 11 examples.
+        assert 0 <= result["repeated_examples"] <= 4 * most_steps(15 * 1438 / 32) * 11
     assert wait_for_exit([victim], 30.0) == []
 
 

@@ -221,7 +221,7 @@ class Training:
 
         All workers must call this method at the same place.
         """
-        # DiLoCo's workers must not wait for each other within a round.
+        # Workers with local steps must not wait for each other in each step.
         if self._run_epoch <= self._epoch and not self._script.takes_local_steps:
             flags = vars(self._trainer.control)
             label = f"the trainer's control flags after step {self._trainer.state.global_step}"

@@ -72,9 +72,9 @@ def compare_if_due(probes: Probes, examples: StepExamples, place: str) -> Iterat
     """
     context = probes.body.context
     script = context.script
-    # Within a round of DiLoCo, the workers have different models.
-    is_in_round = script.takes_local_steps and context.passes > 0
-    if script.workers.is_alone or not script.has_newcomers or is_in_round:
+    # After their first local loop, the workers may have different models.
+    may_differ = script.takes_local_steps and context.passes > 0
+    if script.workers.is_alone or not script.has_newcomers or may_differ:
         return
     script.share_statistics()  # with which the probes normalize
     label = f"the admission check at {place} in step {context.step}"

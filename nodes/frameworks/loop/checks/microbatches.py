@@ -3,7 +3,8 @@
 The *split check* compares a sample of the batch with its two halves, weighted as the script has
 declared. The *repeat check* computes that sample twice. If the results differ, or if state changes
 meanwhile, the step would depend on which worker computes what. Together they take four probes: the
-sample, its halves, and the sample again.
+sample, its halves, and the sample again. With local steps, two more halves with mixed rows show whether
+the loss depends on a row's neighbors, as with pairs or groups. The batches then keep their order.
 
 A check either passes or fails. A split check that has passed runs once more, after at least
 `SECOND_CHECK_AFTER` updates. Only ``paramserver check`` repeats the checks at further steps.
@@ -21,7 +22,7 @@ from collections.abc import Generator, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from nodes.errors import with_causes
-from nodes.frameworks.data import Part
+from nodes.frameworks.data import MIN_MIXED_ROWS, Part
 from nodes.frameworks.loop.checks.comparison import SAME_DEVICE, ProbeSummary, find_difference
 from nodes.frameworks.loop.checks.drift import differing, is_due
 from nodes.frameworks.loop.checks.probes import Probes
@@ -52,6 +53,7 @@ class _Findings(NamedTuple):
         split: The reason why the split check has failed, with its usual causes, or "".
         accumulators: The unregistered variables that each microbatch changes.
         assumption: See `LoopHistory`.
+        needs_order: True if the loss differs when the rows of the halves are mixed.
         is_postponed: True if the second split check had a sample that is not finite.
     """
 
@@ -60,6 +62,7 @@ class _Findings(NamedTuple):
     split: str
     accumulators: list[str]
     assumption: str
+    needs_order: bool = False
     is_postponed: bool = False
 
 
@@ -105,10 +108,13 @@ class LoopChecks:
             has_limit = splitter.max_examples is not None
             phase.has_size_limits |= any(script.exchange(self._label, has_limit).values())
         is_repeated = script.rehearsal is not None and is_due(step)
-        # DiLoCo's workers must not wait for each other within a round.
+        # With local steps, the workers' models differ, and they must not wait for each other.
         is_repeated &= not script.takes_local_steps
         is_second_due = self._is_second and step >= history.second_checks[self._number]
-        if is_repeated or is_second_due or self._number not in history.split_checks:
+        is_new = self._number not in history.split_checks
+        # A run that is resumed with local steps has not checked mixed rows yet.
+        is_new |= self._may_mix and self._number not in history.order_checks
+        if is_repeated or is_second_due or is_new:
             self._probes.halves_sample = self._may_split()
         is_first_split_check = self._probes.halves_sample and not self._is_second
         if is_first_split_check or is_repeated or (self._is_first and not self._is_plain):
@@ -124,6 +130,11 @@ class LoopChecks:
     def _is_split(self) -> bool:
         """True if this worker would split a batch of the current step."""
         return len(self._body.pieces()) > len(self._body.sizes)
+
+    @property
+    def _may_mix(self) -> bool:
+        """True if the workers take local steps, and no loop has needed the order of the rows."""
+        return self._script.takes_local_steps and self._context.phase.mixes_rows is not False
 
     def _may_split(self) -> bool:
         """Return True if a batch like this step's may be split. The result is the same in all workers.
@@ -156,6 +167,10 @@ class LoopChecks:
         if findings.is_postponed:  # by two steps, so that two tasks in turn are still both checked
             history.second_checks[self._number] = self._context.step + 2
             return
+        phase = self._context.phase
+        if self._probes.halves_sample and self._may_mix:
+            phase.mixes_rows = not findings.needs_order
+            history.order_checks = sorted({*history.order_checks, self._number})
         history.repeat_checks = sorted({*history.repeat_checks, self._number})
         if self._probes.halves_sample and self._number in history.split_checks:
             history.second_checks.pop(self._number, None)
@@ -175,12 +190,13 @@ class LoopChecks:
         sample = probes.sample(size)
         whole = yield from probes.first(sample, without_noise=True)
         split = ""
+        needs_order = self._number not in self._history.order_checks
         if not whole.is_finite:  # a script may skip a rare bad batch
             return _Findings((-size, whole.precision), "", "", [], "", is_postponed=True)
         # If a lack of memory has since left too few examples to halve, the first verdict stands.
         if size >= 2 * self._context.splitter.min_examples:
-            split = yield from self._check_split(sample, whole)
-        return _Findings((-size, whole.precision), "", split, [], whole.assumption)
+            split, needs_order = yield from self._check_splits(sample, whole)
+        return _Findings((-size, whole.precision), "", split, [], whole.assumption, needs_order)
 
     def _measure(self, constants: Mapping[str, int | None]) -> Generator[Any, None, _Findings]:
         probes = self._probes
@@ -190,8 +206,9 @@ class LoopChecks:
         first = yield from probes.first(sample, without_noise=probes.halves_sample)
         snapshots = [self._read_variables()]
         split = ""
+        needs_order = False
         if probes.halves_sample:
-            split = yield from self._check_split(sample, first)
+            split, needs_order = yield from self._check_splits(sample, first)
             snapshots.append(self._read_variables())
         second = yield from probes.measure(sample, without_noise=probes.halves_sample)
         attributes, variables = zip(*snapshots, self._read_variables(), strict=True)
@@ -205,6 +222,7 @@ class LoopChecks:
             split="" if second.error else split,
             accumulators=_accumulating(*variables),
             assumption=first.assumption,
+            needs_order=needs_order,
         )
 
     def _read_constants(self) -> dict[str, int | None]:
@@ -219,7 +237,18 @@ class LoopChecks:
         attributes = state.variable_checksums() | self._context.backend.attribute_checksums()
         return attributes, suspects.fingerprints(state)
 
-    def _check_split(self, sample: Part, whole: ProbeSummary) -> Generator[Any, None, str]:
+    def _check_splits(
+        self, sample: Part, whole: ProbeSummary
+    ) -> Generator[Any, None, tuple[str, bool]]:
+        """Return the result of `_check_split`, and True if the rows must not be mixed."""
+        split = yield from self._check_split(sample, whole, is_mixed=False)
+        if split or not self._may_mix or sample.stop - sample.start < MIN_MIXED_ROWS:
+            return split, True
+        return "", bool((yield from self._check_split(sample, whole, is_mixed=True)))
+
+    def _check_split(
+        self, sample: Part, whole: ProbeSummary, *, is_mixed: bool
+    ) -> Generator[Any, None, str]:
         """Probe the sample's halves, and return why they do not agree with the ``whole``, or ""."""
         size = sample.stop - sample.start
         needed = 2 * self._context.splitter.min_examples
@@ -229,7 +258,7 @@ class LoopChecks:
             return f"the loss or the gradient of {size} examples is not finite, so check the data"
         halves = []
         try:
-            for part, loaded in self._probes.halves(sample):
+            for part, loaded in self._probes.halves(sample, is_mixed=is_mixed):
                 halves.append((yield from self._probes.measure(part, loaded, without_noise=True)))
         except GeneratorExit:  # a generator does not learn which exception the body has raised
             log.warning(

@@ -16,6 +16,7 @@ from nodes.frameworks.loop.checks.comparison import Precision, ProbeSummary
 from nodes.frameworks.loop.step.body import Body
 from nodes.frameworks.loop.step.sums import SubtreeAccumulator
 from nodes.frameworks.state.sketch import BUCKETS, sketch, sketch_rows
+from paramserver.base import Span
 
 Probing = Generator[Any, None, ProbeSummary]
 """Yields a probe's examples to the script's loop, and returns what the body has computed."""
@@ -89,11 +90,12 @@ class Probes:
             self._first[key] = summary
         return self._first[key]
 
-    def halves(self, whole: Part) -> list[tuple[Part, Any]]:
+    def halves(self, whole: Part, *, is_mixed: bool = False) -> list[tuple[Part, Any]]:
         """Return the two halves of a sample, each with its collated examples.
 
         The first half is the smaller one. Equal halves would often have the same number of targets by
         chance, which hides a missing weight. Its size is even if possible, as mixup needs.
+        With ``is_mixed``, each half has rows from all over the sample.
         """
         size = whole.stop - whole.start
         middle = whole.start + (max(3 * size // 16 * 2, 2) if size >= 4 else 1)
@@ -101,6 +103,8 @@ class Probes:
             whole._replace(stop=middle),
             whole._replace(start=middle, lead=middle - whole.start),
         ]
+        if is_mixed:
+            parts = [part._replace(lead=0, mixed=Span(whole.start, whole.stop)) for part in parts]
         collated = [self.body.load(part) for part in parts]
         if self._is_random(whole):
             collated = self._slice(whole, parts, collated)
@@ -174,7 +178,7 @@ class Probes:
         rows = split_batch(self._load(whole), self._context.script.framework)
         if rows.obstacle or rows.count != whole.stop - whole.start:
             return collated
-        slices = [rows.load(Part(p.start - whole.start, p.stop - whole.start, 0)) for p in parts]
+        slices = [rows.load(part.shifted(-whole.start)) for part in parts]
         found = list(_shapes(slices))
         usual = list(_shapes(collated))
         # More padding than usual is harmless, unless a vector of lengths would contradict it.

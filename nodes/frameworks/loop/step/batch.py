@@ -21,8 +21,8 @@ from nodes.frameworks.group import Collective, LocalGroup, Total
 from nodes.frameworks.loop.checks.admission import compare_examples, compare_if_due, note_examples
 from nodes.frameworks.loop.checks.microbatches import LoopChecks
 from nodes.frameworks.loop.checks.probes import Probes
+from nodes.frameworks.loop.local_steps import LocalSgd
 from nodes.frameworks.loop.phase import LoopHistory
-from nodes.frameworks.loop.rounds import LocalRounds
 from nodes.frameworks.loop.step.body import Body
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.loop.step.sums import (
@@ -101,7 +101,7 @@ class Batch:
         self,
         context: StepContext,
         examples: StepExamples,
-        rounds: LocalRounds | None,
+        local_steps: LocalSgd | None,
         *,
         compares_content: bool,
     ) -> None:
@@ -115,7 +115,7 @@ class Batch:
         self._script = context.script
         self._examples = examples
         self._compares_content = compares_content
-        self._rounds = rounds
+        self._local_steps = local_steps
         self._step = context.step
         self._metrics: dict[str, float] | None = None
 
@@ -123,7 +123,7 @@ class Batch:
     def loss(self) -> Any:
         """The whole step's loss in the latest loop over this batch, as a scalar of the framework.
 
-        In DiLoCo, it and `metrics` are the means of all workers over the last round.
+        With local steps, it and `metrics` are the means of all workers in the last exchange.
         """
         return self._context.backend.scalar(self.metrics["loss"])
 
@@ -166,8 +166,8 @@ class Batch:
         context = self._context
         self._metrics = None
         context.begin_microbatches(self._step, place)
-        if self._rounds:
-            self._rounds.apply_momentum()
+        if self._local_steps:
+            self._local_steps.open_stream()
         elif context.phase.shares_statistics:
             # All workers add the same change to their statistics, so a difference would never decay.
             self._script.share_statistics()
@@ -205,11 +205,11 @@ class Batch:
         scaling.agree(self._script.workers, self._step, steps_alone=context.steps_alone)
         gradients = context.new_gradients()
         self._gradient_arrays = len(gradients.sizes) - gradients.statistics
-        rounds = self._rounds
-        own = rounds.begin_microbatches(parts) if rounds else range(parts)
+        local_steps = self._local_steps
+        own = local_steps.begin_microbatches(parts) if local_steps else range(parts)
         examples = sum(len(self._spans[i]) for i in own)
         # This factor scales a local step's sums up to the step's.
-        whole = self.size / examples if rounds else 1.0
+        whole = self.size / examples if local_steps else 1.0
         self._sum_factor = whole
         try:
             total, records = yield from self._reduce(place, history, parts, own, gradients)
@@ -251,10 +251,10 @@ class Batch:
     ) -> None:
         """Set `metrics` from a finished loop's records, and update its history.
 
-        ``examples`` is the number of examples in those records. In DiLoCo, they are only this worker's.
+        ``examples`` is the number of examples in those records. A local step has only this worker's.
         """
         context = self._context
-        rounds = self._rounds
+        local_steps = self._local_steps
         whole = self._sum_factor
         counted = _with_losses(records)
         weight = sum(record.weight for record in counted)
@@ -270,21 +270,24 @@ class Batch:
         weights = {"loss": float(examples)}
         for name, (_, terms) in logged:
             weights[name] = weights.get(name, 0.0) + terms
-        # In DiLoCo, this worker's examples stand for those of the whole step.
+        # In a local step, this worker's examples stand for those of the whole step.
         step_weights = {name: whole * terms for name, terms in weights.items()}
         context.end_microbatches(self.sizes, self._metrics, step_weights)
-        if rounds:
-            self._metrics = rounds.end_microbatches(
+        if local_steps:
+            # The script gets the loss of an earlier step, whose sum may have had other examples.
+            is_sum = any(record.is_sum for record in records) and not self._script.workers.is_alone
+            size = self.size if is_sum else 1
+            self._metrics = local_steps.end_microbatches(
                 place,
                 self._examples,
                 examples,
-                self._metrics,
+                self._metrics | {"loss": self._metrics["loss"] / size},
                 weights,
                 probes=self._compares_content,
             )
-        else:
-            for name, _ in logged:
-                self._metrics.setdefault(name, math.nan)  # all its weights were zero
+            self._metrics["loss"] *= size
+        for name, _ in logged:  # all its weights were zero, or no exchange has had it yet
+            self._metrics.setdefault(name, math.nan)
 
     def _notes(self, total: Total) -> dict[str, _Note]:
         """Return each worker's note for a step; none if they are all equal."""
@@ -339,7 +342,7 @@ class Batch:
             examples = {name: note.examples for name, note in self._notes(total).items()}
             if examples and not compare_examples(context, examples):
                 continue  # a worker with other data has left, and its gradient must not count
-            if not self._rounds:
+            if not self._local_steps:
                 parts_records = (decode(part, script.framework) for part in total.parts)
                 records = [_Record(*one) for part in parts_records for one in part]
             if not gradients.can_apply([record.tree for record in records]):
@@ -357,9 +360,9 @@ class Batch:
     def _begin_sum(
         self, label: str, stream: str, parts: int, own: Sequence[int], gradients: Gradients
     ) -> Collective:
-        """Begin the collective that adds up the gradients. In DiLoCo, it is local to this worker."""
+        """Begin the collective that adds up the gradients. In a local step, it has only this worker."""
         script = self._script
-        if self._rounds:
+        if self._local_steps:
             return LocalGroup().begin(label, len(own), gradients.sizes)
         if self._context.steps_alone:
             return _OnDevice(script.group.begin(label, parts, ()), len(gradients.sizes))
@@ -459,7 +462,9 @@ class Batch:
                         output = encode(done.output, framework, "the value of run.output()")
                         records.append(_record(done, tree, output))
                 computed += records
-                notes.append(b"" if self._rounds else encode([*map(tuple, records)], framework))
+                notes.append(
+                    b"" if self._local_steps else encode([*map(tuple, records)], framework)
+                )
             collective.finish(notes, pieces[-1][-1].stop - pieces[0][0].start)
             work = next_work(collective)
         return work, computed
@@ -472,7 +477,7 @@ class Batch:
         """Return the sums of a count over each batch. A worker loads only its own microbatches."""
         context = self._context
         framework = self._script.framework
-        group = LocalGroup() if self._rounds else self._script.group
+        group = LocalGroup() if self._local_steps else self._script.group
         collective = group.begin(f"the count of step {self._step}", len(self._spans), ())
         work = next_work(collective)
         while not isinstance(work, Total):

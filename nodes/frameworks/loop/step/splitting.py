@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from functools import partial
 
@@ -228,12 +229,22 @@ class StepSplitter:
             needed = min(-(-size // limit), size // self.min_examples)
             advisable = min(-(-size // safe), size // least)
             pieces += Span(start, stop).split(max(needed, advisable, 1))
-        return self._seeded(step, pieces)
+        return self._seeded(step, pieces, counts)
 
-    def _seeded(self, step: int, pieces: Sequence[Span]) -> list[Part]:
-        return [
-            Part(one.start, one.stop, self._phase.derive_seed(step, one.start)) for one in pieces
-        ]
+    def _seeded(self, step: int, pieces: Sequence[Span], counts: Sequence[int]) -> list[Part]:
+        """Return the pieces with their seeds. With local steps, each has rows from all over its batch.
+
+        A worker would otherwise train on only one class, if a script concatenates its classes.
+        """
+        mixes = self._script.takes_local_steps and self._phase.mixes_rows
+        edges = list(itertools.accumulate(counts, initial=0))
+        parts = []
+        for piece in pieces:
+            batch = bisect_right(edges, piece.start)
+            mixed = Span(edges[batch - 1], edges[batch]) if mixes and len(piece) else None
+            seed = self._phase.derive_seed(step, piece.start)
+            parts.append(Part(piece.start, piece.stop, seed, mixed=mixed))
+        return parts
 
     # Running out of memory; see `nodes.frameworks.memory`
 
@@ -276,7 +287,7 @@ class StepSplitter:
         smaller = list[Span]()
         for one in spans:
             smaller += one.split(min(len(one) // self.min_examples, CAUTIOUS_PIECES) or 1)
-        return self._seeded(step, smaller)
+        return self._seeded(step, smaller, counts)
 
     def decide_offloading(self, microbatches: int) -> bool:
         """Return True if the partial sums of these microbatches must wait on the host.

@@ -31,6 +31,7 @@ from nodes.frameworks.torch.internals import plain_name
 from nodes.frameworks.torch.sparse.row_sources import RunRows
 from nodes.frameworks.torch.state import applied_gradients, tensors
 from nodes.frameworks.torch.state.frozen import frozen_entries
+from nodes.frameworks.torch.transfers import HostTransfers
 
 MAX_ENTRIES = 1000
 """A module's list or dict with more entries is taken for set-up, such as a vocabulary."""
@@ -173,6 +174,11 @@ class _Torch(Framework):
         if tensor.requires_grad:
             return tensor.clone()
         return torch.empty_like(tensor, pin_memory=tensor.is_pinned()).copy_(tensor)
+
+    def take_rows(self, array: Any, rows: npt.NDArray[np.int64]) -> Any:
+        if not isinstance(array, torch.Tensor):
+            return super().take_rows(array, rows)
+        return array[HostTransfers().upload(rows, array.device)]
 
     def alias(self, tensor: Any, layout: TensorLayout) -> Any:
         detach = getattr(tensor, "requires_grad", False) and not layout.trainable

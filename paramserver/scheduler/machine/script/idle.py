@@ -1,7 +1,7 @@
 """Sets aside the workers that have no share of a script's local steps, and recalls them.
 
 In a synchronous step, a worker without a share only receives the total. In a local step, its optimizer
-needs a gradient of its own, so it repeats another worker's microbatch, and the round waits for that.
+needs a gradient of its own, so it repeats another worker's microbatch, and the others wait for that.
 
 Such a worker therefore becomes a spare, and returns once it would shorten a step by `MIN_GAIN`, as
 after the loss of another worker. Nothing else makes a spare, because the number of workers that share
@@ -25,8 +25,8 @@ from paramserver.scheduler.spares.model import Names, StepModel
 from paramserver.scheduler.spares.policy import MAX_BACKOFF, TRIAL_FRACTION
 from paramserver.scheduler.state.records import Worker
 
-ROUNDS_OF_A_TRIAL = 2
-"""The rounds that may wait for a slow worker after its return, until it has been measured again."""
+STEPS_OF_A_TRIAL = 20
+"""The steps that may wait for a slow worker after its return, until it has been measured again."""
 
 
 def review_idle_workers(run: ScriptRun, now: float) -> None:
@@ -84,7 +84,7 @@ def _schedule_trial(run: ScriptRun, model: StepModel, name: str, now: float) -> 
     """Put off the next trial of a new spare, so that trials take only `TRIAL_FRACTION` of the time."""
     policy = run.spare_review.policy
     compute, _, _ = model.costs_of(name)
-    lost = ROUNDS_OF_A_TRIAL * run.tuner.steps * compute / len(model.workers)
+    lost = STEPS_OF_A_TRIAL * compute / len(model.workers)
     policy.retried_at = run.seconds(now)
     policy.paid_at = max(policy.paid_at, run.seconds(now)) + lost / TRIAL_FRACTION
 

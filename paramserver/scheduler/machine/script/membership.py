@@ -18,11 +18,11 @@ from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.machine.script.succession import RESTARTING
 from paramserver.scheduler.messages import (
     MAX_REASONS,
+    LocalStepsReport,
     MemberPlan,
     MemberProgress,
     PlanState,
     Preview,
-    RoundReport,
     ScriptRecord,
     SnapshotAt,
     merge_warnings,
@@ -86,8 +86,8 @@ def record(run: ScriptRun, worker: Worker, progress: MemberProgress, now: float)
     _record_position(run, worker.id, progress)
     if progress.length is not None:
         statistics.planned_steps, statistics.planned_epochs = progress.length
-    if progress.rounds is not None and group.plan is not None and worker.id == group.plan.source:
-        _record_rounds(run, progress.rounds, now)
+    if progress.local_steps and group.plan is not None and worker.id == group.plan.source:
+        _record_local_steps(run, progress.local_steps, now)
     succession.record_gaps(run, progress.main_gaps)  # before a record can take a snapshot
     reasons = dict.fromkeys(run.not_bit_identical + progress.not_bit_identical)
     run.not_bit_identical = list(reasons)[:MAX_REASONS]
@@ -108,11 +108,16 @@ def record(run: ScriptRun, worker: Worker, progress: MemberProgress, now: float)
     _record_outcome(run, worker.id, progress, now)
 
 
-def _record_rounds(run: ScriptRun, rounds: RoundReport, now: float) -> None:
-    """Record the number of local steps, and tell the user if it has settled."""
-    run.tuner.steps = rounds.local_steps
-    if rounds.computing is not None and run.tuner.is_news():
-        run.journal.record_local_steps(rounds.local_steps, rounds.computing, now)
+def _record_local_steps(run: ScriptRun, report: LocalStepsReport, now: float) -> None:
+    """Record the number of local steps, and tell the user once it has settled.
+
+    The user is told again only if the number has since doubled or halved.
+    """
+    run.local_steps = report.local_steps
+    is_news = not run.announced_local_steps / 2 < run.local_steps < 2 * run.announced_local_steps
+    if report.computing is not None and is_news:
+        run.announced_local_steps = run.local_steps
+        run.journal.record_local_steps(run.local_steps, report.computing, now)
         run.revision += 1
 
 

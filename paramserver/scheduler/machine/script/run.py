@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from paramserver.config import MAX_TABLE_MICROBATCHES, ScriptRunSpec
-from paramserver.scheduler.dispatch.local_steps import LocalStepsTuner
 from paramserver.scheduler.dispatch.worker_group import WorkerGroup
 from paramserver.scheduler.gaps import Gap
 from paramserver.scheduler.machine.run import BaseRun, Details
@@ -33,7 +32,8 @@ class ScriptRun(BaseRun):
         not_bit_identical: Why the script's result is not bit-identical to that of other runs.
         warnings: The first of each kind of warning that the workers have logged about the script.
         turned_away: Why each of the script's workers that was turned away had to go, by name.
-        tuner: The number of local steps, which the workers choose, or 0 until they have reported one.
+        local_steps: The number of local steps, or 0 until the workers have reported one.
+        announced_local_steps: The settled number that the user was last told, or 0.
     """
 
     spec: Spec[ScriptRunSpec]
@@ -45,7 +45,8 @@ class ScriptRun(BaseRun):
     not_bit_identical: list[str]
     warnings: list[str]
     turned_away: dict[str, str]
-    tuner: LocalStepsTuner
+    local_steps: int = 0
+    announced_local_steps: int = 0
 
     def __init__(self, spec: ScriptRunSpec, now: float) -> None:
         command = "paramserver worker --join ADDRESS script.py"
@@ -56,7 +57,6 @@ class ScriptRun(BaseRun):
         self.not_bit_identical = []
         self.warnings = []
         self.turned_away = {}
-        self.tuner = LocalStepsTuner(0)
         self.first_microbatches = spec.microbatches
         self.journal.record_phase(self.phase, "waiting for the script's workers", now)
 
@@ -109,7 +109,7 @@ class ScriptRun(BaseRun):
             step=self.statistics.steps,
             final_step=self.statistics.steps,
             validation={"last": self.statistics.last_validation, "best": None},
-            local_steps=self.tuner.steps or None,
+            local_steps=self.local_steps or None,
             waits_for="a main worker" if self.group.lacks_main else None,
             deferred=sorted(peer.name for peer in self.group.deferred),
             main_gaps=self.main_gaps,

@@ -5,7 +5,7 @@ Start reading at `paramserver.scheduler.machine.table.handlers.dispatch`.
     handlers        applies one event to a run
     run             the state, and the transitions between its phases
     assignment      chooses a worker's next task, and takes tasks away from stragglers
-    deltas          assigns and times the deltas of SSP and ASP
+    deltas          plans the work of SSP and ASP workers that push deltas
     suspects        decides who is at fault for a delta that is far too large
     controls        an operator's changes: batch size, learning rate, disabled workers
     follow          the files and versions of a follow run

@@ -9,8 +9,8 @@ calibrated now and then: it computes a microbatch only to measure its speed, so 
 once it is fast enough.
 
 A slow device or a large task is not a fault. The task timeout is `STRAGGLER_FACTOR` times the
-longest recent task of any worker, and at least the run's timeout. Until a worker's deltas are
-timed, it gets the run's timeout for each minibatch. A worker that keeps no other worker waiting, such
+longest recent task of any worker, and at least the run's timeout. A
+worker that keeps no other worker waiting, such
 as the only worker, is never a straggler. Nor is a slow link a fault: while heartbeats report that a
 transfer makes progress, the task timeout starts over.
 """
@@ -38,8 +38,6 @@ MAX_CALIBRATION_INTERVAL = 60.0
 
 def assign_tasks(run: TableRun, idle: Iterable[PeerId], now: float) -> None:
     """Assign a task to each of the `idle` workers for which one is available."""
-    if run.spec.has_async_deltas:
-        idle = deltas.in_order(run, idle, now)
     for peer in idle:
         worker = run.workers.active[peer]
         if (task := _next_task(run, worker, now)) is None:
@@ -162,9 +160,9 @@ def _next_task(run: TableRun, worker: Worker, now: float) -> Work | None:
         if run.in_bsp:
             return _next_bsp_task(run, worker, now)
         worker.straggling = None  # no other worker duplicates its task now, so start afresh
-        stopping = run.stopped_because is not None or workers.is_disabled(worker)
         if run.spec.has_async_deltas:
-            return deltas.next_delta(run, worker, now, stopping=stopping)
+            return deltas.first_plan(run, worker, now)
+        stopping = run.stopped_because is not None or workers.is_disabled(worker)
         count = workers.enabled_count
         return run.ranges.task_for(worker, run.stride, count, run.statistics, stopping=stopping)
     if run.finished:
@@ -208,8 +206,6 @@ def _task_timeout(run: TableRun) -> float:
     """Return the seconds that a task may take before its worker counts as a straggler."""
     seconds = run.workers.task_seconds
     slowest = max((seconds.get(peer.name, 0.0) for peer in run.workers.eligible()), default=0.0)
-    if run.spec.has_async_deltas:  # a delta may be far longer than any before it
-        slowest = max([slowest, *(deltas.expected_seconds(run, one) for one in run.workers.in_use)])
     return max(run.spec.timeout, STRAGGLER_FACTOR * slowest)
 
 

@@ -24,7 +24,7 @@ def set_batch_size(run: TableRun, size: int, now: float) -> None:
         raise Rejected(
             f"batch size {size}: must be {low} (train.microbatches) to {high} (training examples)"
         )
-    run.batch_size = size
+    run.set_batch_size(size)
     run.revision += 1
     run.journal.record_batch_size(size, now)
 
@@ -44,7 +44,7 @@ def set_learning_rate(run: TableRun, rate: float, now: float) -> None:
 def set_worker_enabled(run: TableRun, request: SetWorkerEnabled, now: float) -> None:
     """Enable or disable a worker, and reassign the open steps.
 
-    An SSP or ASP assignment ends only with the worker's next push; see `TableRun.range_done`.
+    An SSP or ASP assignment ends only after the worker has pushed; see `TableRun.range_done`.
     """
     workers = run.workers
     if request.enabled:

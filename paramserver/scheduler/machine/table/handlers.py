@@ -48,8 +48,6 @@ from paramserver.scheduler.messages import (
     StartFilePass,
     StepLoss,
     StepProgress,
-    SyncProgress,
-    SyncState,
     TakeSnapshot,
 )
 from paramserver.scheduler.state.records import MetricSums, Worker
@@ -188,8 +186,9 @@ def _report(run: TableRun, report: Report, now: float) -> Answer | None:
     if report.number > worker.last_report:
         worker.last_report = report.number
         _record(run, worker, report, now)
-    if report.sync is not None:
-        return _sync_state(run, worker, report.sync, now)
+    if report.deltas is not None and run.spec.has_async_deltas:
+        workers.raise_if_evicted(peer)
+        return deltas.next_plan(run, worker, report.deltas, now)
     if report.reserve and run.stopped_because is None and not workers.is_disabled(worker):
         reserved = run.ranges.reserve(worker, run.stride, workers.enabled_count, run.statistics)
         if reserved is not None:
@@ -209,27 +208,6 @@ def _report(run: TableRun, report: Report, now: float) -> Answer | None:
     if not run.needs_scheduling:  # otherwise `handle` schedules all idle workers
         assignment.assign_tasks(run, (peer,), now)
     return None
-
-
-def _sync_state(run: TableRun, worker: Worker, progress: SyncProgress, now: float) -> SyncState:
-    """Handle a DiLoCo worker's progress report, and return the reply.
-
-    The reply has any new ranges of examples that the worker asked for, and the run's current settings.
-    """
-    run.workers.raise_if_evicted(worker.id)
-    if progress.trained not in (0, worker.trained):  # only new examples count as progress
-        assignment.record_completion(run, worker, 0, now)
-    worker.trained = progress.trained
-    ranges = run.ranges
-    ranges.record_sync(worker, progress)
-    stopping = run.stopped_because is not None or run.workers.is_disabled(worker)
-    count = max(run.workers.enabled_count, 1)
-    new, drained = ranges.extend(
-        worker, progress, run.stride, count, run.statistics, stopping=stopping
-    )
-    rate = run.statistics.fixed_rate
-    stalled = ranges.stalled(run.workers.active.values())
-    return SyncState(ranges.due, len(ranges.bound.steps), stalled, new, drained, run.stride, rate)
 
 
 def _join(run: TableRun, peer: PeerId, report: Report, now: float) -> Worker:
@@ -253,11 +231,11 @@ def _join(run: TableRun, peer: PeerId, report: Report, now: float) -> Worker:
 def _record(run: TableRun, worker: Worker, report: Report, now: float) -> None:
     """Apply the results and errors in a report that is not a duplicate."""
     calibrated = report.speed is not None and report.progress is None
-    pushed = report.ranges and run.spec.diloco is None  # DiLoCo reports them a round late
-    if pushed and run.spec.has_async_deltas:
-        deltas.record_delta(run, worker, report.seconds.compute, now)
-        run.statistics.delta_rate = report.learning_rate
-    if report.initialized or calibrated or pushed or report.evaluated or report.norm:
+    has_trained = report.deltas is not None and report.deltas.step_seconds is not None
+    has_results = report.ranges or report.evaluated or report.norm
+    if run.spec.has_async_deltas:
+        deltas.record_report(run, worker, report, now)
+    if report.initialized or calibrated or has_trained or has_results:
         range_pushes = sum(-(-examples // run.stride) for _, _, examples, _ in report.ranges)
         assignment.record_completion(run, worker, range_pushes, now)
     if calibrated:

@@ -15,9 +15,8 @@ from typing import Any
 from paramserver.base import PeerId, report_interval
 from paramserver.config import MAX_TABLE_MICROBATCHES, Phase, TableRunSpec
 from paramserver.errors import Diverged, UserError
-from paramserver.scheduler.advice import check_epochs, learning_rate_key, stale_gradient_advice
+from paramserver.scheduler.advice import learning_rate_key, stale_gradient_advice
 from paramserver.scheduler.dispatch.evaluation import Evaluations, Split
-from paramserver.scheduler.dispatch.local_steps import LocalStepsTuner
 from paramserver.scheduler.dispatch.ranges import EpochQueue, RangeAssigner
 from paramserver.scheduler.dispatch.staleness import StalenessBound
 from paramserver.scheduler.dispatch.step import BspSteps
@@ -47,7 +46,7 @@ class TableRun(BaseRun):
     Attributes:
         step: Training progress in BSP.
         ranges: Training progress in SSP and ASP.
-        tuner: The current number of local steps.
+        local_steps: The local steps between two pushes of a weight, as last reported.
         evaluations: Validation and test passes.
         early_stopping: Validation history and stopping criteria.
         idle: Workers that wait for a task, in request order.
@@ -63,7 +62,7 @@ class TableRun(BaseRun):
     statistics: TableStatistics
     step: BspSteps
     ranges: RangeAssigner
-    tuner: LocalStepsTuner
+    local_steps: int
     evaluations: Evaluations
     early_stopping: EarlyStopping
     idle: dict[Peer, None]
@@ -80,14 +79,12 @@ class TableRun(BaseRun):
         self.batch_size = spec.batch_size
         self.step = BspSteps(spec, spec.table.microbatches)
         self.ranges = RangeAssigner(spec, StalenessBound(spec.staleness))
-        self.tuner = LocalStepsTuner(spec.local_steps)
+        self.local_steps = spec.local_steps
         self.evaluations = Evaluations()
         self.early_stopping = EarlyStopping(spec)
         self.idle = {}
         message = f"{'restoring' if spec.resumed else 'initializing'} the weights"
         self.journal.record_phase(self.phase, message, now)
-        for warning in check_epochs(spec):
-            self.journal.record_hint(f"warning: {warning}", now)
 
     @property
     def microbatches(self) -> int:
@@ -118,7 +115,7 @@ class TableRun(BaseRun):
 
     @property
     def may_have_spares(self) -> bool:
-        """True in plain BSP, and False with averaging, DiLoCo, SSP or ASP."""
+        """True in plain BSP, and False with averaging, SSP or ASP."""
         return self.in_bsp and self.spec.local_steps == 1
 
     @property
@@ -128,10 +125,8 @@ class TableRun(BaseRun):
 
     @property
     def stride(self) -> int:
-        """The number of examples in one BSP step, one SSP or ASP push, or one local step of DiLoCo."""
-        if self.spec.diloco is not None:
-            return self.batch_size
-        return self.batch_size * self.tuner.steps
+        """The number of examples in one BSP step, or in one gradient of SSP or ASP."""
+        return self.batch_size * self.spec.local_steps
 
     @property
     def final_step(self) -> int | None:
@@ -177,7 +172,12 @@ class TableRun(BaseRun):
         layer = self.statistics.pretrained
         save_best = None
         if self.evaluations.pending_best and history.last:
-            save_best = BestWeights(self.evaluations.pending_best, self.final_step, history.last)
+            save_best = BestWeights(
+                self.evaluations.pending_best,
+                self.final_step,
+                history.last,
+                self.ranges.bound.chain_version,
+            )
         return Details(
             consistency=self.spec.table.consistency,
             step=self.step.number,
@@ -187,7 +187,7 @@ class TableRun(BaseRun):
             test_metrics=self.statistics.test.means(),
             pushes=self.statistics,
             staleness_bound=self.spec.staleness if self.spec.table.consistency == "ssp" else None,
-            local_steps=None if self.spec.mode == "gradient" else self.tuner.steps,
+            local_steps=None if self.spec.mode == "gradient" else self.local_steps,
             follow=self.follow.dump(self.step.file) if self.follow is not None else None,
             save_best=save_best,
         )
@@ -231,6 +231,14 @@ class TableRun(BaseRun):
         return super().is_switching or is_calibrating or self.step.number < self.switch_step
 
     # Training
+
+    def set_batch_size(self, size: int) -> None:
+        """Change the batch size of all work that is assigned from now on. The schedule counts on."""
+        statistics = self.statistics
+        if self.spec.has_async_deltas:
+            before = statistics.minibatches(self.batch_size)
+            statistics.schedule_offset += before - statistics.minibatches(size)
+        self.batch_size = size
 
     def set_learning_rate(self, rate: float, now: float) -> None:
         """Replace the schedule with a constant rate in all work that is assigned from now on.
@@ -306,19 +314,14 @@ class TableRun(BaseRun):
         assignment = self.ranges.record(worker, number, position, sums, self.statistics, now)
         if assignment is None:
             return
-        minibatches = math.ceil(sums.examples / self.batch_size)
-        if self.spec.diloco is not None:  # a result may cover several local steps
-            self.statistics.steps += minibatches - 1
-        elif self.spec.has_async_deltas:
-            self.statistics.minibatches += minibatches
         epochs = self.ranges.pop_finished_epochs()
         for epoch_sums in epochs:
             self.statistics.count_epoch(epoch_sums, self.journal, now)
         self.early_stopping.check_time_limit(self.statistics.seconds(now))
         self.revision += 1
         stopping = self.stopped_because is not None
-        # A DiLoCo worker keeps its ranges even if it must stop: it may have trained them already.
-        keeps_ranges = self.spec.diloco is not None
+        # A worker that pushes deltas keeps its ranges even if it must stop: it may have trained them.
+        keeps_ranges = self.spec.has_async_deltas
         if stopping and not keeps_ranges:
             self.ranges.release(worker)
         elif self.workers.is_disabled(worker) and not keeps_ranges:
@@ -559,7 +562,7 @@ class TableRun(BaseRun):
         # Until the best model is saved, a resumed run must repeat the validation that found it.
         history = stopping.history if self.evaluations.pending_best is None else stopping.previous
         totals = convert(self.statistics, SavedPushTotals)
-        if self.spec.diloco is not None:  # as if all workers were lost now
+        if self.spec.has_async_deltas:  # as if all workers were lost now
             held = [one for worker in self.workers.active.values() for one in worker.training]
             totals.repeated_examples += sum(len(one.remaining) for one in held)
         return SavedTableProgress(
@@ -569,7 +572,6 @@ class TableRun(BaseRun):
             examples_per_epoch=self.spec.examples,
             total_epochs=self.spec.epochs,
             batch_size=self.batch_size,
-            local_steps=self.tuner.steps,
             learning_rate=self.step.learning_rate,
             step=self.step.number,
             epoch=self.step.epoch,
@@ -608,19 +610,16 @@ class TableRun(BaseRun):
         step.epoch_sums = convert(saved.epoch_sums, MetricSums)
         self.ranges.queue = convert(saved.queue, EpochQueue)
         self.batch_size = saved.batch_size
-        if self.spec.auto_local_steps:
-            self.tuner.steps = saved.local_steps
         stopping.history = convert(saved.early_stopping, ValidationHistory)
         stopping.previous = stopping.history
         if self.spec.epochs <= saved.total_epochs:  # raising the epochs restarts a stopped run
             stopping.reason = stopping.check_patience()
             self.solver_ended = saved.solver_ended
-        counts_pushes = not self.in_bsp and self.spec.diloco is None
-        longest = 2 * self.stride if self.spec.auto_local_steps else self.stride  # see `size_delta`
-        uncounted = (updates - saved.steps) * longest if counts_pushes else 0
+        counts_pushes = not self.in_bsp and not self.spec.has_async_deltas
+        uncounted = (updates - saved.steps) * self.stride if counts_pushes else 0
         statistics.repeated_examples = max(saved.repeated_examples, uncounted)
         if self.spec.resumed:  # the user may change the batch size between attempts
-            self.batch_size = self.spec.batch_size
+            self.set_batch_size(self.spec.batch_size)
         if self.spec.elastic_microbatches:
             step.microbatches = min(saved.microbatches, self.batch_size, MAX_TABLE_MICROBATCHES)
         if saved.learning_rate is not None:
@@ -669,7 +668,7 @@ class TableRun(BaseRun):
         peer = worker.id
         self.idle.pop(peer, None)
         self.ranges.bound.waiting.pop(peer, None)
-        if self.spec.diloco is not None and cause != "left":
+        if self.spec.has_async_deltas and cause != "left":
             # Some fragments may have carried any of these examples, even since its last report.
             self.statistics.repeated_examples += sum(len(x.remaining) for x in worker.training)
         self.ranges.withhold(worker)
@@ -696,9 +695,7 @@ class TableRun(BaseRun):
         if assignment.evaluate:
             self.evaluations.requeue(assignment)
         else:
-            if highest >= pushes and self.spec.diloco is None:
-                remaining = len(assignment.remaining)
-                pushed = remaining if self.spec.has_async_deltas else min(self.stride, remaining)
-                self.statistics.repeated_examples += pushed
+            if highest >= pushes and not self.spec.has_async_deltas:
+                self.statistics.repeated_examples += min(self.stride, len(assignment.remaining))
             self.ranges.requeue(assignment)
         self.reschedule()

@@ -13,7 +13,7 @@ from typing import Annotated, Self
 from pydantic import Field, model_validator
 
 from paramserver.base import Consistency, Count
-from paramserver.config import MAX_LOCAL_STEPS, RateValue, TableRunSpec
+from paramserver.config import MAX_SAFE_INTEGER, RateValue, TableRunSpec
 from paramserver.errors import BadCheckpoint
 from paramserver.scheduler.dispatch.ranges import EpochQueue
 from paramserver.scheduler.machine.progress import Examples, SavedProgress
@@ -76,7 +76,7 @@ class SavedPushTotals:
     max_lead: Count
     versions: tuple[Count, Count]
     pushes: Annotated[list[Count], Field(min_length=3, max_length=3)]
-    minibatches: Count = 0
+    schedule_offset: Annotated[int, Field(ge=-MAX_SAFE_INTEGER, le=MAX_SAFE_INTEGER)] = 0
 
 
 @dataclass(kw_only=True)
@@ -91,7 +91,6 @@ class SavedTableProgress(SavedProgress, SavedPushTotals):
         examples_per_epoch: Size of the training set.
         total_epochs: Number of epochs that the run was configured for.
         batch_size: Current minibatch size.
-        local_steps: Current number of local steps.
         learning_rate: The rate that an operator has set, or None.
         step: Next step (BSP).
         epoch: Epoch of the next step (BSP).
@@ -107,7 +106,6 @@ class SavedTableProgress(SavedProgress, SavedPushTotals):
     examples_per_epoch: Examples
     total_epochs: Count
     batch_size: Examples
-    local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
     learning_rate: RateValue | None
     step: Count
     epoch: Count

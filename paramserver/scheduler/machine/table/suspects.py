@@ -1,6 +1,6 @@
 """Decides whether a delta that is far too large is the fault of its worker, or of the recipe.
 
-Each assignment comes with the other workers' `NormHistory`. A worker never pushes a delta that is an
+Each plan comes with the other workers' `NormHistory`. A worker never pushes a delta that is an
 outlier by those; see `paramserver.scheduler.dispatch.outliers`. It trains the examples a second time,
 and if that gives an outlier too, it *withholds* the delta. The worker is then the *suspect*: it waits,
 and other workers train its examples.
@@ -15,10 +15,13 @@ a worker first reports the norm of a single step, as a *trial*, and waits for an
 
 from __future__ import annotations
 
+from itertools import product
+
+from paramserver.base import Span
 from paramserver.scheduler.dispatch.outliers import delta_excess, is_outlier, with_delta
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import DeltaNorm, NormHistory, Report
-from paramserver.scheduler.state.records import Assignment, Suspicion, Worker
+from paramserver.scheduler.state.records import Suspicion, Worker
 
 MAX_COMPARED = 7
 """The number of workers whose median is enough, however many there are."""
@@ -47,34 +50,45 @@ def _histories(workers: list[Worker], stage: int) -> list[NormHistory]:
 def record_norm(run: TableRun, worker: Worker, report: Report, now: float) -> None:
     """Record the norm of a delta that a worker has pushed, withheld, or computed as its trial."""
     delta = report.norm
-    work = worker.assignment
-    if delta is None or work is None:
+    work = worker.training
+    if delta is None or not work:
         return
     if not report.ranges:
         run.release(worker, now)
     if report.outlier is not None and not report.ranges:
-        worker.suspicion = Suspicion(delta, report.outlier, work, len(work.remaining))
+        examples = sum(len(one.remaining) for one in work)
+        worker.suspicion = Suspicion(delta, report.outlier, work, examples)
     else:
         worker.norms = with_delta(worker.norms, delta)
         worker.is_on_trial = not report.ranges
         if report.outlier is not None:
             message = f"warning: {worker.id.name}: {report.outlier}, and was trained again"
             run.journal.record_hint(message, now)
+    epochs = {one.number: one.epoch for one in work}
+    pushed = [
+        (epochs[done.assignment], Span(done.position - done.examples, done.position))
+        for done in report.ranges
+        if done.assignment in epochs
+    ]
     for other in run.workers.active.values():
         if other is not worker and other.suspicion is not None:
-            _weigh(run, other, worker, delta, work if report.ranges else None)
+            _weigh(run, other, worker, delta, pushed)
 
 
 def _weigh(
-    run: TableRun, suspect: Worker, witness: Worker, delta: DeltaNorm, pushed: Assignment | None
+    run: TableRun,
+    suspect: Worker,
+    witness: Worker,
+    delta: DeltaNorm,
+    pushed: list[tuple[int, Span]],
 ) -> None:
-    """Weigh the ``delta`` of a ``witness`` as evidence. ``pushed`` has its examples, if they count."""
+    """Weigh the ``delta`` of a ``witness`` as evidence. ``pushed`` has its examples, by epoch."""
     suspicion = suspect.suspicion
     assert suspicion is not None
-    if pushed is not None and pushed.epoch == suspicion.work.epoch:
-        theirs = pushed.remaining
-        own = suspicion.work.remaining
-        suspicion.unchecked -= max(min(theirs.stop, own.stop) - max(theirs.start, own.start), 0)
+    for (epoch, theirs), work in product(pushed, suspicion.work):
+        own = work.remaining
+        if epoch == work.epoch:
+            suspicion.unchecked -= max(min(theirs.stop, own.stop) - max(theirs.start, own.start), 0)
     _clear_if_explained(run, suspect, delta)
     _clear_if_explained(run, witness, suspicion.delta)
 

@@ -227,7 +227,9 @@ class StepGradients:
                     SparseExamples("train", window.epoch, span, at, info)
                 )
             pulled = self._now() - started if call else 0.0
-            weights = self._prefetcher.weights()
+            # Local steps change the device's weights, so each microbatch needs them anew.
+            is_delta = self._spec.mode == "delta"
+            weights = self._prefetcher.front.weights if is_delta else self._prefetcher.weights()
             result, rows = await self._thread.train(
                 weights, window.epoch, span, batches, step, out, window.learning_rate, info, call
             )

@@ -6,6 +6,7 @@ workers learn and how long they wait.
 
 scenarios   the cases and their targets
 workloads   the models, their qualities, and their runs of any length
+tuning      the suite ``paced-rates``, which checks that their learning rates are the best
 search      the time to a quality, from runs of several lengths
 sides       one side's times for all seeds, and its loss over time
 rows        the comparison of two sides
@@ -18,7 +19,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 
 from paramserver.base.wording import pluralize
 from scripts.benchmarks.harness.frameworks import is_installed
@@ -27,16 +27,10 @@ from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, describe
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.paced.pytorch.baselines import Baselines
-from scripts.benchmarks.suites.paced.pytorch.scenarios import LIKE_MNIST
+from scripts.benchmarks.suites.paced.pytorch.scenarios import LIKE_MNIST, MLP_SETTINGS
 from scripts.benchmarks.suites.paced.rows import mean_row, note_load_and_advice, time_row
 from scripts.benchmarks.suites.paced.runs import Trainer
-from scripts.benchmarks.suites.paced.scenarios import (
-    IN_MEAN,
-    MEAN,
-    MEAN_TARGET,
-    SCENARIOS,
-    Scenario,
-)
+from scripts.benchmarks.suites.paced.scenarios import MEANS, SCENARIOS, Scenario
 from scripts.benchmarks.suites.paced.sides import FIRST_SEED, SEEDS, Side
 
 NAME = "paced"
@@ -48,25 +42,24 @@ async def run(settings: Settings, reporter: Reporter) -> None:
     ddp = {}
     if reporter.selects(Case(f"ddp/{LIKE_MNIST.name}", "s")) and is_installed("torch", reporter):
         async with Baselines(settings, journal) as baselines:
-            ddp[LIKE_MNIST.name] = await baselines.best_ddp(LIKE_MNIST, reporter)
-    has_mean = reporter.selects(Case(MEAN, "s"))
-    rows = []
+            ddp[LIKE_MNIST.name] = await baselines.best_ddp(LIKE_MNIST, reporter, MLP_SETTINGS)
+    means = {case: mean for case, mean in MEANS.items() if reporter.selects(Case(case, "s"))}
+    rows = {}
     for scenario in SCENARIOS:
         name = scenario.name
         is_selected = reporter.selects(Case(name, "s"))
-        is_in_mean = has_mean and scenario in IN_MEAN
+        is_in_mean = any(scenario in members for members, _ in means.values())
         if not (is_selected or is_in_mean or name in ddp):
             continue
         ours, alone = await _search(settings, reporter, journal, scenario)
-        row = replace(time_row(NAME, name, ours, alone), target=scenario.target)
+        rows[name] = replace(time_row(NAME, name, ours, alone), target=scenario.target)
         if is_selected:
-            reporter.add(row)
+            reporter.add(rows[name])
         if name in ddp:
             reporter.add(time_row(NAME, f"ddp/{name}", ours, ddp[name], "DDP"))
-        if is_in_mean:
-            rows.append(row)
-            if len(rows) == len(IN_MEAN):
-                reporter.add(mean_row(rows, MEAN, MEAN_TARGET))
+        for case, (members, target) in means.items():
+            if scenario is members[-1]:
+                reporter.add(mean_row([rows[member.name] for member in members], case, target))
     if reused := len(journal.reused):
         reporter.note(f"{pluralize(reused, 'run')} reused from {settings.reuse}")
 
@@ -80,13 +73,12 @@ async def _search(
     pace = "real hosts" if hosts.pace is None else f"{1e3 * hosts.pace:g} ms per step"
     reporter.note(
         f"{scenario.name}: to a held-out {workload.metric} of {workload.quality:g}; "
-        f"{pace}, {hosts.rate / 1e6:,.1f} Mbit/s"
+        f"{workload.rate_factor:g} times the recipe's rate; {pace}, {hosts.rate / 1e6:,.1f} Mbit/s"
     )
     seeds = settings.rounds_or(SEEDS, quick=1)
     async with Trainer(settings, journal, workload, hosts) as trainer:
         alone = Side(trainer.alone, workload, 0, quick=settings.quick)
-        together = partial(trainer.together, scenario.keys)
-        ours = Side(together, workload, scenario.first, quick=settings.quick)
+        ours = Side(trainer.together, workload, scenario.first, quick=settings.quick)
         for seed in range(FIRST_SEED, FIRST_SEED + seeds):
             reporter.show_progress(scenario.name, seed, seeds)
             for title, side in (("one host", alone), (f"{len(hosts.speeds)} hosts", ours)):
@@ -94,17 +86,20 @@ async def _search(
         if scenario.is_plotted:
             await alone.extend_curve()
             await ours.extend_curve()
-    _note_conditions(reporter, ours.records, workload.batch_size)
+    _note_conditions(reporter, ours.records, workload.batch_size / len(hosts.speeds))
     return ours, alone
 
 
-def _note_conditions(reporter: Reporter, records: Sequence[Record], batch_size: int) -> None:
-    """Note how the workers spent their time in these runs, and the advice that the runs printed."""
+def _note_conditions(reporter: Reporter, records: Sequence[Record], share: float) -> None:
+    """Note how the workers spent their time in these runs, and the advice that the runs printed.
+
+    ``share`` is a worker's part of the batch, in examples.
+    """
     computing = describe([record["computing"] for record in records], ".0%")
-    lengths = [record["examples"] / batch_size / max(record["pushes"], 1) for record in records]
+    lengths = [record["examples"] / share / max(record["cycles"], 1) for record in records]
     reporter.note(
         f"  workers computed for {computing} of their time, "
-        f"with {describe(lengths, '.1f')} minibatches per push"
+        f"with {describe(lengths, '.1f')} steps of {share:g} examples per cycle"
     )
     note_load_and_advice(reporter, records)
 
@@ -114,7 +109,8 @@ SUITE = Suite(
     "the time until asynchronous training reaches a fixed quality, on several hosts vs. on one",
     (
         "ours has consistency=asp and otherwise its defaults, with two replicas and TLS",
-        "compressed: ours has int8 at r1 and otherwise int4, and pushes deltas or uses DiLoCo",
+        "both sides have the same recipe; on paced hosts, its learning rate is tuned for one host",
+        "low-rate: a tenth of that rate; fixed-fifth: a fifth of a step's time ignores its examples",
         "a paced host computes, then waits for its pace; rN: a link sends the model in N steps",
         "a run has the recipe's schedule scaled to fit, but the same warm-up; only its end is tested",
         "ddp: the same model and recipe in PyTorch, with DDP as in the suite paced-scripts",

@@ -8,7 +8,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
 
 import numpy as np
 
@@ -37,12 +36,14 @@ class Hosts:
     Attributes:
         speeds: The speed of each paced host, as a fraction of the full speed.
         rate: The bits per second of each link.
-        pace: The seconds of a minibatch at full speed; None for real hosts, which have one core each.
+        pace: The seconds of a whole batch at full speed; None for real hosts, with one core each.
+        fixed: The fraction of ``pace`` that a step takes whatever its examples.
     """
 
     speeds: tuple[float, ...]
     rate: float
     pace: float | None
+    fixed: float = 0.0
 
 
 @asynccontextmanager
@@ -69,10 +70,10 @@ async def open_cluster(
 class Trainer(AsyncExitStack):
     """Trains one workload. Its runs on several hosts share a cluster, which starts with the first.
 
-    A record has the run's ``seconds``, ``examples``, ``pushes``, held-out ``loss`` and ``error``, the
-    ``advice`` that it printed, the workers' share of time ``computing``, and the ``cpu`` load of the
-    machine. The loss and the error are None if the run diverged. With paced hosts, ``overrun`` is the
-    fraction by which their calls outlasted the pace.
+    A record has the run's ``seconds``, ``examples``, held-out ``loss`` and ``error``, the ``advice``
+    that it printed, the workers' ``cycles`` through all fragments of the model, their share of time
+    ``computing``, and the ``cpu`` load of the machine. The loss and the error are None if the run
+    diverged. With paced hosts, ``overrun`` is the fraction by which their calls outlasted the pace.
 
     Args:
         settings: The command's options.
@@ -114,12 +115,9 @@ class Trainer(AsyncExitStack):
             return record
         return {**record, "seconds": record["examples"] / self._workload.batch_size * pace}
 
-    async def together(self, overrides: Mapping[str, Any], steps: int, seed: int) -> Record:
-        """Return the record of an asynchronous run on all hosts, which has these ``overrides``."""
-        keys = {**ASP, **overrides}
-        if "mode" not in keys:  # the search chooses the length, so deltas need no warning about it
-            keys["train.tuned_for_workers"] = len(self._hosts.speeds)
-        job = self._workload.job(steps, seed).with_keys(keys)
+    async def together(self, steps: int, seed: int) -> Record:
+        """Return the record of an asynchronous run on all hosts, with the recipe of `alone`."""
+        job = self._workload.job(steps, seed).with_keys(ASP)
 
         async def measure() -> Record:
             cluster = self._cluster or await self._start_cluster()
@@ -160,10 +158,12 @@ class Trainer(AsyncExitStack):
         return cluster
 
     def _pacing(self, pace: float) -> dict[str, str]:
-        """Return the environment variables that give a worker ``pace`` seconds per minibatch."""
+        """Return the environment variables that give a worker ``pace`` seconds per whole batch."""
+        fixed = self._hosts.fixed * pace
         return {
             "PYTHONPATH": str(PACING),
-            "BENCH_EXAMPLE_SECONDS": str(pace / self._workload.batch_size),
+            "BENCH_STEP_SECONDS": str(fixed),
+            "BENCH_EXAMPLE_SECONDS": str((pace - fixed) / self._workload.batch_size),
             "BENCH_PACE_LOG": str(self._pace_log),
         }
 
@@ -199,7 +199,7 @@ class Trainer(AsyncExitStack):
         return {
             "seconds": result["seconds"],
             "examples": result["examples"],
-            "pushes": result["steps"],
+            "cycles": result["steps"],
             "loss": result["test_loss"],
             "error": None if accuracy is None else 1 - accuracy,
             "advice": [event["message"] for event in run.events if event["kind"] == "hint"],

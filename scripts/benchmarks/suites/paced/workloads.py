@@ -29,8 +29,8 @@ class Goal:
         parameters: The number of its weights.
         quality: The value of ``metric`` to reach.
         needed_steps: About how many minibatches one host needs for that.
-        pace: The seconds of one minibatch on a paced host. Four such hosts keep two cores of a 2 GHz
-            Xeon about 60 % busy.
+        pace: The seconds of one minibatch on a paced host. It leaves four such hosts enough of
+            two cores that they seldom wait for each other's turn.
         metric: The held-out "loss", or the fraction of "error".
     """
 
@@ -50,12 +50,14 @@ class Workload(Goal):
         steps: The minibatches for which the recipe's schedule is written.
         epoch_examples: The examples in one of its epochs.
         keys: Overrides of the recipe.
+        rate_factor: The factor on the recipe's whole schedule of learning rates, for both sides.
     """
 
     recipe: str
     steps: int
     epoch_examples: int
     keys: Mapping[str, Any] = field(default_factory=dict)
+    rate_factor: float = 1.0
 
     @property
     def train(self) -> dict[str, Any]:
@@ -69,15 +71,20 @@ class Workload(Goal):
         return int(self.train["batch_size"])
 
     def schedule(self, steps: int) -> dict[str, Any]:
-        """Return the keys that stretch the recipe's learning rate to ``steps``.
+        """Return the keys that stretch the recipe's learning rate to ``steps``, and scale it.
 
         The warm-up keeps its length. With half of it, `lenet` diverges with two of the three seeds.
         """
+
+        def scaled(value: float) -> float:
+            return round(value * self.rate_factor, 12)
+
         rate = self.train["learning_rate"]
         if isinstance(rate, dict):
-            rate = {**rate, "steps": steps}
+            ends = {name: scaled(rate[name]) for name in ("start", "end")}
+            rate = {**rate, **ends, "steps": steps}
         else:
-            rate = [[round(update * steps / self.steps), value] for update, value in rate]
+            rate = [[round(update * steps / self.steps), scaled(value)] for update, value in rate]
         return {"train.learning_rate": rate}
 
     def epochs(self, steps: int) -> tuple[int, int]:
@@ -142,33 +149,38 @@ def _shrunk_transformer(blocks: int, width: int, heads: int, context: int) -> di
     return {**HELD_OUT_TEXT, "model.layers": layers, "data.context_length": context}
 
 
-# The loss of each paced workload is what one host reaches in half of its ``steps``, as the median of
-# the seeds 1 to 3. A parameter count of the transformers is that for Tiny Shakespeare.
+# Each paced workload has the ``rate_factor`` with which one host does best in ``needed_steps``, which
+# are half of its ``steps``. Its quality is the loss that the host then reaches, as the median of the
+# seeds 1 to 3. `scripts/bench paced-rates` reproduces both. A parameter count of the transformers is
+# that for Tiny Shakespeare.
 
 MNIST = Workload(
     "mnist",
     parameters=669_706,
     steps=1407,
     epoch_examples=ROWS,
-    quality=0.0972,
+    rate_factor=5.66,
+    quality=0.0633,
     needed_steps=704,
-    pace=0.048,
+    pace=0.1,
 )
 LENET = Workload(
     "lenet",
     parameters=431_080,
     steps=1112,
     epoch_examples=ROWS,
-    quality=0.0468,
+    rate_factor=1.0,
+    quality=0.0448,
     needed_steps=556,
-    pace=0.08,
+    pace=0.1,
 )
 TRANSFORMER = Workload(
     TEXT_RECIPE,
     parameters=112_577,
     steps=2000,
     epoch_examples=6000,
-    quality=2.276,
+    rate_factor=8.0,
+    quality=2.038,
     needed_steps=1000,
     pace=0.075,
     keys=_shrunk_transformer(blocks=2, width=64, heads=4, context=64),
@@ -178,13 +190,17 @@ LONG = Workload(
     parameters=18_017,
     steps=13_000,
     epoch_examples=39_000,
-    quality=2.066,
+    rate_factor=11.31,
+    quality=1.965,
     needed_steps=6500,
     pace=0.01,
     keys=_shrunk_transformer(blocks=1, width=32, heads=2, context=32),
 )
 """A transformer so small that its recipe can be stretched to many steps."""
-MNIST_ACCURACY = replace(MNIST, metric="error", quality=0.03)
+MNIST_LOW_RATE = replace(MNIST, rate_factor=MNIST.rate_factor / 10, quality=0.1267)
+"""Most public recipes with Adam have about a tenth of the rate that is best for so short a run."""
+MNIST_ACCURACY = replace(MNIST, rate_factor=1.0, metric="error", quality=0.03)
+"""The bundled recipe with its own learning rate, for real hosts."""
 CHARLM = Workload(
     TEXT_RECIPE,
     parameters=818_241,

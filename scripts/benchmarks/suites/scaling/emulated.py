@@ -137,7 +137,6 @@ class Training:
     Attributes:
         driving: The task of the run's driver.
         step_starts: When the first worker started on each step, by the monotonic clock.
-        worker_steps: For each worker, when it started on each of its steps.
     """
 
     def __init__(self, idle: Sequence[BenchProcess]) -> None:
@@ -146,7 +145,6 @@ class Training:
         self._document: RunDocument | None = None
         self.driving: asyncio.Task[Result]
         self.step_starts: dict[int, float] = {}
-        self.worker_steps: list[list[float]] = []
 
     def update(self, document: RunDocument) -> None:
         """Receive the run's status from its driver."""
@@ -156,16 +154,6 @@ class Training:
     def steps(self) -> int:
         """Number of steps that the scheduler has closed."""
         return 0 if self._document is None else self._document["steps"]
-
-    @property
-    def repeated_examples(self) -> int:
-        """Number of examples that were assigned again."""
-        return 0 if self._document is None else self._document["repeated_examples"]
-
-    @property
-    def names(self) -> list[str]:
-        """Names of the workers that have joined."""
-        return [_name(index) for index in range(self._joined)]
 
     def has_trained(self, worker: str) -> bool:
         """Return True if the scheduler has counted examples of a worker."""
@@ -183,7 +171,6 @@ class Training:
         """Have all workers leave the cluster, and collect their `step_starts`."""
         workers = self._idle[: self._joined]
         for starts in await asyncio.gather(*(worker.measure() for worker in workers)):
-            self.worker_steps.append(list(starts.values()))
             for key, start in starts.items():
                 self.step_starts[int(key)] = min(start, self.step_starts.get(int(key), start))
 

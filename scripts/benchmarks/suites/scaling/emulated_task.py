@@ -27,7 +27,6 @@ from paramserver.training.task import (
     FULL_BATCH,
     BlobFetcher,
     Compute,
-    LocalSteps,
     MicrobatchInfo,
     ReportActivity,
     StepResult,
@@ -101,7 +100,7 @@ class EmulatedTask:
 
 
 class EmulatedDevice:
-    """A `Backend` and its `Compute`, with only the methods that plain BSP and DiLoCo call.
+    """A `Backend` and its `Compute`, with only the methods that plain BSP calls.
 
     Attributes:
         step_starts: When the device first worked on each step, by the system's monotonic clock.
@@ -146,18 +145,6 @@ class EmulatedDevice:
             self.step_starts.setdefault(info.step, now)
         out[:] = examples
         time.sleep(max(now + examples * self._seconds_per_example - time.monotonic(), 0.0))
-        return StepResult(examples, {"loss": float(examples)})
-
-    def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
-        """Like `gradient`, for steps that this device numbers itself; write the new weights."""
-        assert weights is not None
-        end = time.monotonic()
-        examples = sum(map(len, steps.batches))
-        for batch in steps.batches:
-            self.step_starts[len(self.step_starts)] = end
-            end += len(batch) * self._seconds_per_example
-        np.subtract(weights, sum(step.rate for step in steps.optimizer_steps), out=out)
-        time.sleep(max(end - time.monotonic(), 0.0))
         return StepResult(examples, {"loss": float(examples)})
 
 

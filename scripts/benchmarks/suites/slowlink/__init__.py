@@ -6,7 +6,6 @@ cluster        real peers and a driver on those hosts
 runner         the runs that cases share
 link_check     the rate and the round trip that a link achieves
 traffic        traffic against quality
-straggler      one slow worker of four
 kills          the loss when workers are killed
 """
 
@@ -18,10 +17,10 @@ from tempfile import TemporaryDirectory
 from paramserver.base.wording import pluralize
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.slowlink import kills, link_check, straggler, traffic
+from scripts.benchmarks.suites.slowlink import kills, link_check, traffic
 from scripts.benchmarks.suites.slowlink.runner import Runner
 
-TRAINING_PARTS = (traffic.run, straggler.run, kills.run)
+TRAINING_PARTS = (traffic.run, kills.run)
 """The parts whose runs are in the journal."""
 
 
@@ -36,4 +35,6 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         reporter.note(f"{pluralize(reused, 'run')} reused from {settings.reuse}")
 
 
-SUITE = Suite("slowlink", "compression and DiLoCo between hosts with a slow link", (), run)
+SUITE = Suite(
+    "slowlink", "compression and asynchronous deltas between hosts with a slow link", (), run
+)

@@ -1,4 +1,4 @@
-"""What DiLoCo loses when workers are killed, and with them their optimizer state and residuals."""
+"""What asynchronous training loses when workers are killed, and with them their optimizer state."""
 
 from __future__ import annotations
 

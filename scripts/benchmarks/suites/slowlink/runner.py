@@ -20,13 +20,7 @@ from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.jobs import Job, image_keys, text_keys
 from scripts.benchmarks.suites.slowlink.cluster import BOTH, Cluster
 from scripts.benchmarks.suites.slowlink.network import Link, open_network
-from scripts.benchmarks.suites.slowlink.settings import (
-    QUICK,
-    QUICK_LOCAL_STEPS,
-    RECIPES,
-    SEEDS,
-    Keys,
-)
+from scripts.benchmarks.suites.slowlink.settings import QUICK, RECIPES, SEEDS, Keys
 
 SUITE = "slowlink"
 QUICK_KILL_DELAY = 0.3
@@ -60,8 +54,6 @@ class Runner:
         values = {"cluster.replicas": 1, **keys, "seed": seed}
         if self.settings.quick:
             values |= QUICK[model]
-            if values.get("mode") == "diloco":
-                values["train.local_steps"] = QUICK_LOCAL_STEPS
         return values
 
     def data(self, model: str) -> Keys:

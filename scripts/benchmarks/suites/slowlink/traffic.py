@@ -13,7 +13,6 @@ from scripts.benchmarks.suites.slowlink.network import equal_links
 from scripts.benchmarks.suites.slowlink.runner import Runner, cost_row, final_loss
 from scripts.benchmarks.suites.slowlink.settings import (
     ACCURACY_TOLERANCE,
-    BEST_TARGET,
     INT8_TARGET,
     LOSS_TOLERANCE,
     TRAFFIC,
@@ -94,7 +93,7 @@ def _report(runner: Runner, model: str, outcomes: Mapping[str, Outcome], limit: 
         }
         best = min(good, key=lambda name: statistics.median(good[name]))
         reporter.note(f"{model}/best: {best} has the least traffic within {limit:.3f} {unit}")
-        reporter.add(cost_row(case, "MB", good[best], BASELINES[1], exact.megabytes, BEST_TARGET))
+        reporter.add(cost_row(case, "MB", good[best], BASELINES[1], exact.megabytes))
 
 
 def _cases(model: str, name: str) -> tuple[str, str]:

@@ -105,6 +105,8 @@ class ScriptScenario:
         spares: The steps in which the spares change, each with the new ones. `MAIN` stands for the
             main worker, and `OTHERS` for all other workers.
         switches_at_once: True if spares leave at the boundary that announces it, as with local steps.
+        streams: True if a sum goes on in the background during each step, and the boundaries that no
+            worker asks for are left out, as with local steps.
         hangs_in: Where the main worker hangs, or in the set-up any worker.
         hangs: How often that happens.
     """
@@ -153,6 +155,7 @@ class ScriptScenario:
     has_barriers: bool = False
     spares: tuple[tuple[int, tuple[str, ...]], ...] = ()
     switches_at_once: bool = False
+    streams: bool = False
     hangs_in: HangPlace | None = None
     hangs: int = 1
     progress_timeout: float = 1800.0
@@ -175,7 +178,7 @@ class ScriptScenario:
         if seed % 13 in (4, 5) and not scenario.losses:
             place = rng.choice(get_args(HangPlace))
             scenario = replace(scenario, hangs_in=place, progress_timeout=SHORT_PROGRESS_TIMEOUT)
-        return scenario
+        return replace(scenario, streams=seed % 17 in (9, 15))
 
     def _with_shared_hosts(self, rng: Random) -> ScriptScenario:
         """Put several workers on a host, so that their chunks pass through aggregators."""

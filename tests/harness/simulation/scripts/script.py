@@ -5,7 +5,8 @@ total is known exactly. Large and small floats reveal the order of the additions
 time that a part is computed, like dropout with an unseeded generator; the members add its total to
 their state, and compare that state in the next collective. In some runs, each step also has a
 compressed collective, whose total they compare in the same way. In some, it has one that mixes 16-bit
-and float32 arrays, and whose totals the script overwrites if it owns them.
+and float32 arrays, and whose totals the script overwrites if it owns them. In some, a
+sum goes on in the background from one step to the next, and a boundary is passed only on request.
 
 Some newcomers start with wrong weights, which they notice before their first step. If such a worker
 ever became the source of a state, the final weights would show it.
@@ -17,7 +18,7 @@ import json
 import os
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from itertools import accumulate
 from pathlib import Path
@@ -35,8 +36,9 @@ from paramserver.base.spans import Span
 from paramserver.config.spec.reduction import children
 from paramserver.config.spec.rows import RowBlock, keys_of
 from paramserver.scheduler.messages import Cursor, Place, Readiness
-from paramserver.shard import STORAGE_TYPES, Elements, round_into, widen
+from paramserver.shard import STORAGE_TYPES, Elements, compress, decompress, round_into, widen
 from paramserver.shard.reducer.messages import FloatType, Weighting
+from paramserver_kernels.codec import Codec, CodecName
 from tests.harness.simulation.scripts.scenario import EXAMPLES, MID_EPOCH, STEPS_PER_EPOCH
 from tests.harness.simulation.scripts.threads import sleep, wait_for
 from tests.harness.simulation.scripts.worker import WorkerProcess
@@ -54,6 +56,7 @@ KEYS = np.sort(keys_of(np.arange(8)))
 """The rows of the sparse table. Each step adds 1 to all of them."""
 MIXED_TYPES: tuple[FloatType, ...] = ("bfloat16", "float16", "bfloat16", "float32")
 """The types of the arrays in `Script._mixed`. The last array is noise."""
+STREAMED_SIZE = 640
 
 
 @dataclass(slots=True)
@@ -127,6 +130,10 @@ class Script:
         self._state = State()
         self._has_setup = True
         self._drawn = 0
+        self._sum: Callable[[], Total] | None = None
+        self._stream_codec: CodecName | None = "int4" if self._scenario.seed % 3 else None
+        self._wants_boundary = False
+        self._members = set[str]()
 
     @property
     def _member(self) -> ScriptMember:
@@ -145,7 +152,8 @@ class Script:
             if state.place in ("prepare", "loop_end"):
                 self._pass_boundary("epoch_start")
             self._step()
-            self._pass_boundary("step" if state.step % STEPS_PER_EPOCH else "loop_end")
+            if not (self._scenario.streams and self._streams_on()):
+                self._pass_boundary("step" if state.step % STEPS_PER_EPOCH else "loop_end")
         self._run.triggers.maybe_hang(self._worker, "end")
         if self._is_main():
             self._run.triggers.at_end(self._worker)
@@ -290,6 +298,9 @@ class Script:
         self._run.triggers.before_step(self._worker, step)
         self._run.losses.before_step(self._worker, step)
         self._run.invariants.before_step(self._worker, step)
+        if self._sum is not None:
+            self._compute()  # the sum goes on meanwhile
+            self._finish_sum()
         if scenario.spoiled:
             self._check_admission()
         if scenario.has_rows and (group.pull_rows(step, 0, KEYS, True) != step).any():
@@ -317,6 +328,48 @@ class Script:
             while not isinstance(barrier.next(), Total):
                 barrier.finish([b""], 0)
         group.confirm()
+
+    def _streams_on(self) -> bool:
+        """Follow `LocalSgd.end_step`: start the next sum, or return False for a boundary."""
+        group = self._group
+        state = self._state
+        codec = self._stream_codec
+        needs_boundary = self._wants_boundary or not state.step % STEPS_PER_EPOCH
+        self._wants_boundary = False
+        needs_boundary |= len(group.members) == 1 or not self._members.issuperset(group.members)
+        self._members = set(group.members)
+        if needs_boundary:
+            self._exchange(None)  # stands for the merge, in which the workers agree on a new plan
+            return False
+        ones = np.ones(STREAMED_SIZE, np.float32)
+        array = compress(Codec(codec), ones) if codec else ones
+        note = json.dumps(group.wants_boundary(2)).encode()
+        self._run.triggers.before_collective(self._worker, state.step)
+        self._sum = group.start_sum("a stream", STREAMED_SIZE, codec, lambda: (array, note))
+        return True
+
+    def _finish_sum(self) -> None:
+        """Check the sum in flight, and note if a worker has asked for a boundary.
+
+        Each element counts the workers in it. A dead worker may be in some, but a survivor is in all.
+        The total enters the state, so the next collective shows if the survivors' totals differ.
+        """
+        assert self._sum is not None
+        if self._state.step % 2:
+            self._exchange(None)  # any other collective waits for it too
+        total = self._sum()
+        self._sum = None
+        self._run.triggers.after_collective(self._worker, [*total.workers])
+        counts = np.empty(STREAMED_SIZE, np.float32)
+        assert total.arrays[0] is not None
+        decompress(self._stream_codec or "int4", total.arrays[0].view(np.uint8).data, counts)
+        survivors = len(self._exchange(None))
+        if not survivors <= counts.min() <= counts.max() <= len(self._group.members):
+            self._fail(f"a streamed sum of {survivors} survivors counts {np.unique(counts)}")
+        self._run.events["streamed sums"] += 1
+        self._run.events["uneven streamed sums"] += bool(counts.min() < counts.max())
+        self._state.noise = zlib.crc32(counts.tobytes(), self._state.noise)
+        self._wants_boundary = any(map(json.loads, total.workers.values()))
 
     def _barrier(self, step: int) -> None:
         """Follow `MainWorker.barrier`, and check this worker's files unless the main one is lost."""

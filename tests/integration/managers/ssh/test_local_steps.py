@@ -14,8 +14,8 @@ from tests.integration.managers.ssh.test_takeover import ELECTION_OPTIONS, wait_
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.timeout(900)]
 
-ROUNDS = ("--local-steps", "20")
-"""The outer momentum follows the length of a round, so runs with "auto" would differ in method."""
+LOCAL_STEPS = ("--local-steps", "20")
+"""With "auto", the runs on one machine would have other cycles than those over SSH."""
 STEPS = 1500
 SCRIPT = f"""
 import pathlib, sys, time
@@ -46,7 +46,7 @@ if run.is_main:
 
 def undisturbed_loss(directory: Path, seed: int) -> float:
     (directory / "train.py").write_text(SCRIPT)
-    train(directory, "--workers", "3", *ROUNDS, "train.py", str(seed))
+    train(directory, "--workers", "3", *LOCAL_STEPS, "train.py", str(seed))
     return float((directory / "loss").read_text())
 
 
@@ -55,7 +55,7 @@ def test_the_loss_stays_within_the_spread_of_the_seeds(tmp_path: Path) -> None:
         driver, *others = lab.hosts
         lab.laptop.write({"project/train.py": SCRIPT})
         arguments = [*lab.on_ssh(), *ELECTION_OPTIONS, "--json", "--cpus", "1", "--detach"]
-        lab.laptop.run("run", *arguments, *ROUNDS, "--output", "out", "train.py")
+        lab.laptop.run("run", *arguments, *LOCAL_STEPS, "--output", "out", "train.py")
         lab.wait_for_steps(others[0], 45)
         scripts = [p for p, words in others[0].processes().items() if "worker" in words]
         max(scripts, key=lambda process: process.create_time()).kill()
@@ -71,7 +71,6 @@ def test_the_loss_stays_within_the_spread_of_the_seeds(tmp_path: Path) -> None:
         driver.power_off()
         lab.wait_for_steps(others[1], 45)
 
-        # The outer momentum follows the number of workers too, so the lost host returns for the rest.
         driver.power_on()
         attached = lab.laptop.start("runs", "attach", "out", "--json")
         lab.wait_for_steps(driver, 5)

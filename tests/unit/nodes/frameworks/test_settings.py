@@ -14,9 +14,9 @@ from tests.harness.checkpoints import unwritten
     ("sets", "message"),
     [
         (["train.local_steps=5"], 'train.local_steps.*requires mode "diloco"'),
-        (["diloco.momentum=0"], 'diloco.momentum.*requires mode "diloco"'),
+        (["scale_learning_rate=false"], "scale_learning_rate.*--local-steps"),
         (["train.compression=int8", "train.top_k_density=0.2"], "requires train.compression"),
-        (["mode=diloco", "diloco.overlap=false"], "diloco.overlap.*unknown key"),
+        (["mode=diloco", "train.compression=bf16"], 'train.compression.*"int4"'),
         (["cluster.peers=2", "cluster.shards=1"], "either peers, or shards and workers"),
         (["mode=delta"], "mode.*diloco"),
         (['warn_only=["all"]'], "warn_only.*admission"),
@@ -33,19 +33,26 @@ def checkpoint_with(*sets: str) -> Any:
 
 
 def test_settings_survive_a_resume() -> None:
-    sets = ("mode=diloco", "diloco.momentum=0.2", "checkpoint.every=5", "cluster.workers=3")
+    sets = ("mode=diloco", "train.local_steps=7", "checkpoint.every=5", "cluster.workers=3")
     assert load_script_config([], {}, checkpoint_with(*sets)) == load_script_config(sets, {})
     changed = load_script_config(
-        ["diloco.learning_rate=9"], {"cluster.peers": 1}, checkpoint_with(*sets)
+        ["scale_learning_rate=false"], {"cluster.peers": 1}, checkpoint_with(*sets)
     )
-    assert (changed.diloco.momentum, changed.diloco.learning_rate) == (0.2, 9)
+    assert (changed.train.local_steps, changed.scale_learning_rate) == (7, False)
     assert changed.cluster.worker_count == 1
 
 
-@pytest.mark.parametrize(
-    "change", ["mode=diloco", "train.compression=int8", "train.microbatches=2"]
-)
-def test_the_method_cannot_change_on_resume(change: str) -> None:
+def test_a_resume_may_change_the_kind_of_steps_and_takes_its_defaults() -> None:
+    local = {"mode": "diloco", "train.local_steps": "auto"}
+    synchronous = {"mode": "gradient", "train.local_steps": 1}
+    stored = checkpoint_with("train.compression=top_k", "train.top_k_density=0.2")
+    assert load_script_config([], local, stored).dump() == load_script_config([], local).dump()
+    stored = checkpoint_with("mode=diloco", "scale_learning_rate=false")
+    assert load_script_config([], synchronous, stored).dump() == load_script_config([], {}).dump()
+
+
+@pytest.mark.parametrize("change", ["seed=1", "train.microbatches=2"])
+def test_the_examples_of_a_step_cannot_change_on_resume(change: str) -> None:
     with pytest.raises(ConfigurationError, match=f"{change.partition('=')[0]}: cannot change"):
         load_script_config([change], {}, checkpoint_with())
 

@@ -18,11 +18,13 @@ PAIRS = [(Client, SyncClient), (TableClient, SyncTable), (SparseTableClient, Syn
 ONLY_IN = {
     # For sparse handles, the workers of a run and solvers, all of which are asynchronous.
     TableClient: {
+        "has_remote_replica",
         "initialize",
         "pull_into",
         "pull_rows",
         "push_checked",
         "push_microbatch_with_rows",
+        "use_compression",
         "vectors",
     },
     # The asynchronous client is closed by its context manager, and has no thread to call into.

@@ -17,6 +17,7 @@ ranks       the baselines' training loops
 
 from __future__ import annotations
 
+import statistics
 from dataclasses import replace
 from functools import partial
 
@@ -30,15 +31,17 @@ from scripts.benchmarks.suites.paced.pytorch.baselines import Baselines
 from scripts.benchmarks.suites.paced.pytorch.runs import ScriptTrainer
 from scripts.benchmarks.suites.paced.pytorch.scenarios import (
     MEANS,
+    REAL_SIZE,
     SCENARIOS,
     SLOWEST_CASE,
     SLOWEST_TARGET,
     UNEQUAL,
+    WITHOUT_EXCHANGE,
     WITHOUT_SLOWEST,
     Scenario,
 )
 from scripts.benchmarks.suites.paced.rows import mean_row, note_load_and_advice, time_row
-from scripts.benchmarks.suites.paced.sides import FIRST_SEED, SEEDS, Side
+from scripts.benchmarks.suites.paced.sides import FIRST_SEED, QUICK_STEPS, SEEDS, Side
 
 NAME = "paced-scripts"
 
@@ -93,8 +96,26 @@ async def run(settings: Settings, reporter: Reporter) -> None:
             if selects(prefix + case):
                 parts = [rows[prefix + each.name] for each in scenarios]
                 add(mean_row(parts, prefix + case, None if prefix else target))
+    if selects(REAL_SIZE.name):
+        add(await _real_size(settings, reporter, journal))
     if reused := len(journal.reused):
         reporter.note(f"{pluralize(reused, 'run')} reused from {settings.reuse}")
+
+
+async def _real_size(settings: Settings, reporter: Reporter, journal: Journal) -> Row:
+    """Compare the time of a step of a large model with that of the same step without an exchange."""
+    steps = QUICK_STEPS if settings.quick else REAL_SIZE.goal.needed_steps
+    seeds = range(FIRST_SEED, FIRST_SEED + settings.rounds_or(SEEDS, quick=1))
+    times = []
+    for scenario, length in (REAL_SIZE, steps), (WITHOUT_EXCHANGE, QUICK_STEPS):
+        async with ScriptTrainer(settings, journal, scenario) as trainer:
+            records = [await trainer.together(length, seed) for seed in seeds]
+        times.append([record["steady"] / (length - 2 - length // 2) for record in records])
+        if cycles := [record["local_steps"] for record in records if record["local_steps"]]:
+            reporter.note(f"{scenario.name}: the runs chose {describe(cycles, '.0f')} local steps")
+    ours, other = map(statistics.median, times)
+    ratios = tuple(plain / own for own, plain in zip(*times, strict=True))
+    return Row(NAME, REAL_SIZE.name, ours, other, "no exchange", "s", other / ours, ratios)
 
 
 async def _our_side(
@@ -135,7 +156,10 @@ SUITE = Suite(
         "a paced host computes, then waits for its pace; rN: a link sends the model in N steps",
         "a run has a cosine schedule that fits its length; only its end is tested",
         "seconds of training, interpolated between two lengths; each round has its own seed",
-        "DDP: eager, Gloo without TLS; the best of gradient accumulation and post-local SGD",
+        "low-rate: a tenth of Adam's best rate; high-rate: three times SGD's; the same on both sides",
+        "fixed-fifth: a fifth of a step's time ignores its examples",
+        "real-size: a step of 25M weights on two hosts at 1 Gbit/s, whose CPUs also quantize",
+        "DDP: eager, Gloo without TLS; the best of accumulation, post-local SGD and PowerSGD",
         "DDP has only the first seed; its time is its steps × the seconds per step of a short run",
     ),
     run,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict
 from functools import partial
@@ -63,8 +63,13 @@ class Baselines(AsyncExitStack):
         record = await self._journal.get({**self._describe("alone", timed=False), **run}, measure)
         return {**record, "seconds": steps * goal.pace}
 
-    async def best_ddp(self, scenario: Scenario, reporter: Reporter) -> Side:
-        """Return the runs of DDP's best setting with the first seed, and note how each setting did.
+    async def best_ddp(
+        self,
+        scenario: Scenario,
+        reporter: Reporter,
+        choices: Mapping[str, DdpSetting] = DDP_SETTINGS,
+    ) -> Side:
+        """Return the first seed's runs of DDP's best setting in ``choices``, and note how each did.
 
         Ranks run in lockstep, so what they learn depends on neither pace nor link. A setting's time is
         thus its steps, at full speed, times its seconds per step in a short run on the real hosts.
@@ -72,7 +77,7 @@ class Baselines(AsyncExitStack):
         needs fewer steps than the goal's ``needed_steps``.
         """
         goal = scenario.goal
-        paces = {name: await self._step_seconds(scenario, s) for name, s in DDP_SETTINGS.items()}
+        paces = {name: await self._step_seconds(scenario, s) for name, s in choices.items()}
         reporter.note(f"{scenario.name}, DDP: to a held-out loss of {goal.quality:g}")
         sides: dict[str, Side] = {}
         for name, pace in sorted(paces.items(), key=lambda item: item[1]):
@@ -82,7 +87,7 @@ class Baselines(AsyncExitStack):
             if first == 0:
                 found = f"slower even if it needed only {lengths[0]:,} steps"
             else:
-                learn = partial(self._learn, goal.task, DDP_SETTINGS[name], pace)
+                learn = partial(self._learn, goal.task, choices[name], pace)
                 sides[name] = Side(learn, goal, first, quick=self._settings.quick)
                 found = await sides[name].search(FIRST_SEED, limit=best)
             reporter.note(f"  DDP with {name}, {1e3 * pace:.1f} ms per step: {found}")
@@ -105,7 +110,10 @@ class Baselines(AsyncExitStack):
         """Return the seconds per step of DDP on a scenario's hosts."""
         goal = scenario.goal
         hosts = scenario.hosts
-        run = _ddp_run(goal.task, setting, setting.timed_steps, FIRST_SEED)
+        # Settings that differ only in their learning rate share this run.
+        run = _ddp_run(
+            goal.task, setting._replace(rate_factor=1.0), setting.timed_steps, FIRST_SEED
+        )
 
         async def measure() -> Record:
             paces = [goal.pace / speed for speed in hosts.speeds]
@@ -113,7 +121,7 @@ class Baselines(AsyncExitStack):
                 self._warm.add(goal.task)
                 warm_up = _ddp_run(goal.task, WARM_UP, WARM_UP.timed_steps, FIRST_SEED)
                 await self._train_with_ddp(warm_up, FAST_RATE, paces)
-            return await self._train_with_ddp(run, hosts.rate, paces)
+            return await self._train_with_ddp(run, hosts.rate, paces, hosts.fixed)
 
         description = {**self._describe("ddp", timed=True), **run, "hosts": asdict(hosts)}
         record = await self._journal.get(description, measure)
@@ -123,11 +131,14 @@ class Baselines(AsyncExitStack):
         """Return what identifies a run in the journal, apart from what it trains."""
         return {"side": side, "timed": timed, "quick": self._settings.quick}
 
-    async def _train_with_ddp(self, run: Record, rate: float, paces: Sequence[float]) -> Record:
+    async def _train_with_ddp(
+        self, run: Record, rate: float, paces: Sequence[float], fixed: float = 0.0
+    ) -> Record:
         """Train on all hosts, with links of ``rate`` bits per second; return the first one's result."""
         network, ranks = await self._start()
         await asyncio.gather(*(network.reshape(host, Link(rate)) for host in network.hosts))
-        run = {**run, "rendezvous": Path(mkdtemp(dir=self._directory), "rendezvous").as_uri()}
+        rendezvous = Path(mkdtemp(dir=self._directory), "rendezvous").as_uri()
+        run = {**run, "rendezvous": rendezvous, "fixed": fixed}
         results = await asyncio.gather(
             *(_train(rank, {**run, "pace": pace}) for rank, pace in zip(ranks, paces, strict=True))
         )
@@ -152,7 +163,8 @@ class Baselines(AsyncExitStack):
 
 def _ddp_run(task: str, setting: DdpSetting, steps: int, seed: int) -> dict[str, Any]:
     """Return the arguments of `ranks.Rank.prepare` that decide what DDP learns."""
-    options = {"accumulate": setting.accumulate, "period": setting.period}
+    names = ("accumulate", "period", "matrix_rank", "rate_factor")
+    options = {name: getattr(setting, name) for name in names}
     return {"task": task, "steps": steps, "seed": seed, **options}
 
 

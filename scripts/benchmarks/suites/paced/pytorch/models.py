@@ -66,7 +66,7 @@ class Cnn(Task):
     batch_size = 128
     SHIFTS = 5
 
-    def __init__(self, data: Path) -> None:
+    def __init__(self, data: Path, rate: float = 0.1) -> None:
         images, self._labels = _read_mnist(data, "train")
         self._images = self._shrink(images)
         images, labels = _read_mnist(data, "t10k")
@@ -78,7 +78,7 @@ class Cnn(Task):
         head = nn.Flatten(), nn.Linear(512, 96), nn.ReLU(), nn.Linear(96, 10)
         self.model = nn.Sequential(*layers, *head)
         self.optimizer = torch.optim.SGD(
-            self.model.parameters(), 0.1, momentum=0.9, weight_decay=1e-4, fused=True
+            self.model.parameters(), rate, momentum=0.9, weight_decay=1e-4, fused=True
         )
 
     def _shrink(self, images: torch.Tensor) -> torch.Tensor:
@@ -109,7 +109,7 @@ class Cnn(Task):
 
 
 class Mlp(Task):
-    """The bundled recipe ``mnist``, with its initialization, optimizer, schedule and epochs."""
+    """The bundled recipe ``mnist``, with its initialization, optimizer, untuned schedule and epochs."""
 
     batch_size = MNIST.batch_size
 
@@ -204,7 +204,7 @@ class Transformer(Task):
     batch_size = 32
     CONTEXT = 16
 
-    def __init__(self, data: Path) -> None:
+    def __init__(self, data: Path, rate: float = 0.012) -> None:
         text = np.frombuffer((data / "tinyshakespeare/input.txt").read_bytes(), np.uint8)
         symbols, numbers = np.unique(text, return_inverse=True)
         tokens = torch.from_numpy(numbers)
@@ -212,7 +212,7 @@ class Transformer(Task):
         self._windows = tokens[:cut].unfold(0, self.CONTEXT + 1, 1)
         self._test = tokens[cut:].unfold(0, self.CONTEXT + 1, self.CONTEXT)
         self.model = _CharacterModel(len(symbols), self.CONTEXT, width=64)
-        self.optimizer = torch.optim.AdamW(self.model.parameters(), 0.012, fused=True)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), rate, fused=True)
 
     def _loss(self, windows: torch.Tensor) -> torch.Tensor:
         logits = self.model(windows[:, :-1])
@@ -231,4 +231,37 @@ class Transformer(Task):
         )
 
 
-TASKS: dict[str, Callable[[Path], Task]] = {"cnn": Cnn, "mlp": Mlp, "transformer": Transformer}
+class Large(Task):
+    """A residual MLP with 25M weights in 150 tensors, which learns noise. Only its time counts."""
+
+    batch_size = 8
+    WIDTH = 577
+
+    def __init__(self, data: Path) -> None:
+        self.model = self._layers = nn.ModuleList(
+            nn.Linear(self.WIDTH, self.WIDTH) for _ in range(75)
+        )
+        self._inputs = torch.randn(256, self.WIDTH)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.01, fused=True)
+
+    def loss(self, numbers: torch.Tensor) -> torch.Tensor:
+        """See `Task.loss`."""
+        x = self._inputs[numbers % len(self._inputs)]
+        for layer in self._layers:
+            x = x + 0.1 * layer(x).tanh()
+        return x.square().mean()
+
+    @torch.no_grad()
+    def held_out_loss(self) -> float:
+        """See `Task.held_out_loss`."""
+        return float(self.loss(torch.arange(self.batch_size)))
+
+
+TASKS: dict[str, Callable[[Path], Task]] = {
+    "cnn": Cnn,
+    "mlp": Mlp,
+    "transformer": Transformer,
+    "large": Large,
+    "high-rate-cnn": functools.partial(Cnn, rate=0.3),
+    "low-rate-transformer": functools.partial(Transformer, rate=0.0012),
+}

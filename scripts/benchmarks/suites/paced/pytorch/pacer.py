@@ -15,17 +15,24 @@ class Pacer:
 
     Args:
         example_seconds: The time for each example; 0 for a loop at full speed.
+        fixed_seconds: The further time of each microbatch, whatever its examples.
 
     Attributes:
         due: The seconds that the examples so far should have lasted.
         spent: The seconds of work and sleep so far.
     """
 
-    def __init__(self, example_seconds: float) -> None:
+    def __init__(self, example_seconds: float, fixed_seconds: float = 0.0) -> None:
+        self._fixed_seconds = fixed_seconds
         self._example_seconds = example_seconds
         self._forgiven = 0.0
         self.due = 0.0
         self.spent = 0.0
+
+    @classmethod
+    def for_batch(cls, pace: float, batch_size: int, fixed: float) -> Pacer:
+        """Return the pacer of a host that needs ``pace`` seconds for a batch; see `Hosts.fixed`."""
+        return cls((1 - fixed) * pace / batch_size, fixed * pace)
 
     @contextlib.contextmanager
     def working(self, clock: Callable[[], float] = time.monotonic) -> Iterator[None]:
@@ -36,7 +43,7 @@ class Pacer:
 
     def wait(self, examples: int) -> None:
         """Sleep for what remains of the time of a microbatch."""
-        seconds = examples * self._example_seconds
+        seconds = self._fixed_seconds + examples * self._example_seconds
         self.due += seconds
         remaining = self.due + self._forgiven - self.spent
         if remaining > 0:

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import distributed
 from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook as post_local
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as power_sgd
 from torch.distributed.algorithms.model_averaging import averagers, utils
 from torch.distributed.optim import PostLocalSGDOptimizer
 
@@ -22,6 +23,9 @@ from scripts.benchmarks.suites.paced.pytorch.models import Task
 from scripts.benchmarks.suites.paced.pytorch.pacer import Pacer
 from scripts.benchmarks.suites.paced.pytorch.seeding import create_task
 from scripts.benchmarks.suites.slowlink.network import INTERFACE
+
+PLAIN_STEPS = 2
+"""The first steps, which PyTorch's PowerSGD cannot compress, and which are therefore not timed."""
 
 
 def train_alone(task: Task, steps: int, seed: int) -> dict[str, float]:
@@ -36,7 +40,16 @@ def train_alone(task: Task, steps: int, seed: int) -> dict[str, float]:
 
 
 def train_with_ddp(
-    task: Task, steps: int, seed: int, *, accumulate: int, period: int | None, pace: float
+    task: Task,
+    steps: int,
+    seed: int,
+    *,
+    accumulate: int,
+    period: int | None,
+    matrix_rank: int | None,
+    rate_factor: float,
+    pace: float,
+    fixed: float,
 ) -> dict[str, float]:
     """Train on this rank's equal share of each batch, in an existing process group.
 
@@ -46,7 +59,10 @@ def train_with_ddp(
         seed: Selects the examples.
         accumulate: See `DdpSetting`. The learning rate grows with its square root.
         period: See `DdpSetting`.
+        matrix_rank: See `DdpSetting`.
+        rate_factor: See `DdpSetting`.
         pace: This rank's seconds for a whole batch; 0 for its full speed.
+        fixed: See `Hosts.fixed`.
 
     Returns:
         The training ``seconds``, and in the first rank the held-out ``loss``.
@@ -54,7 +70,7 @@ def train_with_ddp(
     rank = distributed.get_rank()
     updates = round(steps / accumulate)
     for group in task.optimizer.param_groups:
-        group["lr"] *= math.sqrt(accumulate)
+        group["lr"] *= rate_factor * math.sqrt(accumulate)
     scheduler = task.schedule(updates)
     # By default, each forward pass would wait for the first rank's running statistics. That rank is
     # scored, so its model is the same without this broadcast.
@@ -62,14 +78,20 @@ def train_with_ddp(
         task.model, gradient_as_bucket_view=True, forward_sync_buffers=False
     )
     optimizer = task.optimizer if period is None else _take_local_steps(task, period)
-    pacer = Pacer(pace / task.batch_size)
+    untimed = 0
+    if matrix_rank is not None:
+        state = power_sgd.PowerSGDState(None, matrix_rank, start_powerSGD_iter=PLAIN_STEPS)
+        task.model.register_comm_hook(state, power_sgd.powerSGD_hook)
+        untimed = PLAIN_STEPS
+    pacer = Pacer.for_batch(pace, task.batch_size, fixed)
 
     def working(*, communicates: bool) -> contextlib.AbstractContextManager[None]:
         return pacer.working(time.thread_time if communicates else time.monotonic)
 
     distributed.barrier()
-    start = time.monotonic()
     for step in range(updates * accumulate):
+        if step == untimed:
+            start = time.monotonic()
         is_update = (step + 1) % accumulate == 0
         with contextlib.nullcontext() if is_update else task.model.no_sync():
             with pacer.working():
@@ -86,7 +108,7 @@ def train_with_ddp(
     if period is not None and steps % period:
         utils.average_parameters(task.model.parameters(), distributed.group.WORLD)
     distributed.barrier()
-    result = {"seconds": time.monotonic() - start}
+    result = {"seconds": (time.monotonic() - start) * steps / (steps - untimed)}
     if rank == 0 and not pace:
         task.model = task.model.module
         result["loss"] = task.held_out_loss()

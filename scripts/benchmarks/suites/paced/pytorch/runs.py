@@ -45,8 +45,8 @@ class ScriptTrainer(AsyncExitStack):
 
         It has the training ``seconds``, the held-out ``loss``, the ``cpu`` load of the machine, the
         fraction by which the workers ``overrun`` their pace, the last number of ``local_steps`` that
-        the run has reported, and its ``advice`` and messages about spares. A run that diverged has
-        the loss None, and 0 seconds.
+        the run has reported, the ``steady`` seconds of the second half of its steps, and its ``advice``
+        and messages about spares. A run that diverged has the loss None, and 0 seconds.
         """
         description = {
             "task": self._task,
@@ -59,12 +59,14 @@ class ScriptTrainer(AsyncExitStack):
         }
         return await self._journal.get(description, lambda: self._train(steps, seed))
 
+    def _variables(self, pace: float) -> dict[str, str]:
+        """Return the environment variables that give a host its pace."""
+        return {"BENCH_PACE": str(pace), "BENCH_FIXED": str(self._hosts.fixed)}
+
     async def _train(self, steps: int, seed: int) -> Record:
         """Start the driver and all workers at once, and return the record of their run."""
         if self._cluster is None:
-            opening = open_cluster(
-                self._settings, self._hosts, "shard", lambda pace: {"BENCH_PACE": str(pace)}
-            )
+            opening = open_cluster(self._settings, self._hosts, "shard", self._variables)
             self._cluster = await self.enter_async_context(opening)
         hosts = self._cluster.network.hosts
         script = map(str, (SCRIPT, self._task, steps, seed, data_directory(), self._log))
@@ -121,6 +123,7 @@ class ScriptTrainer(AsyncExitStack):
             **record,
             "seconds": self._logged("end")[-1] - min(self._logged("start")),
             "loss": losses[-1] if math.isfinite(losses[-1]) else None,
+            "steady": max(self._logged("steady")) - min(self._logged("steady")),
             "overrun": sum(self._logged("spent")) / sum(self._logged("due")) - 1,
         }
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from paramserver.errors import NotReady
 from scripts.benchmarks.suites.paced.runs import Hosts
-from scripts.benchmarks.suites.paced.scenarios import FOUR, paced_hosts
+from scripts.benchmarks.suites.paced.scenarios import FAST_LINK_SLOWDOWN, FOUR, paced_hosts
 from scripts.benchmarks.suites.paced.workloads import MNIST, Goal
 
 
@@ -26,6 +26,11 @@ TRANSFORMER = ScriptGoal(
     "transformer", parameters=59_521, quality=1.923, needed_steps=2000, pace=0.1
 )
 
+LOW_RATE = replace(TRANSFORMER, task="low-rate-transformer", quality=2.111)
+"""A tenth of Adam's best rate, as in most public recipes."""
+HIGH_RATE = replace(CNN, task="high-rate-cnn", quality=0.0661)
+"""Three times SGD's best rate."""
+
 
 @dataclass(frozen=True)
 class Scenario:
@@ -38,6 +43,7 @@ class Scenario:
         first: The index of the length at which the search for our side starts. The index 0 is the
             goal's ``needed_steps``, and 2 is twice that.
         speeds: The speed of each host. The first one has the driver.
+        fixed: See `Hosts.fixed`.
         is_plotted: Whether the README plots its loss over time, which takes some shorter runs.
     """
 
@@ -46,20 +52,21 @@ class Scenario:
     r: float
     first: int
     speeds: tuple[float, ...] = FOUR
+    fixed: float = 0.0
     is_plotted: bool = False
 
     @property
     def hosts(self) -> Hosts:
         """The hosts with their links and their pace."""
-        return paced_hosts(self.goal, self.speeds, self.r)
+        return replace(paced_hosts(self.goal, self.speeds, self.r), fixed=self.fixed)
 
 
 R1_PACE = 0.14
-"""Rounds of ten steps need more of the machine: at the goals' own pace, the cores were 85 % busy."""
+"""On a fast link, the workers exchange the whole model after each step, which needs more CPU time."""
 R1 = (
-    Scenario("4-hosts/r1/cnn", replace(CNN, pace=R1_PACE), r=1, first=1),
+    Scenario("4-hosts/r1/cnn", replace(CNN, pace=R1_PACE), r=1, first=0),
     Scenario(
-        "4-hosts/r1/transformer", replace(TRANSFORMER, pace=R1_PACE), r=1, first=1, is_plotted=True
+        "4-hosts/r1/transformer", replace(TRANSFORMER, pace=R1_PACE), r=1, first=0, is_plotted=True
     ),
 )
 R10 = (
@@ -69,8 +76,13 @@ R10 = (
 UNEQUAL = Scenario(
     "unequal/r1/transformer", TRANSFORMER, r=1, first=1, speeds=(1.0, 1.0, 0.5, 0.05)
 )
-SCENARIOS = (*R1, *R10, UNEQUAL)
-MEANS = {"4-hosts/r1/mean": (R1, 2.0), "4-hosts/r10/mean": (R10, 1.4)}
+OTHER_RECIPES = (
+    Scenario("low-rate/r1/transformer", replace(LOW_RATE, pace=R1_PACE), r=1, first=0),
+    Scenario("high-rate/r1/cnn", replace(HIGH_RATE, pace=R1_PACE), r=1, first=0),
+    Scenario("fixed-fifth/r1/transformer", TRANSFORMER, r=1, first=0, fixed=0.2),
+)
+SCENARIOS = (*R1, *R10, *OTHER_RECIPES, UNEQUAL)
+MEANS = {"4-hosts/r1/mean": (R1, 2.8), "4-hosts/r10/mean": (R10, 2.2)}
 """The scenarios and the target of each case that is a geometric mean."""
 WITHOUT_SLOWEST = Scenario(
     "3-hosts/r1/transformer", TRANSFORMER, r=1, first=1, speeds=(1.0, 1.0, 0.5)
@@ -78,14 +90,19 @@ WITHOUT_SLOWEST = Scenario(
 SLOWEST_CASE = "slowest-host/r1/transformer"
 """The case that compares `UNEQUAL` with `WITHOUT_SLOWEST`."""
 SLOWEST_TARGET = 1 / 1.1
+LARGE = ScriptGoal("large", parameters=25_012_950, quality=0.0, needed_steps=120, pace=0.8)
+REAL_SIZE = Scenario("real-size/25M/step", LARGE, r=1, first=0, speeds=(1.0, 1.0))
+"""Two hosts at 1 Gbit/s, whose CPUs also do the arithmetic that a GPU would take over."""
+WITHOUT_EXCHANGE = replace(REAL_SIZE, speeds=(2.0,))
+"""One host that takes as long for the whole batch as each of those for its half."""
 MLP = ScriptGoal(
     "mlp",
     parameters=MNIST.parameters,
     quality=MNIST.quality,
     needed_steps=MNIST.needed_steps,
-    pace=MNIST.pace,
+    pace=FAST_LINK_SLOWDOWN * MNIST.pace,
 )
-LIKE_MNIST = Scenario("4-hosts/r1/mnist", MLP, r=1, first=2, is_plotted=True)
+LIKE_MNIST = Scenario("4-hosts/r1/mnist", MLP, r=1, first=0, is_plotted=True)
 """What DDP trains in place of the built-in model, in the case of this name in the suite ``paced``."""
 
 
@@ -96,11 +113,15 @@ class DdpSetting(NamedTuple):
         timed_steps: The length of the run that measures its seconds per step, in whole cycles.
         accumulate: The batches whose gradients make one update.
         period: With post-local SGD, the steps between two averages of the models.
+        matrix_rank: With PowerSGD, the rank of the approximation of each gradient.
+        rate_factor: The factor on the task's learning rate.
     """
 
     timed_steps: int
     accumulate: int = 1
     period: int | None = None
+    matrix_rank: int | None = None
+    rate_factor: float = 1.0
 
 
 DDP_SETTINGS = {
@@ -110,7 +131,20 @@ DDP_SETTINGS = {
     "post-local SGD every 10": DdpSetting(30, period=10),
     "post-local SGD every 30": DdpSetting(60, period=30),
     "post-local SGD every 100": DdpSetting(100, period=100),
+    "PowerSGD of rank 1": DdpSetting(32, matrix_rank=1),
+    "PowerSGD of rank 4": DdpSetting(32, matrix_rank=4),
 }
+MLP_SETTINGS = {
+    f"{name} at {factor:g} times the recipe's rate": setting._replace(rate_factor=factor)
+    for name, setting in DDP_SETTINGS.items()
+    for factor in (MNIST.rate_factor, 2 * MNIST.rate_factor)
+    if setting.period is not None or factor == MNIST.rate_factor
+}
+"""The settings for `LIKE_MNIST`, whose task has the recipe's own rate.
+
+Synchronous DDP computes what one host does, so it gets the rate that is tuned for one host. An average
+of models has less noise than each of them, so post-local SGD also tries twice that rate.
+"""
 DDP_FIRST = 2
 """The highest index of a length at which the search for a setting of DDP starts."""
 

@@ -1,8 +1,9 @@
 """The training script of our side: ``script.py TASK STEPS SEED DATA LOG``.
 
-A worker takes ``$BENCH_PACE`` seconds for a whole batch. It appends a JSON line to the file LOG when it
-begins the run's first step, when the last round has ended, and when it has scored the model. A spare
-starts this script again, so no single process needs to see both the start and the end.
+A worker takes ``$BENCH_PACE`` seconds for a whole batch, of which the fraction ``$BENCH_FIXED`` ignores
+the examples. It appends a JSON line to the file LOG when it begins the run's first step, when the last
+merge has ended, and when it has scored the model. A spare starts this script again, so no single
+process needs to see both the start and the end.
 """
 
 from __future__ import annotations
@@ -27,11 +28,14 @@ def train(name: str, steps: int, seed: int, data: Path, log: Path) -> None:
 
     task = create_task(name, seed, data)
     scheduler = task.schedule(steps)
-    pacer = Pacer(float(os.environ["BENCH_PACE"]) / task.batch_size)
+    pace = float(os.environ["BENCH_PACE"])
+    pacer = Pacer.for_batch(pace, task.batch_size, float(os.environ["BENCH_FIXED"]))
     run = load("paramserver.torch").prepare(task.model, task.optimizer, scheduler)
     for step in run.steps(steps):
         if step == 0:
             report(start=time.monotonic())
+        if step in (steps // 2, steps - 2):  # no merge lies between these steps
+            report(steady=time.monotonic())
         with pacer.working():
             task.optimizer.zero_grad()
             batch = task.batch(step, seed)

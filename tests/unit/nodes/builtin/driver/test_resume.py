@@ -115,12 +115,20 @@ def test_immutable_keys_are_rejected_on_resume() -> None:
         recipe_of(stored(), ["model.layers.0.units=3"], {})
 
 
-def test_rounds_of_diloco_may_change_on_resume_but_not_the_compression() -> None:
+@pytest.mark.parametrize(
+    ("sets", "codec", "other"), [([], "int2", "none"), (["train.compression=none"], None, "int2")]
+)
+def test_a_resumed_run_keeps_the_compression_of_its_deltas(
+    sets: list[str], codec: str | None, other: str
+) -> None:
+    recipe = load_recipe("digits", sets=["consistency=asp", *sets], environ={}).config
     checkpoint = stored()
-    checkpoint.spec.recipe.update(mode="diloco", consistency="asp")
-    assert recipe_of(checkpoint, ["diloco.grace=5"], {}).diloco.grace == 5
+    checkpoint.spec.recipe.update(recipe.dump())
+    assert recipe_of(checkpoint, [], {}).train.compression == codec
+    assert recipe_of(checkpoint, sets, {}).train.compression == codec
+    match_recipe(checkpoint, recipe)
     with pytest.raises(ConfigurationError, match=r"train\.compression: cannot change"):
-        recipe_of(checkpoint, ["train.compression=int8"], {})
+        recipe_of(checkpoint, [f"train.compression={other}"], {})
 
 
 def test_cluster_defaults_follow_new_overrides() -> None:

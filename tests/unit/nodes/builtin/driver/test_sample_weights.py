@@ -21,7 +21,6 @@ from nodes.builtin.inference.metric_state import (
 )
 from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.worker.compute import ModelCompute
-from nodes.builtin.worker.options import LocalTraining
 from nodes.errors import DataError
 from paramserver.base import Span
 from paramserver.errors import UserError
@@ -114,13 +113,14 @@ def test_local_steps_are_weighted(tmp_path: Path, rng: np.random.Generator) -> N
     x, y, w = rng.uniform(size=(3, 40))
     np.savez(path := tmp_path / "rows.npz", x=x[:, None], y=y, sample_weight=w)
     task = task_of(path)
-    local = LocalTraining(OptimizerSpec("sgd"), 2)
+    local = OptimizerSpec("sgd")
     compute = ModelCompute(
         open_engine("numpy"), task.model, task.dataset, seed=0, max_batch=16, local=local
     )
     weights = task.model.initial_weights(0)
     steps = local_steps(0, [Span(0, 8), Span(8, 16)], 0.0)
-    loss = compute.train_locally(weights, steps, np.empty_like(weights)).sums["loss"]
+    compute.write_weights(0, weights)
+    loss = compute.train_locally(steps).sums["loss"]
     assert loss == pytest.approx(
         compute.gradient(weights, 0, 0, 16, np.empty_like(weights)).sums["loss"]
     )

@@ -17,7 +17,6 @@ from nodes.builtin.models import Model
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.pretraining.config import PretrainConfig
 from nodes.errors import DataError
-from paramserver.scheduler.advice import check_pushes, check_rounds
 from tests.harness.run_states import epoch_end
 
 
@@ -120,21 +119,3 @@ def test_pretraining_divergence_suggests_a_lower_pretraining_rate() -> None:
     assert remedy("layer 2 of 2") == "pretrain.learning_rate=0.3"
     assert remedy(None, 1e9, 1e9) == "pretrain.learning_rate=0.3", "it began with exploded weights"
     assert remedy(None, 0.3, 1e9, 1e9) == "train.learning_rate=0.05"
-
-
-def test_a_diloco_run_with_few_rounds_warns() -> None:
-    assert not check_rounds(1500, 100, workers=1, validations=0)
-    assert check_rounds(1500, 100, workers=3, validations=0) == [
-        "1,500 steps on 3 workers make about 5 rounds, but DiLoCo needs dozens: "
-        "--local-steps 20, or train for more epochs"
-    ]
-    assert not check_rounds(1500, 20, workers=3, validations=0)
-    assert not check_rounds(1500, 100, workers=3, validations=30), "each ends a round"
-    assert check_rounds(45, 100, 2, 0)[0].endswith("dozens: train for more epochs")
-
-
-def test_an_epoch_needs_a_delta_for_each_worker() -> None:
-    assert not check_pushes(31, 10, workers=4)
-    (warning,) = check_pushes(30, 10, workers=4)
-    assert warning.startswith("only 3 of 4 workers")
-    assert warning.endswith("train.local_steps=7")

@@ -54,6 +54,14 @@ def test_batch_norm_gets_enough_examples_or_a_warning(
     assert ("only 10 examples" in str(task.batch_norm_warnings())) == bool(fixed)
 
 
+def test_microbatches_do_not_lower_the_floor_of_a_share() -> None:
+    layers = [{"units": 16}, {"type": "batch_norm"}, {}]
+    recipe = recipe_of(model__layers=layers, train__batch_size=32, consistency="asp")
+    train = recipe.train.model_copy(update={"microbatches": 2})  # as `--consistency` leaves them
+    task = plan_of(recipe.model_copy(update={"train": train})).task
+    assert task.spec("run", 4, None).share_of(32, 4) == 16
+
+
 def test_a_run_that_outlasts_its_schedule_is_told() -> None:
     rate = {"kind": "cosine", "start": 0.1, "steps": 20}
     train = recipe_of(train__learning_rate=rate).train

@@ -230,38 +230,7 @@ def test_a_target_that_the_first_rows_hide_is_not_taken_for_classes(tmp_path: Pa
         load_recipe(tmp_path / "*.csv", environ={})
 
 
-@pytest.mark.parametrize(
-    ("flags", "factor"),
-    [
-        ({"consistency": "asp"}, 1),
-        ({"cluster__workers": 8}, 1),
-        ({"consistency": "asp", "cluster__workers": 8}, 4),
-        ({"consistency": "asp", "cluster__workers": 16}, 6.5),  # an epoch has only 13 deltas
-        ({"consistency": "ssp", "cluster__min_workers": 4}, 2),
-        ({"consistency": "asp", "cluster__workers": 8, "train__tuned_for_workers": 4}, 2),
-        ({"consistency": "asp", "cluster__workers": 8, "data__sparse": True}, 1),
-    ],
-)
-def test_epochs_schedule_and_patience_suit_the_asynchronous_workers(
-    tmp_path: Path, flags: dict[str, Any], factor: float
-) -> None:
-    def lengths(**flags: object) -> list[Any]:
-        recipe = infer(tmp_path, data__validation=0.2, train__batch_size=1, **flags).dump()
-        train = recipe["train"]
-        return [
-            train["epochs"],
-            train["learning_rate"]["steps"],
-            recipe["early_stopping"]["patience"],
-        ]
-
-    alone = lengths(data__sparse=flags.get("data__sparse"))
-    assert lengths(**flags) == [factor * length for length in alone]
-
-
-def test_the_users_epochs_and_those_of_a_restarted_run_are_kept(tmp_path: Path) -> None:
-    own = infer(tmp_path, consistency="asp", cluster__workers=8, train__epochs=3).train
-    assert (own.epochs, own.tuned_for_workers) == (3, 1)
-    first = infer(tmp_path, consistency="asp", cluster__workers=8)
-    flags = {"consistency": "asp", "cluster.workers": 2}
-    again = load_recipe(tmp_path / "people.csv", flags=flags, environ={}, resumed=first).config
-    assert again.train == first.train
+def test_asynchronous_workers_get_the_recipe_of_one_worker(tmp_path: Path) -> None:
+    alone = infer(tmp_path, consistency="asp")
+    many = infer(tmp_path, consistency="asp", cluster__workers=8)
+    assert (many.train, many.early_stopping) == (alone.train, alone.early_stopping)

@@ -17,6 +17,7 @@ from nodes.builtin.recipe.loading import (
     recipe_file,
 )
 from nodes.builtin.worker.learner import Learner
+from paramserver.config.documents import to_toml
 from paramserver.config.loading import list_values
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.errors import ConfigurationError
@@ -201,7 +202,6 @@ def test_ssp_and_asp_push_deltas_if_they_can(sets: list[str], expected: tuple[ob
         (["train.local_steps=auto"], "requires deltas in ASP"),
         (["mode=delta", "train.local_steps=auto"], "requires deltas in ASP"),
         (["consistency=ssp", "train.local_steps=auto"], "requires deltas in ASP"),
-        (["mode=diloco", "train.local_steps=auto"], "requires deltas in ASP"),
         (["consistency=asp", "train.local_steps=0"], 'must be "auto", or a whole number'),
         (["consistency=asp", "train.local_steps=automatic"], 'must be "auto", or a whole number'),
         (["consistency=asp", "train.gradient_chunks=2"], "stale gradients"),
@@ -230,9 +230,32 @@ def test_a_restarted_run_goes_on_pushing_gradients() -> None:
     assert (recipe.mode, recipe.train.local_steps) == ("gradient", 1)
 
 
+@pytest.mark.parametrize(
+    ("sets", "codec"),
+    [
+        ([], None),
+        (["mode=delta"], None),
+        (["mode=hogwild"], None),
+        (["consistency=asp"], "int2"),
+        (["consistency=ssp"], "int2"),
+        (["consistency=asp", "train.compression=int8"], "int8"),
+        (["consistency=asp", "train.compression=none"], None),
+        (["train.compression=none"], None),
+    ],
+)
+def test_only_asynchronous_deltas_are_compressed_by_default(
+    tmp_path: Path, sets: list[str], codec: str | None
+) -> None:
+    recipe = load("digits", sets=sets)
+    (path := tmp_path / "dumped.toml").write_text(to_toml(recipe.dump_for_file()))
+    copies = map(Recipe.model_validate, (recipe.dump(), recipe.dump_explicit()))
+    for one in (recipe, load(path), *copies):
+        assert one.train.compression == codec
+
+
 def test_unknown_mode_is_rejected() -> None:
     assert error_lines("digits", sets=["mode=sync"]) == [
-        "--set mode: must be one of gradient, delta, diloco, hogwild, "
+        "--set mode: must be one of gradient, delta, hogwild, "
         "iterative_reduce, sandblaster, not 'sync'"
     ]
 
@@ -298,11 +321,10 @@ def test_solver_deerrors_to_full_batch() -> None:
             ["train.beta1=0.5"],
             "--set train.beta1: momentum does not use it: set train.optimizer to adam or adamw",
         ),
-        (["diloco.grace=1"], '--set diloco.grace: requires mode "diloco", not "gradient"'),
         (
-            ["mode=diloco", "train.compression=top_k"],
-            '--set train.compression: "top_k" trains badly in mode "diloco": use "int4", and more '
-            "train.local_steps",
+            ["mode=diloco"],
+            '--set mode: there is no mode "diloco": use --consistency asp, whose workers exchange '
+            "compressed deltas while they train",
         ),
         (
             ["train.top_k_density=0.1"],

@@ -1,7 +1,9 @@
 """Local steps and gradient clipping match a step-by-step reference on every engine."""
 
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -11,22 +13,20 @@ from nodes.builtin.data.config import DataConfig
 from nodes.builtin.models import Model, ModelConfig
 from nodes.builtin.worker import compute as computes
 from nodes.builtin.worker.compute import ModelCompute
-from nodes.builtin.worker.learner import Learner
-from nodes.builtin.worker.options import (
-    DEFAULT_POSITION,
-    BatchPosition,
-    GradientClip,
-    LocalTraining,
-)
+from nodes.builtin.worker.learner import MAX_ENQUEUED_STEPS, Learner
+from nodes.builtin.worker.options import DEFAULT_POSITION, BatchPosition, GradientClip
 from paramserver.base.spans import Span
-from paramserver_kernels.device.discovery import numpy_device
+from paramserver.training.task import OptimizerStep
+from paramserver_kernels.device.discovery import devices, numpy_device
+from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
+from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.optimizer import OptimizerSpec, Update, state_count
 from paramserver_kernels.reference.engine import HostArray, NumpyEngine
 from paramserver_kernels.reference.optimizer import ReferenceOptimizer
-from tests.harness.devices import ENGINES
+from tests.harness.devices import ENGINES, as_gpu
 from tests.harness.local_steps import fresh_steps, local_steps
 
 RATE = 0.1
@@ -125,32 +125,65 @@ def test_local_steps_match_the_reference(
     weights, loss, correct = by_hand(engine, model, pairs, spec, clip)
     pulled = model.initial_weights(1)
     out = np.empty(model.size, np.float32)
-    results = {}
-    for key, mode, weighted in (
-        ("w", "diloco", False),
-        ("d", "delta", False),
-        ("n", "delta", True),
-    ):
-        local = LocalTraining(spec, local_steps=3, mode=mode, weighted=weighted)
-        learner = Learner(engine, model, 32, clip=clip, local=local)
-        # Twice from the same weights: the optimizer's state starts at zero each time.
-        for given in (pulled, None):
-            before = engine.waits
-            result = learner.local_steps(given, iter(pairs), fresh_steps(3, RATE), out)
-            assert engine.waits == before + 1
-            assert (result.sums["loss"], result.sums["accuracy"], result.examples) == (
-                loss,
-                correct,
-                81,
-            )
-            assert result.finite
-            assert np.array_equal(results.setdefault(key, out.copy()), out)
-    cpu = engine.info.type in ("cpu", "numpy")
-    if cpu:
-        np.testing.assert_array_equal(results["w"], weights)
-    np.testing.assert_allclose(results["w"], weights, atol=1e-6)
-    np.testing.assert_array_equal(results["d"], results["w"] - pulled)
-    np.testing.assert_array_equal(results["n"], results["d"] * np.float32(81))
+    learner = Learner(engine, model, 32, clip=clip, local=spec)
+    # The optimizer's state starts afresh with the first step, and lasts from one call to the next.
+    steps = fresh_steps(3, RATE)
+    for first in (3, 1):
+        learner.write_weights(0, pulled)
+        before = engine.waits
+        result = learner.local_steps(iter(pairs[:first]), steps[:first])
+        assert engine.waits == before + 1
+        if pairs[first:]:
+            result += learner.local_steps(iter(pairs[first:]), steps[first:])
+        assert result.sums == pytest.approx({"loss": loss, "accuracy": correct}, rel=1e-12)
+        assert (result.examples, result.finite) == (81, True)
+        learner.read_weights(0, out)
+        if engine.info.type in ("cpu", "numpy"):
+            np.testing.assert_array_equal(out, weights)
+        np.testing.assert_allclose(out, weights, atol=1e-6)
+
+
+def test_adamws_weight_decay_has_a_rate_of_its_own(
+    engine: Engine, digits: Dataset, model: Model
+) -> None:
+    learner = Learner(engine, model, 32, local=OptimizerSpec("adamw", weight_decay=0.5))
+    pulled = model.initial_weights(1)
+    out = np.empty_like(pulled)
+    for decay_rate in (0.5, 0.25):
+        learner.write_weights(0, pulled)
+        learner.local_steps(minibatches(digits)[:1], [OptimizerStep(0.0, None, 1, decay_rate)])
+        learner.read_weights(0, out)
+        np.testing.assert_allclose(out, (1 - 0.5 * decay_rate) * pulled, rtol=1e-6)
+
+
+@pytest.mark.parametrize(
+    "device",
+    ["numpy", *(pytest.param(as_gpu(one), marks=pytest.mark.system) for one in devices()[:1])],
+)
+def test_only_the_fragments_that_are_asked_for_are_transferred(
+    digits: Dataset, model: Model, device: DeviceInfo | str
+) -> None:
+    weights = model.initial_weights(1)
+    out = np.empty_like(weights)
+    with closing(
+        open_engine(device) if isinstance(device, str) else OpenCLEngine(device)
+    ) as engine:
+        learner = Learner(engine, model, 32, local=OptimizerSpec("momentum"))
+        learner.write_weights(0, weights)
+        with (
+            mock.patch.object(engine, "upload", wraps=engine.upload) as upload,
+            mock.patch.object(engine, "download", wraps=engine.download) as download,
+        ):
+            learner.local_steps(minibatches(digits), fresh_steps(3, 0.0))
+            weights[101:300] = 7
+            learner.write_weights(101, weights[101:300])
+            learner.read_weights(99, out[:5])
+        # Only the examples are larger than a fragment, and they come in rows.
+        copied = [call.args[1] for call in (*upload.call_args_list, *download.call_args_list)]
+        assert max(one.size for one in copied if one.ndim == 1) == 199
+        np.testing.assert_array_equal(out[:5], weights[99:104])
+        learner.read_weights(0, out)
+    np.testing.assert_array_equal(out, weights)
 
 
 @pytest.mark.parametrize(
@@ -179,32 +212,26 @@ def test_the_mean_gradient_is_clipped(
         assert not learner.gradient(None, x, y, found).finite
 
 
-def test_local_steps_report_overflow_and_too_many_minibatches(
-    digits: Dataset, model: Model
-) -> None:
-    pairs = minibatches(digits)
-    weights = model.initial_weights(1)
-    out = np.empty(model.size, np.float32)
-    learner = Learner(
-        NumpyEngine(numpy_device()), model, 32, local=LocalTraining(OptimizerSpec("sgd"), 3)
-    )
-    with np.errstate(all="ignore"):
-        assert not learner.local_steps(weights, pairs, fresh_steps(3, 1e38), out).finite
+def test_local_steps_report_overflow(digits: Dataset, model: Model) -> None:
+    learner = Learner(NumpyEngine(numpy_device()), model, 32, local=OptimizerSpec("sgd"))
+    learner.write_weights(0, model.initial_weights(1))
+    assert not learner.local_steps(minibatches(digits), fresh_steps(3, 1e38)).finite
 
 
 def test_a_long_delta_records_no_more_steps_than_a_short_one(digits: Dataset, model: Model) -> None:
-    local = LocalTraining(OptimizerSpec("sgd"), local_steps=10)
+    local = OptimizerSpec("sgd")
     one = ModelCompute(NumpyEngine(numpy_device()), model, digits, seed=1, max_batch=4, local=local)
     out = np.empty(model.size, np.float32)
     weights = model.initial_weights(1)
+    one.write_weights(0, weights)
     recordings = []
-    for count in (20, 300):
+    for count in (2 * MAX_ENQUEUED_STEPS, 300):
         pieces = [Span(at, at + 4) for at in range(0, 4 * count, 4)]
-        result = one.train_locally(weights, local_steps(0, pieces, 0.0), out)
+        result = one.train_locally(local_steps(0, pieces, 0.0))
         assert result.sums == pytest.approx(one.gradient(weights, 0, 0, 4 * count, out).sums, 1e-4)
-        one.train_locally(weights, local_steps(0, pieces, 0.0), out)
+        one.train_locally(local_steps(0, pieces, 0.0))
         recordings.append(sum(key[0] == "local" for key in one._learner._replays))
-    assert recordings == [11, 11]
+    assert recordings[0] == recordings[1]
 
 
 @pytest.mark.system  # like every test of a whole model on an OpenCL device
@@ -212,7 +239,7 @@ def test_staging_limits_do_not_change_the_result(
     digits: Dataset, model: Model, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = open_engine("auto")
-    local = LocalTraining(OptimizerSpec("momentum"), local_steps=40)
+    local = OptimizerSpec("momentum")
     pieces = [Span(at, at + 30) for at in range(0, 1200, 30)] + [Span(1200, 1200)]
     seen = []
     waits = []
@@ -222,12 +249,13 @@ def test_staging_limits_do_not_change_the_result(
         for module in ("compute", "learner"):
             monkeypatch.setattr(f"nodes.builtin.worker.{module}.MAX_ENQUEUED_STEPS", ahead)
         one = ModelCompute(engine, model, digits, seed=1, max_batch=largest, local=local)
+        one.write_weights(0, one.initial_weights(1))
         before = engine.waits
-        out = np.empty(model.size, np.float32)
-        result = one.train_locally(one.initial_weights(1), local_steps(0, pieces, RATE), out)
+        result = one.train_locally(local_steps(0, pieces, RATE))
+        waits.append(engine.waits - before)
+        one.read_weights(0, out := np.empty(model.size, np.float32))
         assert (result.examples, result.finite) == (1200, True)
         seen.append((result, out.tobytes()))
-        waits.append(engine.waits - before)
     assert seen[1:] == seen[:1] * 3
     assert waits == [1, 40, 11, 42]
     engine.close()
@@ -237,19 +265,14 @@ def test_weights_passed_with_an_empty_batch_are_used_by_later_calls(
     digits: Dataset, model: Model
 ) -> None:
     engine = NumpyEngine(numpy_device())
-    local = LocalTraining(OptimizerSpec("sgd"), local_steps=2)
     first = model.initial_weights(1)
     second = model.initial_weights(2)
     out = np.empty(model.size, np.float32)
     wanted = np.empty(model.size, np.float32)
-    one = ModelCompute(engine, model, digits, seed=1, max_batch=32, local=local)
+    one = ModelCompute(engine, model, digits, seed=1, max_batch=32)
     one.gradient(second, 0, 0, 32, wanted)
-    for empty in (
-        lambda: one.gradient(second, 0, 7, 7, out),
-        lambda: one.train_locally(second, local_steps(0, [Span(7, 7)], RATE), out),
-    ):
-        one.gradient(first, 0, 0, 32, out)
-        assert empty().examples == 0
-        assert not out.any()
-        one.gradient(None, 0, 0, 32, out)
-        np.testing.assert_array_equal(out, wanted)
+    one.gradient(first, 0, 0, 32, out)
+    assert one.gradient(second, 0, 7, 7, out).examples == 0
+    assert not out.any()
+    one.gradient(None, 0, 0, 32, out)
+    np.testing.assert_array_equal(out, wanted)

@@ -231,8 +231,7 @@ def test_a_trial_checks_every_kernel_that_training_uses(sections: dict[str, Any]
     if recipe.mode == "gradient":
         compute.gradient(weights, 0, 0, 8, np.empty_like(weights))
     else:
-        compute.train_locally(
-            weights, local_steps(0, [Span(0, 8)] * 2, 0.1), np.empty_like(weights)
-        )
+        compute.write_weights(0, weights)
+        compute.train_locally(local_steps(0, [Span(0, 8)] * 2, 0.1))
     assert trained.used
     assert trained.used <= tried.used

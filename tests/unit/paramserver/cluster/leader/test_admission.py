@@ -14,7 +14,7 @@ from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import ClusterMap, read_map
 from paramserver.cluster.map_entries import PAUSED, Member, TableStorage
 from paramserver.cluster.member_info import MemberInfo
-from paramserver.config.spec.run import DilocoSpec, TableRunSpec, WorkerScope
+from paramserver.config.spec.run import TableRunSpec, WorkerScope
 from paramserver.config.spec.table import Compression, Optimizer, TableSpec
 from tests.harness.registrations import registration
 
@@ -122,17 +122,14 @@ def test_run_that_could_not_start_alone_holds_up_no_other() -> None:
     assert list(cluster.shares) == ["small", "huge"]
 
 
-def test_views_and_rounds_need_memory() -> None:
+def test_views_need_memory() -> None:
     cluster = Cluster(1, memory=MIB)
-    rounds = {"diloco": DilocoSpec(), "local_optimizer": Optimizer()}
     plain = TableSpec(size=MIB // 4)
     compressed = TableSpec(size=MIB // 4, compression=Compression(codec="int8"))
-    for name, table, more in ("a", plain, {}), ("b", compressed, {}), ("c", plain, rounds):
-        cluster.runs[name] = TableRunSpec.model_validate(
-            {"name": name, "table": table, "examples": 1, **more}
-        )
+    for name, table in ("a", plain), ("b", compressed):
+        cluster.runs[name] = TableRunSpec(name=name, table=table, examples=1)
     cluster.settle()
-    assert [reason.split()[4] for _, reason, _ in cluster.queue] == ["3.0", "6.0", "5.0"]
+    assert [reason.split()[4] for _, reason, _ in cluster.queue] == ["3.0", "6.0"]
 
 
 @pytest.mark.parametrize(("microbatches", "needs"), [(1, "5.0"), (2, "6.0"), (8, "6.0")])

@@ -8,14 +8,13 @@ import pytest
 
 from paramserver.base import Stall
 from paramserver.base.identity import PeerId
-from paramserver.config.spec.table import Combine, Optimizer, TableSpec
+from paramserver.config.spec.table import Combine, TableSpec
 from paramserver.scheduler.machine.events import Tick
 from paramserver.scheduler.machine.instructions import Assign
 from paramserver.scheduler.machine.stragglers import record_stall, stalls, stragglers
 from paramserver.scheduler.machine.table.assignment import reassign
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
-    BestModelSaved,
     Calibrate,
     Evaluate,
     InitWeights,
@@ -23,7 +22,6 @@ from paramserver.scheduler.messages import (
     StepProgress,
     TrainRange,
 )
-from paramserver.scheduler.state.records import DeltaTiming
 from tests.harness.runs import (
     SUMS,
     A,
@@ -261,41 +259,6 @@ def test_each_abandoned_push_counts_as_repeated(highest: int, repeated: int) -> 
     run.confirm_eviction(B, highest)
     assert isinstance(request_work(run, A, 10.1), TrainRange)
     assert run.statistics.repeated_examples == repeated
-
-
-def run_with_one_delta_per_epoch() -> TableRun:
-    settings = {"local_optimizer": Optimizer(), "local_steps": 4, "validation_examples": 30}
-    run = TableRun(
-        spec("asp", microbatches=1, timeout=TIMEOUT, examples=64, epochs=3, **settings), 0.0
-    )
-    start_run(run, A, B)
-    for worker in run.workers.in_use:
-        worker.timing = DeltaTiming(step=0.1, exchange=0.1)
-    return run
-
-
-@pytest.mark.parametrize(("step_seconds", "allowed"), [(0.1, TIMEOUT), (5.0, 60.0)])
-def test_a_delta_gets_the_timeout_or_three_times_its_usual_time(
-    step_seconds: float, allowed: float
-) -> None:
-    run = run_with_one_delta_per_epoch()
-    for worker in run.workers.in_use:
-        worker.timing = DeltaTiming(step=step_seconds, exchange=0.0)
-    assert isinstance(request_work(run, A, 0.0), TrainRange)
-    assert request_work(run, B, 0.0) is None
-    assert reassign(run, allowed - 0.1) == {}
-    assert set(reassign(run, allowed + 0.1)) == {A}
-
-
-def test_workers_do_not_take_turns_at_the_only_delta_of_an_epoch() -> None:
-    run = run_with_one_delta_per_epoch()
-    complete_task(run, A, 0.0)  # the delta, after which A gets the validation
-    assert request_work(run, B, 0.0) is None
-    complete_task(run, A, 0.0)
-    assert list(run.idle) == [B, A]
-    assert run.evaluations.pending_best is not None
-    apply_event(run, BestModelSaved(run.spec.name, run.evaluations.pending_best), 0.0)
-    assert list(run.idle) == [B]
 
 
 def test_ssp_evicts_a_straggler_that_blocks_others() -> None:

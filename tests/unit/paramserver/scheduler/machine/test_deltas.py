@@ -1,8 +1,9 @@
-"""The lengths of deltas, in runs whose workers take given times on a virtual clock."""
+"""The plans of workers that push deltas, who take given times on a virtual clock."""
 
 from __future__ import annotations
 
 import heapq
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
@@ -11,208 +12,397 @@ from typing import Any
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.config.spec.run import EarlyStoppingSpec
+from paramserver.config.spec.run import MIN_LOCAL_STEPS, EarlyStoppingSpec
 from paramserver.config.spec.table import Optimizer
+from paramserver.scheduler.advice import ENOUGH_ROUNDS
 from paramserver.scheduler.machine.events import Event
-from paramserver.scheduler.machine.instructions import Assign
+from paramserver.scheduler.machine.instructions import Assign, Respond
 from paramserver.scheduler.machine.report import describe
 from paramserver.scheduler.machine.table.assignment import reassign
+from paramserver.scheduler.machine.table.controls import set_batch_size
+from paramserver.scheduler.machine.table.deltas import CYCLES_BEFORE_HINT, TIMING_LIFETIME
 from paramserver.scheduler.machine.table.run import TableRun
-from paramserver.scheduler.messages import BestModelSaved, TimeBreakdown, TrainRange, Work
-from tests.harness.runs import A, B, apply_event, report, request_work, results_for, spec, start_run
+from paramserver.scheduler.messages import (
+    AssignedRange,
+    BestModelSaved,
+    DeltaPlan,
+    DeltaProgress,
+    Leave,
+    RangeDone,
+    SetWorkerEnabled,
+    TimeBreakdown,
+    Work,
+)
+from paramserver.scheduler.serving.links import reply_to_link_report
+from tests.harness.runs import (
+    SUMS,
+    A,
+    B,
+    apply_event,
+    report,
+    request_pull,
+    request_work,
+    results_for,
+    spec,
+    start_run,
+    tick,
+)
 
-BATCH = 16
-VALIDATED = {"epoch": 50, "epochs": 40, "validation_examples": 30}
+BATCH = 24
+STEP = 0.01
+VALIDATED: dict[str, Any] = {"epoch": 50, "epochs": 10, "validation_examples": 30}
 
 
-def new_run(epoch: int = 100_000, consistency: str = "asp", **settings: Any) -> TableRun:
-    """Return a run with ``epoch`` minibatches in an epoch, by default with automatic local steps."""
-    defaults = {"local_steps": 10, "auto_local_steps": True, "epochs": 1, "test_examples": 0}
-    settings = {**defaults, "local_optimizer": Optimizer(), "examples": epoch * BATCH, **settings}
-    return TableRun(spec(consistency, microbatches=1, progress_timeout=1e9, **settings), 0.0)
+def new_run(epoch: int = 2400, consistency: str = "asp", **settings: Any) -> TableRun:
+    """Return a run with ``epoch`` minibatches in an epoch, and with automatic local steps in ASP."""
+    defaults = {
+        "local_steps": 10,
+        "auto_local_steps": consistency == "asp",
+        "local_optimizer": Optimizer(),
+        "epochs": 1,
+        "batch_size": BATCH,
+        "examples": epoch * BATCH,
+        "test_examples": 0,
+        "progress_timeout": 1e9,
+    }
+    return TableRun(spec(consistency, microbatches=1, **defaults | settings), 0.0)
+
+
+def done(*ranges: AssignedRange) -> dict[str, Any]:
+    """Return the report fields of a worker that has pushed all examples of these ranges."""
+    results = [RangeDone(number, stop, stop - start, SUMS) for number, _, start, stop in ranges]
+    return {"ranges": results}
 
 
 @dataclass
 class Workers:
-    """Trains a run to its end. A step of worker i takes ``steps[i]`` seconds, and a validation none."""
+    """Trains a run to its end. Each assignment is a cycle, and a validation takes no time.
+
+    Attributes:
+        run: The run.
+        count: The number of workers.
+        step_seconds: Returns the duration of a step, given the worker's index and the time.
+        steps: The local steps that each worker has taken.
+    """
 
     run: TableRun
-    steps: Sequence[float]
-    exchange: Callable[[float], float] = lambda now: 1.0
-    slowdown: Callable[[int, float], float] = lambda index, now: 1.0
-    lengths: dict[int, list[int]] = field(default_factory=dict)
+    count: int
+    step_seconds: Callable[[int, float], float]
+    steps: Counter[int] = field(default_factory=Counter)
     now: float = 0.0
+    _held: dict[int, list[AssignedRange]] = field(default_factory=lambda: defaultdict(list))
+    _known: Counter[int] = field(default_factory=Counter)
     _due: list[tuple[float, int, float, Work]] = field(default_factory=list)
 
     def train(self) -> Workers:
-        peers = [PeerId(str(index), 1) for index in range(len(self.steps))]
+        peers = [PeerId(str(index), 1) for index in range(self.count)]
         start_run(self.run, *peers)
         for peer in peers:
-            self.lengths[int(peer.name)] = []
-            self._apply(report(peer, wants_work=True, host=peer.name))
-            self.run.workers.active[peer].host = peer.name
+            self._apply(report(peer, wants_work=True))
         while not self.run.finished:
-            self.now, index, compute, work = heapq.heappop(self._due)
-            fields = {"seconds": TimeBreakdown(compute), **results_for(work)}
-            self._apply(report(peers[index], wants_work=True, **fields))
+            self.now, index, seconds, work = heapq.heappop(self._due)
+            if isinstance(work, DeltaPlan):
+                self._report(index, seconds, work)
+            else:
+                self._apply(report(peers[index], wants_work=True, **results_for(work)))
             if (best := self.run.evaluations.pending_best) is not None:
                 self._apply(BestModelSaved("run", best))
         assert self.run.statistics.examples == self.run.statistics.total_examples
         return self
 
-    def _apply(self, event: Event) -> None:
-        for one in apply_event(self.run, event, self.now):
+    def _report(self, index: int, seconds: float, plan: DeltaPlan) -> None:
+        """Report the oldest assignment as done, unless the worker has only just got its task."""
+        peer = PeerId(str(index), 1)
+        held = self._held[index]
+        fields = {**done(held.pop(0)), "cycles": 1} if seconds else {}
+        queued = sum(one.stop - one.start for one in held)
+        progress = DeltaProgress(self._known[index], queued, len(held) < 2, seconds or None)
+        (plan,) = self._apply(report(peer, deltas=progress, **fields))
+        if not self._accept(index, plan):
+            assert plan.drained
+            self._apply(report(peer, wants_work=True))
+            return
+        share = self.run.spec.share_of(plan.batch_size, plan.workers)
+        steps = len(range(held[0].start, held[0].stop, share))
+        self.steps[index] += steps
+        seconds = self.step_seconds(index, self.now)
+        heapq.heappush(self._due, (self.now + steps * seconds, index, seconds, plan))
+
+    def _accept(self, index: int, plan: DeltaPlan) -> bool:
+        """Take on a plan's assignments, and return True if the worker has any."""
+        self._held[index] += plan.ranges
+        self._known[index] = max([self._known[index], *(one.assignment for one in plan.ranges)])
+        return bool(self._held[index])
+
+    def _apply(self, event: Event) -> list[DeltaPlan]:
+        """Apply an event, start the tasks that it causes, and return the plans in its reply."""
+        instructions = apply_event(self.run, event, self.now)
+        for one in instructions:
             if isinstance(one, Assign):
                 index = int(one.worker.name)
-                compute = seconds = 0.0
-                if isinstance(one.work, TrainRange):
-                    count = (one.work.stop - one.work.start) // BATCH
-                    self.lengths[index].append(count)
-                    compute = count * self.steps[index] * self.slowdown(index, self.now)
-                    seconds = compute + self.exchange(self.now)
-                heapq.heappush(self._due, (self.now + seconds, index, compute, one.work))
-
-    def messages(self, kind: str) -> list[str]:
-        return [one["message"] for one in self.run.journal.notices if one["kind"] == kind]
+                if isinstance(one.work, DeltaPlan):
+                    self._accept(index, one.work)
+                heapq.heappush(self._due, (self.now, index, 0.0, one.work))
+        replies = [one.message for one in instructions if isinstance(one, Respond)]
+        return [one for one in replies if isinstance(one, DeltaPlan)]
 
 
-@pytest.mark.parametrize(("exchange", "settled"), [(30.0, 120), (0.1, 10)])
-def test_the_local_steps_settle_where_workers_wait_for_a_fifth(
-    exchange: float, settled: int
-) -> None:
-    workers = Workers(new_run(), [1] * 4, lambda now: exchange).train()
-    assert describe(workers.run, workers.now)["local_steps"] == settled
-    assert workers.lengths[0][10] == settled
-    (message,) = workers.messages("local_steps")
-    assert message.startswith(f"settled at {settled} local steps")
-    assert not workers.messages("hint")
+def train(run: TableRun, slowness: Sequence[float]) -> Workers:
+    """Train with workers whose steps take these multiples of `STEP`."""
+    return Workers(run, len(slowness), lambda index, _: STEP * slowness[index]).train()
 
 
-def test_the_local_steps_follow_a_link_that_gets_faster() -> None:
-    workers = Workers(new_run(), [1] * 4, lambda now: 100 if now < 10_000 else 5).train()
-    assert [message.split()[2] for message in workers.messages("local_steps")] == ["400", "20"]
+def first_plan(run: TableRun, who: PeerId, now: float = 0.0) -> DeltaPlan:
+    plan = request_work(run, who, now)
+    assert isinstance(plan, DeltaPlan)
+    return plan
+
+
+def started(**settings: Any) -> tuple[TableRun, AssignedRange]:
+    """Return a run of `A` and `B`, and the first assignment of `A`."""
+    run = new_run(**settings)
+    start_run(run, A, B)
+    (first,) = first_plan(run, A).ranges
+    return run, first
+
+
+def ask(
+    run: TableRun,
+    known: AssignedRange,
+    now: float = 0.0,
+    *,
+    who: PeerId = A,
+    step: float | None = STEP,
+    wants_more: bool = True,
+    **fields: Any,
+) -> DeltaPlan:
+    """Return the reply to a worker that has trained all its assignments, up to the ``known`` one."""
+    progress = DeltaProgress(known.assignment, 0, wants_more, step)
+    instructions = apply_event(run, report(who, deltas=progress, **fields), now)
+    (reply,) = [one.message for one in instructions if isinstance(one, Respond)]
+    assert isinstance(reply, DeltaPlan)
+    return reply
+
+
+def test_a_worker_gets_one_share_until_its_speed_is_known() -> None:
+    run, first = started()
+    other = first_plan(run, B)
+    assert (first.start, first.stop, other.ranges[0].stop) == (0, BATCH // 2, BATCH)
+    assert (other.batch_size, other.workers, other.rank) == (BATCH, 2, 1)
+    (second,) = ask(run, first).ranges
+    assert second.stop - second.start > BATCH
+    assert not ask(run, second, wants_more=False).ranges
+
+
+def test_an_assignment_in_a_lost_reply_is_sent_again_and_nothing_more() -> None:
+    run, first = started()
+    lost = ask(run, first).ranges
+    assert len(lost) == 1
+    assert ask(run, first).ranges == lost
+    assert ask(run, first, **done(first)).ranges == lost
+
+
+def test_a_worker_that_abandons_its_task_gets_the_unreported_examples_again() -> None:
+    run, first = started()
+    (second,) = ask(run, first).ranges
+    half = second._replace(stop=second.start + BATCH)
+    ask(run, second, wants_more=False, **done(first, half))
+    assert first_plan(run, A).ranges == [second._replace(start=half.stop)]
 
 
 @pytest.mark.parametrize(
     ("settings", "most"),
     [
-        ({"epoch": 4800}, 50),
-        ({"epoch": 30, "epochs": 1000}, 30),
-        (VALIDATED | {"epoch": 80, "epochs": 100}, 20),
+        ({"epoch": 50 * ENOUGH_ROUNDS}, 50),
+        ({"epoch": 5 * ENOUGH_ROUNDS, "epochs": 10}, 50),
+        ({"epoch": 3}, MIN_LOCAL_STEPS),
+        ({"early_stopping": EarlyStoppingSpec(max_seconds=30.5 * ENOUGH_ROUNDS * STEP)}, 30),
+        ({"auto_local_steps": False, "local_steps": 700}, 700),
     ],
-    ids=["24 deltas each", "an epoch", "a validated epoch"],
+    ids=["an epoch", "ten epochs", "a short run", "a time limit", "the user's number"],
 )
-def test_a_run_that_is_too_short_for_its_link_says_so_once(
-    settings: dict[str, Any], most: int
-) -> None:
-    workers = Workers(new_run(**settings), [1] * 4, lambda now: 100).train()
-    assert workers.run.tuner.steps == most
-    (hint,) = workers.messages("hint")
-    assert "train.compression=int8, or one host" in hint
+def test_the_longest_cycle_leaves_enough_of_them(settings: dict[str, Any], most: int) -> None:
+    run, first = started(**settings)
+    assert ask(run, first).max_steps == most
 
 
-def test_a_time_limit_bounds_the_local_steps() -> None:
-    run = new_run(epoch=40_000, early_stopping=EarlyStoppingSpec(max_seconds=2400))
-    with pytest.raises(AssertionError):  # it stops before the last example
-        Workers(run, [1] * 4, lambda now: 100).train()
-    assert run.tuner.steps == 100
-
-
-@pytest.mark.parametrize(("consistency", "remedy"), [("asp", "auto"), ("ssp", "40")])
-def test_a_number_that_the_user_has_set_never_changes(consistency: str, remedy: str) -> None:
-    run = new_run(1000, consistency, auto_local_steps=False)
-    workers = Workers(run, [1, 1.1, 0.9, 1], lambda now: 100).train()
-    assert {count for counts in workers.lengths.values() for count in counts} == {10}
-    assert not workers.messages("local_steps")
-    assert f"--local-steps {remedy}" in workers.messages("hint")[0]
-
-
-def test_a_checkpoint_keeps_the_settled_number() -> None:
-    workers = Workers(new_run(), [1] * 4, lambda now: 30).train()
-    resumed = new_run(epochs=2, resumed=True)
-    resumed.restore(workers.run.progress(workers.now), workers.run.statistics.steps, 0.0)
-    assert resumed.tuner.steps == 120
-
-
-@pytest.mark.parametrize("is_auto", [True, False])
-@pytest.mark.parametrize("settings", [VALIDATED, {"epoch": 3000}], ids=["validations", "the end"])
+@pytest.mark.parametrize("settings", [VALIDATED, {"epoch": 500}], ids=["validations", "the end"])
 @pytest.mark.parametrize("slow", [3, 20])
-def test_a_slow_worker_holds_up_no_barrier(
-    settings: dict[str, Any], slow: int, *, is_auto: bool
-) -> None:
-    without, with_it = (
-        Workers(new_run(**settings, auto_local_steps=is_auto), steps).train().now
-        for steps in ([1, 1, 1], [1, 1, 1, slow])
-    )
-    assert with_it < 1.08 * without
+def test_a_slow_worker_holds_up_no_barrier(settings: dict[str, Any], slow: int) -> None:
+    ideal = 4 * 500 * STEP / 3  # for the three fast workers, whose shares are quarters too
+    assert train(new_run(**settings), [1, 1, 1, slow]).now < 1.08 * ideal
 
 
-@pytest.mark.parametrize("seed", range(20))
+def test_equal_workers_take_as_many_steps_as_bsp_and_reach_a_barrier_together() -> None:
+    workers = train(new_run(**VALIDATED), [1] * 4)
+    assert workers.steps.total() == 4 * 500
+    assert workers.now < 1.05 * 500 * STEP
+
+
+@pytest.mark.parametrize("seed", range(10))
 def test_somebody_trains_however_the_workers_times_vary(seed: int) -> None:
-    """A worker that was withheld must be offered a delta again when the fastest becomes slow."""
+    """A worker that was withheld must be offered examples again when the fastest becomes slow."""
     rng = Random(seed)
-    run = new_run(**VALIDATED | {"epochs": 10})
-    Workers(
-        run, [1, 4], lambda now: rng.choice((1, 1, 40)), lambda *_: rng.choice((1, 1, 20))
-    ).train()
+    run = new_run(**VALIDATED | {"epochs": 3})
+    Workers(run, 2, lambda index, _: STEP * (1 + 3 * index) * rng.choice((1, 1, 20))).train()
 
 
-def test_equal_workers_share_a_short_epoch_in_one_round() -> None:
-    workers = Workers(new_run(**VALIDATED), [1] * 4).train()
-    assert sorted(counts[-1] for counts in workers.lengths.values()) == [11, 13, 13, 13]
+def test_a_slow_worker_is_withheld_until_its_timing_expires() -> None:
+    run, first = started(epoch=10)
+    ask(run, first_plan(run, B).ranges[0], who=B, wants_more=False)
+    plan = ask(run, first, step=1.0)
+    assert (plan.ranges, plan.drained) == ([], True)
+    apply_event(run, report(A, **done(first)), 0.0)
+    assert request_work(run, A, TIMING_LIFETIME - 0.1) is None
+    (retry,) = first_plan(run, A, TIMING_LIFETIME + 0.1).ranges
+    assert retry.stop - retry.start == BATCH // 2
 
 
 def test_a_worker_that_was_slow_for_a_moment_gets_its_share_again() -> None:
-    def slowdown(index: int, now: float) -> float:
-        return 30 if index == 0 and now < 50 else 1
+    def step_seconds(index: int, now: float) -> float:
+        return STEP * (100 if index == 0 and now < STEP else 1)
 
-    workers = Workers(new_run(**VALIDATED | {"epochs": 60}), [1] * 4, slowdown=slowdown).train()
-    assert sum(workers.lengths[0]) > 300
-
-
-def test_a_long_delta_is_not_mistaken_for_a_hang_and_is_divided_when_it_is_requeued() -> None:
-    run = new_run(timeout=1.0, auto_local_steps=False)
-    start_run(run, A, B)
-    work = request_work(run, A, 0.0)
-    apply_event(run, report(A, seconds=TimeBreakdown(10.0), **results_for(work)), 11.0)
-    run.tuner.steps = 1000
-    long = request_work(run, A, 11.0)
-    assert isinstance(long, TrainRange)
-    assert (long.local_steps, long.workers) == (1000, 2)
-    assert reassign(run, 1500.0) == {}
-    assert set(reassign(run, 10_000.0)) == {A}
-    run.confirm_eviction(A, 1)
-    assert run.statistics.repeated_examples == 1000 * BATCH
-    first = request_work(run, B, 10_000.0)
-    assert isinstance(first, TrainRange)
-    assert (first.start, first.stop) == (long.start, long.start + 10 * BATCH)
+    workers = Workers(new_run(**VALIDATED | {"epochs": 40}), 4, step_seconds).train()
+    assert workers.steps[0] > 500
 
 
-def test_the_status_has_the_rate_that_a_worker_has_used() -> None:
-    run = new_run()
-    start_run(run, A)
-    apply_event(run, report(A, learning_rate=0.25, **results_for(request_work(run, A, 0.0))), 1.0)
-    assert describe(run, 1.0)["learning_rate"] == 0.25
+@pytest.mark.parametrize("reason", ["stopped", "disabled"])
+def test_a_worker_that_must_stop_finishes_what_it_holds(reason: str) -> None:
+    run, first = started(early_stopping=EarlyStoppingSpec(max_seconds=1.0))
+    (second,) = ask(run, first).ranges
+    now = 2.0 if reason == "stopped" else 0.0
+    if reason == "disabled":
+        apply_event(run, SetWorkerEnabled("run", A.name, enabled=False), now)
+    plan = ask(run, second, now, **done(first))
+    assert (plan.ranges, plan.drained, run.finished) == ([], True, False)
+    apply_event(run, report(A, **done(second)), now)
+    assert run.statistics.examples == second.stop
+    assert not isinstance(request_work(run, A, now), DeltaPlan)
+    assert run.finished == (reason == "stopped")
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+def test_a_lost_workers_examples_are_divided_and_count_as_repeated(*, has_left: bool) -> None:
+    run, first = started(timeout=10.0)
+    (second,) = ask(run, first).ranges
+    (third,) = ask(run, second, **done(first)).ranges
+    if has_left:
+        apply_event(run, Leave("run", *A), 0.0)
+    assert (A in tick(run, 9.0)) != has_left
+    run.confirm_eviction(A, 5)
+    assert run.statistics.repeated_examples == (0 if has_left else third.stop - second.start)
+    (retry,) = first_plan(run, PeerId("c", 1), 9.0).ranges
+    assert retry.start in (second.start, third.start)
+    assert retry.stop - retry.start <= BATCH
+    requeued = sum(len(span) for _, span in run.ranges.queue.requeued)
+    assert requeued + retry.stop - retry.start == third.stop - second.start
+
+
+def test_examples_that_were_assigned_at_a_checkpoint_count_as_repeated_on_resume() -> None:
+    run, first = started()
+    (second,) = ask(run, first).ranges
+    resumed = TableRun(run.spec, 0.0)
+    resumed.restore(run.progress(0.0), 1000, 0.0)
+    assert run.statistics.repeated_examples == 0
+    assert resumed.statistics.repeated_examples == second.stop
+
+
+def test_a_worker_is_a_straggler_only_if_it_has_stopped_taking_steps() -> None:
+    run, first = started(timeout=10.0, examples=1)
+    assert request_work(run, B, 0.0) is None
+    for now in range(5, 50, 5):
+        ask(run, first, now)
+        assert reassign(run, now + 4) == {}
+    ask(run, first, 50.0, step=None)
+    assert set(reassign(run, 65.0)) == {A}
+
+
+def test_the_staleness_bound_counts_cycles_and_not_assignments() -> None:
+    run, first = started(consistency="ssp", staleness=1)
+    (slow,) = first_plan(run, B).ranges
+    assert ask(run, first, cycles=2).step == 2
+    assert request_pull(run, A, 2, 0.0) is None
+    (later,) = ask(run, slow, who=B).ranges
+    ask(run, later, who=B, **done(slow))
+    assert request_pull(run, A, 2, 0.0) is None
+    ask(run, later, who=B, cycles=1)
+    assert request_pull(run, A, 2, 0.0) == 1
+    assert (run.statistics.steps, run.statistics.max_lead) == (3, 1)
+
+
+def test_a_repeated_report_counts_its_cycles_once() -> None:
+    run, first = started()
+    assert [ask(run, first, cycles=2, number=1 << 40).step for _ in range(2)] == [2, 2]
+
+
+@pytest.mark.parametrize("size", [BATCH // 2, 5 * BATCH])
+@pytest.mark.parametrize("when", ["live", "on resume", "live, and back on resume"])
+def test_the_schedule_keeps_its_place_when_the_batch_size_changes(size: int, when: str) -> None:
+    run, first = started()
+    (second,) = ask(run, first).ranges
+    apply_event(run, report(A, **done(first, second)), 0.0)
+    if "live" in when:
+        set_batch_size(run, size, 0.0)
+    if "resume" in when:
+        saved = run.progress(0.0)
+        size = BATCH if "live" in when else size
+        run = new_run(batch_size=size, resumed=True)
+        run.restore(saved, 0, 0.0)
+        run.start_training(0.0)
+    plan = first_plan(run, A)
+    assert (plan.batch_size, plan.ranges[0].start) == (size, second.stop)
+    place = run.spec.minibatch_at(0, second.stop, size) + plan.schedule_offset
+    assert place == second.stop // BATCH > 0
+
+
+def test_the_status_has_the_rate_and_the_steps_that_a_worker_has_used() -> None:
+    run, first = started()
+    ask(run, first, 1.0, learning_rate=0.25, cycles=1, cycle_steps=7, **done(first))
+    status = describe(run, 1.0)
+    assert (status["learning_rate"], status["local_steps"]) == (0.25, 7)
 
 
 @pytest.mark.parametrize(
-    ("settings", "advice"),
+    ("settings", "compute", "shorter_by", "remedy"),
     [
-        ({"workers": 3}, None),
-        ({"workers": 4}, "--epochs 6;"),
-        ({"workers": 8}, "--epochs 12;"),
-        ({"workers": 8, "tuned_for_workers": 8}, None),
-        ({"workers": 8, "tuned_for_workers": 4}, "--epochs 6;"),
-        ({"workers": 8, "epoch": 30, "validation_examples": 1}, None),
-        (
-            {"workers": 4, "local_optimizer": Optimizer(learning_rate=((0, 0.5), (900, 0.1)))},
-            "--epochs 6 --set 'train.learning_rate=[[0,0.5],[1800,0.1]]'",
-        ),
+        ({}, 0.1, 0, "--set train.compression=int2, or one host"),
+        ({"auto_local_steps": False}, 0.1, 0, "--local-steps auto"),
+        ({"consistency": "ssp"}, 0.1, 0, "--local-steps 40"),
+        ({}, 0.9, 0, None),
+        ({}, 0.1, 1, None),
     ],
 )
-def test_a_run_with_too_few_epochs_for_its_workers_warns_at_its_start(
-    settings: dict[str, Any], advice: str | None
+def test_workers_that_mostly_wait_despite_their_longest_cycles_get_one_hint(
+    settings: dict[str, Any], compute: float, shorter_by: int, remedy: str | None
 ) -> None:
-    hints = Workers(new_run(epochs=3, **settings), []).messages("hint")
-    assert [advice in hint for hint in hints if advice] == [True] * len(hints)
-    assert len(hints) == (advice is not None)
+    run, first = started(**settings)
+    run.workers.active[B].host = "other"
+    fields: dict[str, Any] = {
+        "cycles": 1,
+        "cycle_steps": ask(run, first).max_steps - shorter_by,
+        "seconds": TimeBreakdown(compute, network=1 - compute),
+    }
+    counts = []
+    for _ in range(4):
+        hints = [one["message"] for one in run.journal.notices if one["kind"] == "hint"]
+        counts.append(len(hints))
+        for _ in range(CYCLES_BEFORE_HINT):
+            ask(run, first, **fields)
+    assert counts == ([0, 0, 1, 1] if remedy else [0] * 4)
+    assert remedy is None or remedy in hints[0]
+
+
+def test_links_are_not_probed_while_workers_stream_deltas() -> None:
+    assert reply_to_link_report(new_run(), "host").saves_traffic
+    assert not reply_to_link_report(TableRun(spec(), 0.0), "host").saves_traffic
+
+
+def test_best_model_is_read_from_primaries_that_have_all_reported_pushes() -> None:
+    run, first = started(epoch=1, epochs=2, validation_examples=30)
+    apply_event(run, report(A, chain_version=7, **done(first)), 0.0)
+    while (work := request_work(run, A, 0.0)) is not None:
+        fields = done(*work.ranges) if isinstance(work, DeltaPlan) else results_for(work)
+        apply_event(run, report(A, **fields), 0.0)
+    best = run.details().save_best
+    assert best is not None
+    assert best.chain_version == 7

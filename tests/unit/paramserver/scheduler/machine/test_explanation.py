@@ -27,6 +27,8 @@ from paramserver.training import Result
 from tests.harness.runs import spec
 from tests.unit.paramserver.scheduler.machine.test_spare_review import slow_third, started, train
 
+RECIPE = {"script": False, "elastic_microbatches": True}
+
 
 def explain(
     *,
@@ -77,12 +79,12 @@ def test_largest_part_of_a_step_is_named(run: dict[str, Any], limit: str, words:
     ("run", "setting", "speedup"),
     [
         ({"mbit": 200}, "--set train.compression=int8", 0.9 / 0.62),
-        ({"mbit": 20, "in_use": "a"}, "--local-steps auto", 2 * 0.8),
+        ({"mbit": 20, "in_use": "a"}, "--local-steps auto", 2.0),
         ({"mbit": 20, "in_use": "a", "steps": 480}, "--local-steps auto", 1 / (0.5 + 4 / 20)),
         (
-            {"mbit": 20, "in_use": "a", "steps": 2400, "script": False},
-            "--set mode=diloco --local-steps 50",
-            2 / 1.08,
+            {"mbit": 20, "in_use": "a", "steps": 2400, **RECIPE},
+            "--consistency asp",
+            1 / (0.5 + 4 / 100),
         ),
         ({"fixed": 0.5}, "a batch of 200 in the script", 2 / 1.5),
         ({"fixed": 0.5, "script": False, "steps": 400}, "--batch-size 200", 2 / 1.5),
@@ -103,11 +105,11 @@ def test_one_setting_is_advised(run: dict[str, Any], setting: str, speedup: floa
     [
         {},
         {"mbit": 20, "in_use": "a", "steps": 100},
-        {"mbit": 20, "in_use": "a", "script": False, "follows": True},
+        {"mbit": 20, "in_use": "a", "follows": True, **RECIPE},
         {"mbit": 200, "script": False, "task": "linear"},
         {"fixed": 50},
     ],
-    ids=["scales", "too short for DiLoCo", "refuses DiLoCo", "custom task", "about to switch"],
+    ids=["scales", "too short for local steps", "refuses ASP", "custom task", "about to switch"],
 )
 def test_nothing_is_advised_that_would_not_help_or_not_work(run: dict[str, Any]) -> None:
     assert explain(**run)["advice"] is None
@@ -125,7 +127,7 @@ def test_estimate_for_local_steps_leaves_out_a_worker_without_a_share() -> None:
     advice = explain_speed(Situation(model, alone, limits), [timed], alternatives)["advice"]
     assert advice is not None
     assert (
-        "1.6 times the examples/s, on 2 workers; local steps learn somewhat less"
+        "2.0 times the examples/s, on 2 workers; local steps learn somewhat less"
         in advice["message"]
     )
 

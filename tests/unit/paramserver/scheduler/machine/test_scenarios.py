@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 37, "7630d0a6fe17348960dcdad2b3f9554bae0165bdef0079ad2d08c590aebe156b"
+STATES = 40, "c3d15998b4dba148375b14aa2af755e6592876e5b62cd7d84861db3795ef1f2f"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 

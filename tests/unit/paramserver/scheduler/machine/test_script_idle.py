@@ -9,8 +9,8 @@ from paramserver.config import ScriptRunSpec
 from paramserver.scheduler.machine.report import describe
 from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.messages import (
+    LocalStepsReport,
     MemberProgress,
-    RoundReport,
     ScriptRecord,
     SetSafeguard,
     SetWorkerEnabled,
@@ -35,7 +35,7 @@ class Workers:
         self.seconds = seconds
         self.now = 0.0
         self.step = 0
-        self.rounds = RoundReport(10)
+        self.report = LocalStepsReport(10)
 
     def train(self, seconds: int) -> None:
         """Report a step in each second."""
@@ -60,7 +60,7 @@ class Workers:
             published_at="prepare",
             readiness="step",
             switch=plan.switch.number if plan and plan.switch else 0,
-            rounds=self.rounds,
+            local_steps=self.report,
         )
         apply_event(self.run, report(peer, member=progress, host=name), self.now)
 
@@ -146,8 +146,13 @@ def test_disabled_worker_is_a_spare_until_it_is_enabled() -> None:
 
 def test_settled_length_is_announced_once_and_shown() -> None:
     workers = Workers({"a": 1.0, "b": 1.0})
-    for rounds in (RoundReport(10), RoundReport(120, 0.8), RoundReport(10), RoundReport(130, 0.8)):
-        workers.rounds = rounds
+    for sent in (
+        LocalStepsReport(10),
+        LocalStepsReport(120, 0.8),
+        LocalStepsReport(10),
+        LocalStepsReport(130, 0.8),
+    ):
+        workers.report = sent
         workers.train(3)
     assert [one for one in workers.messages if "settled" in one] == [
         "settled at 120 local steps; workers compute for 80% of their time"

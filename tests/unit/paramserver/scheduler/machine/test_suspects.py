@@ -15,11 +15,19 @@ from paramserver.scheduler.dispatch.outliers import delta_excess, is_outlier, wi
 from paramserver.scheduler.machine.events import Event, Tick
 from paramserver.scheduler.machine.instructions import Assign
 from paramserver.scheduler.machine.table.run import TableRun
-from paramserver.scheduler.messages import DeltaNorm, TimeBreakdown, TrainRange
-from tests.harness.runs import apply_event, report, results_for, start_run
-from tests.unit.paramserver.scheduler.machine.test_deltas import BATCH, new_run
+from paramserver.scheduler.messages import AssignedRange, DeltaNorm, DeltaPlan
+from tests.harness.runs import A, B, apply_event, report, start_run
+from tests.unit.paramserver.scheduler.machine.test_deltas import (
+    BATCH,
+    STEP,
+    ask,
+    done,
+    first_plan,
+    new_run,
+    started,
+)
 
-StepNorm = Callable[[int, TrainRange], float]
+StepNorm = Callable[[int, AssignedRange], float]
 """Returns the norm of one local step, given the worker's index and its assignment."""
 
 
@@ -31,7 +39,7 @@ class Workers:
     step_norm: StepNorm
     run: TableRun = field(default_factory=lambda: new_run(epoch=400))
     pushed: list[float] = field(default_factory=list)
-    _due: list[tuple[float, int, TrainRange]] = field(default_factory=list)
+    _due: list[tuple[float, int, DeltaPlan]] = field(default_factory=list)
     _now: float = 0.0
 
     def train(self) -> Workers:
@@ -40,25 +48,28 @@ class Workers:
         for peer in peers:
             self._apply(report(peer, wants_work=True))
         while not self.run.finished:
-            self._now, index, work = heapq.heappop(self._due)
-            self._apply(report(peers[index], wants_work=True, **self._outcome(index, work)))
+            self._now, index, plan = heapq.heappop(self._due)
+            self.run.workers.active[peers[index]].step_seconds = STEP
+            self._apply(report(peers[index], wants_work=True, **self._outcome(index, plan)))
         return self
 
-    def _outcome(self, index: int, work: TrainRange) -> dict[str, Any]:
-        is_trial = not work.histories and work.workers > 1
-        steps = 1 if is_trial else (work.stop - work.start) // BATCH
+    def _outcome(self, index: int, plan: DeltaPlan) -> dict[str, Any]:
+        (work,) = plan.ranges
+        is_trial = not plan.histories and plan.workers > 1
+        share = self.run.spec.share_of(BATCH, plan.workers)
+        steps = 1 if is_trial else len(range(work.start, work.stop, share))
         size = self.step_norm(index, work)
-        norm = DeltaNorm(size * steps**0.75, steps, steps * BATCH, 0.1, 0)
-        if is_outlier(delta_excess(norm, work.histories)):
+        norm = DeltaNorm(size * steps**0.75, steps, steps * share, 0.1, 0)
+        if is_outlier(delta_excess(norm, plan.histories)):
             return {"norm": norm, "outlier": "its delta on a GPU was huge"}
         if is_trial:
             return {"norm": norm}
         self.pushed.append(size)
-        return {"norm": norm, "seconds": TimeBreakdown(0.01), **results_for(work)}
+        return {"norm": norm, **done(work)}
 
     def _apply(self, event: Event) -> None:
         for one in apply_event(self.run, event, self._now):
-            if isinstance(one, Assign) and isinstance(one.work, TrainRange):
+            if isinstance(one, Assign) and isinstance(one.work, DeltaPlan):
                 index = int(one.worker.name)
                 heapq.heappush(self._due, (self._now + 0.01 * (2 + index), index, one.work))
 
@@ -84,7 +95,7 @@ def test_no_delta_of_a_faulty_worker_is_applied_and_it_is_quarantined(
 @pytest.mark.parametrize("count", [2, 4, 12])
 @pytest.mark.parametrize("last", [200, 400], ids=["one minibatch", "all later ones"])
 def test_examples_that_are_large_for_every_worker_are_applied(count: int, last: int) -> None:
-    def step_norm(_: int, work: TrainRange) -> float:
+    def step_norm(_: int, work: AssignedRange) -> float:
         return 1e3 if work.start <= last * BATCH and work.stop > 200 * BATCH else 1.0
 
     workers = Workers(count, step_norm).train()
@@ -112,6 +123,20 @@ def test_a_suspect_that_is_left_alone_does_not_wait_for_good() -> None:
     run.evict(other, "it has died", 0.0)
     apply_event(run, Tick(), 0.0)
     assert suspect in run.workers.banned
+
+
+def test_a_suspect_is_convicted_only_when_all_its_assignments_have_been_checked() -> None:
+    run, first = started()
+    (second,) = ask(run, first).ranges
+    huge = USUAL._replace(norm=1e3)
+    apply_event(run, report(A, wants_work=True, norm=huge, outlier="it was huge"), 0.0)
+    run.workers.active[B].step_seconds = 2 * STEP
+    checked = 0
+    while A not in run.workers.banned:
+        (work,) = first_plan(run, B).ranges
+        apply_event(run, report(B, norm=USUAL, **done(work)), 0.0)
+        checked += work.stop - work.start
+    assert checked == second.stop
 
 
 def test_a_worker_that_waits_after_its_trial_is_outside_the_staleness_bound() -> None:

@@ -13,7 +13,7 @@ from paramserver.shard.compression import shadows as shadows
 from paramserver.shard.compression.shadows import NO_SHADOW, SliceShadows
 from paramserver.shard.compression.slices import ErrorFeedback, SliceCodec
 
-CODECS = ["bf16", "int8", "int4", "top_k"]
+CODECS = ["bf16", "int8", "int4", "int2", "top_k"]
 
 
 def codec_of(name: Any, size: int, **table: Any) -> SliceCodec:
@@ -28,18 +28,24 @@ def round_trip(codec: SliceCodec, values: Any) -> Any:
 
 @pytest.mark.parametrize(
     ("name", "ratio", "error"),
-    [("bf16", 2, 1 / 256), ("int8", 3.95, 1 / 128), ("int4", 7.5, 1 / 8)],
+    [("bf16", 2, 1 / 256), ("int8", 3.95, 1 / 128), ("int4", 7.5, 1 / 8), ("int2", 14, 1 / 2)],
 )
 def test_size_and_rounding_error(
     name: str, ratio: float, error: float, rng: np.random.Generator
 ) -> None:
     assert codec_of(name, 100_000).sizes[0] <= 400_000 / ratio
+    mean = 0.33 if name == "int2" else 0.3  # int2 clips a quarter of uniform values
     for size in 1, 63, 257, 5001:
-        for scale in 0, 1e-20, 1, 3e38:
+        for scale in 0, 1e-20, 1, 1.6e38 if name == "int2" else 3e38:
             values = (rng.uniform(-1, 1, size) * scale).astype(np.float32)
             errors = np.abs(round_trip(codec_of(name, size), values) - values.astype(float))
             assert errors.max() <= 1.001 * error * np.abs(values).max()
-            assert errors.mean() <= 0.3 * error * np.abs(values).max() or size < 5000
+            assert errors.mean() <= mean * error * np.abs(values).max() or size < 5000
+
+
+def test_int2_clips_the_largest_values() -> None:
+    decoded = round_trip(codec_of("int2", 3), np.array([3e38, -2e38, 0], np.float32))
+    assert decoded == pytest.approx([1.7e38, -0.85e38, 0], rel=0.01)
 
 
 def test_bfloat16_rounds_ties_to_even() -> None:
@@ -68,7 +74,7 @@ def test_state_is_exact_and_feedback_loses_nothing(name: str, rng: np.random.Gen
         sent = codec.decode(indices, np.asarray(feedback.encode(gradient).of(indices)))
         assert (sent[-1100:] == gradient[-1100:]).all()
         total += sent
-    assert np.abs(total - 400 * gradient).max() < (20 if name == "top_k" else 0.2)
+    assert np.abs(total - 400 * gradient).max() < {"top_k": 20, "int2": 0.5}.get(name, 0.2)
 
 
 def test_feedback_keeps_its_residual_through_a_push_without_feedback() -> None:

@@ -8,7 +8,7 @@ from paramserver.errors import BadMessage
 from paramserver.shard.reducer.payloads import compress, compress_total, decompress, payload_size
 from paramserver_kernels.codec import Codec, CodecName
 
-CODECS = pytest.mark.parametrize("name", ["bf16", "int8", "int4", "top_k"])
+CODECS = pytest.mark.parametrize("name", ["bf16", "int8", "int4", "int2", "top_k"])
 
 
 def decoded(name: CodecName, payload: np.ndarray, size: int) -> Floats:

@@ -98,8 +98,15 @@ async def test_a_burst_of_pushes_is_not_held_decoded(
 
 def test_tables_share_half_of_the_free_memory() -> None:
     store = SliceStore(RowMemory(limit=4 * SPEC.size * 20))
-    for name, spec in ("a", SPEC), ("b", SPEC), ("plain", TableSpec(size=SPEC.size)):
+    for name, spec in (
+        ("a", SPEC),
+        ("b", SPEC),
+        ("idle", SPEC),
+        ("plain", TableSpec(size=SPEC.size)),
+    ):
         store.assign(name, spec, 0, REFS)
+    for name in "a", "b":  # as after a compressed pull
+        store.tables[name].has_shadows = True
     store.memory.dense = 4 * SPEC.size * 8
     assert compressed.extra_copies(store) == 3
     store.memory.dense *= 3

@@ -1,16 +1,15 @@
-"""The rule for deltas: a slice's divisor, and a worker's look-ahead and learning rate."""
+"""The rule for deltas: a slice's divisor, and a worker's learning rate."""
 
 from __future__ import annotations
 
 from collections import Counter
-from typing import Any
 
 import numpy as np
 import pytest
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
-from paramserver.shard.dense.deltas import LookAhead, rate_factor, warmup_steps
+from paramserver.shard.dense.deltas import rate_factor
 from tests.harness.shard import SIZE, A, B, FakeShard
 
 
@@ -55,6 +54,15 @@ def test_a_first_delta_counts_from_its_pull() -> None:
     assert (weights(shard) == -5.5).all()
 
 
+@pytest.mark.parametrize(("length", "divisor"), [(25, 4), (5, 16), (1, 76)])
+def test_a_long_delta_may_miss_more_pushes(length: int, divisor: int) -> None:
+    shard = FakeShard()
+    for sequence in range(75):
+        shard.finish(shard.push(A, sequence, 0.0, is_delta=True, workers=4))
+    shard.finish(shard.push(B, 0, 1.0, is_delta=True, workers=4, length=length))
+    assert weights(shard) == pytest.approx(-1 / divisor)
+
+
 def test_a_retried_delta_counts_once_and_each_slice_counts_for_itself() -> None:
     shard = FakeShard()
     shard.finish(shard.push(B, 0, 1.0, is_delta=True))
@@ -74,16 +82,16 @@ def test_state_moves_toward_the_pushed_values_and_never_past_them() -> None:
     assert weights(shard).tolist() == [-8] * (SIZE - 100) + [2] * 100
 
 
-def moved_by(shard: FakeShard, name: str, pulled: int, pace: int = 0) -> float:
+def moved_by(shard: FakeShard, name: str, pulled: int, workers: int = 0) -> float:
     """Return how far the first delta of a new handle moves the weights."""
     before = weights(shard)[0]
-    shard.finish(shard.push(PeerId(name, 1), 0, 1.0, is_delta=True, pulled=pulled, pace=pace))
+    shard.finish(shard.push(PeerId(name, 1), 0, 1.0, is_delta=True, pulled=pulled, workers=workers))
     return float(before - weights(shard)[0])
 
 
-def test_the_pace_is_a_floor() -> None:
+def test_the_number_of_workers_is_a_floor() -> None:
     shard = FakeShard()
-    moves = [moved_by(shard, name, 0, pace=4) for name in "abcde"]
+    moves = [moved_by(shard, name, 0, workers=4) for name in "abcde"]
     assert moves == pytest.approx([1 / 4] * 4 + [1 / 5])
 
 
@@ -103,50 +111,6 @@ def test_a_straggler_does_not_slow_down_the_new_handles_that_follow() -> None:
     assert moves == pytest.approx([0.5] * 4 + [1])
 
 
-def push_after_steps(
-    look_ahead: LookAhead, pulled: list[float], version: int, trainable: Any = None
-) -> tuple[list[float], list[float]]:
-    """Return where a worker starts, and what it pushes if its steps subtract 1 from each element."""
-    weights = np.array(pulled, np.float32)
-    start = look_ahead.start(weights, [version], 8, trainable).tolist()
-    delta = -np.ones_like(weights)
-    look_ahead.finish(weights, delta)
-    return start, delta.tolist()
-
-
-def test_a_worker_starts_ahead_of_its_pull_but_not_with_its_running_statistics() -> None:
-    look_ahead = LookAhead(3, state=1)
-    assert push_after_steps(look_ahead, [0, 0, 9], 0) == ([0, 0, 9], [-1, -1, 8])
-    assert look_ahead.pace == 8
-    assert push_after_steps(look_ahead, [8, -8, 2], 4) == ([11, -11, 2], [2, -4, 1])
-    assert look_ahead.pace == 4
-    assert push_after_steps(look_ahead, [12, -8, 5], 6) == ([13, -8, 5], [0, -1, 4])
-    assert push_after_steps(look_ahead, [20, 0, 5], 7) == ([20, 0, 5], [-1, -1, 4]), "it is alone"
-
-
-def test_frozen_weights_are_not_extrapolated() -> None:
-    look_ahead = LookAhead(4, state=0)
-    push_after_steps(look_ahead, [0, 0, 0, 0], 0)
-    assert push_after_steps(look_ahead, [4, 4, 4, 4], 2, [(3, 4), (1, 2)])[0] == [4, 5, 4, 5]
-
-
-@pytest.mark.parametrize("has_failed", [False, True])
-def test_the_previous_pull_is_forgotten_on_request_and_after_a_failure(*, has_failed: bool) -> None:
-    look_ahead = LookAhead(1, state=0)
-    push_after_steps(look_ahead, [0], 0)
-    if has_failed:
-        look_ahead.start(np.ones(1, np.float32), [2], 8, None)
-    else:
-        look_ahead.forget()
-    assert push_after_steps(look_ahead, [4], 4)[0] == [4]
-    assert look_ahead.pace == 8
-
-
 def test_only_adams_rate_grows_and_only_to_a_limit() -> None:
-    assert [rate_factor("adamw", pace) for pace in (1, 4, 16, 100)] == [1, 2, 4, 4]
+    assert [rate_factor("adamw", workers) for workers in (1, 4, 16, 100)] == [1, 2, 4, 4]
     assert (rate_factor("adam", 9, ramp=0.5), rate_factor("momentum", 9)) == (2, 1)
-
-
-def test_a_warmup_ends_early_on_many_workers() -> None:
-    assert [warmup_steps(100, 2000, workers) for workers in (1, 2, 16)] == [100, 100, 2000 / 128]
-    assert [warmup_steps(1000, 2000, workers) for workers in (1, 4)] == [1000, 250]

@@ -1,4 +1,4 @@
-"""When a step or a round is replicated as its gradient, and when as the resulting state."""
+"""When a step or a delta is replicated as its input, and when as the resulting state."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ from paramserver.shard.replication import batching
 from paramserver.shard.replication.batching import OutgoingBatch
 from paramserver.shard.replication.messages import (
     MAX_ENCODED_PUSHES,
+    AppliedDelta,
+    DeltaUpdates,
     EncodedSum,
     ReplicateSlices,
     SliceBatch,
@@ -37,6 +39,7 @@ from tests.unit.paramserver.shard.replication.test_replicated_table import FIRST
 
 NESTEROV = Optimizer(name="nesterov", learning_rate=0.7, momentum=0.9)
 ADAM = Optimizer(name="adam")
+DELTA = AppliedDelta(-1.0, None, 3)
 STATE = 10
 MICROBATCHES = 7
 PUSHES = [Span(6, 7)], [Span(0, 2), Span(2, 3)], [Span(3, 4), Span(4, 6)]
@@ -44,10 +47,14 @@ PUSHES = [Span(6, 7)], [Span(0, 2), Span(2, 3)], [Span(3, 4), Span(4, 6)]
 
 
 class Chain:
-    """A primary and a backup that has the initial weights, and is on another host."""
+    """A primary and a backup that has the initial weights, and is on another host.
+
+    Attributes:
+        runners: The backup's optimizers.
+    """
 
     def __init__(
-        self, codec: CodecName | None, optimizer: Optimizer = NESTEROV, microbatches: int = 0
+        self, codec: CodecName | None, optimizer: Optimizer = ADD, microbatches: int = 0
     ) -> None:
         compression = Compression(codec=codec, density=1e-3) if codec else None
         self.primary = Peer(FIRST)
@@ -63,15 +70,20 @@ class Chain:
         assert self.primary.replicas is not None
         self.backup: ReplicatedTable = backup.replicas
         self.staging = Staging(placed.tables["t"])
+        self.runners = self.shard.runners
         self.primary.replicas.remote = {SECOND.id}
         self.primary.replicas.record(self.shard.slices, None)
         self.send()
 
-    def merge(self, workers: int) -> None:
-        sequence = self.shard.slices[0].n
-        values = np.random.default_rng(sequence).standard_normal((workers, SIZE), np.float32)
-        pushes = {PeerId(f"w{at}", 1): (own, 3 + at) for at, own in enumerate(values)}
-        assert self.shard.run(self.shard.round(pushes, sequence)) == [None]
+    def push_deltas(self, count: int, **fields: Any) -> None:
+        """Apply deltas of three workers in turn, whose divisors differ."""
+        shard = self.shard
+        fields = {"is_delta": True, "encoded": shard.table.codec is not None, **fields}
+        for _ in range(count):
+            n = shard.slices[0].n
+            values = np.random.default_rng(n).standard_normal(SIZE, np.float32)
+            worker = PeerId("abcab"[n % 5], 1)
+            shard.finish(shard.push(worker, n, values, scale=-1.0, workers=3, **fields))
 
     def step(self, handed: Sequence[int] = (), weight: float | None = None, **fields: Any) -> None:
         """Apply a step, one slice at a time. The pushes ``handed`` are also staged at the backup.
@@ -105,7 +117,7 @@ class Chain:
     def receive(self, batches: list[SliceBatch], body: Floats) -> None:
         batches = decode(*encode(ReplicateSlices("t", batches))).batches
         replays = self.backup.plan_replays(batches, [body], self.staging)
-        results = {one.index: one for one in replays if one.run(self.shard.runners, REFERENCE)}
+        results = {one.index: one for one in replays if one.run(self.runners, REFERENCE)}
         for batch, payload in zip(batches, self.backup.split_body(batches, [body]), strict=True):
             assert self.backup.receive(batch, *payload, replayed=results.get(batch.slice))()
 
@@ -141,42 +153,73 @@ def message_of(outgoing: list[OutgoingBatch]) -> tuple[list[SliceBatch], Floats]
 
 
 @pytest.mark.parametrize(
-    ("codec", "optimizer", "workers", "sent"),
+    ("codec", "count", "sent"),
     [
-        ("int4", NESTEROV, 7, "pushes"),
-        ("int4", NESTEROV, 8, "sum"),
-        ("int8", ADD, 3, "pushes"),
-        ("int8", ADD, 4, "state"),
-        ("bf16", NESTEROV, 1, "pushes"),
-        ("top_k", NESTEROV, MAX_ENCODED_PUSHES, "pushes"),
-        ("top_k", NESTEROV, MAX_ENCODED_PUSHES + 2, "sum"),
-        (None, NESTEROV, 2, "sum"),
-        (None, ADD, 2, "state"),
+        ("int4", 1, "pushes"),
+        ("int4", 6, "pushes"),
+        ("int4", 8, "state"),
+        ("int8", 3, "pushes"),
+        ("int8", 4, "state"),
+        ("bf16", 1, "pushes"),
+        ("top_k", MAX_ENCODED_PUSHES + 1, "state"),
+        ("top_k", 20, "pushes"),
+        (None, 1, "state"),
     ],
 )
-def test_round_is_sent_in_its_smallest_form(
-    codec: CodecName | None, optimizer: Optimizer, workers: int, sent: str
+def test_deltas_are_sent_in_their_smallest_form(
+    codec: CodecName | None, count: int, sent: str
 ) -> None:
-    chain = Chain(codec, optimizer)
+    """The very first delta replaces the non-trainable state, and the others average it."""
+    chain = Chain(codec)
     for _ in range(2):
-        chain.merge(workers)
+        chain.push_deltas(count)
         update = chain.send().update
         assert form_of(update) == sent
+        assert update is None or len(update.encoded) == count
 
 
-def test_several_updates_in_one_batch_are_sent_as_their_result() -> None:
+def test_deltas_are_replayed_with_their_own_rates_and_skip_frozen_weights() -> None:
+    chain = Chain(
+        "int4", Optimizer(name="sgd", learning_rate=((0, 0.5), (1, 0.1)), phases=(PHASE,))
+    )
+    chain.push_deltas(4)
+    assert form_of(chain.send().update) == "pushes"
+
+
+def test_only_the_deltas_that_the_backup_lacks_are_sent() -> None:
     chain = Chain("int4")
-    chain.merge(1)
-    chain.merge(1)
-    assert chain.send().update is None
-    chain.merge(1)
-    chain.shard.finish(chain.shard.push(PeerId("other", 1), 0, 1.0))
-    assert chain.send().update is None
+    chain.push_deltas(2)
+    outgoing = chain.primary.pack()
+    chain.push_deltas(1)
+    chain.receive(*message_of(outgoing))
+    for one in outgoing:
+        one.complete(acked=True)
+    update = chain.send().update
+    assert update is not None
+    assert len(update.encoded) == 1
 
 
-def test_repeated_batch_applies_its_round_once() -> None:
+@pytest.mark.parametrize("other", [{"encoded": False}, {"is_delta": False}], ids=str)
+@pytest.mark.parametrize(("before", "after"), [(1, 0), (0, 1), (1, 1)])
+def test_deltas_beside_another_push_are_sent_as_their_result(
+    other: dict[str, bool], before: int, after: int
+) -> None:
     chain = Chain("int4")
-    chain.merge(2)
+    chain.push_deltas(before)
+    chain.push_deltas(1, **other)
+    chain.push_deltas(after)
+    assert chain.send().update is None
+
+
+def test_deltas_of_an_optimizer_with_state_are_sent_as_their_result() -> None:
+    chain = Chain("int4", NESTEROV)
+    chain.push_deltas(1)
+    assert chain.send().update is None
+
+
+def test_repeated_batch_applies_its_deltas_once() -> None:
+    chain = Chain("int4")
+    chain.push_deltas(2)
     outgoing = chain.primary.pack()
     for _ in range(2):
         chain.receive(*message_of(outgoing))
@@ -185,16 +228,18 @@ def test_repeated_batch_applies_its_round_once() -> None:
     assert chain.send().update is None
 
 
-@pytest.mark.parametrize(("array", "element"), [(0, 0), (1, -1)], ids=["weight", "unused momentum"])
-def test_backup_that_disagrees_changes_nothing_and_gets_the_state(array: int, element: int) -> None:
+@pytest.mark.parametrize("element", [0, -1], ids=["weight", "non-trainable state"])
+def test_backup_that_disagrees_changes_nothing_and_gets_the_state(element: int) -> None:
     chain = Chain("int4")
-    chain.merge(2)
+    chain.push_deltas(1)
+    chain.send()
+    chain.push_deltas(2)
     local = chain.backup.slices[2]
     outgoing = chain.primary.pack()
-    arrays_of(local.backup)[array][element] = 1
+    arrays_of(local.backup)[0][element] = 100
     with pytest.raises(Rejected, match="needs the result of its update"):
         chain.receive(*message_of(outgoing))
-    assert (local.backup.n, local.replica.last_index) == (0, 1)
+    assert (local.backup.n, local.replica.last_index) == (1, 2)
     for one in outgoing:
         one.complete(acked=False)
     assert chain.send().update is None
@@ -203,7 +248,7 @@ def test_backup_that_disagrees_changes_nothing_and_gets_the_state(array: int, el
 def test_message_is_bounded_by_what_it_expands_to(monkeypatch: pytest.MonkeyPatch) -> None:
     chain = Chain("top_k")
     monkeypatch.setattr(batching, "MAX_BODY_BYTES", 1024)
-    chain.merge(2)
+    chain.push_deltas(2)
     assert len(chain.primary.pack()) == 1
 
 
@@ -213,16 +258,18 @@ def test_message_is_bounded_by_what_it_expands_to(monkeypatch: pytest.MonkeyPatc
         ({"arrays": 2}, {}),
         ({"slice": 1}, {}),
         ({"prev_index": None, "changes": []}, {}),
-        ({}, {"pushes": 3}),
-        ({}, {"encoded": [1]}),
+        ({}, {"encoded": [DELTA]}),
+        ({}, {"encoded": [DELTA] * 3}),
+        ({}, {"encoded": [DELTA, DELTA._replace(divisor=0)]}),
+        ({}, {"encoded": [DELTA, DELTA._replace(scale=float("nan"))]}),
         ({}, {"encoded": []}),
     ],
 )
-def test_inconsistent_round_is_refused(batch: dict[str, Any], update: dict[str, Any]) -> None:
+def test_inconsistent_deltas_are_refused(batch: dict[str, Any], update: dict[str, Any]) -> None:
     chain = Chain("top_k")
-    chain.merge(2)
+    chain.push_deltas(2)
     (first, *others), body = message_of(chain.primary.pack())
-    assert first.update is not None
+    assert isinstance(first.update, DeltaUpdates)
     with pytest.raises(BadMessage):
         chain.receive(
             [first._replace(update=first.update._replace(**update), **batch), *others], body
@@ -232,7 +279,7 @@ def test_inconsistent_round_is_refused(batch: dict[str, Any], update: dict[str, 
 @pytest.mark.parametrize(("word", "error"), [(0xFFFF, BadMessage), (0x7FC0_0000, NonFinite)])
 def test_malformed_push_is_refused_before_any_slice_changes(word: int, error: Any) -> None:
     chain = Chain("top_k")
-    chain.merge(1)
+    chain.push_deltas(1)
     batches, body = message_of(chain.primary.pack())
     body.view(np.uint32)[-11] = word  # the last one before the non-trainable state
     with pytest.raises(error):
@@ -343,11 +390,11 @@ def test_malformed_step_is_refused_cheaply(update: dict[str, Any]) -> None:
     assert not chain.backup.slices[0].backup.n
 
 
-def test_step_and_round_are_refused_by_the_other_kind_of_table() -> None:
-    steps = Chain(None, NESTEROV, MICROBATCHES)
-    rounds = Chain(None)
+def test_steps_and_deltas_are_refused_by_the_other_kind_of_table() -> None:
+    steps = Chain("int4", NESTEROV, MICROBATCHES)
+    deltas = Chain("int4")
     steps.step()
-    rounds.merge(1)
-    for sender, receiver in ((steps, rounds), (rounds, steps)):
+    deltas.push_deltas(1)
+    for sender, receiver in ((steps, deltas), (deltas, steps)):
         with pytest.raises(BadMessage, match="does not match"):
             receiver.receive(*message_of(sender.primary.pack()))

@@ -1,0 +1,14 @@
+"""Local steps with a streamed merge, as in Streaming DiLoCo (Douillard et al. 2025).
+
+- `steps` decides when the workers exchange a fragment, and when they merge. Start reading there.
+- `stream` has the rule by which an exchange changes the weights.
+- `quantization` compresses on the model's device.
+- `schedule` chooses the fragments, and the steps at which they are sent.
+- `notes` has what else the workers tell each other in an exchange.
+- `agreement` makes the workers' tensors equal where they are not streamed.
+- `outliers` keeps a faulty worker out of the mean.
+"""
+
+from nodes.frameworks.loop.local_steps.steps import LocalSgd
+
+__all__ = ["LocalSgd"]

@@ -1,0 +1,142 @@
+"""Chooses the fragments of a script's weights, and the steps at which they are exchanged. No I/O.
+
+A *cycle* exchanges each fragment once, so its length is the number of local steps. One exchange is in
+flight at a time, and its mean is applied just before the next one starts. The workers drift apart less
+if the cycle is short, and if each mean arrives soon.
+
+With ``train.local_steps = "auto"``, a cycle therefore has the fewest fragments whose exchange fits into
+a step. An exchange gets several steps only if its latency would take more than half of its time, or if
+there would be more than `MAX_FRAGMENTS`. For example, the whole model needs 7 steps on the wire, and
+the latency is 0.1 steps. A cycle then has 8 fragments, and 8 steps. With a latency of 0.8 steps, it has
+6 fragments of two steps each.
+
+The workers exchange their measurements, and each applies this rule to the same numbers.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from statistics import median
+from typing import Literal, NamedTuple
+
+from paramserver.base import Span
+
+MAX_FRAGMENTS = 16
+TOLERANCE = 0.2
+"""A cycle is shortened only by at least this fraction. It has *settled* if a review leaves it alone."""
+REMEMBERED_REVIEWS = 16
+"""A cycle suits the slowest transfer that this many reviews have found.
+
+While no worker waits, the workers start their exchanges at different moments. A late one then finds
+the links idle, and measures too little. A cycle that followed it would make all of them wait again.
+"""
+PROBES = 3
+"""The number of tiny exchanges with which a schedule begins. The fastest one gives the latency."""
+PROBE_SIZE = 1024
+MIN_SAMPLES = 8
+TIMED_CYCLES = 3
+"""The cycles between two reviews. JAX compiles in the first of them, which the median then ignores."""
+
+
+class Cycle(NamedTuple):
+    """The number of ``fragments`` that are exchanged in turn, and the ``steps`` that this takes."""
+
+    fragments: int
+    steps: int
+
+
+class Timing(NamedTuple):
+    """What the workers have measured in one exchange.
+
+    Attributes:
+        step: The seconds of a step, without any wait.
+        exchange: The seconds that the exchange has needed.
+        fragments: The number of fragments of its size in the model, or 0 for a probe.
+    """
+
+    step: float
+    exchange: float
+    fragments: int
+
+
+def fit_cycle(latency: float, transfer: float, most: int) -> Cycle:
+    """Return the cycle in which no step waits, unless that would be longer than ``most`` steps.
+
+    Args:
+        latency: The duration of a tiny exchange, in steps.
+        transfer: The further duration of an exchange of the whole model, in steps.
+        most: The most steps of a cycle.
+    """
+    delay = math.ceil(max(2 * latency, latency + transfer / MAX_FRAGMENTS, 1))
+    fragments = min(max(math.ceil(transfer / (delay - latency)), 1), MAX_FRAGMENTS)
+    # If the workers must wait anyway, more fragments would only add their latencies.
+    fragments = min(fragments, max(most // delay, 1))
+    return Cycle(fragments, min(fragments * delay, most))
+
+
+class FragmentSchedule:
+    """The order of a worker's exchanges. All workers make the same calls, and so agree on it.
+
+    Args:
+        local_steps: The setting ``train.local_steps``.
+
+    Attributes:
+        cycle: The current cycle.
+        has_settled: True if the last review has kept an automatic cycle as it was.
+    """
+
+    def __init__(self, local_steps: int | Literal["auto"]) -> None:
+        self._is_auto = local_steps == "auto"
+        steps = 4 if local_steps == "auto" else local_steps
+        self.cycle = Cycle(min(steps, MAX_FRAGMENTS), steps)
+        self.has_settled = False
+        self._turn = 0
+        self._latencies: list[float] = []
+        self._timings: list[Timing] = []
+        self._transfers = deque[float](maxlen=REMEMBERED_REVIEWS)
+
+    @property
+    def fragments(self) -> int:
+        """The `Timing.fragments` of the next exchange."""
+        is_probe = self._is_auto and len(self._latencies) < PROBES
+        return 0 if is_probe else self.cycle.fragments
+
+    def next_fragment(self, size: int) -> Span:
+        """Return the elements of the next exchange, for a model of ``size`` elements."""
+        if not self.fragments:
+            return Span(0, min(PROBE_SIZE, size))
+        fragments = Span(0, size).split(min(self.fragments, size))
+        return fragments[self._turn % len(fragments)]
+
+    def advance(self) -> int:
+        """Note that the next exchange starts, and return the steps after which its mean is applied."""
+        if not self.fragments:
+            return 1
+        delay = len(Span(0, self.cycle.steps).split(self.fragments)[self._turn])
+        self._turn = (self._turn + 1) % self.fragments
+        return delay
+
+    def record(self, timing: Timing, most: int) -> None:
+        """Record a measurement, and adapt an automatic cycle if a review is due; see `fit_cycle`."""
+        if not self._is_auto:
+            return
+        if not timing.fragments:
+            self._latencies.append(timing.exchange)
+            return
+        self._timings.append(timing)
+        if len(self._timings) >= max(TIMED_CYCLES * self.cycle.fragments, MIN_SAMPLES):
+            self._review(most)
+            self._timings = []
+
+    def _review(self, most: int) -> None:
+        step = median(one.step for one in self._timings)
+        latency = min(*self._latencies, *(one.exchange for one in self._timings))
+        transfers = ((one.exchange - latency) * one.fragments for one in self._timings)
+        self._transfers.append(median(transfers))
+        old = self.cycle
+        new = fit_cycle(latency / step, max(self._transfers) / step, most)
+        self.has_settled = (1 - TOLERANCE) * old.steps < new.steps <= old.steps <= most
+        if not self.has_settled:
+            self._turn = self._turn * new.fragments // old.fragments
+            self.cycle = new

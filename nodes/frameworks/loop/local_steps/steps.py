@@ -1,0 +1,535 @@
+"""Decides when workers with local steps exchange a fragment of their weights, and when they merge.
+
+In a local step, a worker computes its own microbatches, and its optimizer gets their mean gradient.
+The workers keep their models together in two ways:
+
+- An *exchange* averages one fragment of the weights while the workers train on; see `stream`.
+- A *merge* averages the whole model while they wait. It precedes whatever needs one common model: an
+  evaluation, the end of a loop, and every boundary. So a boundary is passed only if a worker asks for
+  one, as for a checkpoint, a join or a stop.
+
+The stream opens with the first microbatch after a merge. Whatever the script changes until then, as by
+loading its best weights, is therefore neither averaged nor compressed.
+
+All workers get the same sums and the same notes, and decide only on those. So the survivors of a
+failure either all apply a sum, or all drop it. They must also take the same path through the script,
+which is why `Batch.metrics` are the means of the last exchange.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, NamedTuple
+
+from nodes.frameworks.data import StepExamples
+from nodes.frameworks.group import LocalStepsReport, Total
+from nodes.frameworks.loop.checks.admission import compare_examples, note_examples
+from nodes.frameworks.loop.checks.microbatches import MAX_LOSSES
+from nodes.frameworks.loop.local_steps.agreement import ModelReplica
+from nodes.frameworks.loop.local_steps.notes import (
+    MetricSums,
+    Note,
+    common_timing,
+    mean_metrics,
+    read_notes,
+)
+from nodes.frameworks.loop.local_steps.outliers import OutlierCheck
+from nodes.frameworks.loop.local_steps.schedule import FragmentSchedule, Timing
+from nodes.frameworks.loop.local_steps.stream import WeightedSum, WeightStream
+from nodes.frameworks.loop.step.context import StepContext
+from nodes.frameworks.loop.step.sums import add_metrics
+from nodes.frameworks.loop.workers import advise_on_divergence
+from nodes.frameworks.memory import find_memory_error
+from nodes.frameworks.state import decode, encode
+from paramserver.base import Span, echo
+from paramserver.config import MIN_LOCAL_STEPS
+from paramserver.errors import Diverged, ParamserverError
+from paramserver.scheduler import most_steps
+from paramserver.shard import RATE_RAMP_STEPS, Elements, padded_size, rate_factor
+from paramserver_kernels.codec import CodecName
+
+log = logging.getLogger(__name__)
+
+MERGE_CODEC: CodecName = "int8"
+"""The compression of a merge. It is finer than that of an exchange, because nothing corrects it."""
+IDLE_WEIGHT = 1e-6
+"""The weight of a worker without a share. It matters only if no other worker survives."""
+MAX_OVERHEAD = 0.1
+"""The part of its time that the script's thread may spend on the arithmetic of automatic cycles."""
+CYCLES_PER_BUFFER_MERGE = 8
+"""The cycles between two merges, if the model trains buffers such as a codebook."""
+
+
+class _Exchange(NamedTuple):
+    """An exchange in flight.
+
+    Attributes:
+        fragment: Its elements.
+        fragments: See `Timing`.
+        steps: The steps of its deltas.
+        own: This worker's term, which is known before the total.
+        wait: Waits for the total, and returns it.
+        started_at: The step at which it has started.
+        work: The seconds for which starting it has kept the script's thread busy.
+        ready_at: The time at which the script went on.
+    """
+
+    fragment: Span
+    fragments: int
+    steps: int
+    own: Future[WeightedSum]
+    wait: Callable[[], Total]
+    started_at: int
+    work: float
+    ready_at: float
+
+
+class LocalSgd:
+    """Trains a script with local steps. All workers must call the methods at the same places.
+
+    Args:
+        context: The current step.
+    """
+
+    def __init__(self, context: StepContext) -> None:
+        self._context = context
+        self._script = context.script
+        self._settings = context.script.settings
+        self._schedule = FragmentSchedule(self._settings.train.local_steps)
+        self._members = set[str]()  # the workers that have the same schedule
+        self._outlier_check = OutlierCheck(context)
+        self._work = 0, 0.0
+        self._began = 0.0
+        self._has_share = True
+        self._shared_steps = 0  # this worker's steps in the company of others
+        self._has_told_of_rate = False
+
+        # What the workers agree on
+        self._weights: dict[str, float] = {}  # in the mean, of the workers that count in it
+        self._wants_boundary = False
+        self._may_differ = False  # although the stream is closed
+        self._changing = set[str]()  # the parameters that change although they may be frozen now
+        self._trains_buffers = False
+
+        # The open stream
+        self._stream: WeightStream | None = None
+        self._exchange: _Exchange | None = None
+        self._workers: list[str] = []
+        self._opened_at = 0
+        self._due_at = 0
+        self._path = 0
+        self._own_examples = 0
+        self._all_examples = 0
+        self._sums: dict[tuple[str, int], MetricSums] = {}
+        self._compared: Any = None
+        self._timing: Timing | None = None
+        self._computing = 1.0
+        self._merge_seconds: float | None = None  # of the last merge
+
+    # A step
+
+    def begin_step(self) -> None:
+        """Note that a step begins, and set the factor on Adam's learning rate."""
+        script = self._script
+        if not self._members.issuperset(script.group.members):
+            # A newcomer lacks the others' measurements. An early merge shows if it can take part.
+            self._members = set(script.group.members)
+            self._schedule = FragmentSchedule(self._settings.train.local_steps)
+            self._changing = set()
+            self._trains_buffers = False
+            self._weights = {}
+            self._wants_boundary = True
+        if script.workers.is_alone or not self._weights or not self._settings.scale_learning_rate:
+            self._context.backend.rate_factor = 1.0
+            return
+        # The mean of unequal shares has the noise of this many equal ones.
+        weights = self._weights.values()
+        workers = (sum(weights) / math.hypot(*weights)) ** 2
+        self._shared_steps += 1
+        ramp = self._shared_steps / RATE_RAMP_STEPS
+        self._context.backend.rate_factor = rate_factor("adam", workers, ramp)
+        if not self._has_told_of_rate:
+            self._has_told_of_rate = True
+            message = self._context.backend.describe_rate_factor(rate_factor("adam", workers))
+            if message:
+                echo(f"paramserver: {message}")
+
+    def open_stream(self) -> None:
+        """Make the workers' models equal, and begin to stream them, unless that has been done.
+
+        Call this before each loop over microbatches.
+
+        Raises:
+            UserError: The script has changed a tensor differently in the workers.
+        """
+        if self._stream is not None or self._script.workers.is_alone:
+            return
+        self.merge(in_step=True)
+        model = ModelReplica(self._context)
+        unequal, self._workers = model.find_unequal()
+        for name in unequal:
+            model.equalize(name)
+        roles = {name: role for name, (_, role) in model.tensors.items()}
+        names = [name for name in roles if roles[name] == "trained" or name in self._changing]
+        # A script may unfreeze its parameters only within the loop over microbatches.
+        parameters = [name for name in roles if roles[name] == "parameter"]
+        self._stream = self._new_stream(names or list(filter(model.is_float, parameters)))
+        self._opened_at = self._context.step
+        self._due_at = self._context.step + 1
+        self._path = 0
+        self._own_examples = 0
+        self._all_examples = 0
+        self._timing = None
+
+    def _new_stream(self, names: list[str]) -> WeightStream:
+        """Copy the tensors ``names`` to a base on their device, or on the host if memory is short.
+
+        In the first step it may be short, because the optimizer has yet to allocate its state.
+        """
+        script = self._script
+        backend = self._context.backend
+        has_run_out = script.memory.limit_of(script.group.name, script.kind) is not None
+        if self._merge_seconds is not None and not has_run_out:
+            try:
+                return WeightStream(backend, backend.arrays(on_host=False), names)
+            except Exception as error:
+                if find_memory_error(error) is None:
+                    raise
+        if self._merge_seconds is not None:
+            self._context.warn_once(
+                "base on the host",
+                f"{script.group.name} lacks the memory for another float32 copy of the trained weights "
+                "on its device, so it keeps that copy on the host, which slows local steps down",
+            )
+        return WeightStream(backend, backend.arrays(on_host=True), names)
+
+    def begin_microbatches(self, parts: int) -> Sequence[int]:
+        """Return the indices of the microbatches that this worker computes in a local step.
+
+        A worker without a share repeats another's microbatch, because its optimizer needs a gradient.
+        """
+        own = self._script.group.share(parts)
+        self._has_share = bool(own)
+        self._began = time.monotonic()
+        if own:
+            return own
+        merged = self._script.group.merged
+        if len(merged) == parts:
+            return [merged.index(min(merged))]  # the smallest part
+        return [self._context.step % parts]
+
+    def pop_work(self) -> tuple[int, float]:
+        """Return the examples and seconds of this worker's microbatches since the last call."""
+        work = self._work
+        self._work = (0, 0.0)
+        return work
+
+    def end_microbatches(
+        self,
+        place: str,
+        examples: StepExamples,
+        own: int,
+        metrics: dict[str, float],
+        weights: dict[str, float],
+        *,
+        probes: bool,
+    ) -> dict[str, float]:
+        """Record a local step's loop, in which this worker has computed ``own`` of the ``examples``.
+
+        The result has the metrics that the script sees. They are the workers' means in the last
+        exchange, or in the first step before that, so that all workers take the same branches.
+        """
+        context = self._context
+        script = self._script
+        history = context.phase.loops[place]
+        self._work = self._work[0] + own, self._work[1] + time.monotonic() - self._began
+        number = min(context.passes, MAX_LOSSES)
+        if self._stream is None:  # this worker is alone
+            history.metrics[number] = metrics
+            return dict(metrics)
+        # A parameter may be frozen in most steps, as a GAN's generator is, or in the first ones.
+        trained = {
+            name for name, (_, role) in context.backend.tensors().items() if role == "trained"
+        }
+        if thawed := trained.difference(self._stream.names):
+            self._changing |= thawed
+            self._wants_boundary = True
+        self._path = context.phase.derive_seed(
+            self._path, script.loops[-1].position, place, examples.checksum
+        )
+        if self._has_share:  # otherwise another worker has the same examples
+            self._own_examples += own
+        self._all_examples += examples.count
+        if probes:
+            self._compared = note_examples(context, examples)
+        sums = self._sums.setdefault((place, number), {})
+        for name, mean in metrics.items():
+            add_metrics(sums, {name: mean}, weights[name])
+        if number not in history.metrics:  # no exchange has had this loop yet
+            label = f"the first step at {place}"
+            history.metrics[number] = mean_metrics(script.exchange(label, sums).values())
+        return dict(history.metrics[number])
+
+    def end_step(self) -> bool:
+        """Go on to the next exchange if that is due, or return True if a boundary must follow instead.
+
+        The caller must `merge` before it passes that boundary.
+        """
+        step = self._context.step
+        if self._stream is None:  # the boundary costs no merge
+            return True
+        if step >= self._due_at:
+            self._finish_exchange(self._stream)
+        if self._trains_buffers:
+            period = max(CYCLES_PER_BUFFER_MERGE * self._schedule.cycle.steps, MIN_LOCAL_STEPS)
+            self._wants_boundary |= step - self._opened_at >= period
+        if self._wants_boundary:
+            return True
+        if step >= self._due_at:
+            self._start_exchange(self._stream)
+        return False
+
+    # An exchange
+
+    @property
+    def _codec(self) -> CodecName | None:
+        """The compression of the exchanges. Within one host, it would only cost time."""
+        return self._settings.train.compression if self._script.group.spans_hosts else None
+
+    @property
+    def _weight(self) -> float:
+        """This worker's weight in the mean: its part of the examples since the stream was opened."""
+        return max(self._own_examples / max(self._all_examples, 1), IDLE_WEIGHT)
+
+    @property
+    def _delta_steps(self) -> int:
+        """The most steps that a delta has now. Part of a step counts as one."""
+        return min(max(self._context.step - self._opened_at, 1), self._schedule.cycle.steps)
+
+    def _start_exchange(self, stream: WeightStream) -> None:
+        """Start to average the next fragment, without waiting for the device or the network."""
+        began = time.monotonic()
+        schedule = self._schedule
+        fragment = schedule.next_fragment(stream.size)
+        fragments = schedule.fragments
+        fetch = stream.encode(fragment, self._codec, self._weight)
+        delay = schedule.advance()
+        self._context.phase.boundary_interval = delay
+        self._due_at = self._context.step + delay
+        note = self._pop_note(merges=False)
+        own = Future[WeightedSum]()
+
+        def contribute() -> tuple[Elements | None, bytes]:
+            term, norm = fetch()
+            own.set_result(term)
+            return term.payload, note._replace(norms=(norm, 0.0)).pack()
+
+        wait = self._start_sum(fragment, contribute)
+        now = time.monotonic()
+        self._exchange = _Exchange(
+            fragment, fragments, self._delta_steps, own, wait, self._context.step, now - began, now
+        )
+
+    def _start_sum(
+        self, fragment: Span, contribute: Callable[[], tuple[Elements | None, bytes]]
+    ) -> Callable[[], Total]:
+        size = padded_size(self._codec, len(fragment))
+        wait = self._script.group.start_sum("local steps", size, self._codec, contribute)
+        return partial(advise_on_divergence, wait)
+
+    def _finish_exchange(self, stream: WeightStream) -> None:
+        """Wait for the exchange in flight, if any, and apply its mean unless a term is unsound."""
+        exchange = self._exchange
+        if exchange is None:
+            return
+        self._exchange = None
+        trained_at = time.monotonic()
+        total = exchange.wait()
+        arrived_at = time.monotonic()
+        expected = set(self._workers)
+        notes = self._receive(total, exchange.steps)
+        if self._weights.keys() == expected:
+            mean = WeightedSum(total.arrays[0], sum(self._weights.values()))
+            stream.apply(exchange.fragment, self._codec, mean, exchange.own.result())
+        elif self._script.group.name not in self._weights:
+            stream.reset()
+        self._review_schedule(notes)
+        now = time.monotonic()
+        training = trained_at - exchange.ready_at
+        work = exchange.work + now - arrived_at
+        step = training / max(self._context.step - exchange.started_at, 1)
+        self._timing = Timing(step, max(total.seconds, work / MAX_OVERHEAD), exchange.fragments)
+        computing = training / (now - exchange.ready_at + exchange.work)
+        self._computing += (computing - self._computing) / 8
+
+    def _review_schedule(self, notes: Mapping[str, Note]) -> None:
+        """Pass the workers' measurements to the schedule, and report any change of it."""
+        schedule = self._schedule
+        timing = common_timing(notes.values())
+        before = schedule.cycle, schedule.has_settled
+        if timing is not None:
+            schedule.record(timing, min(note.most_steps for note in notes.values()))
+        if before != (schedule.cycle, schedule.has_settled):
+            self._report()
+
+    def _report(self) -> None:
+        schedule = self._schedule
+        computing = self._computing if schedule.has_settled else None
+        report = LocalStepsReport(schedule.cycle.steps, computing, self._merge_seconds or 0.0)
+        self._script.group.report_local_steps(report)
+
+    def _pop_note(self, *, merges: bool) -> Note:
+        """Return this worker's note, without its norms, and begin to collect the next one."""
+        script = self._script
+        steps = script.progress.steps
+        # A step that has run out of memory gets a checkpoint before it is repeated.
+        soon = range(steps, steps + 2 * self._context.phase.boundary_interval)
+        note = Note(
+            step=self._context.step,
+            merges=merges,
+            path=self._path,
+            wants_boundary=script.group.wants_boundary(len(soon))
+            or script.memory.has_run_out(soon),
+            weight=self._weight,
+            sums=self._sums,
+            timing=self._timing,
+            most_steps=most_steps(max(script.planned_steps or 0, steps)),
+            examples=self._compared and encode(self._compared, script.framework),
+            norms=(0.0, 0.0),
+            recent=self._outlier_check.recent(self._delta_steps),
+        )
+        self._sums = {}
+        self._compared = None
+        return note
+
+    def _receive(self, total: Total, steps: int) -> dict[str, Note]:
+        """Act on the workers' notes about their deltas of ``steps``, and return those notes.
+
+        Raises:
+            UserError: The workers have taken different paths, or have different data.
+            ParamserverError: Training has diverged, or this worker is quarantined.
+        """
+        context = self._context
+        script = self._script
+        notes = read_notes(total.workers, script.group.name)
+        compared = {name: note.examples for name, note in notes.items()}
+        if all(compared.values()):
+            framework = script.framework
+            compare_examples(context, {k: decode(v or b"", framework) for k, v in compared.items()})
+        outliers = self._outlier_check.find(notes, steps, self._schedule.cycle.steps)
+        trusted = {name: note for name, note in notes.items() if name not in outliers}
+        if not all(math.isfinite(note.norms[0]) for note in trusted.values()):
+            context.check_finite()  # which names the tensor
+            raise Diverged(
+                f"training diverged: the local steps before step {context.step} have given the "
+                "weights NaN or infinity; lower the learning rate"
+            )
+        for name, reason in outliers.items():
+            self._warn_of_loss(f"{name}, because {reason}")
+        self._keep_only(list(notes))
+        self._weights = {name: note.weight for name, note in trusted.items()}
+        self._wants_boundary |= any(note.wants_boundary for note in notes.values())
+        for place, number in notes[script.group.name].sums:
+            sums = (note.sums[place, number] for note in trusted.values())
+            context.phase.loops[place].metrics[number] |= mean_metrics(sums)
+        return notes
+
+    def _keep_only(self, workers: list[str]) -> None:
+        """Go on with these ``workers``, and warn of the examples of those that are gone."""
+        for name in self._workers:
+            if name not in workers:
+                self._warn_of_loss(name)
+                self._weights.pop(name, None)
+        self._workers = workers
+
+    def _warn_of_loss(self, cause: str) -> None:
+        """Say that a worker's delta is lost. It has at most one cycle, and the exchange in flight."""
+        step = self._context.step
+        longest = self._schedule.cycle.steps + self._context.phase.boundary_interval
+        first = max(step - longest, self._opened_at)
+        if self._script.main.is_main and first < step:
+            log.warning(
+                f"some of one worker's examples of steps {first} to {step - 1} were lost with {cause}, "
+                "and are not trained again"
+            )
+
+    # A merge
+
+    def merge(self, *, in_step: bool) -> None:
+        """Give all workers the mean of their models, unless they have not trained since the last one.
+
+        Args:
+            in_step: True if the rest of a step follows, and False if a boundary precedes the next step.
+
+        Raises:
+            UserError: The workers have taken different paths, or have different data.
+            ParamserverError: Training has diverged, or this worker is quarantined.
+        """
+        self._script.raise_deferred_error()
+        context = self._context
+        stream = self._stream
+        self._stream = None
+        began = time.monotonic()
+        if stream is not None:
+            self._merge_stream(stream)
+            self._average_unequal(stream.names)
+            self._merge_seconds = time.monotonic() - began
+            self._report()
+        elif self._may_differ:
+            self._average_unequal(())
+        # The rest of the step may apply each worker's own gradient, as in optimizer.step().
+        self._may_differ = in_step and context.passes > 0 and not context.in_microbatches
+        self._may_differ &= not self._script.workers.is_alone
+        self._wants_boundary &= in_step
+
+    def merge_quietly(self) -> None:
+        """Like `merge`, but keep an error for the next merge or saved state, instead of raising it.
+
+        Use this in a generator's finalizer, where Python would ignore the error.
+        """
+        try:
+            self.merge(in_step=False)
+        except (ParamserverError, SystemExit) as error:
+            self._script.deferred_error = error
+
+    def _merge_stream(self, stream: WeightStream) -> None:
+        """Set the streamed tensors to the workers' mean."""
+        script = self._script
+        self._finish_exchange(stream)
+        model = ModelReplica(self._context)
+        model.refuse_copies()
+        whole = Span(0, stream.size)
+        codec = self._codec and MERGE_CODEC
+        own, norm = stream.encode(whole, codec, self._weight)()
+        note = self._pop_note(merges=True)._replace(norms=(norm, model.statistics_norm()))
+        # The notes go in what looks like the next exchange, because this worker may be the only one
+        # that has left its loop. The others then learn that, and go on.
+        fragment = self._schedule.next_fragment(stream.size)
+        self._receive(self._start_sum(fragment, lambda: (None, note.pack()))(), self._delta_steps)
+        payload = own.payload if script.group.name in self._weights else None
+        size = padded_size(codec, stream.size)
+        # A worker that fails during the sum may be in only some chunks of it, so the others repeat it.
+        while True:
+            workers = self._workers
+            total = script.group.start_sum("a merge", size, codec, lambda: (payload, b""))()
+            alive = script.exchange("the end of a merge", None)
+            self._keep_only([name for name in workers if name in alive])
+            if self._workers == workers:
+                break
+        stream.apply(whole, codec, WeightedSum(total.arrays[0], sum(self._weights.values())), None)
+
+    def _average_unequal(self, streamed: Sequence[str]) -> None:
+        """Average the other tensors that differ, and remember those that training may depend on."""
+        model = ModelReplica(self._context)
+        unequal, _ = model.find_unequal(set(streamed))
+        model.average(unequal, self._weights)
+        for name in filter(model.is_float, unequal):
+            if model.tensors[name][1] != "buffer":
+                self._changing.add(name)
+            elif name not in model.statistics:
+                self._trains_buffers = True

@@ -1,0 +1,166 @@
+"""Exchanges a worker's deltas for the other workers' progress, while the worker trains on.
+
+An *exchange* pushes the delta of one *fragment* of the model, and then pulls that fragment. A *cycle*
+has one exchange for each fragment. The worker keeps `DeltaExchange.base`, which is the shards' weights
+as it last pulled them, so its delta is ``weights - base``.
+
+The invariant is that each local step is pushed exactly once. The pulled weights lack the steps that the
+worker took during the exchange, so overwriting its own weights would lose those steps. The worker
+therefore remembers the weights that it has sent, and rebases its later steps onto the pulled ones:
+
+    weights = base + (weights - sent)
+
+For example, a weight is 10 on the shards. One of two workers trains it to 8, and pushes -2, of which
+the shards add half. The other worker adds -1.5, so the pull returns 7.5. Meanwhile the first worker has
+trained on to 7. It continues from 7.5 + (7 - 8) = 6.5, and its next delta contains the -1.
+
+In this form, a weight that the worker does not train always equals its base, bit for bit. Its delta is
+exactly zero, so a frozen weight never changes on the shards.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from paramserver.base import Floats, Span, aligned
+from paramserver.client.results import PulledTable, PushResult
+from paramserver.config import TableSpec
+from paramserver.errors import DeadlineExceeded
+from paramserver.shard import EncodedGradient, ErrorFeedback, SliceCodec
+from paramserver_kernels.codec import CodecRunner
+from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
+
+if TYPE_CHECKING:
+    from paramserver.client.table import TableClient
+
+
+class Fragment(NamedTuple):
+    """Adjacent slices of a table, whose deltas are exchanged together.
+
+    Attributes:
+        slices: The indices of the slices.
+        span: Their elements.
+        trainable: The trainable weights among those.
+        state: The non-trainable state among those.
+    """
+
+    slices: range
+    span: slice
+    trainable: slice
+    state: slice
+
+    @classmethod
+    def split(cls, spec: TableSpec, count: int) -> list[Fragment]:
+        """Divide a table into ``count`` fragments, or into its slices if they are fewer."""
+        fragments = []
+        for part in Span(0, spec.slices).split(min(count, spec.slices)):
+            start = spec.bounds[part.start]
+            stop = spec.bounds[part.stop]
+            middle = min(max(spec.size - spec.state, start), stop)
+            spans = slice(start, stop), slice(start, middle), slice(middle, stop)
+            fragments.append(cls(range(part.start, part.stop), *spans))
+        return fragments
+
+
+class PreparedDelta(NamedTuple):
+    """A fragment's delta, ready to be pushed.
+
+    Attributes:
+        fragment: The fragment.
+        values: The compressed delta, or float32 [size] of which only the fragment counts.
+        norm: The norm of its trainable part. It is NaN if the delta contains NaN or infinity, and
+            must not be pushed.
+    """
+
+    fragment: Fragment
+    values: Floats | EncodedGradient
+    norm: float
+
+
+class DeltaExchange:
+    """One worker's copy of the shards' weights, and the steps of an exchange.
+
+    First `pull` the whole table, and start training from `base`. For each exchange, copy a fragment of
+    the trained weights to `sent`, and call `prepare`, `push`, `pull` and `merge` in this order. The
+    first and the last of these block, and may run on any thread. The exchanges of different fragments
+    may overlap. After an error, discard the object.
+
+    Args:
+        table: The worker's handle.
+        runner: Runs the table's codec, which is used only if a replica is on another host. With None,
+            nothing is compressed.
+
+    Attributes:
+        whole: The fragment that covers the whole table.
+        base: The shards' weights as of each fragment's last pull.
+        sent: The worker's weights as of each fragment's last push, float32 [size].
+    """
+
+    def __init__(self, table: TableClient, runner: CodecRunner | None) -> None:
+        spec = table.router.entry.spec
+        self._table = table
+        self._feedback: ErrorFeedback | None = None
+        if spec.compression is not None and runner is not None:
+            self._feedback = ErrorFeedback(SliceCodec(spec), runner)
+        self._compresses = False  # decided at each pull, because the slices may move
+        self._delta = aligned(spec.size)
+        (self.whole,) = Fragment.split(spec, 1)
+        self.base = PulledTable(spec)
+        self.sent = aligned(spec.size)
+
+    def prepare(self, fragment: Fragment) -> PreparedDelta:
+        """Compute and compress a fragment's delta."""
+        _, _, trainable, state = fragment
+        delta = self._delta
+        delta[state] = self.sent[state]  # the shards average the state itself
+        with np.errstate(all="ignore"):
+            np.subtract(self.sent[trainable], self.base.weights[trainable], out=delta[trainable])
+        norm = euclidean_norm(delta[trainable]) if is_finite(delta[state]) else np.nan
+        if self._feedback is None or not self._compresses or np.isnan(norm):
+            return PreparedDelta(fragment, delta, norm)
+        return PreparedDelta(fragment, self._feedback.encode(delta, fragment.slices), norm)
+
+    async def push(
+        self, delta: PreparedDelta, timeout: float, *, workers: int = 0, length: int = 1
+    ) -> PushResult:
+        """Push a delta; `TableClient.push_checked` describes the other arguments and the errors."""
+        return await self._table.push_checked(
+            delta.values,
+            scale=-1.0,  # the shards subtract a push
+            learning_rate=1.0,
+            is_delta=True,
+            workers=workers,
+            length=length,
+            computed_from=self.base.versions.tolist(),
+            timeout=timeout,
+            slices=delta.fragment.slices,
+        )
+
+    async def pull(self, fragment: Fragment, timeout: float, *, exact: bool = False) -> None:
+        """Update a fragment of `base`, without compression if ``exact`` is True.
+
+        Raises:
+            DeadlineExceeded: The fragment was not ready within ``timeout`` seconds.
+        """
+        table = self._table
+        base = self.base
+        self._compresses = self._feedback is not None and table.has_remote_replica
+        approximate = self._compresses and not exact
+        if not await table.pull_into(
+            base, step=None, timeout=timeout, slices=fragment.slices, approximate=approximate
+        ):
+            raise DeadlineExceeded(f"after {timeout:g} s table {table.name!r} {base.not_ready}")
+
+    def merge(self, fragment: Fragment, weights: Floats) -> None:
+        """Rebase a fragment of the worker's ``weights``, float32 [size], onto the pulled ones."""
+        _, span, _, state = fragment
+        pulled = self.base.weights
+        # The state stays between two valid values, so that a variance cannot become negative.
+        low = np.minimum(weights[state], pulled[state])
+        high = np.maximum(weights[state], pulled[state])
+        with np.errstate(all="ignore"):
+            weights[span] -= self.sent[span]
+            weights[span] += pulled[span]
+        np.clip(weights[state], low, high, out=weights[state])

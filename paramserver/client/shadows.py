@@ -1,0 +1,100 @@
+"""The worker's side of compressed pulls; see `paramserver.shard.compression.shadows`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from paramserver.base import Floats
+from paramserver.client.routing import GroupCall
+from paramserver.errors import BadMessage, ShadowLost
+from paramserver.shard import NO_SHADOW, Bytes, SliceCodec, fits_event_loop
+from paramserver.shard.messages import Pull, PullReply
+from paramserver_kernels.codec import CodecRunner
+
+
+class ShadowClient:
+    """Pulls compressed weights for one worker.
+
+    A shadow is an approximation of a slice that the worker holds and that the shard tracks exactly. The
+    shard sends only the compressed difference between the slice and the worker's shadow.
+    """
+
+    def __init__(self, codec: SliceCodec, runner: CodecRunner, worker: str) -> None:
+        self._codec = codec
+        self._runner = runner
+        self._worker = worker
+        self._shadows: dict[int, Floats] = {}
+        self._decoding = asyncio.Lock()  # or many replies would occupy all of the loop's threads
+        self._names = [NO_SHADOW] * len(codec.sizes)
+
+    async def pull(self, call: GroupCall, message: Pull, out: Floats) -> PullReply:
+        """Pull a group of slices in compressed form, and write their approximate values into ``out``.
+
+        ``out`` is the whole table, float32 [size]. If the worker's shadows are lost, the pull is
+        repeated without them.
+        """
+        try:
+            return await self._pull(call, message, out)
+        except ShadowLost:
+            for index in call.group.indices:
+                self._names[index] = NO_SHADOW
+        return await self._pull(call, message, out)
+
+    async def _pull(self, call: GroupCall, message: Pull, out: Floats) -> PullReply:
+        group = call.group
+        bounds = self._codec.bounds
+        names = [self._names[index] for index in group.indices]
+        sizes = [
+            4 * (bounds[index + 1] - bounds[index])
+            if name == NO_SHADOW
+            else self._codec.sizes[index]
+            for index, name in zip(group.indices, names, strict=True)
+        ]
+        body = np.empty(sum(sizes), np.uint8)
+        message = replace(message, worker=self._worker, shadows=tuple(names))
+        reply = await call.request(message, into=[body.data])
+        if not reply.ready:
+            return reply
+        if len(reply.shadows) != len(names):
+            raise BadMessage(f"{group.member.name} replied for other slices of {message.table!r}")
+        payloads = np.split(body, np.cumsum(sizes)[:-1])
+        await self._advance(group.indices, names, reply.shadows, payloads, out)
+        return reply
+
+    async def _advance(
+        self,
+        indices: Sequence[int],
+        old: Sequence[int],
+        new: Sequence[int],
+        payloads: Sequence[np.ndarray],
+        out: Floats,
+    ) -> None:
+        """Update the shadows from a reply, one slice at a time, and copy them into ``out``.
+
+        Other threads only compute new arrays and never modify one, so it is safe to cancel a pull.
+        """
+        for at, (index, payload) in enumerate(zip(indices, payloads, strict=True)):
+            async with self._decoding:
+                if old[at] == NO_SHADOW:
+                    shadow = payload.view(np.float32)
+                elif old[at] == self._names[index]:
+                    shadow = await self._advanced(index, payload)
+                else:
+                    raise ShadowLost("another pull has replaced the shadow")
+                self._names[index] = new[at]
+                self._shadows[index] = shadow
+                out[slice(*self._codec.bounds[index : index + 2])] = shadow
+                await asyncio.sleep(0)
+
+    async def _advanced(self, index: int, payload: Bytes) -> Floats:
+        shadow = self._shadows[index]
+        if fits_event_loop(len(shadow)):
+            return self._codec.advance(index, shadow, payload)
+        # Not on the compute thread, so that a prefetch still overlaps with computing.
+        return await asyncio.get_running_loop().run_in_executor(
+            None, self._codec.advance, index, shadow, payload, self._runner
+        )

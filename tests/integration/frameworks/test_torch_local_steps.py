@@ -1,0 +1,274 @@
+"""PyTorch scripts with local steps or compression, also through failures."""
+
+# ruff: noqa: E402
+import copy
+import os
+import signal
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from safetensors.torch import load_file
+from torch import nn, optim
+
+import paramserver.torch
+from nodes.frameworks.loop.local_steps import quantization, stream
+from nodes.frameworks.torch.backend import TorchBackend
+from paramserver.errors import UserError
+from tests.harness.gate import Gate
+from tests.harness.process import Running
+from tests.harness.script_threads import Threads
+from tests.harness.scripts import PATIENCE, THREADS, new_script, train
+
+DILOCO = ("mode=diloco", "train.local_steps=6")
+
+
+@pytest.fixture(autouse=True)
+def one_thread() -> Iterator[None]:
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(threads)
+
+
+def on_two_workers(directory: Path, script: Callable[[], Any], *sets: str) -> list[Any]:
+    """Return the results of two workers on separate hosts, in cycles of two steps."""
+    threads = Threads(directory, b=("prepare", 1))
+    threads.take_local_steps("train.local_steps=2", *sets)
+    for worker in threads.workers.values():
+        worker.spans_hosts = True
+    # One thread steps while the other's run, which lacks that optimizer, is in a step.
+    with mock.patch.object(TorchBackend, "check_optimizer"):
+        return [worker.result() for worker in threads.run(lambda _: script()).values()]
+
+
+@pytest.mark.parametrize("codec", ["int8", "int4", "int2"])
+def test_pytorch_quantizes_as_numpy_does(codec: str) -> None:
+    values = torch.randn(2048) * torch.logspace(-42, 8, 2048, dtype=torch.float64).float()
+    expected = quantization.quantize(np, codec, values.numpy())
+    found = quantization.quantize(torch, codec, values)
+    assert [one.tolist() for one in found] == [one.tolist() for one in expected]
+    decoded = quantization.dequantize(torch, codec, *found)
+    assert decoded.tolist() == quantization.dequantize(np, codec, *expected).tolist()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_any_layout_of_the_weights_is_streamed_and_frozen_ones_stay_exact(
+    dtype: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stream, "BUCKET_SIZE", 512)
+    torch.manual_seed(0)
+    batches = list(torch.randn(10, 8, 40, dtype=dtype))
+    initial: Any = nn.Sequential(nn.Linear(40, 50), nn.Tanh(), nn.Linear(50, 3)).to(dtype)
+    initial[0].weight.data = initial[0].weight.data.T.contiguous().T
+    initial[2].bias.requires_grad_(False)
+
+    def script() -> Any:
+        model = copy.deepcopy(initial)
+        run = paramserver.torch.prepare(model, optimizer := optim.SGD(model.parameters(), 0.1))
+        for batch in run.steps(batches):
+            optimizer.zero_grad()
+            for x in batch:
+                run.backward(model(x).float().square().mean())
+            optimizer.step()
+        return model
+
+    first, second = on_two_workers(tmp_path, script)
+    with new_script():
+        alone = script()
+    torch.testing.assert_close(first.state_dict(), second.state_dict(), rtol=0, atol=0)
+    assert torch.equal(first[2].bias, initial[2].bias)
+    for layer in 0, 2:
+        change = (alone[layer].weight - initial[layer].weight).norm()
+        assert (first[layer].weight - alone[layer].weight).norm() < 0.5 * change
+
+
+class Subclass(optim.AdamW):
+    def step(self, closure: None = None) -> None:
+        super().step()
+
+
+@pytest.mark.parametrize(
+    ("create", "setting", "factor"),
+    [
+        (optim.AdamW, "true", 2**0.5),
+        (Subclass, "true", 2**0.5),
+        (optim.AdamW, "false", 1),
+        (optim.SGD, "true", 1),
+    ],
+)
+def test_adam_takes_longer_steps_with_the_same_weight_decay(
+    create: Any, setting: str, factor: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nodes.frameworks.loop.local_steps.steps.RATE_RAMP_STEPS", 1)
+
+    def script() -> Any:
+        moved, decayed = (torch.ones(1, requires_grad=True) for _ in range(2))
+        groups = [{"params": [moved], "weight_decay": 0}, {"params": [decayed], "weight_decay": 2}]
+        run = paramserver.torch.prepare(optimizer := create(groups, lr=0.01))
+        for batch in run.steps([torch.ones(2)] * 3):
+            optimizer.zero_grad()
+            for x in batch:
+                run.backward((moved * x + 0 * decayed).mean())
+            optimizer.step()
+            assert [(one["lr"], one["weight_decay"]) for one in groups] == [(0.01, 0), (0.01, 2)]
+        return moved.item(), decayed.item()
+
+    sets = ("train.compression=none", f"scale_learning_rate={setting}")
+    expected = pytest.approx((1 - 0.01 - 2 * 0.01 * factor, 0.98**3))
+    assert on_two_workers(tmp_path, script, *sets) == [expected] * 2
+
+
+def test_a_summed_loss_fits_the_size_of_the_current_batch(tmp_path: Path) -> None:
+    def script() -> list[float]:
+        run = paramserver.torch.prepare(weight := torch.ones(1, requires_grad=True))
+        losses = []
+        for batch in run.steps([torch.ones(size) for size in (8, 8, 2, 8, 8, 8)]):
+            for x in batch:
+                run.backward((weight * x).sum(), reduction="sum")
+            losses.append(batch.loss.item())
+        return losses
+
+    assert on_two_workers(tmp_path, script) == [[8, 8, 2, 8, 8, 8]] * 2
+
+
+def test_a_parameter_is_streamed_from_the_step_that_first_trains_it(tmp_path: Path) -> None:
+    def script() -> float:
+        model = nn.ParameterList(torch.zeros(1) for _ in range(2))
+        run = paramserver.torch.prepare(model, optimizer := optim.SGD(model.parameters(), 1.0))
+        largest = 0.0
+        for batch in run.steps([torch.tensor([1.0, -1.0])] * 60):
+            optimizer.zero_grad()
+            model[1].requires_grad_(run.step % 5 == 4)
+            for x in batch:
+                run.backward((sum(model) * x).mean())
+            optimizer.step()
+            largest = max(largest, abs(model[1].item()))
+        return largest
+
+    assert on_two_workers(tmp_path, script, "train.compression=none") == [1, 1]
+
+
+def test_a_model_that_is_frozen_at_each_steps_start_and_a_trained_buffer_stay_close(
+    tmp_path: Path,
+) -> None:
+    def script() -> list[list[float]]:
+        model = nn.ParameterList(torch.zeros(1) for _ in range(2))
+        model.register_buffer("codebook", codebook := torch.zeros(1))
+        run = paramserver.torch.prepare(model, optimizer := optim.SGD(model.parameters(), 1.0))
+        seen = []
+        for batch in run.steps([torch.tensor([1.0, -1.0])] * 60):
+            for trained, frozen in (model, model[::-1]):
+                optimizer.zero_grad()
+                trained.requires_grad_(True)
+                frozen.requires_grad_(False)
+                for x in batch:
+                    run.backward((trained * x).mean())
+                optimizer.step()
+            codebook += x
+            seen.append([abs(one.item()) for one in (*model, codebook)])
+            model[1].requires_grad_(False)
+        return seen
+
+    seen, _ = on_two_workers(tmp_path, script, "train.compression=none")
+    assert np.max(seen, 0).tolist() == [3, 3, 16]  # without any exchange, they would reach 60
+
+
+class WithMasterWeights(optim.SGD):
+    """Updates float32 copies of the parameters."""
+
+    @torch.no_grad()
+    def step(self, closure: None = None) -> None:
+        for parameter in self.param_groups[0]["params"]:
+            master = self.state[parameter].setdefault("master", parameter.float())
+            parameter.copy_(master.sub_(0.1 * parameter.grad))
+
+
+@pytest.mark.parametrize("steps", [1, 2])
+def test_an_optimizer_with_master_weights_is_refused(steps: int, tmp_path: Path) -> None:
+    def script() -> None:
+        torch.manual_seed(0)
+        model = nn.Linear(4, 3, dtype=torch.bfloat16)
+        run = paramserver.torch.prepare(model, optimizer := WithMasterWeights(model.parameters()))
+        for batch in run.steps([torch.randn(8, 4, dtype=torch.bfloat16)] * steps):
+            for x in batch:
+                run.backward(model(x).mean())
+            optimizer.step()
+
+    with pytest.raises(UserError, match="'master' of WithMasterWeights"):
+        on_two_workers(tmp_path, script)
+
+
+SCRIPT = """
+import os, torch, paramserver.torch
+from torch import nn
+from tests.harness.gate import gate
+
+x = torch.randn(320, 16)
+y = x[:, :4].argmax(1)
+loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(x, y), 32, shuffle=True)
+model = nn.Sequential(nn.Linear(16, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 4))
+optimizer, scaler = torch.optim.Adam(model.parameters(), 0.01), torch.amp.GradScaler("cpu")
+run = paramserver.torch.prepare(model, optimizer, scaler)
+for epoch in run.epochs(100):
+    for batch in run.steps(loader):
+        gate(run.step)
+        optimizer.zero_grad()
+        for inputs, labels in batch:
+            loss = nn.functional.cross_entropy(model(inputs), labels)
+            run.backward(scaler.scale(loss) * (1e38 if run.step == 3 else 1))
+        scaler.step(optimizer)
+        scaler.update()
+        if run.step == 84:
+            break
+    if run.step == 85:
+        break
+accuracy = (model.eval()(x).argmax(1) == y).float().mean()
+torch.save([model.state_dict(), accuracy, scaler.get_scale()], f"final-{os.getpid()}.pt")
+"""
+
+
+def assert_trained(directory: Path, workers: int) -> None:
+    saved = load_file(directory / "run/model.safetensors")
+    finals = [*directory.glob("final-*")]
+    assert len(finals) >= workers
+    for final, accuracy, scale in map(torch.load, finals):
+        assert all(torch.equal(final[name], saved[name]) for name in final)
+        assert final["1.running_var"].min() > 0
+        assert accuracy > 0.8
+        assert scale == 2**15  # the overflow has arrived
+
+
+@pytest.mark.long  # the next test also compresses, through the same overflow
+@pytest.mark.usefixtures("no_orphans")
+@pytest.mark.timeout(900)
+def test_compression_trains_through_an_overflow(tmp_path: Path) -> None:
+    (tmp_path / "script.py").write_text(SCRIPT)
+    options = ("--peers", "2", "--output", "run", "--set=train.compression=int8")
+    result = train(tmp_path, *options, "script.py")
+    assert result["approximation"].startswith("compression is not bit-identical")
+    assert_trained(tmp_path, 2)
+
+
+@pytest.mark.usefixtures("no_orphans")
+@pytest.mark.timeout(900)
+def test_local_steps_survive_a_worker_that_dies(tmp_path: Path) -> None:
+    (tmp_path / "script.py").write_text(SCRIPT)
+    gate = Gate(tmp_path / "gate", 23)
+    sets = [f"--set={x}" for x in (*DILOCO, "train.compression=int4", "cluster.timeout=30")]
+    options = ("--json", *THREADS, "--workers", "2", "--shards", "1", "--output", "run", *sets)
+    with Running("paramserver", "run", *options, "script.py", cwd=tmp_path, **gate.env) as running:
+        running.wait_until(lambda: len(gate.arrived()) == 2, PATIENCE)
+        os.kill(running.children()["worker-0"], signal.SIGKILL)
+        gate.move(1000)
+        _, result = running.finish(PATIENCE)
+    assert (result["status"], result["steps"]) == ("done", 85), running.stderr
+    assert "were lost with worker-0" in running.stderr
+    assert result["approximation"].startswith("local steps are not bit-identical")
+    assert_trained(tmp_path, 1)

@@ -1,0 +1,46 @@
+"""The fragments of a script's weights, and the steps at which they are exchanged."""
+
+import pytest
+
+from nodes.frameworks.loop.local_steps.schedule import Cycle, FragmentSchedule, Timing, fit_cycle
+
+
+@pytest.mark.parametrize(
+    ("latency", "transfer", "most", "cycle"),
+    [
+        (0.01, 0.1, 100, Cycle(1, 1)),
+        (0.1, 7.0, 100, Cycle(8, 8)),
+        (0.8, 7.0, 100, Cycle(6, 12)),
+        (5.0, 0.1, 100, Cycle(1, 10)),
+        (0.1, 60.0, 100, Cycle(16, 64)),
+        (0.1, 60.0, 20, Cycle(5, 20)),
+        (50.0, 1.0, 20, Cycle(1, 20)),
+    ],
+)
+def test_a_cycle_has_the_fewest_fragments_that_fit(
+    latency: float, transfer: float, most: int, cycle: Cycle
+) -> None:
+    assert fit_cycle(latency, transfer, most) == cycle
+
+
+@pytest.mark.parametrize("steps", [1, 5, 16, 100])
+def test_a_fixed_number_of_steps_exchanges_each_weight_once(steps: int) -> None:
+    schedule = FragmentSchedule(steps)
+    elements: list[int] = []
+    taken = 0
+    while taken < steps:
+        fragment = schedule.next_fragment(1000)
+        elements += range(fragment.start, fragment.stop)
+        taken += schedule.advance()
+        schedule.record(Timing(1.0, 9.0, schedule.fragments), 10)
+    assert (taken, elements) == (steps, [*range(1000)])
+
+
+def test_an_automatic_cycle_follows_the_link_and_then_settles() -> None:
+    schedule = FragmentSchedule("auto")
+    for transfer, cycle in (7.0, Cycle(8, 8)), (6.0, Cycle(8, 8)), (0.5, Cycle(1, 1)):
+        for _ in range(500):
+            fragments = schedule.fragments
+            schedule.advance()
+            schedule.record(Timing(1.0, 0.1 + (fragments and transfer / fragments), fragments), 100)
+        assert (schedule.cycle, schedule.has_settled) == (cycle, True)
