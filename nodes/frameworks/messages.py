@@ -168,6 +168,7 @@ class ReportScript(RequestMessage[ScriptDirective]):
         has_started: True once it has the project's files, and runs the script.
         stall: Set if its script has not called the run for ``cluster.timeout``.
         is_in_main_code: True if its script has read ``is_main`` since its last call of the run.
+        attempt: The attempt of the run that it has joined, or 0 before that.
     """
 
     run: Name
@@ -185,6 +186,7 @@ class ReportScript(RequestMessage[ScriptDirective]):
     has_started: bool = False
     stall: Stall | None = None
     is_in_main_code: bool = False
+    attempt: int = 0
 
 
 class StateInfo(NamedTuple):

@@ -11,6 +11,7 @@ import pytest
 from tests.harness.command import run_in_process
 from tests.harness.numpy_scripts import regression
 from tests.harness.numpy_scripts.runs import (
+    STEPS_PER_EPOCH,
     assert_trained,
     copy_script,
     events,
@@ -37,9 +38,12 @@ def test_killed_main_workers_are_replaced_in_and_after_the_loop(tmp_path: Path) 
         assert len(forked) == 1
         assert not wait_for_exit(forked, 30)
         (home / "slow").unlink()
-        # The last checkpoint is written in the background. Without it, epochs would be repeated.
-        last = regression.EPOCHS * regression.EXAMPLES // regression.BATCH_SIZE
-        running.wait_until(lambda: last in [one["step"] for one in events(home, "checkpoint")])
+        # The checkpoint before the last step is written in the background. Without it, epochs would be
+        # repeated. Its event may come before or after that step, so only its directory identifies it.
+        last = f"-step{regression.EPOCHS * STEPS_PER_EPOCH - 1}-"
+        running.wait_until(
+            lambda: any(last in one["directory"] for one in events(home, "checkpoint"))
+        )
         running.wait_until(lambda: len(passed(home)) == 1)
         os.kill(passed(home)[0], signal.SIGKILL)
         running.wait_until(lambda: len(passed(home)) == 2)

@@ -145,7 +145,7 @@ class Roster:
         self._steps: int | None = None  # None until the run has started
         self._is_done = False
         self._shown_worker: ScriptWorker | None = None
-        self._position = SETUP, -1  # of the last line that was shown
+        self._position = 0, SETUP, -1  # of the last line that was shown; see `_record_lines`
         self._shown: deque[str] = deque(maxlen=MAX_KEPT_LINES)
         self._exceptions: deque[tuple[str, int, bool]] = deque(maxlen=MAX_WORKERS)
         self._failures: Counter[str] = Counter()
@@ -256,10 +256,15 @@ class Roster:
         return worker
 
     def _record_lines(self, worker: ScriptWorker, *, promoted: bool) -> None:
-        """Queue a worker's new lines for the user, or keep them in case it fails or takes over."""
+        """Queue a worker's new lines for the user, or keep them in case it fails or takes over.
+
+        A line is new if its attempt, step and number follow those of the last line that was shown. So
+        a new attempt shows the steps that it repeats, but not the set-up. The attempt must be the
+        worker's own: one that outlives the main worker may send its lines after the next has begun.
+        """
         report = worker.report
         current = self._shown_worker
-        vacant = (current is None or current.gone) and self._position[0] == SETUP
+        vacant = (current is None or current.gone) and self._position[1] == SETUP
         is_silent = current is None or current.gone or not current.report.shows_output
         if (
             promoted
@@ -271,8 +276,9 @@ class Roster:
             worker.unshown.extend(report.lines)
             return
         for line in (*worker.unshown, *report.lines):
-            if (line.step, line.number) > self._position:
-                self._position = line.step, line.number
+            position = (0 if line.step == SETUP else report.attempt, line.step, line.number)
+            if position > self._position:
+                self._position = position
                 self._shown.append(line.text)
                 self.messages.append(line)
         worker.unshown.clear()
@@ -286,13 +292,6 @@ class Roster:
         others = self.workers.values() if self._steps is None else ()
         bars = (one.report.status for one in (self._shown_worker, *others) if one and not one.gone)
         return next(filter(None, bars), "")
-
-    def begin_attempt(self) -> None:
-        """Note that a new attempt begins, so that the output of repeated steps is shown again.
-
-        The output of the script's set-up is not shown a second time.
-        """
-        self._position = min(self._position, (0, -1))
 
     def _record_description(self, worker: ScriptWorker, new: Description, now: float) -> None:
         if self.description is None and worker.report.name not in self._launched:

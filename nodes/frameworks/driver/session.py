@@ -228,10 +228,6 @@ class ScriptSession(Session[ScriptPlan]):
         def review(name: str) -> Verdict | None:
             return roster.review(name)
 
-        def on_attempt(driver: paramserver.training.ScriptDriver) -> None:
-            roster.begin_attempt()
-            states.begin_attempt(driver)
-
         async with states, self._cluster(page) as (peer, bootstrap):
             peers = nodes.run.LaunchedPeers(
                 config.cluster, launch, peer, bootstrap, review, own=not self._joined
@@ -266,7 +262,7 @@ class ScriptSession(Session[ScriptPlan]):
                             peer,
                             on_state,
                             peers,
-                            on_attempt,
+                            states.begin_attempt,
                         )
                     if result.status == "done":
                         end = ScriptEnd(0)

@@ -395,6 +395,7 @@ class WorkerPeer:
             has_started=self.has_started,
             stall=self._check_progress(),
             is_in_main_code=self.is_in_main_code,
+            attempt=self._member.spec.attempt if self._member is not None else 0,
         )
         async with self._sending:
             directive = await self._link.request(report, body)

@@ -147,9 +147,20 @@ def test_a_new_main_worker_continues_the_output_without_repeating_it() -> None:
     assert roster.status == ""
     roster.record(report("b", shows_output=True, lines=[first, second], status="20%"), None, 0)
     assert (roster.messages, roster.status) == ([setup, first, second], "20%")
-    roster.begin_attempt()
-    roster.record(report("a", 2, shows_output=True, lines=[first]), None, 0)
-    assert roster.messages == [setup, first, second, first]
+
+
+def test_only_a_worker_of_a_new_attempt_repeats_lines() -> None:
+    roster = training("a", "b", "c")
+    setup = Line("stdout", "x")
+    early = Line("stdout", "1", 30)
+    late = Line("stdout", "2", 40)
+    roster.record(report("a", attempt=1, shows_output=True, lines=[setup, early, late]), None, 0)
+    roster.record(report("b", attempt=1, shows_output=True, lines=[early, late]), None, 0)
+    roster.record(report("a", 2, attempt=2, shows_output=True, lines=[setup, late]), None, 0)
+    roster.record(
+        report("c", attempt=1, shows_output=True, lines=[Line("stdout", "3", 50)]), None, 0
+    )
+    assert roster.messages == [setup, early, late, late]
 
 
 @pytest.mark.parametrize("successor", [0, 2])
