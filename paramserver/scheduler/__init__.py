@@ -28,11 +28,15 @@ if TYPE_CHECKING:
     from paramserver.scheduler.dispatch.evaluation import Split, evaluation_ranges
     from paramserver.scheduler.dispatch.local_steps import most_steps
     from paramserver.scheduler.dispatch.outliers import (
+        OUTLIER_FACTOR,
+        NormLimit,
         delta_excess,
         describe_excess,
         excess,
         growth,
         is_outlier,
+        norms_agree,
+        outvoted,
     )
     from paramserver.scheduler.gaps import Gap, describe_gaps, merge_gaps
     from paramserver.scheduler.host import SchedulerHost

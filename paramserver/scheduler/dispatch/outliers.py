@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TypeVar
 
 from paramserver.scheduler.messages import DeltaNorm, NormHistory
 
@@ -89,3 +90,76 @@ def _noise(delta: DeltaNorm, other: DeltaNorm) -> float:
 
 def _ratio(rate: float, other: float) -> float:
     return rate / other if other else math.inf
+
+
+K = TypeVar("K")
+
+FIRST_WINDOW = 100
+"""The norms after which a `NormLimit` is lowered, until one of its suspicions has proved false."""
+
+
+class NormLimit:
+    """The norm above which one worker's gradient is *suspicious*, and must be computed again.
+
+    The limit is `OUTLIER_FACTOR` times the largest norm that a check has confirmed. Unchecked norms
+    never raise it, or a faulty device could raise it little by little. They do lower it: after each
+    window, it is at most that factor times the window's largest norm.
+
+    Each false suspicion doubles the window. Data whose gradient is large in one step of 500 therefore
+    causes about four checks, however long the run is.
+
+    Attributes:
+        value: The limit. It is 0 until a norm has been confirmed.
+    """
+
+    def __init__(self) -> None:
+        self.value = 0.0
+        self._window = FIRST_WINDOW
+        self._count = 0
+        self._largest = 0.0
+
+    def record(self, norm: float, count: int = 1) -> None:
+        """Record that ``count`` gradients were accepted, of which the largest had ``norm``."""
+        if math.isfinite(norm):
+            self._largest = max(self._largest, norm)
+        self._count += count
+        if self._count >= self._window and self._largest:
+            self.value = min(self.value, OUTLIER_FACTOR * self._largest)
+            self._count = 0
+            self._largest = 0.0
+
+    def confirm(self, norm: float) -> None:
+        """Raise the limit for a ``norm`` that a check has shown to be right, if it is finite."""
+        if not self.value < norm < math.inf:
+            return
+        if self.value:
+            self._window *= 2
+        self.value = OUTLIER_FACTOR * norm
+        self._count = 0
+        self._largest = norm
+
+
+def norms_agree(first: float, second: float) -> bool:
+    """Return True if two results for the same examples are about as large, or both are not finite."""
+    if not (math.isfinite(first) and math.isfinite(second)):
+        return math.isfinite(first) == math.isfinite(second)
+    return max(first, second) <= OUTLIER_FACTOR * min(first, second)
+
+
+def outvoted(results: Mapping[K, Sequence[float]]) -> list[K] | None:
+    """Return the workers that differ from the largest group whose norms agree.
+
+    Args:
+        results: The norms that each worker has got from the same computation.
+
+    Returns:
+        None if another group is as large, as when there are only two workers and they differ.
+    """
+    groups = [
+        {worker for worker, norms in results.items() if all(map(norms_agree, norms, center))}
+        for center in results.values()
+    ]
+    largest = max(groups, key=len)
+    if any(len(group) == len(largest) and group.isdisjoint(largest) for group in groups):
+        return None
+    return [worker for worker in results if worker not in largest]
