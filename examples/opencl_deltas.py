@@ -12,6 +12,7 @@ import pyopencl as cl
 import pyopencl.array
 
 import paramserver
+from paramserver_kernels.device.discovery import devices
 
 TRUE_WEIGHTS = np.linspace(-1, 1, 16, dtype=np.float32).reshape(1, 16).T @ np.float32([[1, 2, 3]])
 KERNEL = """
@@ -28,6 +29,7 @@ __kernel void sgd(__global float *w, __global const float *x, __global const flo
 
 def work(address):
     """Train the weights on the device, while the stream exchanges deltas with the other process."""
+    devices()  # configures PoCL, whose compiler fails on a CPU that is newer than itself
     queue = cl.CommandQueue(cl.create_some_context(interactive=False))
     sgd = cl.Program(queue.context, KERNEL).build().sgd
     with paramserver.connect_sync(address) as client:

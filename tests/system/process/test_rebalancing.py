@@ -79,6 +79,8 @@ def test_late_shards_get_their_share_and_drain_gives_it_back(tmp_path: Path) -> 
         second = serve("b", *join)
         third = serve("c", *join)
         first.wait_until(lambda: shares() == dict.fromkeys("abc", (4, 4)))
+        # The log merges changes that follow each other quickly, so a restart could vanish in the join.
+        first.wait_until(lambda: "shard c" in first.stderr)
         (killed,) = (peer for peer in holders() if peer.name == "c")
         third.signal(signal.SIGKILL)
         serve("c", *join)
