@@ -9,12 +9,14 @@ UserError                 exit code 2
 ├── NotAdmitted           a worker that joins a script's run does not compute what the others do
 └── InvalidPoint          the values that a search chose for a trial give no valid recipe
 NotReady                  exit code 3
-└── FaultyWorker          one worker of a script has NaN, infinity or other weights
+└── FaultyWorker          one worker of a script computes other gradients, or has other weights
+ScriptFailed              exit code 1
+└── DevicesDisagree       a script's workers compute different gradients, and none is outvoted
 """
 
 from __future__ import annotations
 
-from paramserver.errors import NotReady, UserError
+from paramserver.errors import NotReady, ScriptFailed, UserError
 
 
 class DataError(UserError):
@@ -56,7 +58,11 @@ class InvalidPoint(UserError):
 
 
 class FaultyWorker(NotReady):
-    """A script's worker is quarantined, because it alone has NaN, infinity or other weights."""
+    """A script's worker is quarantined, because it computes other gradients or has other weights."""
+
+
+class DevicesDisagree(ScriptFailed):
+    """A script's workers compute different gradients, and no majority says which are right."""
 
 
 def with_causes(problem: str, *causes: str) -> str:

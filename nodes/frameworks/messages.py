@@ -75,7 +75,7 @@ class ScriptEnd(NamedTuple):
         error: What went wrong, in one line. Further lines may list the usual causes of a mistake.
         traceback: The traceback of the exception that ended it, if any.
         cause: The name of the error class that describes the failure, if the exit code says too little.
-        is_quarantined: True if this worker alone has NaN, infinity or other weights.
+        is_quarantined: True if it has ended with `FaultyWorker`.
         size_limit: Set if the script has run out of memory, and starts again with this limit.
     """
 

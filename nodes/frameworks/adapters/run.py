@@ -53,6 +53,10 @@ class AdapterRun(TorchRun):
         """The current microbatch. Unless `in_microbatch` is true, reading it raises `UserError`."""
         return self._context.require_microbatch("the training step")
 
+    def output(self, value: Any) -> None:
+        """Like `Run.output`, but also with local steps, where the outputs are only this worker's."""
+        self._set_output(value)
+
     def start_at(self, step: int) -> None:
         """Set the step counter to that of the library's own checkpoint, as it seeds microbatches.
 

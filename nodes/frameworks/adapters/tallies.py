@@ -80,13 +80,19 @@ class Tallies:
                 )
         return changes
 
-    def apply(self, changes: Iterable[tuple[Key, bool, Any]]) -> None:
-        """Redo the changes that `take_back` has collected for a microbatch, in any worker."""
+    def apply(self, changes: Iterable[tuple[Key, bool, Any]], factor: float = 1.0) -> None:
+        """Redo the changes that `take_back` has collected for a microbatch, in any worker.
+
+        The counters grow by ``factor`` times as much. With local steps, a worker's own microbatches
+        thus stand for the whole step.
+        """
         for (*path, name), is_addition, value in changes:
             parent: Any = self._root
             for part in path:
                 parent = parent.setdefault(part, {})
-            if is_addition and name in parent:
+            if name in self._counters and factor != 1:
+                parent[name] += round(float(value) * factor)
+            elif is_addition and name in parent:
                 parent[name] += value
             else:
                 parent[name] = value

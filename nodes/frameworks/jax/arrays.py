@@ -1,8 +1,9 @@
-"""`JaxArrays`, with which local steps compute on a JAX device."""
+"""`JaxArrays`, with which a run computes on a JAX device."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any
 
@@ -27,6 +28,14 @@ class JaxArrays(DeviceArrays):
     def write(self, tensor: Any, span: Span, values: Any) -> Any:
         """See `DeviceArrays.write`."""
         return _write(tensor, span.start, values)
+
+    def square_sum(self, array: Any) -> Any:
+        """See `DeviceArrays.square_sum`."""
+        return _square_sum(array)
+
+    def read_norm(self, square_sums: Sequence[Any]) -> float:
+        """See `DeviceArrays.read_norm`. Stacking the scalars would take an operation for each."""
+        return math.sqrt(sum(map(float, jax.device_get(square_sums))))
 
     def upload(self, array: npt.NDArray[Any]) -> Any:
         """See `DeviceArrays.upload`. It copies, because JAX may read the array at any later time."""
@@ -67,6 +76,11 @@ def _read(tensor: Any, start: int, size: int) -> Any:
 def _write(tensor: Any, start: int, values: Any) -> Any:
     flat = jax.lax.dynamic_update_slice(tensor.reshape(-1), values.astype(tensor.dtype), (start,))
     return flat.reshape(tensor.shape)
+
+
+@jax.jit
+def _square_sum(array: Any) -> Any:
+    return jnp.square(array.astype(jnp.float32)).sum()
 
 
 @cache

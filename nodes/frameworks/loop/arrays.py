@@ -1,8 +1,9 @@
-"""`DeviceArrays`, the few operations with which local steps compute on a model's own device."""
+"""`DeviceArrays`, the few operations with which a run computes on a model's own device."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -14,7 +15,7 @@ from paramserver.base import Span
 class DeviceArrays:
     """Computes with flat arrays on one device. This base class uses NumPy.
 
-    Each framework has a subclass. No method waits for the device.
+    Each framework has a subclass. Only `read_norm` waits for the device.
 
     Attributes:
         xp: The framework's module, for the functions that it spells as NumPy does.
@@ -34,6 +35,14 @@ class DeviceArrays:
         flat = tensor.reshape(-1) if tensor.flags.c_contiguous else tensor.flat
         flat[span.start : span.stop] = values
         return tensor
+
+    def square_sum(self, array: Any) -> Any:
+        """Return the sum of the squares of a flat array of any float type, as a float32 scalar."""
+        return np.vdot(array, array)
+
+    def read_norm(self, square_sums: Sequence[Any]) -> float:
+        """Return the L2 norm of some arrays together, given the `square_sum` of each."""
+        return math.sqrt(sum(self.xp.stack(square_sums).tolist())) if square_sums else 0.0
 
     def upload(self, array: npt.NDArray[Any]) -> Any:
         """Return a host's array on this device. The result may share its memory."""

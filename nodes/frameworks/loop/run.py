@@ -180,7 +180,19 @@ class Run:
         self._context.report(values)
 
     def output(self, value: Any) -> None:
-        """Set a microbatch's entry in `Batch.outputs`: a small result, such as its predictions."""
+        """Set a microbatch's entry in `Batch.outputs`: a small result, such as its predictions.
+
+        Raises:
+            UserError: The run takes local steps, in which no worker has the others' outputs.
+        """
+        if self._local_steps:
+            raise UserError(
+                "with local steps, batch.outputs would have only one worker's share: pass a metric "
+                "to run.log() and read batch.metrics, or compute predictions with run.evaluate()"
+            )
+        self._set_output(value)
+
+    def _set_output(self, value: Any) -> None:
         self._context.require_microbatch("run.output()").output = value
         self._context.outputs.observe(value)
 
@@ -427,6 +439,8 @@ class Run:
                 self._end_epoch()
             if not self._local_steps:
                 script.compare(always=self._epochs_left == 1)
+            elif self._epochs_left == 1:
+                self._local_steps.compare()
             if len(loop.position) == 1:
                 script.main.share_state()
 

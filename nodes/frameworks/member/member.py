@@ -108,6 +108,7 @@ class ScriptMember:
         self._current: MemberCollective | None = None
         self._buffer = aligned(0)
         self._residuals: dict[tuple[str, tuple[int, ...]], Floats] = {}  # the last used is last
+        self._last_label: tuple[str, str] | None = None  # of a collective with a stream, and that
         self._logged: dict[str, float] = {}
         self._purpose = _Purpose()
         self._leaving = False
@@ -708,7 +709,7 @@ class ScriptMember:
         if size > self._buffer.size:
             self._buffer = aligned(size)
         session.costs.payload += call.payload(self.spec, is_compressible=bool(stream))
-        residual = self._residual(stream, call.sizes) if stream else None
+        residual = self._residual(stream, call) if stream else None
         dealt = deal(call.parts, shares, plan.hosts)
         collective = kind(
             session, plan, call, self._buffer, dealt, previous, residual, self._receive_roles
@@ -719,17 +720,23 @@ class ScriptMember:
     def _receive_roles(self, notes: Mapping[PeerId, RoleNote]) -> None:
         self.main_role.receive(notes, self._agreed_plan().main)
 
-    def _residual(self, stream: str, sizes: tuple[int, ...]) -> Floats | None:
-        """Return a stream's accumulated compression error, or None if nothing is compressed."""
+    def _residual(self, stream: str, call: CollectiveCall) -> Floats | None:
+        """Return a stream's accumulated compression error, or None if nothing is compressed.
+
+        A collective that repeats the last one starts afresh, because that one's gradient may be wrong.
+        """
         residuals = self._residuals
-        key = (stream, sizes)
+        key = (stream, call.sizes)
+        if (call.label, stream) == self._last_label:
+            residuals.pop(key, None)
+        self._last_label = call.label, stream
         if self.spec.compression is None or len(self._session.live(self._plan)) == 1:
             residuals.clear()
             return None
         if key in residuals:
             residuals[key] = residuals.pop(key)  # marks it as the most recently used
         else:
-            residuals[key] = np.zeros(sum(sizes), np.float32)
+            residuals[key] = np.zeros(sum(call.sizes), np.float32)
         if len(residuals) > MAX_STREAMS:
             del residuals[next(iter(residuals))]
         return residuals[key]

@@ -1,4 +1,4 @@
-"""`TorchArrays`, with which local steps compute on a PyTorch device."""
+"""`TorchArrays`, with which a run computes on a PyTorch device."""
 
 from __future__ import annotations
 
@@ -34,6 +34,12 @@ class TorchArrays(DeviceArrays):
         if dense is not target:
             target.copy_(dense)
         return tensor
+
+    def square_sum(self, array: Any) -> Any:
+        """See `DeviceArrays.square_sum`."""
+        if array.dtype == torch.float32:
+            return torch.dot(array, array).to(self._device)
+        return torch.linalg.vector_norm(array, dtype=torch.float32).square().to(self._device)
 
     def upload(self, array: npt.NDArray[Any]) -> Any:
         """See `DeviceArrays.upload`."""

@@ -99,6 +99,10 @@ class TorchBackend(FrameworkBackend):
         """All registered parameters, frozen or not."""
         return self._names.keys()
 
+    def is_trained(self, module: Any) -> bool:
+        """Return True for a registered model that has parameters with gradients."""
+        return module in self._models and any(one.requires_grad for one in module.parameters())
+
     def _device(self) -> Any:
         return self._first_parameter.device
 

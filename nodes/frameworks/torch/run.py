@@ -18,6 +18,7 @@ from nodes.frameworks.loop import (
     Run,
     check_sizes,
 )
+from nodes.frameworks.loop.local_steps import LocalSgd
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.torch.backend import TorchBackend
 from nodes.frameworks.torch.learning_rates import restore_rates, scale_step
@@ -88,6 +89,9 @@ class TorchRun(Run):
         )
         self._backend = backend
         _contexts.add(self._context)
+        if self._local_steps:
+            _local_runs[self._local_steps] = backend
+            torch.nn.Module.train = _set_mode
 
     def backward(
         self, loss: torch.Tensor, *, weight: Any = None, reduction: str = "mean", **options: Any
@@ -112,6 +116,20 @@ class TorchRun(Run):
 
 _contexts = weakref.WeakSet[StepContext]()
 """The context of each `TorchRun` that the script still holds."""
+
+
+_local_runs = weakref.WeakKeyDictionary[LocalSgd, TorchBackend]()
+"""The runs that take local steps."""
+_train = torch.nn.Module.train
+
+
+def _set_mode(self: Any, mode: bool = True) -> Any:
+    """Stand in for ``Module.train``, which ``eval`` calls, and for which PyTorch has no hook."""
+    if mode is False and self.training and not torch.compiler.is_compiling():
+        for local_steps, backend in _local_runs.items():
+            if backend.is_trained(self):
+                local_steps.warn_of_own_model(f"{type(self).__name__}.eval()")
+    return _train(self, mode)
 
 
 def _before_step(optimizer: Any, *_: object) -> None:

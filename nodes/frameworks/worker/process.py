@@ -18,7 +18,7 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any
 
-from nodes.errors import FaultyWorker, NotAdmitted
+from nodes.errors import DevicesDisagree, FaultyWorker, NotAdmitted
 from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.description import ADD_PREPARE
 from nodes.frameworks.memory import SAVE_MEMORY, find_memory_error
@@ -304,8 +304,11 @@ def describe_end(error: BaseException | None, script: str, *, joined: bool) -> S
         return _describe_exit(0, script, joined=joined)
     if isinstance(error, SystemExit):
         return _describe_exit(error.code or 0, script, joined=joined)
-    if isinstance(error, FaultyWorker):
-        return ScriptEnd(1, _line(str(error)), cause=ScriptFailed.__name__, is_quarantined=True)
+    if isinstance(error, FaultyWorker | DevicesDisagree):
+        is_faulty = isinstance(error, FaultyWorker)
+        return ScriptEnd(
+            1, _line(str(error)), cause=ScriptFailed.__name__, is_quarantined=is_faulty
+        )
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_globals.get("__name__") == __name__:
         trace = trace.tb_next

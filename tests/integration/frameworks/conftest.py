@@ -17,6 +17,7 @@ def _forget_runs() -> Iterator[None]:
     module = sys.modules.get("nodes.frameworks.torch.run")
     if module is not None:
         module._contexts.clear()
+        module._local_runs.clear()
 
 
 @pytest.fixture

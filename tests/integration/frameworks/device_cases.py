@@ -136,7 +136,7 @@ def test_a_gradient_crosses_to_the_host_once_each_way(dtype: Any, tmp_path: Path
 
 
 def test_local_steps_download_only_compressed_bytes_and_add_no_wait(tmp_path: Path) -> None:
-    """A step waits for the device to read its batch and its loss."""
+    """As a synchronous step does, a step waits to read its batch, its loss and its gradient's norm."""
     weights = 256 * 256
 
     def script(device: str) -> Any:
@@ -163,7 +163,7 @@ def test_local_steps_download_only_compressed_bytes_and_add_no_wait(tmp_path: Pa
     batches = 4 * 4 * 4096  # the samples with which the workers compare them
     assert weights / 2 < used["downloaded bytes"] < 4 * weights / 5 + batches
     assert used["uploaded bytes"] < 4 * weights / 3
-    assert used["waits"] == 4 * 2
+    assert used["waits"] == 4 * 3
 
 
 def test_a_base_that_does_not_fit_on_the_device_stays_on_the_host(

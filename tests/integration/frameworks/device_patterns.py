@@ -51,7 +51,7 @@ def assert_on(device: str, *tensors: Any) -> None:
 
 @pattern
 def outputs_and_validation(device: str, microbatches: int = 2) -> Any:
-    """The guide's loop, with results of both types on both devices."""
+    """The guide's loop, with results of both types on both devices. Local steps have no outputs."""
     layers = [nn.Linear(6, 8, bias=False), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, 4)]
     model = nn.Sequential(*layers).to(device)
     optimizer = torch.optim.AdamW(model.parameters(), 0.01, fused=device != "cpu")
@@ -71,12 +71,13 @@ def outputs_and_validation(device: str, microbatches: int = 2) -> Any:
                 labels = torch.tensor(y.tolist(), device=device)
                 run.backward(cross_entropy(logits, labels), weight=(labels >= 0).sum())
                 run.log(accuracy=(logits.argmax(1) == labels).float().mean())
-                run.output(results(logits))
+                if not run._script.takes_local_steps:
+                    run.output(results(logits))
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
             scheduler.step()
         outputs = run.evaluate(held_out, lambda batch: results(model(batch[0].to(device))))
-        for predictions, scores in [*batch.outputs, *outputs]:
+        for predictions, scores in [*filter(None, batch.outputs), *outputs]:
             assert_on(device, predictions)
             assert_on("cpu", scores)
     assert optimizer.param_groups[0]["fused"] == (device != "cpu")

@@ -58,6 +58,22 @@ def test_the_parameters_are_streamed_but_not_the_other_state(dtype: type, tmp_pa
         assert gap <= 1.5  # without any exchange, it would reach 2
 
 
+@pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16])
+def test_the_gradient_of_a_rare_example_counts_in_full(dtype: type, tmp_path: Path) -> None:
+    batches = np.ones((12, 2, 1), np.float32)
+    batches[4, 0] = 4096
+
+    def script() -> Any:
+        run = paramserver.jax.prepare(params=jnp.zeros(2, dtype))
+        for batch in run.steps(list(batches)):
+            for x in batch:
+                run.accumulate(0.0, jnp.full(2, x.mean(), dtype))
+            run.state.params -= run.grads
+        return run.state.params.astype(float)
+
+    np.testing.assert_allclose(on_two_hosts(tmp_path, script), -batches.mean(1).sum(), rtol=0.02)
+
+
 @pytest.mark.parametrize("codec", ["int8", "int4", "int2"])
 def test_jax_quantizes_as_numpy_does(codec: str, rng: np.random.Generator) -> None:
     values = (rng.standard_normal(2048) * np.logspace(-25, 8, 2048)).astype(np.float32)

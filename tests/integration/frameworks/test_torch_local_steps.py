@@ -125,6 +125,70 @@ def test_adam_takes_longer_steps_with_the_same_weight_decay(
     assert on_two_workers(tmp_path, script, *sets) == [expected] * 2
 
 
+def test_a_rate_that_only_the_main_worker_lowers_reaches_all(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def script() -> list[float]:
+        weight = torch.zeros(4, requires_grad=True)
+        optimizer = optim.SGD([weight], 0.5)
+        scheduler = optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+        run = paramserver.torch.prepare(optimizer, scheduler)
+        rates = []
+        for batch in run.steps([torch.ones(4, 4)] * 12):
+            for x in batch:
+                run.backward((x @ weight).mean())
+            optimizer.step()
+            rates += scheduler.get_last_lr()
+            if run.step == 3 and run.is_main:
+                scheduler.step()
+        return [*rates[6:], optimizer.param_groups[0]["lr"]]
+
+    assert on_two_workers(tmp_path, script) == [[0.25] * 7] * 2
+    assert "differed in SGD.param_groups.0.lr" in caplog.text
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_validation_of_a_workers_own_model_gets_a_warning(
+    is_shared: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def script() -> None:
+        torch.manual_seed(0)
+        model = nn.Linear(4, 1)
+        run = paramserver.torch.prepare(model)
+        for batch in run.steps([torch.ones(4, 4)] * 6):
+            for x in batch:
+                run.backward(model(x).mean())
+            if run.step == 3 and is_shared:
+                run.evaluate([torch.ones(4, 4)], model)
+            elif run.step == 3:
+                model.eval().train()
+        model.eval()
+
+    on_two_workers(tmp_path, script)
+    assert ("Linear.eval() within step 3" in caplog.text) != is_shared
+    assert bool(caplog.text) != is_shared
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_the_gradient_of_a_rare_example_counts_in_full(dtype: Any, tmp_path: Path) -> None:
+    batches = torch.ones(12, 4, 4)
+    batches[4, 0] = 4096
+
+    def script() -> Any:
+        weight = torch.zeros(4, dtype=dtype, requires_grad=True)
+        optimizer = optim.SGD([weight], 1.0)
+        run = paramserver.torch.prepare(optimizer)
+        for batch in run.steps(list(batches)):
+            optimizer.zero_grad()
+            for x in batch:
+                run.backward((x @ weight.float()).mean())
+            optimizer.step()
+        return weight.detach().float()
+
+    for found in on_two_workers(tmp_path, script, "train.compression=none"):
+        torch.testing.assert_close(found, -batches.mean(1).sum(0), rtol=0.02, atol=0)
+
+
 def test_a_summed_loss_fits_the_size_of_the_current_batch(tmp_path: Path) -> None:
     def script() -> list[float]:
         run = paramserver.torch.prepare(weight := torch.ones(1, requires_grad=True))

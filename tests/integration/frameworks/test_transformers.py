@@ -410,6 +410,28 @@ def test_local_steps_evaluate_and_save_the_mean_of_the_workers(tmp_path: Path) -
     torch.testing.assert_close(trained_from[2], mean)
 
 
+@pytest.mark.usefixtures("several_runs")
+def test_a_worker_with_local_steps_loads_only_its_share(tmp_path: Path) -> None:
+    def work(_: str) -> tuple[int, int]:
+        collated = []
+
+        def collate(examples: Any) -> Any:
+            collated.append((trainer.state.global_step, len(examples)))
+            return cases.pad(examples)
+
+        args = cases.arguments(tmp_path / "out", max_steps=3)
+        trainer = Trainer(cases.llama(), args, collate, cases.texts())
+        prepare(trainer).train()
+        size = args.train_batch_size * args.gradient_accumulation_steps
+        return sum(count for step, count in collated if step == 1), size
+
+    threads = Threads(tmp_path, b=("prepare", 1))
+    threads.take_local_steps()
+    for worker in threads.run(work).values():
+        loaded, size = worker.result()
+        assert loaded <= size  # its half, once to count the labels and once to train
+
+
 class Counting(Trainer):
     calls = 0
 

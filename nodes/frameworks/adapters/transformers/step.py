@@ -90,7 +90,7 @@ class TrainerSteps:
                 logs = self._compute_microbatch(model, loaded, batch, batches)
                 self._run.output((tallies.take_back(), logs))  # the run discards that of a probe
         for changes, logs in batch.outputs:
-            tallies.apply(changes)
+            tallies.apply(changes, batch.size / batch.own_size)
             internals.update_token_metric(trainer)
             for entry in logs:
                 trainer.log(entry)
@@ -127,8 +127,11 @@ class TrainerSteps:
             step_items = 1.0
         else:
             _, batch_weight = batch.counts[microbatch.batch]
-            is_weighted = weight is not None and batch_weight > 0 and microbatch.fraction < 1
-            share = (weight or 0.0) / batch_weight if is_weighted else microbatch.fraction
+            share = microbatch.fraction
+            # In a local step, only this worker's examples are known to have no weight.
+            has_weight = batch_weight > 0 or batch.own_size < batch.size
+            if weight is not None and has_weight and microbatch.fraction < 1:
+                share = weight and weight / batch_weight
             step_items = sum(count for count, _ in batch.counts[:batches])
         if items is not None:
             items = items * 0 + step_items * share  # a tensor stays one, on its device

@@ -8,17 +8,22 @@ a worker that has died. After the step, `nodes.frameworks.loop.checks.drift` com
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+import math
+from collections.abc import Generator, Iterator, Sequence
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from nodes.errors import NotAdmitted, with_causes
 from nodes.frameworks.data import OTHER_EXAMPLES_CAUSES, BatchSummary, StepExamples
 from nodes.frameworks.loop.checks.comparison import OTHER_DEVICE, ProbeSummary, find_difference
+from nodes.frameworks.loop.checks.gradients import vote
 from nodes.frameworks.loop.checks.probes import Probes
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.loop.workers import NEWCOMER, oldest
 from nodes.frameworks.state import suspects
+from paramserver.scheduler import norms_agree
 
+MAX_LOSS_DIFFERENCE = max(tolerance.loss for tolerance in OTHER_DEVICE.values())
 _OVERRIDE = "\nTo train on regardless, pass --warn-only admission"
 _OTHER_EXAMPLES = with_causes("it has loaded other examples", *OTHER_EXAMPLES_CAUSES)
 
@@ -69,6 +74,7 @@ def compare_if_due(probes: Probes, examples: StepExamples, place: str) -> Iterat
 
     Raises:
         NotAdmitted: This worker does not reproduce the oldest one.
+        FaultyWorker, DevicesDisagree: See `vote`.
     """
     context = probes.body.context
     script = context.script
@@ -113,9 +119,30 @@ def _compare(
             lengths = [loop.length for loop in script.loops[1:]]
             result = _Result(lengths, examples.checksum, examples.probe(sample.seed), probe)
         results = {k: v for k, v in script.exchange(label, result).items() if v is not None}
+        is_untried = offers[reference].joined_at == script.progress.steps
+        if is_untried and _only_gradients_differ(list(results.values())):
+            losers = vote(probes.body.context, {k: [v.probe.norm] for k, v in results.items()})
+            results = {name: one for name, one in results.items() if name not in losers}
         if reference in results:
             failures = {name: _judge(results[reference], one) for name, one in results.items()}
             return reference, {name: failure for name, failure in failures.items() if failure}
+
+
+def _only_gradients_differ(results: Sequence[_Result]) -> bool:
+    """Return True if probes of the same examples have one loss, but gradients of unlike sizes.
+
+    Missing state would change the loss too, so this points to a device. If the oldest worker has not
+    trained yet, its own is as likely to be the faulty one as any newcomer's.
+    """
+    pairs = list(pairwise(one.probe for one in results))
+    return (
+        len({one.checksum for one in results}) == 1
+        and all(
+            one.probe.is_finite for one in results
+        )  # otherwise, the step itself finds the cause
+        and all(math.isclose(a.loss, b.loss, rel_tol=MAX_LOSS_DIFFERENCE) for a, b in pairs)
+        and not all(norms_agree(a.norm, b.norm) for a, b in pairs)
+    )
 
 
 def _judge(expected: _Result, found: _Result) -> _Failure | None:

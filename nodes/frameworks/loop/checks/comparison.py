@@ -84,6 +84,11 @@ class ProbeSummary(NamedTuple):
     error: str
 
     @property
+    def norm(self) -> float:
+        """An estimate of the gradient's L2 norm, or `MIN_NORM` if that is larger."""
+        return max(math.hypot(*self.gradient), MIN_NORM)
+
+    @property
     def is_finite(self) -> bool:
         """False if the loss or the gradient has NaN or infinity."""
         return math.isfinite(self.loss) and bool(np.isfinite(self.gradient).all())

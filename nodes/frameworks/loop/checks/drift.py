@@ -103,6 +103,7 @@ class Drift:
         self._compared_at = 0
         self._steps = 0
         self._has_told_of_rounding = False
+        self._has_told_of_rates = False
         self._has_tolerated = False
 
     @property
@@ -155,6 +156,37 @@ class Drift:
         self._compared_at = steps
         self._budget.spend(time.monotonic() - started)
         return True
+
+    def share_hyperparameters(self, step: int) -> None:
+        """With local steps, give all workers the main one's learning rates and schedulers, and warn.
+
+        A difference is no error there, because a worker's scaler may have skipped a step of its own.
+        """
+        state = self._state
+        leaves = state.leaves()
+        own = {
+            name: state.framework.checksum(value)
+            if state.framework.is_tensor(value)
+            else repr(value)
+            for name, value in leaves.items()
+            if ".param_groups." in name or not state.framework.is_tensor(value)
+        }
+        label = "the comparison of the hyperparameters"
+        names = differing(*self._workers.exchange(label, own).values())
+        groups = [name for name in names if ".param_groups." in name]
+        if not groups:
+            return
+        names = sorted(set(names) - _optimizer_state(leaves))
+        packed = self._main.from_main(label, partial(state.pack_leaves, names))
+        if not self._main.is_main:
+            state.load_values(packed)
+        if not self._has_told_of_rates:
+            self._has_told_of_rates = True
+            log.warning(
+                f"the workers differed in {groups[0]} at step {step}, so all take the main worker's "
+                "value, now and whenever that recurs. Change a learning rate in all workers, and "
+                "decide it only on batch.loss, batch.metrics, or a validation with run.evaluate()"
+            )
 
     def agree(self, name: str, values: Sequence[Any]) -> bool:
         """Return True if the ``values`` that microbatches give a buffer differ by rounding at most.

@@ -6,7 +6,8 @@
 - `schedule` chooses the fragments, and the steps at which they are sent.
 - `notes` has what else the workers tell each other in an exchange.
 - `agreement` makes the workers' tensors equal where they are not streamed.
-- `outliers` keeps a faulty worker out of the mean.
+- `clipping` keeps a suspicious gradient harmless until the devices have been tested.
+- `outliers` keeps a delta out of the mean if no gradient explains it.
 """
 
 from nodes.frameworks.loop.local_steps.steps import LocalSgd

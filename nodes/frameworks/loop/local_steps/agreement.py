@@ -7,20 +7,24 @@ that is frozen, or that the script changes alike in all workers, keeps its exact
 from __future__ import annotations
 
 import heapq
+import logging
 import math
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
+from statistics import multimode
 from typing import Any
 
 import numpy as np
 from numpy.linalg import norm
 
-from nodes.frameworks.loop.checks.distance import distance_between
+from nodes.frameworks.loop.checks.distance import TensorDistance, distance_between
 from nodes.frameworks.loop.checks.drift import OVERRIDE, differing
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.state import NUMPY, decode, encode
 from paramserver.errors import UserError
 from paramserver.shard.reducer.messages import MAX_GATHERED_BYTES
+
+log = logging.getLogger(__name__)
 
 MAX_COPY_DISTANCE = 0.2
 """An optimizer's state is a copy of a parameter if they differ by less than this part of its norm."""
@@ -52,13 +56,8 @@ class ModelReplica:
         """Return True if a tensor has real floating-point numbers."""
         return "float" in self._script.framework.layout(self.tensors[name][0]).dtype
 
-    def statistics_norm(self) -> float:
-        """Return the L2 norm of all running statistics. This method needs no other worker."""
-        with np.errstate(all="ignore"):
-            return math.hypot(*(norm(self._read(name).astype(float)) for name in self.statistics))
-
-    def find_unequal(self, ignored: Collection[str] = ()) -> tuple[list[str], list[str]]:
-        """Return the names of the tensors that differ between the workers, and those of the workers.
+    def gather_checksums(self, ignored: Collection[str] = ()) -> dict[str, dict[str, int]]:
+        """Return each worker's checksum of each tensor.
 
         Raises:
             UserError: Only some workers have a tensor.
@@ -71,44 +70,62 @@ class ModelReplica:
             if name not in ignored
         }
         checksums = script.exchange("the comparison of the models", own)
-        unequal = differing(*checksums.values())
-        for name in unequal:
+        for name in differing(*checksums.values()):
             if not all(name in one for one in checksums.values()):
                 raise UserError(f"only some workers have {name} at step {self._context.step}")
-        return unequal, list(checksums)
+        return checksums
 
-    def equalize(self, name: str) -> None:
-        """Give all workers the oldest one's values of a tensor, or the main one's of a statistic.
+    def equalize(self) -> list[str]:
+        """Give all workers the same tensors and hyperparameters, and return the workers' names.
+
+        A tensor gets the values that most workers have. Running statistics and hyperparameters get
+        those of the main worker.
 
         Raises:
-            UserError: Rounding does not explain the difference.
+            UserError: Neither rounding nor a faulty worker explains a difference.
         """
         script = self._script
-        label = f"the values of {name} before local steps"
-        own = self._read(name)
-        if name in self.statistics:
-            values = decode(script.main.from_main(label, partial(encode, own, NUMPY)), NUMPY)
-        else:
-            packed = script.workers.from_oldest(label, partial(encode, own, NUMPY))
-            assert packed is not None
-            values = decode(packed, NUMPY)
-            self._judge(name, distance_between([(own, values)]).relative)
-        self._assign(name, values)
+        script.drift.share_hyperparameters(self._context.step)
+        checksums = self.gather_checksums()
+        for name in differing(*checksums.values()):
+            label = f"the values of {name} before local steps"
+            own = self._read(name)
+            pack = partial(encode, own, NUMPY)
+            if name in self.statistics:
+                values = decode(script.main.from_main(label, pack), NUMPY)
+            else:
+                common = multimode(one[name] for one in checksums.values())
+                is_common = checksums[script.group.name][name] in common
+                packed = script.workers.from_oldest(label, pack if is_common else None)
+                values = decode(packed or script.main.from_main(label, pack), NUMPY)
+                self._judge(name, distance_between([(own, values)]))
+            self._assign(name, values)
+        return list(checksums)
 
-    def _judge(self, name: str, distance: float) -> None:
-        """Raise `UserError` unless rounding explains each worker's ``distance`` in a tensor."""
+    def _judge(self, name: str, distance: TensorDistance) -> None:
+        """Raise `UserError` unless each worker's ``distance`` in a tensor may be repaired.
+
+        That is so for rounding, and for workers that the others outvote. The main worker may have run
+        code of its own, so it is outvoted only about a single element, as after a flipped bit.
+        """
         script = self._script
-        distances = script.exchange(f"the distances in {name}", distance)
-        wrong = max(distances, key=distances.__getitem__)
-        right = min(distances, key=distances.__getitem__)
-        dtype = script.framework.layout(self.tensors[name][0]).dtype
-        if distances[wrong] <= script.drift.tolerance(dtype):
-            script.drift.note_rounding(name, distances[wrong])
+        is_deliberate = script.main.is_main and not distance.is_one_element
+        found = script.exchange(f"the distances in {name}", (distance.relative, is_deliberate))
+        tolerance = script.drift.tolerance(script.framework.layout(self.tensors[name][0]).dtype)
+        wrong = [worker for worker, (relative, _) in found.items() if relative > tolerance]
+        step = self._context.step
+        if not wrong:
+            script.drift.note_rounding(name, max(found.values())[0])
+        elif 2 * len(wrong) < len(found) and not any(found[worker][1] for worker in wrong):
+            log.warning(
+                f"{name} of {' and '.join(wrong)} differed from that of all other workers at step "
+                f"{step}, and was repaired: check the hardware"
+            )
         else:
             reason = (
-                f"{wrong} and {right} differ in {name} at step {self._context.step}. Outside the "
-                "steps, each worker must change it alike: not only if run.is_main, and not with a "
-                "gradient that is left from local steps"
+                f"{wrong[0]} and {min(found, key=found.__getitem__)} differ in {name} at step {step}. "
+                "Unless the hardware is faulty, each worker must change it alike outside the steps: "
+                "not only if run.is_main, and not with a gradient that is left from local steps"
             )
             if not script.drift.tolerates(name, reason):
                 raise UserError(reason + OVERRIDE)

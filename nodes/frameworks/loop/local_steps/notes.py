@@ -16,7 +16,8 @@ MetricSums = dict[str, tuple[float, float]]
 """The weighted sum of each metric, and the sum of its weights."""
 
 SAME_PATH = (
-    "with local steps, leave a loop only on batch.loss or batch.metrics, which workers share"
+    "with local steps, leave a loop only on what the workers share: batch.loss, batch.metrics, or a "
+    "validation with run.evaluate()"
 )
 
 
@@ -34,8 +35,11 @@ class Note(NamedTuple):
         timing: The `Timing` of its previous exchange, if it had one since the last merge.
         most_steps: The longest cycle that the length of the run allows.
         examples: The encoded input of `compare_examples`, or None if that check is not due.
-        norms: The L2 norm of its delta, and in a merge that of its running statistics.
-        recent: The result of `OutlierCheck.recent`.
+        learning_rate: See `FrameworkBackend.learning_rate`.
+        wants_test: See `GradientClipper.wants_test`.
+        largest_gradient: See `GradientClipper.largest_norm`.
+        largest_delta: See `OutlierCheck`.
+        delta: The L2 norm of the delta that it sends.
     """
 
     step: int
@@ -47,8 +51,11 @@ class Note(NamedTuple):
     timing: tuple[float, float, int] | None
     most_steps: int
     examples: bytes | None
-    norms: tuple[float, float]
-    recent: float
+    learning_rate: float | None
+    wants_test: bool
+    largest_gradient: float
+    largest_delta: float
+    delta: float = 0.0
 
     def pack(self) -> bytes:
         """Return the note's bytes."""

@@ -10,6 +10,9 @@ there would be more than `MAX_FRAGMENTS`. For example, the whole model needs 7 s
 the latency is 0.1 steps. A cycle then has 8 fragments, and 8 steps. With a latency of 0.8 steps, it has
 6 fragments of two steps each.
 
+A fixed number of steps is divided among `MAX_FRAGMENTS`, or among more if an exchange would then last
+longer than `MAX_EXCHANGE_SECONDS`. The workers hear of a request to stop only in an exchange.
+
 The workers exchange their measurements, and each applies this rule to the same numbers.
 """
 
@@ -23,6 +26,7 @@ from typing import Literal, NamedTuple
 from paramserver.base import Span
 
 MAX_FRAGMENTS = 16
+MAX_EXCHANGE_SECONDS = 2.0
 TOLERANCE = 0.2
 """A cycle is shortened only by at least this fraction. It has *settled* if a review leaves it alone."""
 REMEMBERED_REVIEWS = 16
@@ -89,7 +93,7 @@ class FragmentSchedule:
     def __init__(self, local_steps: int | Literal["auto"]) -> None:
         self._is_auto = local_steps == "auto"
         steps = 4 if local_steps == "auto" else local_steps
-        self.cycle = Cycle(min(steps, MAX_FRAGMENTS), steps)
+        self.cycle = Cycle(steps, steps)  # until a step has been measured
         self.has_settled = False
         self._turn = 0
         self._latencies: list[float] = []
@@ -118,8 +122,12 @@ class FragmentSchedule:
         return delay
 
     def record(self, timing: Timing, most: int) -> None:
-        """Record a measurement, and adapt an automatic cycle if a review is due; see `fit_cycle`."""
+        """Record a measurement, and adapt the cycle if a review is due; see `fit_cycle`."""
         if not self._is_auto:
+            steps = self.cycle.steps
+            needed = max(math.ceil(steps * timing.step / MAX_EXCHANGE_SECONDS), MAX_FRAGMENTS)
+            if not needed <= self.cycle.fragments < 2 * needed:
+                self._change_to(Cycle(min(needed, steps), steps))
             return
         if not timing.fragments:
             self._latencies.append(timing.exchange)
@@ -138,5 +146,9 @@ class FragmentSchedule:
         new = fit_cycle(latency / step, max(self._transfers) / step, most)
         self.has_settled = (1 - TOLERANCE) * old.steps < new.steps <= old.steps <= most
         if not self.has_settled:
-            self._turn = self._turn * new.fragments // old.fragments
-            self.cycle = new
+            self._change_to(new)
+
+    def _change_to(self, cycle: Cycle) -> None:
+        """Adopt another cycle, and go on at the same place in the model."""
+        self._turn = self._turn * cycle.fragments // self.cycle.fragments
+        self.cycle = cycle

@@ -21,7 +21,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple
@@ -29,8 +29,10 @@ from typing import Any, NamedTuple
 from nodes.frameworks.data import StepExamples
 from nodes.frameworks.group import LocalStepsReport, Total
 from nodes.frameworks.loop.checks.admission import compare_examples, note_examples
+from nodes.frameworks.loop.checks.drift import differing
 from nodes.frameworks.loop.checks.microbatches import MAX_LOSSES
 from nodes.frameworks.loop.local_steps.agreement import ModelReplica
+from nodes.frameworks.loop.local_steps.clipping import GradientClipper
 from nodes.frameworks.loop.local_steps.notes import (
     MetricSums,
     Note,
@@ -38,10 +40,10 @@ from nodes.frameworks.loop.local_steps.notes import (
     mean_metrics,
     read_notes,
 )
-from nodes.frameworks.loop.local_steps.outliers import OutlierCheck
+from nodes.frameworks.loop.local_steps.outliers import REASON, OutlierCheck
 from nodes.frameworks.loop.local_steps.schedule import FragmentSchedule, Timing
 from nodes.frameworks.loop.local_steps.stream import WeightedSum, WeightStream
-from nodes.frameworks.loop.step.context import StepContext
+from nodes.frameworks.loop.step.context import LoopKey, StepContext
 from nodes.frameworks.loop.step.sums import add_metrics
 from nodes.frameworks.loop.workers import advise_on_divergence
 from nodes.frameworks.memory import find_memory_error
@@ -71,7 +73,6 @@ class _Exchange(NamedTuple):
     Attributes:
         fragment: Its elements.
         fragments: See `Timing`.
-        steps: The steps of its deltas.
         own: This worker's term, which is known before the total.
         wait: Waits for the total, and returns it.
         started_at: The step at which it has started.
@@ -81,7 +82,6 @@ class _Exchange(NamedTuple):
 
     fragment: Span
     fragments: int
-    steps: int
     own: Future[WeightedSum]
     wait: Callable[[], Total]
     started_at: int
@@ -94,6 +94,11 @@ class LocalSgd:
 
     Args:
         context: The current step.
+
+    Attributes:
+        clipper: Has the suspicious gradients that wait for a test of the devices.
+        is_test_due: True in the loop over microbatches that begins with such a test. That loop is
+            synchronous in one more way: all workers get its own metrics, and not earlier ones.
     """
 
     def __init__(self, context: StepContext) -> None:
@@ -103,6 +108,8 @@ class LocalSgd:
         self._schedule = FragmentSchedule(self._settings.train.local_steps)
         self._members = set[str]()  # the workers that have the same schedule
         self._outlier_check = OutlierCheck(context)
+        self.clipper = GradientClipper(context)
+        self.is_test_due = False
         self._work = 0, 0.0
         self._began = 0.0
         self._has_share = True
@@ -112,6 +119,10 @@ class LocalSgd:
         # What the workers agree on
         self._weights: dict[str, float] = {}  # in the mean, of the workers that count in it
         self._wants_boundary = False
+        self._wanting_test = set[str]()
+        self._non_finite: dict[
+            LoopKey, dict[str, float]
+        ] = {}  # metrics that the script has not seen
         self._may_differ = False  # although the stream is closed
         self._changing = set[str]()  # the parameters that change although they may be frozen now
         self._trains_buffers = False
@@ -125,7 +136,7 @@ class LocalSgd:
         self._path = 0
         self._own_examples = 0
         self._all_examples = 0
-        self._sums: dict[tuple[str, int], MetricSums] = {}
+        self._sums: dict[LoopKey, MetricSums] = {}
         self._compared: Any = None
         self._timing: Timing | None = None
         self._computing = 1.0
@@ -143,6 +154,8 @@ class LocalSgd:
             self._changing = set()
             self._trains_buffers = False
             self._weights = {}
+            self._wanting_test = set()
+            self._non_finite = {}
             self._wants_boundary = True
         if script.workers.is_alone or not self._weights or not self._settings.scale_learning_rate:
             self._context.backend.rate_factor = 1.0
@@ -167,13 +180,15 @@ class LocalSgd:
         Raises:
             UserError: The script has changed a tensor differently in the workers.
         """
-        if self._stream is not None or self._script.workers.is_alone:
+        is_alone = self._script.workers.is_alone
+        self.is_test_due = is_alone and self.clipper.wants_test
+        if self._stream is not None or is_alone:
             return
         self.merge(in_step=True)
+        self.is_test_due = bool(self._wanting_test)
+        self._wanting_test = set()
         model = ModelReplica(self._context)
-        unequal, self._workers = model.find_unequal()
-        for name in unequal:
-            model.equalize(name)
+        self._workers = model.equalize()
         roles = {name: role for name, (_, role) in model.tensors.items()}
         names = [name for name in roles if roles[name] == "trained" or name in self._changing]
         # A script may unfreeze its parameters only within the loop over microbatches.
@@ -185,6 +200,22 @@ class LocalSgd:
         self._own_examples = 0
         self._all_examples = 0
         self._timing = None
+
+    def warn_of_own_model(self, call: str) -> None:
+        """Warn if a ``call`` with which the script begins a validation finds the worker's own model."""
+        context = self._context
+        if self._stream is not None and context.in_step and not context.in_microbatches:
+            context.warn_once(
+                "own model",
+                f"the script has called {call} within step {context.step}, where each worker with "
+                "local steps has its own weights, and so gets its own result: validate with "
+                "run.evaluate() in all workers, which first averages their models",
+            )
+
+    def compare(self) -> None:
+        """After a merge, check that all workers have one model; see `ModelReplica.equalize`."""
+        if not self._script.workers.is_alone:
+            ModelReplica(self._context).equalize()
 
     def _new_stream(self, names: list[str]) -> WeightStream:
         """Copy the tensors ``names`` to a base on their device, or on the host if memory is short.
@@ -270,10 +301,24 @@ class LocalSgd:
         sums = self._sums.setdefault((place, number), {})
         for name, mean in metrics.items():
             add_metrics(sums, {name: mean}, weights[name])
-        if number not in history.metrics:  # no exchange has had this loop yet
-            label = f"the first step at {place}"
-            history.metrics[number] = mean_metrics(script.exchange(label, sums).values())
-        return dict(history.metrics[number])
+        if number not in history.metrics or self.is_test_due:
+            label = f"the metrics of step {context.step} at {place}"
+            self._store_metrics((place, number), script.exchange(label, sums).values())
+            del self._sums[place, number]
+        return history.metrics[number] | self._non_finite.pop((place, number), {})
+
+    def _store_metrics(self, key: LoopKey, sums: Iterable[MetricSums]) -> None:
+        """Keep the workers' means until the next exchange, but show NaN or infinity in only one step.
+
+        A script that skips a step with such a loss then skips one for each bad batch.
+        """
+        place, number = key
+        metrics = self._context.phase.loops[place].metrics.setdefault(number, {})
+        for name, mean in mean_metrics(sums).items():
+            if math.isfinite(mean) or name not in metrics:
+                metrics[name] = mean
+            else:
+                self._non_finite.setdefault(key, {})[name] = mean
 
     def end_step(self) -> bool:
         """Go on to the next exchange if that is due, or return True if a boundary must follow instead.
@@ -306,11 +351,6 @@ class LocalSgd:
         """This worker's weight in the mean: its part of the examples since the stream was opened."""
         return max(self._own_examples / max(self._all_examples, 1), IDLE_WEIGHT)
 
-    @property
-    def _delta_steps(self) -> int:
-        """The most steps that a delta has now. Part of a step counts as one."""
-        return min(max(self._context.step - self._opened_at, 1), self._schedule.cycle.steps)
-
     def _start_exchange(self, stream: WeightStream) -> None:
         """Start to average the next fragment, without waiting for the device or the network."""
         began = time.monotonic()
@@ -327,12 +367,12 @@ class LocalSgd:
         def contribute() -> tuple[Elements | None, bytes]:
             term, norm = fetch()
             own.set_result(term)
-            return term.payload, note._replace(norms=(norm, 0.0)).pack()
+            return term.payload, note._replace(delta=norm).pack()
 
         wait = self._start_sum(fragment, contribute)
         now = time.monotonic()
         self._exchange = _Exchange(
-            fragment, fragments, self._delta_steps, own, wait, self._context.step, now - began, now
+            fragment, fragments, own, wait, self._context.step, now - began, now
         )
 
     def _start_sum(
@@ -352,7 +392,7 @@ class LocalSgd:
         total = exchange.wait()
         arrived_at = time.monotonic()
         expected = set(self._workers)
-        notes = self._receive(total, exchange.steps)
+        notes = self._receive(total)
         if self._weights.keys() == expected:
             mean = WeightedSum(total.arrays[0], sum(self._weights.values()))
             stream.apply(exchange.fragment, self._codec, mean, exchange.own.result())
@@ -384,7 +424,7 @@ class LocalSgd:
         self._script.group.report_local_steps(report)
 
     def _pop_note(self, *, merges: bool) -> Note:
-        """Return this worker's note, without its norms, and begin to collect the next one."""
+        """Return this worker's note, without its delta's norm, and begin to collect the next one."""
         script = self._script
         steps = script.progress.steps
         # A step that has run out of memory gets a checkpoint before it is repeated.
@@ -400,15 +440,17 @@ class LocalSgd:
             timing=self._timing,
             most_steps=most_steps(max(script.planned_steps or 0, steps)),
             examples=self._compared and encode(self._compared, script.framework),
-            norms=(0.0, 0.0),
-            recent=self._outlier_check.recent(self._delta_steps),
+            learning_rate=self._context.backend.learning_rate(),
+            wants_test=self.clipper.wants_test,
+            largest_gradient=self.clipper.largest_norm,
+            largest_delta=self._outlier_check.largest_delta,
         )
         self._sums = {}
         self._compared = None
         return note
 
-    def _receive(self, total: Total, steps: int) -> dict[str, Note]:
-        """Act on the workers' notes about their deltas of ``steps``, and return those notes.
+    def _receive(self, total: Total) -> dict[str, Note]:
+        """Act on the workers' notes, and return those notes.
 
         Raises:
             UserError: The workers have taken different paths, or have different data.
@@ -421,22 +463,24 @@ class LocalSgd:
         if all(compared.values()):
             framework = script.framework
             compare_examples(context, {k: decode(v or b"", framework) for k, v in compared.items()})
-        outliers = self._outlier_check.find(notes, steps, self._schedule.cycle.steps)
+        outliers = self._outlier_check.find(notes, self._schedule.cycle.steps)
         trusted = {name: note for name, note in notes.items() if name not in outliers}
-        if not all(math.isfinite(note.norms[0]) for note in trusted.values()):
+        if not all(math.isfinite(note.delta) for note in trusted.values()):
             context.check_finite()  # which names the tensor
             raise Diverged(
                 f"training diverged: the local steps before step {context.step} have given the "
                 "weights NaN or infinity; lower the learning rate"
             )
-        for name, reason in outliers.items():
-            self._warn_of_loss(f"{name}, because {reason}")
+        for name in outliers:
+            self._warn_of_loss(f"{name}, because {REASON}")
         self._keep_only(list(notes))
         self._weights = {name: note.weight for name, note in trusted.items()}
+        self._wanting_test = {name for name, note in notes.items() if note.wants_test}
+        have_other_rates = len({note.learning_rate for note in notes.values()}) > 1
         self._wants_boundary |= any(note.wants_boundary for note in notes.values())
-        for place, number in notes[script.group.name].sums:
-            sums = (note.sums[place, number] for note in trusted.values())
-            context.phase.loops[place].metrics[number] |= mean_metrics(sums)
+        self._wants_boundary |= bool(self._wanting_test) or have_other_rates
+        for key in notes[script.group.name].sums:
+            self._store_metrics(key, (note.sums[key] for note in trusted.values()))
         return notes
 
     def _keep_only(self, workers: list[str]) -> None:
@@ -501,16 +545,15 @@ class LocalSgd:
         """Set the streamed tensors to the workers' mean."""
         script = self._script
         self._finish_exchange(stream)
-        model = ModelReplica(self._context)
-        model.refuse_copies()
+        ModelReplica(self._context).refuse_copies()
         whole = Span(0, stream.size)
         codec = self._codec and MERGE_CODEC
         own, norm = stream.encode(whole, codec, self._weight)()
-        note = self._pop_note(merges=True)._replace(norms=(norm, model.statistics_norm()))
+        note = self._pop_note(merges=True)._replace(delta=norm)
         # The notes go in what looks like the next exchange, because this worker may be the only one
         # that has left its loop. The others then learn that, and go on.
         fragment = self._schedule.next_fragment(stream.size)
-        self._receive(self._start_sum(fragment, lambda: (None, note.pack()))(), self._delta_steps)
+        self._receive(self._start_sum(fragment, lambda: (None, note.pack()))())
         payload = own.payload if script.group.name in self._weights else None
         size = padded_size(codec, stream.size)
         # A worker that fails during the sum may be in only some chunks of it, so the others repeat it.
@@ -526,8 +569,10 @@ class LocalSgd:
     def _average_unequal(self, streamed: Sequence[str]) -> None:
         """Average the other tensors that differ, and remember those that training may depend on."""
         model = ModelReplica(self._context)
-        unequal, _ = model.find_unequal(set(streamed))
-        model.average(unequal, self._weights)
+        unequal = differing(*model.gather_checksums(set(streamed)).values())
+        # A faulty device may have spoiled its running statistics, which no clipping protects.
+        tested = {k: v for k, v in self._weights.items() if k not in self._wanting_test}
+        model.average(unequal, tested or self._weights)
         for name in filter(model.is_float, unequal):
             if model.tensors[name][1] != "buffer":
                 self._changing.add(name)

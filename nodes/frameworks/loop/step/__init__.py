@@ -4,6 +4,7 @@
 - `body` executes that loop's body, either for the step or as a probe.
 - `context` tracks where the script is within a step.
 - `splitting` divides a step into microbatches that fit in memory.
+- `counts` counts the tokens of a step, for an adapter whose loss is divided by them.
 - `sums` adds their gradients and metrics, and `metrics` collects what the script logs.
 - `scaling` makes the workers agree on a loss scale.
 """

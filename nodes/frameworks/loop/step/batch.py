@@ -19,12 +19,14 @@ from nodes.errors import FaultyWorker
 from nodes.frameworks.data import Part, StepExamples
 from nodes.frameworks.group import Collective, LocalGroup, Total
 from nodes.frameworks.loop.checks.admission import compare_examples, compare_if_due, note_examples
+from nodes.frameworks.loop.checks.gradients import GradientCheck, GradientNorm, compare_devices
 from nodes.frameworks.loop.checks.microbatches import LoopChecks
 from nodes.frameworks.loop.checks.probes import Probes
 from nodes.frameworks.loop.local_steps import LocalSgd
 from nodes.frameworks.loop.phase import LoopHistory
 from nodes.frameworks.loop.step.body import Body
 from nodes.frameworks.loop.step.context import StepContext
+from nodes.frameworks.loop.step.counts import Count, add_up
 from nodes.frameworks.loop.step.sums import (
     Gradients,
     Microbatch,
@@ -40,8 +42,6 @@ from paramserver.errors import NotReady, UserError
 from paramserver.shard import all_finite, factor_of
 from paramserver.shard.reducer.messages import Weighting
 
-Count = Callable[[Any], Sequence[float]]
-"""Maps a collated microbatch to some numbers, such as that of its tokens."""
 Accepts = Callable[[Sequence[Any]], bool]
 """Maps the outputs of a step's microbatches to False if the step must be computed again."""
 
@@ -66,7 +66,10 @@ class _Note(NamedTuple):
 
 
 class _Record(NamedTuple):
-    """The results of a `Microbatch` that all workers receive. ``tree`` is from `Gradients.stop`."""
+    """The results of a `Microbatch` that all workers receive.
+
+    ``tree`` is from `Gradients.stop`. The last record of each subtree has its `GradientNorm`.
+    """
 
     weight: float
     means: float
@@ -78,6 +81,7 @@ class _Record(NamedTuple):
     normalizes: bool
     tree: Any
     output: bytes
+    norm: tuple[Any, ...] | None = None
 
 
 class Batch:
@@ -92,9 +96,10 @@ class Batch:
         size: The number of examples in the whole step.
         sizes: The number of examples in each of the step's batches, of which there are several with
             ``run.steps(loader, accumulate=N)``.
+        own_size: The number of examples that `outputs` covers. It is less only with local steps.
         outputs: After a loop, what each of the step's microbatches has passed to ``run.output``.
         counts: For each of the step's batches, the totals of the ``count`` function that was passed
-            to `microbatches`.
+            to `microbatches`. With local steps, they are estimates from this worker's examples.
     """
 
     def __init__(
@@ -107,6 +112,7 @@ class Batch:
     ) -> None:
         self.index = context.script.loops[-1].index
         self.size = examples.count
+        self.own_size = self.size
         self._body = Body(context, examples)
         self.sizes = self._body.sizes
         self.outputs: list[Any] = []
@@ -166,8 +172,10 @@ class Batch:
         context = self._context
         self._metrics = None
         context.begin_microbatches(self._step, place)
+        self._key = place, context.passes
+        self._check = GradientCheck(self._body, self._key)
         if self._local_steps:
-            self._local_steps.open_stream()
+            yield from self._begin_local_step(self._local_steps)
         elif context.phase.shares_statistics:
             # All workers add the same change to their statistics, so a difference would never decay.
             self._script.share_statistics()
@@ -180,7 +188,17 @@ class Batch:
         yield from checks.run_if_due()
         is_done = False
         while not is_done:
+            yield from self._check.before_next_try()
             is_done = yield from self._try_loop(place, count, accepts, history, checks)
+
+    def _begin_local_step(self, local_steps: LocalSgd) -> Iterator[Any]:
+        """Open the stream, and test the devices if a worker has asked for that at the last merge."""
+        local_steps.open_stream()
+        if local_steps.is_test_due:
+            yield from compare_devices(self._body, self._context.splitter.spans(self.sizes)[0])
+            local_steps.clipper.raise_limits()
+        else:
+            self._check.waits_for_test = not self._script.workers.is_alone
 
     def _try_loop(
         self,
@@ -193,21 +211,22 @@ class Batch:
         """Execute the loop after its checks; return False if it must be executed again.
 
         It needs larger microbatches when a script turns batch statistics on, or if ``accepts`` says so.
-        It is also repeated the first time that the workers have begun with unequal running statistics.
-        Such a try leaves no trace in the model.
+        It is also repeated for the gradient check, and the first time that the workers have begun with
+        unequal running statistics. Such a try leaves no trace in the model.
         """
         context = self._context
         self._spans = context.splitter.spans(self.sizes)
-        if count is not None:  # only now, because the checks may change the parts and the workers
-            self.counts = self._add_up(count)
         parts = len(self._spans)
+        local_steps = self._local_steps
+        own = local_steps.begin_microbatches(parts) if local_steps else range(parts)
+        if count is not None:  # only now, because the checks may change the parts and the workers
+            self.counts = add_up(self._body, count, [self._spans[i] for i in own])
         scaling = context.backend.scaling
         scaling.agree(self._script.workers, self._step, steps_alone=context.steps_alone)
         gradients = context.new_gradients()
         self._gradient_arrays = len(gradients.sizes) - gradients.statistics
-        local_steps = self._local_steps
-        own = local_steps.begin_microbatches(parts) if local_steps else range(parts)
         examples = sum(len(self._spans[i]) for i in own)
+        self.own_size = examples
         # This factor scales a local step's sums up to the step's.
         whole = self.size / examples if local_steps else 1.0
         self._sum_factor = whole
@@ -225,6 +244,9 @@ class Batch:
             context.splitter.note_statistics(are_used=normalizes)
             if normalizes and context.splitter.spans(self.sizes) != self._spans:
                 return False
+            norms = self._norms_to_check(total, records)
+            if not self._check.accepts(norms):
+                return False
             self.outputs = [context.outputs.decode(record.output) for record in records]
             if not accepts(self.outputs):
                 return False
@@ -232,6 +254,10 @@ class Batch:
             unit = 0.0 if any(record.is_sum for record in records) else self.size * history.unit
             scale = factor_of([Weighting(unit, [record.weight for record in counted])], whole)
             has_overflow = self._has_mixed_overflow(total, records)
+            if local_steps and norms:
+                total = yield from self._clip(total, scale, norms[0].norm, history, own, gradients)
+            elif local_steps and not scaling.is_used and not self._script.is_local:
+                local_steps.clipper.largest_norm = math.inf  # the script gets NaN or infinity
             gradients.apply(total, scale, scaling.factor, [one.tree for one in records])
             if has_overflow:
                 scaling.discard(self._step)
@@ -240,6 +266,46 @@ class Batch:
         checks.note_split(len(records))
         self._store_results(place, records, examples, history, checks)
         return True
+
+    def _norms_to_check(self, total: Total, records: Sequence[_Record]) -> list[GradientNorm]:
+        """Return the norms of a try, or none if the script gets NaN or infinity as one process would.
+
+        In a synchronous step, `_diagnose` has already shown that no device is the cause of that.
+        """
+        norms = _norms_of(records)
+        if all(math.isfinite(one.norm) for one in norms) or self._is_finite(total):
+            return norms
+        is_handled = self._context.backend.scaling.is_used or not self._check.waits_for_test
+        return [] if is_handled else norms
+
+    def _clip(
+        self,
+        total: Total,
+        scale: float,
+        norm: float,
+        history: LoopHistory,
+        own: Sequence[int],
+        gradients: Gradients,
+    ) -> Generator[Any, None, Total]:
+        """Return a local step's total as the script gets it; see `GradientClipper`."""
+        assert self._local_steps is not None
+        clipper = self._local_steps.clipper
+        limit = self._check.limit.value
+        count = self._gradient_arrays
+        loss_scale = self._context.backend.scaling.own
+        scales = [(scale if one == "float32" else 1) / loss_scale for one in gradients.dtypes]
+        if norm <= limit or not self._check.waits_for_test:
+            arrays = clipper.release(self._key, gradients, total.arrays[:count], scales, norm)
+        else:
+            parts = len(self._spans)
+            other = [(own[-1] + 1) % parts]
+            collective = LocalGroup().begin("another worker's microbatch", 1, gradients.sizes)
+            _, records = yield from self._compute(collective, history, parts, other, gradients)
+            is_explained = _norms_of(records)[0].norm <= limit
+            arrays = clipper.clip(
+                self._key, gradients, total.arrays[:count], scales, norm, is_explained=is_explained
+            )
+        return total._replace(arrays=[*arrays, *total.arrays[count:]])
 
     def _store_results(
         self,
@@ -302,6 +368,9 @@ class Batch:
 
     def _is_finite(self, total: Total) -> bool:
         arrays = total.arrays[: self._gradient_arrays]
+        if self._context.steps_alone:  # the arrays are on the device
+            isfinite = self._context.backend.arrays(on_host=False).xp.isfinite
+            return all(array is None or isfinite(array).all() for array in arrays)
         return all(array is None or all_finite(array) for array in arrays)
 
     def _has_mixed_overflow(self, total: Total, records: Sequence[_Record]) -> bool:
@@ -416,6 +485,8 @@ class Batch:
         context = self._context
         framework = self._script.framework
         expected_calls = history.calls if history.sends_early else 0
+        # One process that was started with plain Python trains as it would without this package.
+        arrays = None if self._script.is_local else context.backend.arrays(on_host=False)
         computed = []
         work = next_work(collective)
         while not isinstance(work, Total):
@@ -426,6 +497,7 @@ class Batch:
             sender = SubtreeSender(
                 collective,
                 gradients,
+                arrays,
                 is_only=len(work) == len(indices),
                 sum_factor=self._sum_factor,
                 may_round=context.splitter.follows_workers,
@@ -461,6 +533,9 @@ class Batch:
                     with context.splitter.allocating(done.examples):  # JAX fails only on reading
                         output = encode(done.output, framework, "the value of run.output()")
                         records.append(_record(done, tree, output))
+                if arrays and own is pieces[-1]:
+                    examples = Span(pieces[0][0].start, own[-1].stop)
+                    records[-1] = records[-1]._replace(norm=self._read_norm(sender, examples))
                 computed += records
                 notes.append(
                     b"" if self._local_steps else encode([*map(tuple, records)], framework)
@@ -469,33 +544,16 @@ class Batch:
             work = next_work(collective)
         return work, computed
 
+    def _read_norm(self, sender: SubtreeSender, examples: Span) -> tuple[Any, ...]:
+        """Return the `GradientNorm` of a finished subtree, as a plain tuple that can be encoded."""
+        scaling = self._context.backend.scaling
+        norm = sender.read_norm(self.size) / (scaling.own * scaling.factor)
+        name = self._script.group.name
+        return name, examples.start, examples.stop, norm, self._check.limit.value
+
     def load(self, part: Part) -> Any:
         """Return some of the step's examples, collated. The script may change them in place."""
         return self._body.collate(part)
-
-    def _add_up(self, count: Count) -> list[list[float]]:
-        """Return the sums of a count over each batch. A worker loads only its own microbatches."""
-        context = self._context
-        framework = self._script.framework
-        group = LocalGroup() if self._local_steps else self._script.group
-        collective = group.begin(f"the count of step {self._step}", len(self._spans), ())
-        work = next_work(collective)
-        while not isinstance(work, Total):
-            notes = []
-            for span in self._spans[work.start : work.stop]:
-                pieces = context.splitter.pieces(self._step, span, self.sizes)
-                own = [
-                    (self._body.microbatch(one).batch, count(self._body.load(one)))
-                    for one in pieces
-                ]
-                notes.append(encode(own, framework))
-            collective.finish(notes, 0)
-            work = next_work(collective)
-        rows: list[list[Sequence[float]]] = [[] for _ in self.sizes]
-        for note in work.parts:
-            for batch, numbers in decode(note, framework):
-                rows[batch].append(numbers)
-        return [[math.fsum(column) for column in zip(*own, strict=True)] for own in rows]
 
 
 class _OnDevice:
@@ -522,6 +580,10 @@ class _OnDevice:
 
     def finish(self, parts: Sequence[bytes], examples: int) -> None:
         self._collective.finish(parts, examples)
+
+
+def _norms_of(records: Sequence[_Record]) -> list[GradientNorm]:
+    return [GradientNorm(*record.norm) for record in records if record.norm]
 
 
 def _with_losses(records: Sequence[_Record]) -> Sequence[_Record]:

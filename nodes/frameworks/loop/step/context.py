@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -18,8 +19,12 @@ from nodes.frameworks.loop.step.sums import Gradients, Microbatch
 from nodes.frameworks.settings import CheckName
 from nodes.frameworks.state import Placement
 from paramserver.errors import Diverged, UserError
+from paramserver.scheduler import NormLimit
 
 log = logging.getLogger(__name__)
+
+LoopKey = tuple[str, int]
+"""The place of a loop over microbatches, and the number of loops before it in its step."""
 
 
 @dataclass(eq=False)
@@ -42,6 +47,8 @@ class StepContext:
         logged: The metrics of this step, or until it has any, those since the last step.
         outputs: The devices of this worker's outputs in the current loop over microbatches. Those of
             probes and earlier steps count too, because a worker may get no microbatch.
+        norm_limits: This worker's limit for the gradients of each loop over microbatches.
+        has_made_mistake: True once this worker has computed a gradient that it could not reproduce.
     """
 
     script: Script
@@ -55,6 +62,10 @@ class StepContext:
     microbatch: Microbatch | None = field(default=None, init=False)
     logged: LoggedMetrics = field(default_factory=LoggedMetrics, init=False)
     outputs: Placement = field(init=False)
+    norm_limits: dict[LoopKey, NormLimit] = field(
+        default_factory=lambda: defaultdict(NormLimit), init=False
+    )
+    has_made_mistake: bool = field(default=False, init=False)
     _placements: dict[str, Placement] = field(default_factory=dict, init=False)
     _warned: set[str] = field(default_factory=set, init=False)
     _summary: StepSummary | None = field(default=None, init=False)

@@ -65,6 +65,11 @@ class LossScaling:
             return 1.0
         return min(self._scalers.scales(), default=1.0)
 
+    @property
+    def is_used(self) -> bool:
+        """True if this worker's script has a scaler, which skips the steps that overflow."""
+        return self._scalers is not None and bool(self._scalers.scales())
+
     def agree(self, workers: WorkerExchange, step: int, *, steps_alone: bool) -> None:
         """Adopt the scale of the oldest worker that has a scaler. All workers must call this method."""
         self.is_mixed = False

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from nodes.frameworks.group import Collective, Total
+from nodes.frameworks.loop.arrays import DeviceArrays
 from nodes.frameworks.loop.checks.comparison import Precision
 from paramserver.errors import UserError
 from paramserver.shard import factor_of
@@ -90,6 +91,7 @@ class SubtreeSender:
     Args:
         collective: Receives the sums.
         gradients: Rounds them, and moves them to the host.
+        arrays: Measures them for `read_norm`, or None if nothing needs that.
         is_only: True if the subtree has all parts of the collective.
         sum_factor: The step's factor if a loss is a sum.
         may_round: True if bfloat16 sums may be rounded for their way to the reducers. Sums for
@@ -103,6 +105,7 @@ class SubtreeSender:
         self,
         collective: Collective,
         gradients: Gradients,
+        arrays: DeviceArrays | None,
         *,
         is_only: bool,
         sum_factor: float,
@@ -110,6 +113,8 @@ class SubtreeSender:
     ) -> None:
         self._collective = collective
         self._gradients = gradients
+        self._arrays = arrays
+        self._square_sums: list[Any] = []
         self._is_only = is_only
         self._sum_factor = sum_factor
         self._may_round = may_round
@@ -120,6 +125,12 @@ class SubtreeSender:
         """Send the subtree's sum of array ``index``. None stands for zeros."""
         gradients = self._gradients
         dtype = gradients.dtypes[index]
+        if (
+            self._arrays
+            and array is not None
+            and index < len(gradients.sizes) - gradients.statistics
+        ):
+            self._square_sums.append(self._arrays.square_sum(array))
         if dtype != "float32":
             weighting = self._weigh()
             if array is not None and self._is_only:
@@ -128,18 +139,27 @@ class SubtreeSender:
                 array = gradients.round(index, array, None)
         gradients.send(self._collective, index, array)
 
+    def read_norm(self, step_examples: int) -> float:
+        """Return the norm that the step's gradient would have if all its examples were like these."""
+        assert self._arrays is not None
+        examples = max(sum(one.examples for one in self.microbatches), 1)
+        factor = factor_of([self._read_weighting()], step_examples / examples)
+        return factor * self._arrays.read_norm(self._square_sums)
+
     def _weigh(self) -> Weighting:
-        """Return the subtree's weighting. The first call may have to read a weight from the device."""
+        """Return the subtree's weighting, and tell the collective if this is the first call."""
         if self._weighting is None:
-            last = self.microbatches[-1]
-            last.read_weights()
-            unit = 0.0 if any(one.is_sum for one in self.microbatches) else last.unit
-            self._weighting = Weighting(
-                unit, [one.weight for one in self.microbatches if one.weight]
-            )
+            self._weighting = self._read_weighting()
             if not self._is_only:
                 self._collective.weigh(self._weighting)
         return self._weighting
+
+    def _read_weighting(self) -> Weighting:
+        """Return the subtree's weighting. That may have to read a weight from the device."""
+        last = self.microbatches[-1]
+        last.read_weights()
+        unit = 0.0 if any(one.is_sum for one in self.microbatches) else last.unit
+        return Weighting(unit, [one.weight for one in self.microbatches if one.weight])
 
 
 @dataclass(slots=True)

@@ -23,16 +23,23 @@ def test_a_cycle_has_the_fewest_fragments_that_fit(
     assert fit_cycle(latency, transfer, most) == cycle
 
 
-@pytest.mark.parametrize("steps", [1, 5, 16, 100])
-def test_a_fixed_number_of_steps_exchanges_each_weight_once(steps: int) -> None:
+@pytest.mark.parametrize(
+    ("steps", "seconds", "fragments"), [(1, 9, 1), (5, 9, 5), (100, 0.01, 16), (1000, 0.1, 50)]
+)
+def test_a_fixed_number_of_steps_exchanges_each_weight_once(
+    steps: int, seconds: float, fragments: int
+) -> None:
+    """An exchange lasts at most two seconds or one step, so that a request to stop is heard soon."""
     schedule = FragmentSchedule(steps)
+    schedule.record(Timing(seconds, 9.0, schedule.fragments), 10)
+    assert schedule.fragments == fragments
     elements: list[int] = []
     taken = 0
     while taken < steps:
         fragment = schedule.next_fragment(1000)
         elements += range(fragment.start, fragment.stop)
         taken += schedule.advance()
-        schedule.record(Timing(1.0, 9.0, schedule.fragments), 10)
+        schedule.record(Timing(seconds, 9.0, schedule.fragments), 10)
     assert (taken, elements) == (steps, [*range(1000)])
 
 

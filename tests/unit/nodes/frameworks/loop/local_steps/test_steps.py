@@ -121,7 +121,7 @@ def test_a_break_in_only_one_worker_is_refused(step: int, tmp_path: Path) -> Non
         train(lambda run, _: runs.append(run) or (name == "b" and run.step == step))
         step_once(runs[0])  # a generator's finalizer cannot raise the error itself
 
-    with pytest.raises(UserError, match=r"leave a loop only on batch\.loss"):
+    with pytest.raises(UserError, match=r"leave a loop only on .* run\.evaluate"):
         three_workers(tmp_path).run(script)["b"].result()
 
 
@@ -153,13 +153,62 @@ def step_once(run: NumpyRun) -> None:
             run.backward(0.0, x.mean(0))
 
 
-def test_workers_that_begin_with_different_weights_are_refused(tmp_path: Path) -> None:
+def test_weights_that_only_the_main_worker_has_changed_are_refused(tmp_path: Path) -> None:
     def script(name: str) -> None:
         run = NumpyRun(model := Model(SIZE))
-        model.weights += name == "b"
+        step_once(run)
+        model.weights += name == "a"
         step_once(run)
 
-    with pytest.raises(UserError, match="b and a differ in weights"):
+    with pytest.raises(UserError, match="a and b differ in weights"):
+        three_workers(tmp_path).run(script)["b"].result()
+
+
+@pytest.mark.parametrize("victim", ["a", "b"])
+def test_a_flipped_bit_in_the_common_weights_is_repaired(
+    victim: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def script(name: str) -> Any:
+        run = NumpyRun(model := Model(SIZE))
+        model.weights += 1
+        step_once(run)
+        model.weights.view(np.int32)[0] ^= (name == victim) << 22
+        step_once(run)
+        return model.weights
+
+    assert_all_have(three_workers(tmp_path).run(script), np.ones(SIZE), 0)
+    assert f"weights of {victim} differed" in caplog.text
+
+
+def test_a_guard_on_the_loss_skips_one_step_for_a_bad_batch(tmp_path: Path) -> None:
+    batches = [batch.copy() for batch in BATCHES]
+    batches[4][0, 0] = np.nan
+    skipped: dict[str, list[int]] = {"a": [], "b": [], "idle": []}
+
+    def script(name: str) -> Any:
+        run = NumpyRun(model := Model(SIZE))
+        for batch in run.steps(batches):
+            for x in batch:
+                run.backward(float(((model.weights - x) ** 2).mean()), model.weights - x.mean(0))
+            if np.isfinite(batch.loss):
+                model.weights -= 0.1 * np.tanh(model.gradient)
+            else:
+                skipped[name].append(run.step)
+        return model.weights
+
+    assert_all_have(three_workers(tmp_path).run(script), reference(), 0.15)
+    assert skipped["a"] == skipped["b"] == skipped["idle"]
+    assert len(skipped["a"]) == 1
+
+
+def test_outputs_are_refused(tmp_path: Path) -> None:
+    def script(_: str) -> None:
+        run = NumpyRun(Model(SIZE))
+        for batch in run.steps(BATCHES):
+            for x in batch:
+                run.output(x)
+
+    with pytest.raises(UserError, match=r"local steps, batch\.outputs .* run\.log"):
         three_workers(tmp_path).run(script)["a"].result()
 
 
@@ -252,7 +301,7 @@ def test_a_worker_with_two_outliers_in_a_row_is_left_out_and_quarantined(
         )
 
     results = three_workers(tmp_path).run(script)
-    with pytest.raises(FaultyWorker, match="its change was .* on NumPy"):
+    with pytest.raises(FaultyWorker, match="than its gradients explain, on NumPy"):
         results.pop("b").result()
     assert_all_have(results, reference(["a"]), 0.15 if first else 1e-5)
     assert "were lost with b, because" in caplog.text
@@ -274,7 +323,7 @@ def test_a_jump_in_all_workers_is_no_outlier(
     def script(_: str) -> Any:
         return train(lambda run, _: run.step == 5 and run._model.weights.fill(1e3))
 
-    assert_all_have(three_workers(tmp_path).run(script), np.full(SIZE, 1e3 - 0.5), 1e-3)
+    assert_all_have(three_workers(tmp_path).run(script), np.full(SIZE, 1e3 - 0.5), 0.05)
     assert "lost" not in caplog.text
 
 
@@ -319,8 +368,7 @@ def rows_of_workers(
         for batch in run.steps([np.arange(float(rows))] * 3):
             for x in batch:
                 run.backward(1.0, np.array([gradient(x)]))
-                run.output(x.astype(int).tolist())
-            seen += batch.outputs
+            seen.append(x.astype(int).tolist())
         return seen
 
     threads = Threads(tmp_path, b=("prepare", 1))
