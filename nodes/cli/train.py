@@ -29,7 +29,7 @@ def train(
         str | None,
         typer.Option(
             help="Steps that a worker takes between two pushes of each weight. Default: auto in ASP, "
-            "10 in SSP, and 1 in BSP.",
+            "10 in SSP, and 1 in BSP. Unless you choose a consistency, auto selects ASP.",
             metavar="auto|N",
             callback=options.check_local_steps,
         ),

@@ -375,6 +375,8 @@ class Recipe(RunSettings, _LeadingKeys):
         A model with sparse layers must push gradients, so its optimizer must bear stale ones.
         """
         train = self.train
+        if train.local_steps == "auto":  # which only ASP has
+            self._set_default("consistency", "asp")
         is_asynchronous = self.consistency != "bsp"
         if self.model.reads_ids:
             for key, value in STALE_MOMENTUM.items() if is_asynchronous else ():
@@ -441,7 +443,8 @@ class Recipe(RunSettings, _LeadingKeys):
         for key, required in (("consistency", "bsp"), ("mode", "gradient")):
             other = getattr(self, key) != required
             requires = f'requires {key} = "{required}"'
-            yield "train.solver", train.solver and other, requires
+            remedy = "to use an optimizer instead, add --set train.solver=none --set train.l2=0"
+            yield "train.solver", train.solver and other, f"{requires}; {remedy}"
             remedy = "otherwise remove it and set pretrain.k"
             yield "pretrain.persistent", pretrain.persistent and other, f"{requires}: {remedy}"
         yield "train.solver", train.solver and pretrain.method, f"{excludes} pretrain.method"

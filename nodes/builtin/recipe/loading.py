@@ -211,7 +211,8 @@ def load_recipe(
         )
     config, provenance = loaded
     if provenance["consistency"] == DEFAULT and config.consistency == "asp":
-        provenance["consistency"] = provenance["mode"]
+        cause = "train.local_steps" if provenance["mode"] == DEFAULT else "mode"
+        provenance["consistency"] = provenance[cause]
     if "name" not in document:
         provenance["name"] = DEFAULT
     config = with_absolute_paths(config)

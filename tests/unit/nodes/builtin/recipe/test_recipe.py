@@ -199,8 +199,8 @@ def test_ssp_and_asp_push_deltas_if_they_can(sets: list[str], expected: tuple[ob
 @pytest.mark.parametrize(
     ("sets", "reason"),
     [
-        (["train.local_steps=auto"], "requires deltas in ASP"),
-        (["mode=delta", "train.local_steps=auto"], "requires deltas in ASP"),
+        (["consistency=bsp", "train.local_steps=auto"], "requires deltas in ASP"),
+        (["mode=gradient", "train.local_steps=auto"], "requires deltas in ASP"),
         (["consistency=ssp", "train.local_steps=auto"], "requires deltas in ASP"),
         (["consistency=asp", "train.local_steps=0"], 'must be "auto", or a whole number'),
         (["consistency=asp", "train.local_steps=automatic"], 'must be "auto", or a whole number'),
@@ -214,6 +214,11 @@ def test_settings_that_do_not_suit_the_consistency_are_refused(
     (line,) = error_lines("digits", sets=sets)
     assert sets[-1].partition("=")[0] in line
     assert reason in line
+
+
+def test_automatic_local_steps_select_asp() -> None:
+    recipe = load_recipe("digits", sets=["train.local_steps=auto"]).config
+    assert (recipe.consistency, recipe.mode) == ("asp", "delta")
 
 
 def test_a_sparse_model_has_little_momentum_by_default_if_its_gradients_are_stale() -> None:
@@ -274,7 +279,8 @@ def test_solver_deerrors_to_full_batch() -> None:
     [
         (
             ["train.solver=cg", "consistency=asp"],
-            '--set train.solver: requires consistency = "bsp"',
+            '--set train.solver: requires consistency = "bsp"; to use an optimizer instead, add '
+            "--set train.solver=none --set train.l2=0",
         ),
         (
             ["train.solver=cg", "train.clip_norm=1"],
