@@ -84,7 +84,7 @@ COMMANDS: dict[str, dict[str, Command | CommandGroup]] = {
     },
 }
 PARAMSERVER = CommandGroup(
-    "Train neural networks on one machine or on a cluster.\n\n"
+    "A parameter server that trains neural networks on one machine or on a cluster.\n\n"
     "To train a small example in a few seconds, run `paramserver train digits`.",
     COMMANDS,
 )

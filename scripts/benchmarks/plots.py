@@ -64,6 +64,7 @@ def loss_over_time(races: Sequence[Race]) -> str:
             axes.set_title(race.title)
             axes.set_xlabel("Seconds of training")
             axes.set_xlim(left=0)
+        figure.suptitle("Emulated hosts: two CPU cores stand in for the GPUs and their Ethernet")
         figure.axes[0].set_ylabel("Held-out loss")
         handles, labels = figure.axes[0].get_legend_handles_labels()
         figure.legend(handles, labels, loc="outside lower center", ncols=len(labels))

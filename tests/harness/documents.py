@@ -25,7 +25,7 @@ def readme_commands(heading: str) -> list[str]:
         lines = code.splitlines()
         if language == "console":
             commands += [line.removeprefix(PROMPT) for line in lines if line.startswith(PROMPT)]
-        elif language not in ("diff", "text"):
+        elif language not in ("diff", "python", "text"):
             commands += lines
     return commands
 

@@ -137,7 +137,10 @@ def test_each_section_of_the_readme_with_commands_has_a_test() -> None:
 
 @pytest.mark.parametrize(
     ("document", "example", "added"),
-    [("README.md", "finetune_gpt2.py", 2), ("docs/how-to/pytorch.md", "pytorch_digits.py", 6)],
+    [
+        ("docs/how-to/transformers.md", "finetune_gpt2.py", 2),
+        ("docs/how-to/pytorch.md", "pytorch_digits.py", 6),
+    ],
 )
 def test_a_documented_change_is_that_of_an_example(document: str, example: str, added: int) -> None:
     (diff,) = code_blocks(document, "diff")
@@ -164,6 +167,7 @@ ROW = re.escape("[7] [[0.5, 1.0]]")
 @pytest.mark.parametrize(
     ("python", "document", "instances", "result"),
     [
+        ("checkout", "README.md", 2, re.escape("[1. 2. 3.]")),
         ("checkout", "docs/how-to/rows.md", 1, ROW),
         pytest.param("wheel", "docs/how-to/rows.md", 1, ROW, marks=WHEEL),
         pytest.param(
