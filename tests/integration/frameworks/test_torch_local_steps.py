@@ -189,6 +189,48 @@ def test_the_gradient_of_a_rare_example_counts_in_full(dtype: Any, tmp_path: Pat
         torch.testing.assert_close(found, -batches.mean(1).sum(0), rtol=0.02, atol=0)
 
 
+def test_a_dataset_with_its_own_generator_gets_no_worker_blamed(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Spiky(torch.utils.data.Dataset):  # type: ignore[name-defined, misc]
+        def __init__(self) -> None:
+            self.rng = np.random.default_rng(0)
+
+        def __len__(self) -> int:
+            return 400
+
+        def __getitem__(self, index: int) -> Any:
+            is_spike = index > 200 and self.rng.random() < 0.05
+            return torch.full((4,), 1000.0 if is_spike else 1.0)
+
+    def script() -> None:
+        weight = torch.zeros(4, requires_grad=True)
+        run = paramserver.torch.prepare(weight)
+        for batch in run.steps(torch.utils.data.DataLoader(Spiky(), 4)):
+            for x in batch:
+                run.backward((x @ weight).mean())
+
+    on_two_workers(tmp_path, script)
+    assert "wrong gradients cannot be detected" in caplog.text
+    assert "hardware" not in caplog.text
+
+
+@pytest.mark.parametrize("garbage", [1e30, np.nan])
+def test_spoiled_running_statistics_stay_out_of_the_mean(garbage: float, tmp_path: Path) -> None:
+    def script() -> Any:
+        model = nn.BatchNorm1d(4)
+        run = paramserver.torch.prepare(model)
+        for batch in run.steps([torch.arange(256.0).view(64, 4)] * 6):
+            for x in batch:
+                run.backward(model(x).square().mean())
+            if run.step == 3 and not run.is_main:
+                model.running_mean[0] = garbage
+        return model.running_mean
+
+    for mean in on_two_workers(tmp_path, script):
+        assert mean.max() < 256
+
+
 def test_a_summed_loss_fits_the_size_of_the_current_batch(tmp_path: Path) -> None:
     def script() -> list[float]:
         run = paramserver.torch.prepare(weight := torch.ones(1, requires_grad=True))

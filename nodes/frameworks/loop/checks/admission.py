@@ -15,7 +15,12 @@ from typing import Any, NamedTuple
 
 from nodes.errors import NotAdmitted, with_causes
 from nodes.frameworks.data import OTHER_EXAMPLES_CAUSES, BatchSummary, StepExamples
-from nodes.frameworks.loop.checks.comparison import OTHER_DEVICE, ProbeSummary, find_difference
+from nodes.frameworks.loop.checks.comparison import (
+    MIN_NORM,
+    OTHER_DEVICE,
+    ProbeSummary,
+    find_difference,
+)
 from nodes.frameworks.loop.checks.gradients import vote
 from nodes.frameworks.loop.checks.probes import Probes
 from nodes.frameworks.loop.step.context import StepContext
@@ -121,7 +126,7 @@ def _compare(
         results = {k: v for k, v in script.exchange(label, result).items() if v is not None}
         is_untried = offers[reference].joined_at == script.progress.steps
         if is_untried and _only_gradients_differ(list(results.values())):
-            losers = vote(probes.body.context, {k: [v.probe.norm] for k, v in results.items()})
+            losers = vote(probes.body.context, {k: v.probe.norm for k, v in results.items()})
             results = {name: one for name, one in results.items() if name not in losers}
         if reference in results:
             failures = {name: _judge(results[reference], one) for name, one in results.items()}
@@ -141,6 +146,7 @@ def _only_gradients_differ(results: Sequence[_Result]) -> bool:
             one.probe.is_finite for one in results
         )  # otherwise, the step itself finds the cause
         and all(math.isclose(a.loss, b.loss, rel_tol=MAX_LOSS_DIFFERENCE) for a, b in pairs)
+        and max(one.probe.norm for one in results) > MIN_NORM
         and not all(norms_agree(a.norm, b.norm) for a, b in pairs)
     )
 

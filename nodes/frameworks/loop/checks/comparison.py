@@ -85,8 +85,8 @@ class ProbeSummary(NamedTuple):
 
     @property
     def norm(self) -> float:
-        """An estimate of the gradient's L2 norm, or `MIN_NORM` if that is larger."""
-        return max(math.hypot(*self.gradient), MIN_NORM)
+        """An estimate of the gradient's L2 norm."""
+        return math.hypot(*self.gradient)
 
     @property
     def is_finite(self) -> bool:

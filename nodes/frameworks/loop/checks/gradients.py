@@ -19,13 +19,12 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from statistics import median_low
 from typing import Any, NamedTuple
 
 from nodes.errors import DevicesDisagree, FaultyWorker
-from nodes.frameworks.data import Part
-from nodes.frameworks.loop.checks.comparison import ProbeSummary
+from nodes.frameworks.data import BatchSummary, Part, summarize
 from nodes.frameworks.loop.checks.probes import Probes
 from nodes.frameworks.loop.step.body import Body
 from nodes.frameworks.loop.step.context import LoopKey, StepContext
@@ -36,6 +35,8 @@ log = logging.getLogger(__name__)
 
 ROUNDS = 3
 """How often a suspicious gradient must be reproduced."""
+NEGLIGIBLE = 1e-5
+"""A gradient that is this much smaller than the limit may consist of rounding errors."""
 _ADVICE = "check this worker's hardware"
 
 
@@ -47,7 +48,7 @@ class GradientNorm(NamedTuple):
         start: The first of the examples, by its position in the step.
         stop: The position after the last one.
         norm: The L2 norm that the step's gradient would have if all examples were like these.
-        limit: The value of that worker's `NormLimit`.
+        limit: The value of that worker's `NormLimit`, or infinity if it cannot repeat a step.
     """
 
     worker: str
@@ -76,6 +77,26 @@ class GradientCheck:
         self.limit = self._context.norm_limits[key]
         self.waits_for_test = False
         self._suspicious: dict[tuple[str, int, int], list[float]] = {}  # with the norm of each try
+        self._loaded: dict[tuple[str, int, int], Sequence[Any]] = {}
+
+    def describe(self, examples: Span, loaded: Sequence[Any], norm: float) -> GradientNorm:
+        """Return the entry for a gradient of this worker, which has used the microbatches ``loaded``.
+
+        A dataset with a random generator of its own gives other examples in each try. A difference
+        then says nothing about the device, so the check ends for this worker.
+        """
+        context = self._context
+        key = self._script.group.name, examples.start, examples.stop
+        if key in self._suspicious:
+            first = summarize(self._loaded[key], self._script.framework)
+            if not first.matches(summarize(loaded, self._script.framework)):
+                context.can_repeat_steps = False
+                log.warning(
+                    f"step {context.step} had other examples when it was computed again, so wrong "
+                    "gradients cannot be detected: let the dataset use the global random generators"
+                )
+        self._loaded[key] = loaded
+        return GradientNorm(*key, norm, self.limit.value if context.can_repeat_steps else math.inf)
 
     def accepts(self, norms: Sequence[GradientNorm]) -> bool:
         """Return True if a try with these ``norms`` counts, and False if it must be repeated.
@@ -89,7 +110,7 @@ class GradientCheck:
         self._suspicious = {}
         for one in norms:
             tries = earlier.get(one[:3], [])
-            if tries and not norms_agree(tries[-1], one.norm):
+            if tries and one.limit < math.inf and not norms_agree(tries[-1], one.norm):
                 self._record_mistake(one, tries[-1])
                 tries = []
             if self._is_suspicious(one, norms):
@@ -130,40 +151,57 @@ class GradientCheck:
         """In a synchronous step, test the devices with the examples of each suspicious gradient."""
         if not self._context.steps_alone:
             for _, start, stop in self._suspicious:
-                yield from compare_devices(self._body, Span(start, stop))
+                yield from compare_devices(self._body, Span(start, stop), self.limit.value)
 
 
-def compare_devices(body: Body, examples: Span) -> Iterator[Any]:
+def compare_devices(body: Body, examples: Span, limit: float) -> Generator[Any, None, bool]:
     """Let all workers, which must have the same weights, compute some examples of the step as probes.
 
     The probes have no noise, because different kinds of device draw different random numbers.
+
+    Args:
+        body: The loop's body.
+        examples: Their positions in the step.
+        limit: The value of this worker's `NormLimit`.
+
+    Returns:
+        False if the test has shown nothing, because the examples have no gradient to speak of.
 
     Raises:
         FaultyWorker, DevicesDisagree: See `vote`.
     """
     context = body.context
+    script = context.script
     label = f"the test of the devices in step {context.step}"
     spans = [(one.start, one.stop) for one in body.pieces()]
     own = [span for span in spans if examples.start <= span[0] < examples.stop]
-    pieces = max(context.script.exchange(label, own).values(), key=len)  # these fit all devices
+    plans, limits = zip(*script.exchange(label, (own, limit)).values(), strict=True)
     probes = Probes(body)
     norms = []
-    for start, stop in pieces:
+    contents = []
+    for start, stop in max(plans, key=len):  # the smallest pieces, which fit all devices
         part = Part(start, stop, context.phase.derive_seed("probe", context.step, start))
-        summary: ProbeSummary = yield from probes.first(part, without_noise=True)
+        summary = yield from probes.first(part, without_noise=True)
         norms.append(summary.norm)
-    vote(context, context.script.exchange(label, norms))
+        contents.append(probes.content(part))
+    results = script.exchange(label, (math.hypot(*norms), contents))
+    if all(norm <= NEGLIGIBLE * max(limits) for norm, _ in results.values()):
+        return False
+    _, expected = next(iter(results.values()))
+    if all(all(map(BatchSummary.matches, found, expected)) for _, found in results.values()):
+        vote(context, {name: norm for name, (norm, _) in results.items()})
+    return True
 
 
-def vote(context: StepContext, norms: Mapping[str, Sequence[float]]) -> list[str]:
-    """Return the workers that must leave, given each one's gradient ``norms`` for the same probes.
+def vote(context: StepContext, norms: Mapping[str, float]) -> list[str]:
+    """Return the workers that must leave, given the norm of each one's gradient for the same probes.
 
     Raises:
         FaultyWorker: The other workers have outvoted this one.
         DevicesDisagree: The workers differ, and no group of them is the largest.
     """
-    losers = outvoted(norms)
-    found = ", ".join(f"{name} has {math.hypot(*own):.3g}" for name, own in norms.items())
+    losers = outvoted({name: [norm] for name, norm in norms.items()})
+    found = ", ".join(f"{name} has {norm:.3g}" for name, norm in norms.items())
     problem = f"for the same examples of step {context.step}, the gradients' norms differ: {found}"
     if losers is None:
         raise DevicesDisagree(

@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
-from nodes.frameworks.data import Part, children, copy_batch, split_batch, summarize
+from nodes.frameworks.data import BatchSummary, Part, children, copy_batch, split_batch, summarize
 from nodes.frameworks.loop.checks.comparison import Precision, ProbeSummary
 from nodes.frameworks.loop.step.body import Body
 from nodes.frameworks.loop.step.sums import SubtreeAccumulator
@@ -89,6 +89,10 @@ class Probes:
                 summary = yield from self.measure(part, without_noise=without_noise)
             self._first[key] = summary
         return self._first[key]
+
+    def content(self, part: Part) -> BatchSummary:
+        """Return a summary of the examples that `first` probes for ``part``."""
+        return summarize(self._load(part), self._context.script.framework)
 
     def halves(self, whole: Part, *, is_mixed: bool = False) -> list[tuple[Part, Any]]:
         """Return the two halves of a sample, each with its collated examples.

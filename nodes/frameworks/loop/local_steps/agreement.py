@@ -11,7 +11,7 @@ import logging
 import math
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from statistics import multimode
+from statistics import median_low, multimode
 from typing import Any
 
 import numpy as np
@@ -19,6 +19,7 @@ from numpy.linalg import norm
 
 from nodes.frameworks.loop.checks.distance import TensorDistance, distance_between
 from nodes.frameworks.loop.checks.drift import OVERRIDE, differing
+from nodes.frameworks.loop.local_steps.outliers import MAX_UNEXPLAINED
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.state import NUMPY, decode, encode
 from paramserver.errors import UserError
@@ -129,6 +130,24 @@ class ModelReplica:
             )
             if not script.drift.tolerates(name, reason):
                 raise UserError(reason + OVERRIDE)
+
+    def without_spoiled_statistics(
+        self, names: Collection[str], weights: Mapping[str, float]
+    ) -> Mapping[str, float]:
+        """Return the ``weights`` of the workers whose running statistics may count in a mean.
+
+        No gradient depends on those statistics, so no other check notices if a device or a batch with
+        NaN has spoiled them. ``names`` are the tensors that are to be averaged.
+        """
+        statistics = [name for name in self.statistics if name in names]
+        if not statistics:
+            return weights
+        with np.errstate(all="ignore"):
+            own = math.hypot(*(norm(self._read(name).astype(float)) for name in statistics))
+        norms = self._script.exchange("the norms of the running statistics", own)
+        usual = median_low([one for one in norms.values() if math.isfinite(one)] or [0.0])
+        sound = [name for name, one in norms.items() if one <= MAX_UNEXPLAINED * usual]
+        return {name: weights[name] for name in sound if name in weights} or weights
 
     def average(self, names: Sequence[str], weights: Mapping[str, float]) -> None:
         """Set some tensors to the workers' mean, in which only the workers in ``weights`` count.

@@ -7,8 +7,8 @@ the device passes, the excess is added to the gradient of that later step.
 A fault may have ended by the time of the test, so passing it does not vouch for the excess. The limit
 is therefore raised only on evidence from the gradient's own step, and the excess is clipped to it:
 
-- The worker has also computed another worker's examples, and that gradient was within the limit. So
-  its own examples were the cause, as with a rare class.
+- The worker has also computed another worker's examples, and that gradient was within the limit, or
+  far smaller. So its own examples were the cause, as with a rare class.
 - Or most workers have had gradients as large, as when the script adds a term to its loss.
 
 A gradient that is not finite is replaced by zeros. The script's own guard could not skip it, because
@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import median_low
 from typing import Any
 
@@ -76,7 +76,7 @@ class GradientClipper:
     ) -> list[Any]:
         """Return a gradient, clipped to its limit.
 
-        ``is_explained`` says that the gradient of other examples was within that limit.
+        ``is_explained`` says that the gradient of other examples was within that limit, or far smaller.
         """
         context = self._context
         largest, explained = self._untested.get(key, (0.0, 0.0))
@@ -134,6 +134,10 @@ class GradientClipper:
         excess = self._excess.pop(key)
         if excess.sizes != list(gradients.sizes):  # the script now trains other parameters
             return arrays
+        # A parameter that this step has not used, such as a rare expert's, must wait for another.
+        unused = {index: one for index, one in excess.arrays.items() if arrays[index] is None}
+        if unused:
+            self._excess[key] = replace(excess, arrays=unused)
         kept = min(self._context.norm_limits[key].value / excess.norm, 1.0)
         self.largest_norm = max(self.largest_norm, kept * excess.norm)
         for index, restore in excess.arrays.items():

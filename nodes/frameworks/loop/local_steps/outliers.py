@@ -17,6 +17,7 @@ from statistics import median_high
 
 from nodes.errors import FaultyWorker
 from nodes.frameworks.loop.local_steps.notes import Note
+from nodes.frameworks.loop.local_steps.stream import MAX_NORM
 from nodes.frameworks.loop.step.context import StepContext
 
 MAX_UNEXPLAINED = 100.0
@@ -66,4 +67,5 @@ def _is_outlier(name: str, notes: Mapping[str, Note]) -> bool:
         for worker, other in notes.items()
         if worker != name and other.largest_gradient and (other.delta or other.largest_delta)
     ]
-    return bool(explained) and own.delta > MAX_UNEXPLAINED * median_high(explained)
+    # When training diverges, one worker is the first whose delta counts as infinite.
+    return bool(explained) and min(own.delta, MAX_NORM) > MAX_UNEXPLAINED * median_high(explained)

@@ -43,7 +43,7 @@ from nodes.frameworks.loop.local_steps.notes import (
 from nodes.frameworks.loop.local_steps.outliers import REASON, OutlierCheck
 from nodes.frameworks.loop.local_steps.schedule import FragmentSchedule, Timing
 from nodes.frameworks.loop.local_steps.stream import WeightedSum, WeightStream
-from nodes.frameworks.loop.step.context import LoopKey, StepContext
+from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.loop.step.sums import add_metrics
 from nodes.frameworks.loop.workers import advise_on_divergence
 from nodes.frameworks.memory import find_memory_error
@@ -99,6 +99,7 @@ class LocalSgd:
         clipper: Has the suspicious gradients that wait for a test of the devices.
         is_test_due: True in the loop over microbatches that begins with such a test. That loop is
             synchronous in one more way: all workers get its own metrics, and not earlier ones.
+        has_non_finite_gradient: True if the script has got such a gradient since the last merge.
     """
 
     def __init__(self, context: StepContext) -> None:
@@ -110,6 +111,7 @@ class LocalSgd:
         self._outlier_check = OutlierCheck(context)
         self.clipper = GradientClipper(context)
         self.is_test_due = False
+        self.has_non_finite_gradient = False
         self._work = 0, 0.0
         self._began = 0.0
         self._has_share = True
@@ -120,9 +122,8 @@ class LocalSgd:
         self._weights: dict[str, float] = {}  # in the mean, of the workers that count in it
         self._wants_boundary = False
         self._wanting_test = set[str]()
-        self._non_finite: dict[
-            LoopKey, dict[str, float]
-        ] = {}  # metrics that the script has not seen
+        # The metrics that are NaN or infinity, until the script has seen them.
+        self._non_finite: dict[tuple[str, int], dict[str, float]] = {}
         self._may_differ = False  # although the stream is closed
         self._changing = set[str]()  # the parameters that change although they may be frozen now
         self._trains_buffers = False
@@ -136,7 +137,7 @@ class LocalSgd:
         self._path = 0
         self._own_examples = 0
         self._all_examples = 0
-        self._sums: dict[LoopKey, MetricSums] = {}
+        self._sums: dict[tuple[str, int], MetricSums] = {}
         self._compared: Any = None
         self._timing: Timing | None = None
         self._computing = 1.0
@@ -193,6 +194,7 @@ class LocalSgd:
         names = [name for name in roles if roles[name] == "trained" or name in self._changing]
         # A script may unfreeze its parameters only within the loop over microbatches.
         parameters = [name for name in roles if roles[name] == "parameter"]
+        self.has_non_finite_gradient = False
         self._stream = self._new_stream(names or list(filter(model.is_float, parameters)))
         self._opened_at = self._context.step
         self._due_at = self._context.step + 1
@@ -307,7 +309,11 @@ class LocalSgd:
             del self._sums[place, number]
         return history.metrics[number] | self._non_finite.pop((place, number), {})
 
-    def _store_metrics(self, key: LoopKey, sums: Iterable[MetricSums]) -> None:
+    def shows_non_finite(self, place: str) -> bool:
+        """Return True if a metric of a loop will be NaN or infinity, because of an earlier step."""
+        return any(place == other for other, _ in self._non_finite)
+
+    def _store_metrics(self, key: tuple[str, int], sums: Iterable[MetricSums]) -> None:
         """Keep the workers' means until the next exchange, but show NaN or infinity in only one step.
 
         A script that skips a step with such a loss then skips one for each bad batch.
@@ -442,7 +448,9 @@ class LocalSgd:
             examples=self._compared and encode(self._compared, script.framework),
             learning_rate=self._context.backend.learning_rate(),
             wants_test=self.clipper.wants_test,
-            largest_gradient=self.clipper.largest_norm,
+            largest_gradient=math.inf
+            if self.has_non_finite_gradient
+            else self.clipper.largest_norm,
             largest_delta=self._outlier_check.largest_delta,
         )
         self._sums = {}
@@ -570,9 +578,7 @@ class LocalSgd:
         """Average the other tensors that differ, and remember those that training may depend on."""
         model = ModelReplica(self._context)
         unequal = differing(*model.gather_checksums(set(streamed)).values())
-        # A faulty device may have spoiled its running statistics, which no clipping protects.
-        tested = {k: v for k, v in self._weights.items() if k not in self._wanting_test}
-        model.average(unequal, tested or self._weights)
+        model.average(unequal, model.without_spoiled_statistics(unequal, self._weights))
         for name in filter(model.is_float, unequal):
             if model.tensors[name][1] != "buffer":
                 self._changing.add(name)

@@ -39,6 +39,7 @@ from nodes.frameworks.loop.workers import next_work
 from nodes.frameworks.state import decode, encode
 from paramserver.base import Span, to_scalar
 from paramserver.errors import NotReady, UserError
+from paramserver.scheduler import OUTLIER_FACTOR
 from paramserver.shard import all_finite, factor_of
 from paramserver.shard.reducer.messages import Weighting
 
@@ -194,11 +195,13 @@ class Batch:
     def _begin_local_step(self, local_steps: LocalSgd) -> Iterator[Any]:
         """Open the stream, and test the devices if a worker has asked for that at the last merge."""
         local_steps.open_stream()
-        if local_steps.is_test_due:
-            yield from compare_devices(self._body, self._context.splitter.spans(self.sizes)[0])
+        is_tested = self._script.workers.is_alone
+        if local_steps.is_test_due and not is_tested:
+            limit = self._check.limit.value
+            is_tested = yield from compare_devices(self._body, Span(0, self.size), limit)
+        if local_steps.is_test_due and is_tested:
             local_steps.clipper.raise_limits()
-        else:
-            self._check.waits_for_test = not self._script.workers.is_alone
+        self._check.waits_for_test = not is_tested
 
     def _try_loop(
         self,
@@ -256,8 +259,8 @@ class Batch:
             has_overflow = self._has_mixed_overflow(total, records)
             if local_steps and norms:
                 total = yield from self._clip(total, scale, norms[0].norm, history, own, gradients)
-            elif local_steps and not scaling.is_used and not self._script.is_local:
-                local_steps.clipper.largest_norm = math.inf  # the script gets NaN or infinity
+            elif local_steps and not scaling.handles_overflow:
+                local_steps.has_non_finite_gradient = True
             gradients.apply(total, scale, scaling.factor, [one.tree for one in records])
             if has_overflow:
                 scaling.discard(self._step)
@@ -275,7 +278,9 @@ class Batch:
         norms = _norms_of(records)
         if all(math.isfinite(one.norm) for one in norms) or self._is_finite(total):
             return norms
-        is_handled = self._context.backend.scaling.is_used or not self._check.waits_for_test
+        is_handled = (
+            self._context.backend.scaling.handles_overflow or not self._check.waits_for_test
+        )
         return [] if is_handled else norms
 
     def _clip(
@@ -295,13 +300,16 @@ class Batch:
         loss_scale = self._context.backend.scaling.own
         scales = [(scale if one == "float32" else 1) / loss_scale for one in gradients.dtypes]
         if norm <= limit or not self._check.waits_for_test:
+            if self._local_steps.shows_non_finite(self._key[0]):  # the script may skip this step
+                return total
             arrays = clipper.release(self._key, gradients, total.arrays[:count], scales, norm)
         else:
             parts = len(self._spans)
             other = [(own[-1] + 1) % parts]
             collective = LocalGroup().begin("another worker's microbatch", 1, gradients.sizes)
             _, records = yield from self._compute(collective, history, parts, other, gradients)
-            is_explained = _norms_of(records)[0].norm <= limit
+            usual = max(limit, norm / OUTLIER_FACTOR**2) if math.isfinite(norm) else limit
+            is_explained = _norms_of(records)[0].norm <= usual
             arrays = clipper.clip(
                 self._key, gradients, total.arrays[:count], scales, norm, is_explained=is_explained
             )
@@ -517,6 +525,7 @@ class Batch:
                     len(context.splitter.pieces(self._step, one, self.sizes)) for one in later
                 )
             notes = []
+            loaded = []
             for own in pieces:
                 records = []
                 for part in own:
@@ -527,15 +536,15 @@ class Batch:
                         following -= 1
                         done.following = following
                     sender.microbatches.append(done)
-                    tree = yield from self._body.execute(
-                        self._body.load(part), done, sums, gradients
-                    )
+                    loaded.append(self._body.load(part))
+                    tree = yield from self._body.execute(loaded[-1], done, sums, gradients)
                     with context.splitter.allocating(done.examples):  # JAX fails only on reading
                         output = encode(done.output, framework, "the value of run.output()")
                         records.append(_record(done, tree, output))
                 if arrays and own is pieces[-1]:
                     examples = Span(pieces[0][0].start, own[-1].stop)
-                    records[-1] = records[-1]._replace(norm=self._read_norm(sender, examples))
+                    norm = self._check.describe(examples, loaded, self._read_norm(sender))
+                    records[-1] = records[-1]._replace(norm=tuple(norm))
                 computed += records
                 notes.append(
                     b"" if self._local_steps else encode([*map(tuple, records)], framework)
@@ -544,12 +553,10 @@ class Batch:
             work = next_work(collective)
         return work, computed
 
-    def _read_norm(self, sender: SubtreeSender, examples: Span) -> tuple[Any, ...]:
-        """Return the `GradientNorm` of a finished subtree, as a plain tuple that can be encoded."""
+    def _read_norm(self, sender: SubtreeSender) -> float:
+        """Return the `GradientNorm.norm` of a finished subtree."""
         scaling = self._context.backend.scaling
-        norm = sender.read_norm(self.size) / (scaling.own * scaling.factor)
-        name = self._script.group.name
-        return name, examples.start, examples.stop, norm, self._check.limit.value
+        return sender.read_norm(self.size) / (scaling.own * scaling.factor or 1.0)
 
     def load(self, part: Part) -> Any:
         """Return some of the step's examples, collated. The script may change them in place."""

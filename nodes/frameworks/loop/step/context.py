@@ -48,6 +48,7 @@ class StepContext:
         outputs: The devices of this worker's outputs in the current loop over microbatches. Those of
             probes and earlier steps count too, because a worker may get no microbatch.
         norm_limits: This worker's limit for the gradients of each loop over microbatches.
+        can_repeat_steps: False once a step has had other examples when it was computed again.
         has_made_mistake: True once this worker has computed a gradient that it could not reproduce.
     """
 
@@ -65,6 +66,7 @@ class StepContext:
     norm_limits: dict[LoopKey, NormLimit] = field(
         default_factory=lambda: defaultdict(NormLimit), init=False
     )
+    can_repeat_steps: bool = field(default=True, init=False)
     has_made_mistake: bool = field(default=False, init=False)
     _placements: dict[str, Placement] = field(default_factory=dict, init=False)
     _warned: set[str] = field(default_factory=set, init=False)

@@ -66,9 +66,12 @@ class LossScaling:
         return min(self._scalers.scales(), default=1.0)
 
     @property
-    def is_used(self) -> bool:
-        """True if this worker's script has a scaler, which skips the steps that overflow."""
-        return self._scalers is not None and bool(self._scalers.scales())
+    def handles_overflow(self) -> bool:
+        """True if this worker has a scaler, which skips a step that overflows, and lowers its scale.
+
+        A gradient that is not finite even at a scale of 1 has another cause.
+        """
+        return self.own > 1
 
     def agree(self, workers: WorkerExchange, step: int, *, steps_alone: bool) -> None:
         """Adopt the scale of the oldest worker that has a scaler. All workers must call this method."""

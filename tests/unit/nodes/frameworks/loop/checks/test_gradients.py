@@ -108,6 +108,20 @@ def test_a_fault_that_ends_before_the_test_of_the_devices_is_clipped(tmp_path: P
 
 
 @both_kinds
+def test_the_check_does_not_depend_on_the_size_of_healthy_gradients(
+    is_local: bool, tmp_path: Path
+) -> None:
+    def device(name: str, step: int, gradient: Any) -> Any:
+        return scale(gradient) if name == "c" and step >= 20 else gradient
+
+    batches = 1e-7 * BATCHES
+    batches[21:25] = 0  # with these, a test of the devices shows nothing
+    results = train(tmp_path, device, is_local=is_local, batches=batches)
+    assert isinstance(results.pop("c").exception(), FaultyWorker)
+    np.testing.assert_allclose(results["a"].result(), batches.mean(1).sum(0), rtol=0.3)
+
+
+@both_kinds
 @pytest.mark.parametrize(("names", "victims"), [("ab", "b"), ("abcd", "bc")])
 def test_a_tie_stops_all_workers_and_names_them(
     names: str, victims: str, is_local: bool, tmp_path: Path

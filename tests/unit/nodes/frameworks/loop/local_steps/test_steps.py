@@ -201,6 +201,23 @@ def test_a_guard_on_the_loss_skips_one_step_for_a_bad_batch(tmp_path: Path) -> N
     assert len(skipped["a"]) == 1
 
 
+def test_a_step_that_a_guard_skips_does_not_get_a_clipped_excess(tmp_path: Path) -> None:
+    batches = np.ones((STEPS, 6, SIZE), np.float32)
+    batches[3, 0] = 601
+    batches[4, 5] = np.nan
+
+    def script(_: str) -> Any:
+        run = NumpyRun(model := Model(SIZE))
+        for batch in run.steps(list(batches)):
+            for x in batch:
+                run.backward(float(x.mean()), x.mean(0))
+            if np.isfinite(batch.loss):
+                model.weights += model.gradient
+        return model.weights
+
+    assert_all_have(three_workers(tmp_path).run(script), np.full(SIZE, 100 + STEPS), 2)
+
+
 def test_outputs_are_refused(tmp_path: Path) -> None:
     def script(_: str) -> None:
         run = NumpyRun(Model(SIZE))
