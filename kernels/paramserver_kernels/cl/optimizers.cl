@@ -49,7 +49,8 @@ DEFINE_OPTIMIZER(16, float16)
 /* A work-item updates `per_thread` elements. Unused state arguments are never accessed. If
  * `max_magnitudes` is not NULL, each work-item writes the bits of the largest |x| it stored there.
  * If `addend` is not NULL, it is added to the gradient. If `old_one` and `old_two` are not NULL,
- * the state is read from them. These three have no offset. */
+ * the state is read from them. If `gate` is not NULL, nothing is updated unless its first 16
+ * elements are at most the last one. These four have no offset. */
 __kernel
 #if LANES == 16
 __attribute__((reqd_work_group_size(1, 1, 1)))
@@ -58,8 +59,9 @@ void apply_optimizer(
   const __global float *weights, __global float *out, const __global float *gradient,
   __global float *state_one, __global float *state_two, __global uint *max_magnitudes,
   const __global float *addend, const __global float *old_one, const __global float *old_two,
-  ulong8 scalars, float16 constants)
+  const __global float *gate, ulong8 scalars, float16 constants)
 {
+  if (gate && !all(vload16(0, gate) <= gate[16])) return;
   /* In the order of opencl/optimizer.py and of `Coefficients` in engine/optimizer.py. */
   weights += scalars.s0;
   out += scalars.s1;

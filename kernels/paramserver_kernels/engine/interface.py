@@ -45,6 +45,9 @@ from paramserver_kernels.errors import KernelError
 ProgressCallback = Callable[[str], None]
 """Called with a one-line message for the user about each slow step, such as a kernel build."""
 
+GATE_SLOTS = 16
+"""The number of values in the gate of a `DeviceOptimizer`, which its kernel loads as one vector."""
+
 
 @dataclass(frozen=True)
 class DeviceOptimizer:
@@ -57,7 +60,9 @@ class DeviceOptimizer:
     """
 
     name: str
-    enqueue: Callable[[list[Array], float, float, int, float | None, float | None], None]
+    enqueue: Callable[
+        [list[Array], Array | None, float, float, int, float | None, float | None], None
+    ]
 
     def __call__(
         self,
@@ -66,6 +71,7 @@ class DeviceOptimizer:
         gradient: Array,
         state: Sequence[Array],
         *,
+        gate: Array | None = None,
         scale: float,
         rate: float,
         step: int,
@@ -79,6 +85,8 @@ class DeviceOptimizer:
             out: Receives the new weights; may alias `weights`.
             gradient: The gradient, of the same size.
             state: `state_count` arrays, updated in place; zeros before the first step.
+            gate: A whole array of `GATE_SLOTS` values and then their limit. If a value is larger or
+                NaN when the step's turn comes, nothing is written. So the host need not wait for them.
             scale: Multiplier applied to the gradient.
             rate: Learning rate.
             step: 1-based step number, for Adam's bias correction.
@@ -89,7 +97,9 @@ class DeviceOptimizer:
             raise KernelError(f"optimizer {self.name} needs {count} state arrays, got {len(state)}")
         arrays = [weights, out, gradient, *state]
         check_same_size(f"optimizer {self.name}", *arrays)
-        self.enqueue(arrays, scale, rate, step, momentum, decay_rate)
+        if gate is not None and gate.shape != (GATE_SLOTS + 1,):
+            raise KernelError(f"a gate has {GATE_SLOTS + 1} elements, not the shape {gate.shape}")
+        self.enqueue(arrays, gate, scale, rate, step, momentum, decay_rate)
 
 
 class Replay(Protocol):

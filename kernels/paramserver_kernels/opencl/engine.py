@@ -166,11 +166,12 @@ class OpenCLEngine(Engine):
         """Compile an optimizer that updates this engine's arrays."""
         program = OptimizerProgram(self.device, spec)
 
-        def enqueue(arrays: list[Array], *scalars: Any) -> None:
+        def enqueue(arrays: list[Array], gate: Array | None, *scalars: Any) -> None:
             self.device.check_not_recording()
             weights, out, gradient, *state = map(self._ref, arrays)
             constants = coefficients(spec, *scalars)
-            program.bind(weights, out, gradient, state, arrays[0].size)(constants)
+            buffer = None if gate is None else self._ref(gate)[0]
+            program.bind(weights, out, gradient, state, arrays[0].size, gate=buffer)(constants)
 
         return DeviceOptimizer(spec.name, enqueue)
 

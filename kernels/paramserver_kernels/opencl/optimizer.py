@@ -76,7 +76,7 @@ class OptimizerProgram:
         values = {**codes, "OPTIMIZER": OPTIMIZERS.index(spec.name), "STATES": self._states}
         values["L1"] = int(spec.l1 != 0)
         text = define(values) + source("common.cl", "optimizers.cl")
-        types = (*(None,) * 9, cltypes.ulong8, cltypes.float16)
+        types = (*(None,) * 10, cltypes.ulong8, cltypes.float16)
         self._bytes = 4 * (3 + 2 * self._states)
         with device.build_lock([text]):
             self._kernel = Kernel(device, device.build(text), "apply_optimizer", types)
@@ -99,12 +99,13 @@ class OptimizerProgram:
         max_magnitudes: BufferRef = _NULL,
         addend: object = None,
         old_state: Sequence[object] = (),
+        gate: object = None,
     ) -> BoundLaunch:
         """Return a function that enqueues an update of `size` elements. `out` may alias `weights`.
 
         On a CPU, `max_magnitudes` receives one uint32 per work-item: the bit pattern of the largest
         magnitude it wrote. `addend` is a whole buffer that is added to the gradient. If `old_state`
-        is given, the state is read from these whole buffers.
+        is given, the state is read from these whole buffers. `DeviceOptimizer` describes `gate`.
         """
         if size == 0:
             return lambda _: None
@@ -118,6 +119,7 @@ class OptimizerProgram:
             *buffers,
             addend,
             *(*old_state, None, None)[:2],
+            gate,
             np.array((*offsets, size, per_thread), np.uint64),
             work=NS_PER_BYTE * self._bytes * size,
             kernels=WAIT_COST_IN_LAUNCHES,

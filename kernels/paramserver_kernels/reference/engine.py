@@ -204,8 +204,10 @@ class NumpyEngine(Engine):
         """Return the reference optimizer, adapted to this engine's arrays."""
         reference = ReferenceOptimizer(spec)
 
-        def enqueue(arrays: list[Array], *scalars: Any) -> None:
+        def enqueue(arrays: list[Array], gate: Array | None, *scalars: Any) -> None:
             self.check_not_recording()
+            if gate is not None and not self._ref(gate).max() <= self._ref(gate)[-1]:
+                return
             old, new, grad, *state = map(self._ref, arrays)
             scale, rate, step, momentum, decay_rate = scalars
             required = old, new, tuple(state), grad, scale, rate, step
