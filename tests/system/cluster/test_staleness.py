@@ -67,8 +67,27 @@ async def test_ssp_staleness_reaches_but_never_exceeds_the_bound(
 
 
 async def test_asp_staleness_is_unbounded(tmp_path: Path) -> None:
-    recipe = recipe_of(mode="hogwild", train__batch_size=16, train__epochs=1)
-    result, _ = await train(recipe, tmp_path, shards=1, workers=2, wrap=slowed(10))
+    lead = 20  # five times the default bound of SSP
+    steps = Steps()
+    leads: list[int] = []
+
+    def hold() -> None:
+        steps.count("worker-1")
+        if steps.done["worker-1"] == 1:
+            steps.wait_for("worker-2", lead, seconds=20.0)
+            leads.append(steps.done["worker-2"])
+
+    def follow() -> None:
+        steps.wait_for("worker-1", 1, seconds=20.0)  # or the run may end before it has any work
+        steps.count("worker-2")
+
+    wrap: dict[str, Callable[[Compute], Compute]] = {
+        "worker-1": lambda inner: Wrapped(inner, hold, lambda: None),
+        "worker-2": lambda inner: Wrapped(inner, follow, lambda: None),
+    }
+    recipe = recipe_of(mode="hogwild", train__batch_size=16, train__epochs=1, cluster__timeout=30.0)
+    result, _ = await train(recipe, tmp_path, shards=1, workers=2, wrap=wrap)
+    assert leads[0] >= lead
     assert result.status == "done"
     assert result.examples == 1438
     assert result.staleness["bound"] is None
