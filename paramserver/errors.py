@@ -2,6 +2,7 @@
 
     ParamserverError                   exit 1   the run failed
     ├── Diverged
+    ├── FaultyDevice                   exit 3
     ├── ScriptFailed
     ├── UserError                      exit 2   invalid user input
     │   ├── ConfigurationError
@@ -126,6 +127,12 @@ class ParamserverError(Exception):
 
 class Diverged(ParamserverError):
     """Training has diverged: the loss or a gradient is not finite, or the loss has exploded."""
+
+
+class FaultyDevice(ParamserverError):
+    """A device computes wrong results, and no worker is left that is known to be right."""
+
+    exit_code = 3
 
 
 class ScriptFailed(ParamserverError):

@@ -30,13 +30,13 @@ if TYPE_CHECKING:
     from paramserver.scheduler.dispatch.outliers import (
         OUTLIER_FACTOR,
         NormLimit,
-        delta_excess,
         describe_excess,
         excess,
         growth,
         is_outlier,
         norms_agree,
         outvoted,
+        results_agree,
     )
     from paramserver.scheduler.gaps import Gap, describe_gaps, merge_gaps
     from paramserver.scheduler.host import SchedulerHost

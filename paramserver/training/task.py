@@ -69,8 +69,8 @@ class MicrobatchInfo(NamedTuple):
         microbatch: Index of the microbatch within the step, from 0.
         microbatches: Number of microbatches in the step.
         examples: Number of examples in the whole step.
-        discarded: True if the microbatch only measures the worker's speed. Its weights may be from
-            another step, and it must have no side effects.
+        discarded: True if the microbatch only measures the worker's speed, or tests its device. Its
+            weights may be from another step, and it must have no side effects.
         assigned: This worker's ranges ``(start, stop)`` of microbatches in the step. They rarely
             change from one step to the next, so they tell which data to prefetch.
         transfers: Given only to an `OverlapCompute`, and only if the shards are on other hosts.
@@ -120,6 +120,10 @@ class StepResult:
         rows: The gradient of each sparse table that has one, by name, summed like the dense gradient.
         norm: The Euclidean norm of the update to be pushed, if a `CheckedCompute` has measured it in
             host memory. A shard that reads this same memory then does not check it again.
+        device_norm: That norm, if it was measured only in a device's own memory. Without either, the
+            worker measures it.
+        step_norms: The norm of the mean gradient of each local step, if the task measures it; see
+            `LocalSteps.max_norm`.
 
     In training, ``weight`` requires BSP with an optimizer on the shards.
     """
@@ -131,6 +135,8 @@ class StepResult:
     weight: float | None = None
     rows: Mapping[str, RowGradient] = field(default_factory=dict)
     norm: float | None = field(default=None, compare=False)
+    device_norm: float | None = field(default=None, compare=False)
+    step_norms: Sequence[float] = field(default=(), compare=False)
 
     def __add__(self, other: StepResult) -> StepResult:
         """Combine the results of two minibatches.
@@ -216,11 +222,15 @@ class LocalSteps(NamedTuple):
         epoch: Index of the epoch, from 0.
         batches: Positions of each step's minibatch in the epoch's order. There is at least one.
         optimizer_steps: The hyperparameters of each step.
+        max_norm: If given, the steps end before the first whose mean gradient has a larger norm, or
+            NaN. That step changes neither the weights nor the optimizer, and only its norm is in the
+            result. A task that returns no `StepResult.step_norms` ignores this limit.
     """
 
     epoch: int
     batches: Sequence[Span]
     optimizer_steps: Sequence[OptimizerStep]
+    max_norm: float | None = None
 
 
 @runtime_checkable
@@ -245,7 +255,7 @@ class LocalCompute(Protocol):
             steps: The minibatches and the hyperparameters.
 
         Returns:
-            The metrics summed over all minibatches.
+            The metrics summed over the minibatches of the steps that were taken.
         """
 
 

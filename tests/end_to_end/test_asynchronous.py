@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from paramserver.training.task import Compute, LocalSteps, StepResult
+from paramserver.training.worker.watch import TEST_STEP
 from tests.harness.cluster import recipe_of, train
 from tests.harness.computes import Wrapped
 
@@ -48,6 +49,8 @@ class Unlucky(Wrapped):
 
     def train_locally(self, steps: LocalSteps) -> StepResult:
         result = super().train_locally(steps)
+        if steps.optimizer_steps == [TEST_STEP]:
+            return result
         before = len(self._numbers)
         self._numbers += [step.number for step in steps.optimizer_steps]
         if not before < 25 <= len(self._numbers):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 from collections.abc import Callable
 from typing import Any, cast
@@ -18,10 +19,12 @@ from paramserver.training.task import (
     Compute,
     LocalCompute,
     LocalSteps,
+    MicrobatchInfo,
     ReportActivity,
     StepResult,
 )
 from paramserver.training.worker.role import WorkerRole
+from paramserver.training.worker.watch import TEST_STEP
 
 
 def worker_role(
@@ -51,15 +54,17 @@ class StartTogether:
 
     def observe(self, state: dict[str, Any]) -> None:
         """Follow the run's progress; call this with each of its states."""
-        if len(state["workers"]) >= self._workers:
+        if len({*state["workers"], *state["evicted"]}) >= self._workers:
             self._joined.set()
 
     def wrap(self, compute: Any) -> Any:
         """Make a `Compute` wait; apply this to that of every worker."""
         initial_weights = compute.initial_weights
+        calls = itertools.count()
 
         def delayed(seed: int) -> Any:
-            assert self._joined.wait(60), f"waited for {self._workers} workers to join"
+            is_test = not next(calls)  # the known-answer test, which precedes the join
+            assert is_test or self._joined.wait(60), f"waited for {self._workers} workers to join"
             return initial_weights(seed)
 
         compute.initial_weights = delayed
@@ -67,7 +72,7 @@ class StartTogether:
 
 
 class Wrapped:
-    """A `Compute` that calls ``before`` and ``after`` around each training computation."""
+    """A `Compute` that calls ``before`` and ``after`` around training, but not a known-answer test."""
 
     def __init__(self, inner: Compute, before: Callable[[], None], after: Callable[[], None]):
         self._inner = inner
@@ -86,6 +91,8 @@ class Wrapped:
         return self._inner.evaluate(weights, start, stop, split)
 
     def gradient(self, weights: Floats | None, *args: Any) -> StepResult:
+        if args[4:] == (MicrobatchInfo(discarded=True),):
+            return self._inner.gradient(weights, *args)
         self._before()
         result = self._inner.gradient(weights, *args)
         self._after()
@@ -98,6 +105,8 @@ class Wrapped:
         cast(LocalCompute, self._inner).read_weights(start, out)
 
     def train_locally(self, steps: LocalSteps) -> StepResult:
+        if steps.optimizer_steps == [TEST_STEP]:
+            return cast(LocalCompute, self._inner).train_locally(steps)
         self._before()
         result = cast(LocalCompute, self._inner).train_locally(steps)
         self._after()

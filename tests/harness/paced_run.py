@@ -14,6 +14,7 @@ from paramserver.base.waiting import cancel_and_wait
 from paramserver.client.steps import PartialSum, StepOutcome
 from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map_view import MapView
+from paramserver.config import Rows
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.errors import StepNotOpen
 from paramserver.rpc.inprocess import LoopbackChannel
@@ -33,6 +34,7 @@ from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.scheduler.serving.service import SchedulerService
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver.training.worker.bsp.trainer import BspTrainer
+from paramserver.training.worker.compute_thread import Measured
 from paramserver.training.worker.reporter import Reporter
 from tests.harness.virtual_time import VirtualLoop, virtual_loop
 
@@ -122,7 +124,7 @@ class Shards:
 
 @dataclass
 class Device:
-    """Stands in for a worker's `ComputeThread` and `WeightPrefetcher`.
+    """Stands in for a worker's `ComputeThread`, `WeightPrefetcher` and `DeviceWatch`.
 
     Attributes:
         seconds: Compute time per example; a test may change it.
@@ -149,8 +151,11 @@ class Device:
         out[:] = 0
         return StepResult(len(span), {"loss": float(len(span))}), ()
 
-    async def verified(self, result: StepResult, update: object) -> StepResult:
-        return result
+    async def measure(self, result: StepResult, rows: Rows, *_: object) -> Measured:
+        return Measured(result, rows, 0.0)
+
+    async def settle(self, epoch: int, measured: Measured, repeat: object) -> Measured:
+        return measured
 
     def check_finite(self, *_: object) -> bool:
         return True
@@ -233,7 +238,7 @@ class PacedRun:
         spec = self.run.spec
         fakes = cast(Any, self)
         reporter = Reporter(spec, me, "fake", "", "", fakes, str)
-        trainer = BspTrainer(spec, reporter, fakes.shards, device, device, fakes)
+        trainer = BspTrainer(spec, reporter, fakes.shards, device, device, fakes, device)
         heartbeats = self._group.create_task(reporter.send_heartbeats())
         while not isinstance(work := await reporter.report(wants_work=True), Finished):
             if isinstance(work, InitWeights):

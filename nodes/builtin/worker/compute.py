@@ -296,7 +296,7 @@ class ModelCompute:
     def train_locally(self, steps: LocalSteps) -> StepResult:
         """Take one local optimizer step for each minibatch."""
         minibatches = self._minibatches(steps.epoch, steps.batches)
-        return self._learner.local_steps(minibatches, steps.optimizer_steps)
+        return self._learner.local_steps(minibatches, steps.optimizer_steps, steps.max_norm)
 
     def _empty_result(
         self, weights: Floats | None, out: Floats, accumulation: Accumulation

@@ -37,7 +37,7 @@ from nodes.errors import ModelError
 from paramserver.base import Floats
 from paramserver.training import OptimizerStep, RowGradient, StepResult, Transfers
 from paramserver_kernels.engine.arrays import Array, StagingArray
-from paramserver_kernels.engine.interface import Engine, Replay
+from paramserver_kernels.engine.interface import GATE_SLOTS, Engine, Replay
 from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
 from paramserver_kernels.errors import DeviceOutOfMemory
 from paramserver_kernels.ops import reductions, vectors
@@ -54,10 +54,11 @@ StepStats = list[list[float]]
 
 MAX_REPLAYS = 256
 """The maximum number of cached recordings of kernel launches. A full cache is cleared."""
-MAX_ENQUEUED_STEPS = 16
+MAX_ENQUEUED_STEPS = GATE_SLOTS
 """The most local steps that are enqueued before the host waits for the device, and reads their metrics.
 
-Each of them has its own slot for metrics, and so its own recording. Later steps use the slots again.
+Each of them has its own slot for metrics and in the optimizer's gate, and so its own recording. Later
+steps use the slots again.
 """
 MIN_SIZE_CHECKED_ON_DEVICE = 1 << 21
 """The smallest model, in parameters, whose gradient is checked for NaN and infinity on the device.
@@ -130,6 +131,7 @@ class Learner:
             steps = MAX_ENQUEUED_STEPS
             self._trained = Parameters(model, engine.empty((model.size,)))
             self._optimizer = LocalOptimizer(engine, local, model.size, model.state)
+            self._gate = engine.staging((GATE_SLOTS + 1,))
         self._stats = engine.staging((steps, len(model.heads), 2))
         self._streams = np.zeros((steps, 4), np.int32)
         self._sums = reductions.workspace(engine, model.size)
@@ -209,7 +211,7 @@ class Learner:
         if transfers is not None:
             if self._overlaps:
                 self._run_segments(weights, rows, out, transfers, accumulation)
-                return self._finish(rows, 1, pushed, position, square_sum)
+                return self._finish(rows, pushed, position, square_sum)
             if weights is not None:
                 transfers.wait_for_weights(0, self._model.size)
         given = self._host.upload(weights)
@@ -226,9 +228,9 @@ class Learner:
         if not accumulation.keep:
             self._host.download(total, out)
         if sparse is None or self._activations.sparse is None:
-            return self._finish(rows, 1, pushed, position, square_sum)
+            return self._finish(rows, pushed, position, square_sum)
         tables = self._activations.sparse.download_gradients()
-        result = self._finish(rows, 1, pushed, position, square_sum)
+        result = self._finish(rows, pushed, position, square_sum)
         return replace(
             result,
             finite=result.finite and all(is_finite(one.reshape(-1)) for one in tables.values()),
@@ -256,29 +258,53 @@ class Learner:
         self._engine.wait()
 
     def local_steps(
-        self, minibatches: Iterable[Minibatch], optimizer_steps: Sequence[OptimizerStep]
+        self,
+        minibatches: Iterable[Minibatch],
+        optimizer_steps: Sequence[OptimizerStep],
+        max_norm: float | None = None,
     ) -> StepResult:
         """Take one local optimizer step per minibatch, as `LocalCompute.train_locally` describes.
+
+        Waiting for each gradient's norm would slow a small model by a tenth or more. So the device
+        writes the squared norms to the optimizer's gate, which skips all steps from the first one whose
+        norm is too large.
 
         The minibatches' arrays must not change until this call or `wait` returns.
 
         Args:
             minibatches: At least one minibatch.
             optimizer_steps: The hyperparameters for each minibatch.
+            max_norm: See `LocalSteps`.
 
         Returns:
-            The metrics summed over all minibatches. Only the loss is checked to be finite.
+            The metrics summed over the steps that were taken. Only the loss is checked to be finite.
         """
-        examples = 0
-        slot = 0
-        earlier: list[StepStats] = []
-        for minibatch, optimizer_step in zip(minibatches, optimizer_steps, strict=True):
-            if slot == len(self._streams):
-                earlier += self._read_stats(slot)
-                slot = 0
-            examples += self._local_step(slot, minibatch, optimizer_step)
-            slot += 1
-        return self._finish(examples, slot, None, minibatch[2], earlier=earlier)
+        gate = np.zeros(GATE_SLOTS + 1, np.float32)
+        if max_norm is not None:
+            gate[-1] = min(max_norm * abs(max_norm), float(np.finfo(np.float32).max))
+        taken = len(optimizer_steps)
+        rows: list[int] = []
+        stats: list[StepStats] = []
+        squares: list[float] = []
+        for number, minibatch in enumerate(minibatches, 1):
+            slot = len(rows) - len(stats)
+            if not slot:
+                self._gate.put(gate)
+            step = optimizer_steps[number - 1]
+            rows.append(self._local_step(slot, minibatch, step, is_gated=max_norm is not None))
+            # The gate cannot skip a reset of the optimizer, so the host looks at it before one.
+            goes_on = number < len(optimizer_steps) and optimizer_steps[number].number != 1
+            if goes_on and slot + 1 < MAX_ENQUEUED_STEPS:
+                continue
+            self._gate.fetch()
+            stats += self._read_stats(slot + 1)
+            squares += self._gate.host[: slot + 1].tolist()
+            passed = [square <= float(gate[-1]) for square in squares]
+            if max_norm is not None and not all(passed):
+                taken = passed.index(False)
+                break
+        result = self._result(sum(rows[:taken]), stats[:taken], minibatch[2])
+        return replace(result, step_norms=list(map(math.sqrt, squares[: taken + 1])))
 
     def evaluate(
         self,
@@ -305,7 +331,7 @@ class Learner:
         self._replay(("evaluate", weighted, rows, id(given)), compute)
         if outputs is not None:
             download_outputs(self._engine, self._activations.outputs(rows), outputs)
-        return self._finish(rows, 1)
+        return self._finish(rows)
 
     def load(self, weights: Floats) -> None:
         """Set the weights for the following calls. The array must not change until it is replaced."""
@@ -399,10 +425,12 @@ class Learner:
             transfers.gradient_ready(start, stop)
         next(replays)()  # the sum of squares
 
-    def _local_step(self, step: int, minibatch: Minibatch, optimizer_step: OptimizerStep) -> int:
+    def _local_step(
+        self, step: int, minibatch: Minibatch, optimizer_step: OptimizerStep, *, is_gated: bool
+    ) -> int:
         """Enqueue one local step, and return its number of examples.
 
-        ``step`` is its slot for metrics and random numbers.
+        ``step`` is its slot for metrics, random numbers and the norm of its gradient.
         """
         weights = self._trained
         gradient = self._host.stack_vector(0)
@@ -411,19 +439,37 @@ class Learner:
         stage = self._stage_at(position)
         self._seed_rng(step, position)
         stage_key = self._pretrainer.replay_key(stage, position.microbatch)
-        self._replay(
-            ("local", stage_key, rows, step),
-            lambda: self._enqueue_gradient(weights, rows, step, gradient, position),
-        )
+
+        def compute() -> None:
+            self._enqueue_gradient(weights, rows, step, gradient, position)
+            self._enqueue_step_norm(gradient, rows, step)
+
+        self._replay(("local", stage_key, rows, step), compute)
         trainable = None
         if self._pretraining is not None:
             trainable = self._pretraining.trainable_spans(stage)
         if optimizer_step.number == 1:
             self._optimizer.reset()
         self._optimizer(
-            weights.flat, gradient.flat, optimizer_step, scale=1.0 / rows, trainable=trainable
+            weights.flat,
+            gradient.flat,
+            optimizer_step,
+            scale=1.0 / rows,
+            gate=self._gate.array if is_gated else None,
+            trainable=trainable,
         )
         return rows
+
+    def _enqueue_step_norm(self, gradient: Parameters, rows: int, step: int) -> None:
+        """Enqueue the squared norm of a mean gradient, without running statistics, for the gate."""
+        engine = self._engine
+        values = gradient.flat.view(0, (1, self._weights))
+        if engine.info.type == "numpy":  # whose `square_sum` takes longer than a whole step
+            total = self._sums.view(0, (1, 1))
+            engine.matmul(values, values, total, layout="nt")
+        else:
+            total = reductions.square_sum(engine, values, self._sums)
+        vectors.affine(engine, total, self._gate.array.view(step, (1,)), scale=1 / rows**2)
 
     def _enqueue_gradient(
         self,
@@ -593,31 +639,36 @@ class Learner:
     def _finish(
         self,
         examples: int,
-        steps: int,
         pushed: Floats | None = None,
         position: BatchPosition | None = None,
         square_sum: StagingArray | None = None,
-        earlier: Sequence[StepStats] = (),
     ) -> StepResult:
-        """Wait for the device, sum the steps' metrics, and check that the result is finite.
+        """Wait for the device, and return the result of one pass, which is checked to be finite.
 
         ``pushed`` is the host array that the worker will push. If the device computed its
         ``square_sum`` and that sum is finite, every element is finite too. Otherwise the host checks
-        the elements, because the sum may merely have overflowed. ``earlier`` has the metrics of any
-        steps before the last ``steps``.
+        the elements, because the sum may merely have overflowed.
         """
         if square_sum is not None:
             square_sum.fetch()
         self._host.release_weights()
-        stats = [*earlier, *self._read_stats(steps)]
-        loss = sum(head[0] for step in stats for head in step)
-        norm = None
+        result = self._result(examples, self._read_stats(1), position)
         if square_sum is not None and math.isfinite(square_sum.host[0]):
+            norm = math.sqrt(square_sum.host[0])
             # A GPU has measured its own copy, so the shards check what has arrived on the host.
-            norm = math.sqrt(square_sum.host[0]) if self._engine.info.type == "cpu" else None
+            if self._engine.info.type != "cpu":
+                return replace(result, device_norm=norm)
         elif pushed is not None:
             norm = euclidean_norm(pushed)
-        finite = math.isfinite(loss) and (norm is None or not math.isnan(norm))
+        else:
+            return result
+        return StepResult(examples, result.sums, result.finite and not math.isnan(norm), norm=norm)
+
+    def _result(
+        self, examples: int, stats: Sequence[StepStats], position: BatchPosition | None
+    ) -> StepResult:
+        """Return the summed metrics of some steps, of which only the loss is checked to be finite."""
+        loss = sum(head[0] for step in stats for head in step)
         sums = {"loss": loss}
         score = sum(step[0][1] for step in stats)
         stage = None if position is None else self._stage_at(position)
@@ -626,4 +677,4 @@ class Learner:
                 sums["accuracy"] = score / self._model.positions
         elif self._pretraining is not None and self._pretraining.stages[stage].is_binary:
             sums["pseudo_likelihood"] = -score  # the kernel sums the negative log
-        return StepResult(examples, sums, finite, norm=norm)
+        return StepResult(examples, sums, math.isfinite(loss))

@@ -38,11 +38,13 @@ class LocalOptimizer:
         step: OptimizerStep,
         *,
         scale: float,
+        gate: Array | None = None,
         trainable: Sequence[tuple[int, int]] | None = None,
     ) -> None:
         """Enqueue one optimizer step, which updates the weights ``vector`` in place.
 
         If ``trainable`` is given, the optimizer updates only these (start, stop) ranges.
+        `DeviceOptimizer` describes ``gate``.
         """
 
         def parts(start: int, stop: int, *arrays: Array) -> list[Array]:
@@ -50,7 +52,7 @@ class LocalOptimizer:
 
         if self._subtract is not None:
             values, update = parts(self._weights, vector.size, vector, gradient)
-            self._subtract(values, values, update, [], scale=scale, rate=1.0, step=1)
+            self._subtract(values, values, update, [], gate=gate, scale=scale, rate=1.0, step=1)
         for start, stop in trainable if trainable is not None else [(0, self._weights)]:
             values, grad, *state = parts(start, stop, vector, gradient, *self._state)
             self._apply(
@@ -58,6 +60,7 @@ class LocalOptimizer:
                 values,
                 grad,
                 state,
+                gate=gate,
                 scale=scale,
                 rate=step.rate,
                 step=step.number,

@@ -9,7 +9,7 @@ These modules do no I/O. They do not decide which phase a run is in or which wor
     ranges        SSP and ASP: assigns ranges of an epoch's examples
     local_steps   limits the local steps of ASP and of scripts
     deltas        SSP and ASP: sizes the assignments for deltas, so that no worker holds up a barrier
-    outliers      SSP and ASP: tells whether a delta is far too large to be right
+    outliers      tells when a gradient is suspicious, and which device is wrong
     staleness     SSP: holds back the workers that are too far ahead
     evaluation    divides a validation or test pass into ranges
 """

@@ -1,12 +1,11 @@
-"""Tells whether a worker's change to the weights is far too large to be right. No I/O.
+"""Tells when a gradient is suspicious, and which of several devices is wrong. No I/O.
 
-A device without error correction may return finite garbage, and one such change would ruin the model
-for all workers. No fixed limit could tell it from training, because the size of a healthy change
-depends on the model, the optimizer and the learning rate. But the other workers share all of those. So
-a change is an *outlier* if its norm exceeds `OUTLIER_FACTOR` times the median of what their changes
-lead one to expect. A worker's own changes could not show that it was faulty from the start.
+A device without error correction may return finite garbage, and one such gradient would ruin the model
+for all workers. Its norm alone proves nothing, because healthy data causes large gradients too. So a
+norm over a worker's `NormLimit` only makes it compute again. A device is faulty if the same computation
+gives results whose norms do not agree: twice on that device, or on others that outvote it.
 
-This rule applies to deltas (`paramserver.scheduler.machine.table.suspects`) and to local steps.
+Norms are compared within `OUTLIER_FACTOR`, which no difference in rounding between devices reaches.
 """
 
 from __future__ import annotations
@@ -15,8 +14,6 @@ import math
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeVar
-
-from paramserver.scheduler.messages import DeltaNorm, NormHistory
 
 OUTLIER_FACTOR = 5.0
 
@@ -52,44 +49,6 @@ def describe_excess(multiple: float) -> str:
     if multiple == math.inf:
         return "NaN, infinite or nearly so"
     return f"{multiple:{',.0f' if multiple < 1e6 else '.0e'}} times the usual size"
-
-
-def expected_norm(history: NormHistory, delta: DeltaNorm) -> float:
-    """Return the largest norm that a worker's ``history`` explains for a healthy ``delta``.
-
-    Its latest delta explains one that is longer, or has a higher rate, in proportion. Its largest
-    delta explains those of a fresh optimizer: late in training, Adam's first steps may be a hundred
-    times those of a worker that has trained all along. That allowance is in proportion to the rate.
-    """
-    latest, largest = history
-    by_latest = growth(delta.steps / latest.steps) * max(_ratio(delta.rate, latest.rate), 1)
-    by_largest = math.sqrt(delta.steps / largest.steps) * _ratio(delta.rate, largest.rate)
-    return max(
-        latest.norm * by_latest * _noise(delta, latest),
-        largest.norm * by_largest * _noise(delta, largest),
-    )
-
-
-def delta_excess(delta: DeltaNorm, histories: Iterable[NormHistory]) -> float | None:
-    """Return the `excess` of a delta over what some workers' ``histories`` explain."""
-    return excess(delta.norm, (expected_norm(history, delta) for history in histories))
-
-
-def with_delta(history: NormHistory | None, delta: DeltaNorm) -> NormHistory:
-    """Return a worker's history after a further delta. It begins anew in each stage of training."""
-    if history is None or history.latest.stage != delta.stage:
-        return NormHistory(delta, delta)
-    largest = max(history.largest, delta, key=lambda one: one.norm / math.sqrt(one.steps))
-    return NormHistory(delta, largest)
-
-
-def _noise(delta: DeltaNorm, other: DeltaNorm) -> float:
-    """Return the factor by which smaller minibatches make a delta noisier than the ``other``."""
-    return math.sqrt(max(other.examples / other.steps / (delta.examples / delta.steps), 1))
-
-
-def _ratio(rate: float, other: float) -> float:
-    return rate / other if other else math.inf
 
 
 K = TypeVar("K")
@@ -146,6 +105,11 @@ def norms_agree(first: float, second: float) -> bool:
     return max(first, second) <= OUTLIER_FACTOR * min(first, second)
 
 
+def results_agree(first: Sequence[float], second: Sequence[float]) -> bool:
+    """Return True if all the norms agree that two workers have got from the same computation."""
+    return all(map(norms_agree, first, second))
+
+
 def outvoted(results: Mapping[K, Sequence[float]]) -> list[K] | None:
     """Return the workers that differ from the largest group whose norms agree.
 
@@ -156,7 +120,7 @@ def outvoted(results: Mapping[K, Sequence[float]]) -> list[K] | None:
         None if another group is as large, as when there are only two workers and they differ.
     """
     groups = [
-        {worker for worker, norms in results.items() if all(map(norms_agree, norms, center))}
+        {worker for worker, norms in results.items() if results_agree(norms, center)}
         for center in results.values()
     ]
     largest = max(groups, key=len)

@@ -5,7 +5,6 @@ positions index the epoch's permutation, and ranges are half-open. Import all na
 
     work       the work that the scheduler assigns, and the permission to pull weights for it
     reports    the reports in which a worker tells its results and asks for more work
-    norms      the sizes of deltas, from which outliers are found
     scripts    the plan of a script's run, and the progress of its workers
     speeds     the measured speeds of workers and of their hosts' links
     driver     what the scheduler and the driver exchange about checkpoints, solvers and followed files
@@ -38,7 +37,6 @@ from paramserver.scheduler.messages.driver import (
     TakeSnapshot,
     VersionDone,
 )
-from paramserver.scheduler.messages.norms import MAX_NORM, DeltaNorm, NormHistory
 from paramserver.scheduler.messages.operators import (
     CheckpointRequested,
     RequestCheckpoint,
@@ -50,8 +48,10 @@ from paramserver.scheduler.messages.operators import (
     WatchRun,
 )
 from paramserver.scheduler.messages.reports import (
+    MAX_NORM,
     DeltaProgress,
     Heartbeat,
+    KnownAnswer,
     Leave,
     MicrobatchDone,
     PushCounts,
@@ -61,6 +61,7 @@ from paramserver.scheduler.messages.reports import (
     StepProgress,
     TimeBreakdown,
     VersionStaleness,
+    describe_norm,
 )
 from paramserver.scheduler.messages.scripts import (
     MAX_NAMED_METRICS,
@@ -130,7 +131,6 @@ __all__ = [
     "CheckpointRequested",
     "Cursor",
     "DataFile",
-    "DeltaNorm",
     "DeltaPlan",
     "DeltaProgress",
     "Directive",
@@ -144,6 +144,7 @@ __all__ = [
     "HeldFile",
     "Increment",
     "InitWeights",
+    "KnownAnswer",
     "Leave",
     "LinkSpeed",
     "LocalStepsReport",
@@ -151,7 +152,6 @@ __all__ = [
     "MemberPlan",
     "MemberProgress",
     "MicrobatchDone",
-    "NormHistory",
     "Outcome",
     "Place",
     "PlanState",
@@ -196,5 +196,6 @@ __all__ = [
     "WatchRun",
     "Weight",
     "Work",
+    "describe_norm",
     "merge_warnings",
 ]

@@ -3,16 +3,46 @@
 from __future__ import annotations
 
 from dataclasses import field
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
+
+from pydantic import Field
 
 from paramserver.base import Stall
 from paramserver.config import RateValue, Sums
 from paramserver.rpc import RequestMessage, message
 from paramserver.scheduler.messages.common import Ack, Duration, Increment, Weight
-from paramserver.scheduler.messages.norms import DeltaNorm
 from paramserver.scheduler.messages.scripts import MemberProgress, Reason
 from paramserver.scheduler.messages.speeds import Speed
 from paramserver.scheduler.messages.work import Work
+
+MAX_NORM = 1e20
+"""Stands in for a norm that is NaN or infinite, which includes one whose square overflows float32."""
+
+
+def describe_norm(norm: float) -> str:
+    """Return a norm as a message shows it."""
+    return f"{norm:.3g}" if norm < MAX_NORM else "NaN or infinity"
+
+
+class KnownAnswer(NamedTuple):
+    """A device's answer to the known-answer test; see `paramserver.training.worker.watch`.
+
+    Attributes:
+        gradient: The norm of the mean gradient, at most `MAX_NORM`.
+        update: The norm of the local optimizer's first step at a learning rate of 1, or 0 without one.
+    """
+
+    gradient: Annotated[float, Field(ge=0, le=MAX_NORM)]
+    update: Annotated[float, Field(ge=0, le=MAX_NORM)]
+
+    @classmethod
+    def of(cls, gradient: float, update: float = 0.0) -> KnownAnswer:
+        """Return the answer with these norms, which need not be finite."""
+        return cls(*(norm if norm < MAX_NORM else MAX_NORM for norm in (gradient, update)))
+
+    def __str__(self) -> str:
+        update = f" with an update of {describe_norm(self.update)}" if self.update else ""
+        return f"a gradient norm of {describe_norm(self.gradient)}{update}"
 
 
 class MicrobatchDone(NamedTuple):
@@ -155,8 +185,9 @@ class Report(RequestMessage[Ack | Work]):
         host: The host part of the worker's address.
         member: The position of a script's worker.
         learning_rate: The rate of the last local step in `ranges`, if they are deltas.
-        norm: The largest norm of the deltas for `ranges` or, without those, of one that was not pushed.
-        outlier: Describes the first attempt at those examples, if it was an outlier.
+        known_answer: In its first report, its answer to the known-answer test, if the run has one.
+        device_fault: What shows that its device is faulty.
+        warning: A message for the user.
     """
 
     control = True  # reports must not queue behind pushes and pulls
@@ -192,8 +223,9 @@ class Report(RequestMessage[Ack | Work]):
     host: str = ""
     member: MemberProgress | None = None
     learning_rate: RateValue | None = None
-    norm: DeltaNorm | None = None
-    outlier: Reason | None = None
+    known_answer: KnownAnswer | None = None
+    device_fault: Reason | None = None
+    warning: Reason | None = None
 
 
 @message(3012)

@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 from paramserver.config import Window
 from paramserver.rpc import RequestMessage, message
-from paramserver.scheduler.messages.norms import NormHistory
 from paramserver.scheduler.messages.speeds import LinkSpeed
 
 
@@ -132,7 +131,6 @@ class DeltaPlan:
         step: The worker's cycles as counted by the scheduler, which SSP's bound applies to.
         schedule_offset: What to add to `TableRunSpec.minibatch_at` for the position in the schedule.
         learning_rate: The rate that an operator has set, or None to follow the schedule.
-        histories: What the worker compares the norms of its deltas with.
     """
 
     ranges: list[AssignedRange]
@@ -144,7 +142,6 @@ class DeltaPlan:
     step: int
     schedule_offset: int
     learning_rate: float | None
-    histories: list[NormHistory]
 
 
 Work = InitWeights | StepPlan | Calibrate | TrainRange | DeltaPlan | Evaluate | Finished

@@ -14,7 +14,7 @@ from typing_extensions import TypedDict
 
 from paramserver.base import Count, Span, Stall
 from paramserver.config import METRIC_LIMIT, MetricLimit, MetricName, is_tunneled
-from paramserver.scheduler.messages import DeltaNorm, LoneHost, NormHistory, Speed
+from paramserver.scheduler.messages import LoneHost, Speed
 from paramserver.scheduler.run_document import CurveDocument, Metrics
 from paramserver.scheduler.state.serialization import Peer
 
@@ -241,23 +241,6 @@ class Assignment:
 
 
 @dataclass(slots=True)
-class Suspicion:
-    """A delta that a worker has withheld; see `paramserver.scheduler.machine.table.suspects`.
-
-    Attributes:
-        delta: Its norm.
-        reason: The worker's description of it.
-        work: The assignments that its worker held.
-        unchecked: How many of those examples other workers have yet to train.
-    """
-
-    delta: DeltaNorm
-    reason: str
-    work: list[Assignment]
-    unchecked: int
-
-
-@dataclass(slots=True)
 class Worker:
     """The scheduler's record of an active worker. Times are in seconds.
 
@@ -283,9 +266,7 @@ class Worker:
         push_seconds: Time per push in its last SSP or ASP task.
         step_seconds: The duration of its local steps in SSP or ASP; None until it is measured.
         timed_at: Time at which it reported that duration.
-        norms: The norms of its deltas; None before the first.
-        is_on_trial: True if the latest of those norms is that of its trial.
-        suspicion: Set while it waits for other workers to check a delta that it has withheld.
+        is_unconfirmed: True while it gets no task, because its known answer awaits a comparison.
         speed: Its speed in BSP; None until it is measured.
         planned_speed: The speed that decides its share of a step; None if it counts as typical.
         overloads: Consecutive reviews that have found its share too large, weighted by the delay.
@@ -320,9 +301,7 @@ class Worker:
     push_seconds: float | None = None
     step_seconds: float | None = None
     timed_at: float = 0.0
-    norms: NormHistory | None = None
-    is_on_trial: bool = False
-    suspicion: Suspicion | None = None
+    is_unconfirmed: bool = False
     speed: Speed | None = None
     planned_speed: Speed | None = None
     overloads: float = 0.0

@@ -15,7 +15,7 @@ from paramserver.base import (
 from paramserver.config import RunSpec
 from paramserver.errors import Banned, Evicted, ModelTooLarge, NoContact, NoWorkers, UserError
 from paramserver.scheduler.advice import learning_rate_key
-from paramserver.scheduler.messages import LinkSpeed
+from paramserver.scheduler.messages import KnownAnswer, LinkSpeed
 from paramserver.scheduler.run_document import EvictionCause
 from paramserver.scheduler.state.journal import Journal
 from paramserver.scheduler.state.records import Worker
@@ -92,6 +92,7 @@ class Workers:
         spares: Why each spare was set aside, by name. An entry outlasts a restart of its worker.
         hosts: The host of each worker that has joined, by name.
         links: The newest measurement of each host's link, by `Worker.host`.
+        answers: Each worker's first answer to the known-answer test, by name, unless it was outvoted.
     """
 
     spec: Spec[RunSpec] = field(repr=False)
@@ -113,6 +114,7 @@ class Workers:
     spares: dict[str, str] = field(default_factory=dict)
     hosts: dict[str, str] = field(default_factory=dict)
     links: dict[str, LinkSpeed] = field(default_factory=dict)
+    answers: dict[str, KnownAnswer] = field(default_factory=dict)
 
     @property
     def enabled(self) -> list[Worker]:
@@ -370,13 +372,15 @@ class Workers:
     ) -> str | None:
         """Record a NaN or infinite result; return an error message if training has diverged.
 
-        Training has diverged if another worker recently had such a result, or if this is the only
-        worker. A restart of the same worker does not count as another: its device may be faulty.
+        Training has diverged if the worker's device has passed the known-answer test afterward. In a
+        run without that test, it has if another worker recently had such a result, or if this is the
+        only worker. A restart of the same worker does not count as another: its device may be faulty.
         """
         step = statistics.steps
         rate = learning_rate_key(statistics.spec, pretraining=statistics.pretrained is not None)
         name = stable_name(worker.id.name)
-        message = f"{worker.id.name}: {reason}"
+        is_tested = worker.id.name in self.answers
+        message = f"{'a worker' if is_tested else worker.id.name}: {reason}"
         others = [
             text
             for at_step, at_time, other, text in self.non_finite
@@ -384,9 +388,10 @@ class Workers:
         ]
         self.non_finite.append((step, now, name, message))
         alone = self.spec.min_workers == 1 and all(other is worker for other in self.enabled)
-        if not others and not alone:
+        if not (others or alone or is_tested):
             return None
+        device = "" if others or len(self.answers) > 1 else ", and that device"
         return (
             f"training diverged at step {step}: {'; '.join([*others, message])}: lower "
-            f"{rate}, or check the data for out-of-range values{'' if others else ', and that device'}"
+            f"{rate}, or check the data for out-of-range values{device}"
         )

@@ -24,6 +24,7 @@ from paramserver.config import RunSpec
 from paramserver.errors import (
     BadVersion,
     Diverged,
+    FaultyDevice,
     NoContact,
     ParamserverError,
     ShardFull,
@@ -268,10 +269,10 @@ class BaseDriver(ABC):
     def _can_resume(self, result: Result) -> bool:
         """Return True if a failed run should get a final checkpoint, so that it can be resumed.
 
-        That is the case if it failed for lack of workers, or because a shard had no room for more rows.
+        That is the case if it failed for lack of sound workers, or because a shard was full.
         """
         if not result.failed_with(ShardFull):
-            return result.failed_with(TryAgain)
+            return result.failed_with(TryAgain) or result.failed_with(FaultyDevice)
         # A checkpoint counts as progress, after which a detached run gets more tries.
         return self.plan.resume is None or result.steps > self.plan.resume.checkpoint.run["steps"]
 

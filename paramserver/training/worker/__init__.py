@@ -10,5 +10,6 @@ The numerical work is not here: a `paramserver.training.task.Compute` does it.
 - `overlap` hides the transfers of a BSP step between hosts.
 - `reporter` talks to the scheduler. `table`, `prefetch` and `rows` talk to the shards.
 - `compute_thread` calls the `Compute`, and validates what it returns.
+- `watch` settles whether a suspicious gradient comes from the data or from a faulty device.
 - `speed` and `stopwatch` measure how the worker spends its time.
 """

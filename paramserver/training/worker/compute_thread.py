@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple, TypeVar, cast
 
 import numpy as np
 
-from paramserver.base import Floats, Span
+from paramserver.base import Floats, Span, aligned
 from paramserver.client import TableClient
 from paramserver.config import MAX_WEIGHT, Rows, TableRunSpec
 from paramserver.errors import UserError
@@ -39,6 +39,20 @@ from paramserver_kernels.codec import REFERENCE
 from paramserver_kernels.engine.magnitude import euclidean_norm
 
 T = TypeVar("T")
+
+MAX_INLINE_SIZE = 1 << 19
+"""Largest table, in elements, whose gradients are added or measured on the event loop (0.2 ms)."""
+
+
+class Measured(NamedTuple):
+    """The ``result`` and sparse ``rows`` of a gradient, and the ``norm`` of its dense part per example.
+
+    The norm is NaN if the result is not finite.
+    """
+
+    result: StepResult
+    rows: Rows
+    norm: float
 
 
 class SparseExamples(NamedTuple):
@@ -273,7 +287,7 @@ class ComputeThread:
             rate, momentum, _ = self._spec.optimizer.hyperparameters_at(update, fixed_rate)
             batches = [batch for batch in batches if len(batch)]
             plan = [OptimizerStep(rate, momentum, 1 + taken) for taken in range(len(batches))]
-            result = await self.run(self._bsp_delta, weights, LocalSteps(epoch, batches, plan), out)
+            result = await self.run(self.bsp_delta, weights, LocalSteps(epoch, batches, plan), out)
             return self._checked(result), ()
         rows: Rows = ()
         gradient = partial(self.compute.gradient, weights, epoch, span.start, span.stop, out, info)
@@ -288,8 +302,7 @@ class ComputeThread:
     ) -> StepResult:
         """Compute a dense gradient into ``out``, and check it for NaN and infinity.
 
-        This is the blocking form of `train` and `verified`, for a caller that is already on the compute
-        thread.
+        This is the blocking form of `train`, for a caller that is already on the compute thread.
         """
         result = self.compute.gradient(weights, epoch, span.start, span.stop, out, info)
         result = self._checked(result, info)
@@ -302,11 +315,36 @@ class ComputeThread:
             raise UserError(f"this task cannot take the local steps of the mode {self._spec.mode}")
         return self._local
 
-    async def train_locally(self, steps: LocalSteps) -> StepResult:
-        """Take local steps on the worker's own weights, and validate their result."""
-        return self._checked(await self.run(self.local.train_locally, steps))
+    async def train_locally(self, steps: LocalSteps) -> tuple[StepResult, Floats | None]:
+        """Take local steps on the worker's own weights, and validate their result.
 
-    def _bsp_delta(self, weights: Floats, steps: LocalSteps, out: Floats) -> StepResult:
+        If `LocalSteps.max_norm` has ended them, a copy of the weights is returned too. It is made in
+        the same call, because an exchange may change the weights before the next one.
+        """
+
+        def train() -> tuple[StepResult, Floats | None]:
+            result = self._checked(self.local.train_locally(steps))
+            has_stopped = result.step_norms and result.examples < sum(map(len, steps.batches))
+            return result, self._own_weights() if has_stopped else None
+
+        return await self.run(train)
+
+    def _own_weights(self) -> Floats:
+        weights = aligned(self._spec.table.size)
+        self.local.read_weights(0, weights)
+        return weights
+
+    def probe(self, weights: Floats, epoch: int, batch: Span) -> Measured:
+        """Measure the gradient of a local step from ``weights``, without taking it. This blocks."""
+        own = self._own_weights()
+        self.local.write_weights(0, weights)
+        # Every norm is over this limit, and only the first step would reset the optimizer.
+        step = LocalSteps(epoch, [batch], [OptimizerStep(0.0, None, number=2)], max_norm=-1.0)
+        result = self.local.train_locally(step)
+        self.local.write_weights(0, own)
+        return Measured(result, (), result.step_norms[0])
+
+    def bsp_delta(self, weights: Floats, steps: LocalSteps, out: Floats) -> StepResult:
         """Take local steps from ``weights``, and write their negated delta, times their examples.
 
         The shards subtract the sum of a step's pushes, divided by its examples.
@@ -334,15 +372,25 @@ class ComputeThread:
             raise UserError("a result's weight requires BSP with an optimizer on the shards")
         return with_valid_weight(result, f"microbatch {info.microbatch} of step {info.step}")
 
-    async def verified(self, result: StepResult, update: Floats) -> StepResult:
-        """Return ``result``, marked as not finite if ``update`` (float32 [size]) has NaN or infinity.
+    async def measure(
+        self, result: StepResult, rows: Rows, update: Floats, examples: int
+    ) -> Measured:
+        """Measure an ``update``, float32 [size], that is summed over some ``examples``.
 
-        Each shard sees only its part of an update. If the check were left to the shards, those with
-        a finite part would apply it.
+        The result is marked as not finite if the update has NaN or infinity. Each shard sees only its
+        part of an update. If the shards had to check it, those with a finite part would apply it.
         """
-        if self._checks_finite or not result.finite:
-            return result
-        return await self.run(_measured, result, update)
+        norm = result.device_norm if result.norm is None else result.norm
+        if result.finite and (norm is None or not self._checks_finite):
+            is_small = update.size <= MAX_INLINE_SIZE
+            result = (
+                _measured(result, update) if is_small else await self.run(_measured, result, update)
+            )
+            norm = result.norm
+        if norm is None or not result.finite:
+            return Measured(result, rows, math.nan)
+        # Adam hides the size of a gradient, so local steps are judged by their gradients.
+        return Measured(result, rows, max(result.step_norms, default=norm / max(examples, 1)))
 
     def check_finite(self, result: StepResult, what: str) -> bool:
         """Return True if a result is finite; otherwise put the error into the next report."""

@@ -19,6 +19,7 @@ from paramserver.config import TableRunSpec
 from paramserver.errors import (
     BlobUnavailable,
     Evicted,
+    FaultyDevice,
     NonFinite,
     ParamserverError,
     ShardFull,
@@ -47,6 +48,7 @@ from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.stale_gradients import StaleGradientTrainer
 from paramserver.training.worker.stopwatch import Stopwatch
 from paramserver.training.worker.table import WorkerTable
+from paramserver.training.worker.watch import DeviceWatch
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +88,8 @@ class RunWorker:
         self._prefetcher = WeightPrefetcher(
             table, spec.table, spec.timeout, wait_for_permit, self._stopwatch
         )
-        shared = spec, reporter, table, self._prefetcher, self._thread, self._stopwatch
+        self._watch = DeviceWatch(spec, self._thread, reporter)
+        shared = spec, reporter, table, self._prefetcher, self._thread, self._stopwatch, self._watch
         self._bsp = BspTrainer(*shared, self.shard)
         self._deltas = DeltaTrainer(*shared)
         self._gradients = StaleGradientTrainer(*shared)
@@ -131,6 +134,8 @@ class RunWorker:
                 return await self._work()
             except NonFinite as error:  # the sum of a step's microbatches overflowed
                 self.reporter.pending.non_finite_error = str(error)
+            except FaultyDevice as error:
+                self.reporter.pending.device_fault = str(error)
             except ShardFull as error:  # not this worker's fault, and no other could do better
                 self.reporter.pending.full_shard = error.text[:MAX_ERROR_CHARS]
             except TRANSIENT_ERRORS as error:
@@ -182,6 +187,7 @@ class RunWorker:
             )
             heartbeats = group.create_task(sending)
             try:
+                await self._watch.start()
                 return await self._loop(group)
             finally:
                 heartbeats.cancel()

@@ -25,9 +25,9 @@ from paramserver.errors import (
 from paramserver.rpc import ConnectionPool, RequestMessage
 from paramserver.scheduler.messages import (
     Ack,
-    DeltaNorm,
     DeltaProgress,
     Heartbeat,
+    KnownAnswer,
     Leave,
     MemberProgress,
     MicrobatchDone,
@@ -83,8 +83,9 @@ class PendingReport:
     full_shard: str | None = None
     member: MemberProgress | None = None
     learning_rate: float | None = None
-    norm: DeltaNorm | None = None
-    outlier: str | None = None
+    known_answer: KnownAnswer | None = None
+    device_fault: str | None = None
+    warning: str | None = None
 
     def record_fatal_error(self, error: Exception) -> None:
         """Record for the next report that ``error`` keeps this worker from working on the run."""
@@ -244,8 +245,13 @@ class Reporter:
 
     def record_non_finite(self, what: str) -> None:
         """Log that the worker's result for ``what`` is not finite, and report that next."""
-        self.pending.non_finite_error = f"its {what} contained NaN or infinity on {self.device}"
+        self.pending.non_finite_error = f"its {what} contained NaN or infinity"
         log.error("%s", self.pending.non_finite_error)
+
+    def warn(self, message: str) -> None:
+        """Log a warning, and let the next report show it to the user."""
+        self.pending.warning = message
+        log.warning("%s", message)
 
     def set_activity(self, activity: str) -> None:
         """Set the activity that heartbeats report, such as "loading data". Any thread may call this."""

@@ -18,10 +18,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from paramserver.base import Floats, Span, aligned, cancel_and_wait
-from paramserver.config import Rows
 from paramserver.scheduler.messages import Ack, TrainRange
-from paramserver.training.task import StepResult
-from paramserver.training.worker.compute_thread import SparseExamples
+from paramserver.training.worker.compute_thread import Measured, SparseExamples
 from paramserver.training.worker.pushing import PreparedPush, PushingTrainer
 
 
@@ -114,25 +112,36 @@ class StaleGradientTrainer(PushingTrainer):
         if index not in self._buffers:
             self._buffers[index] = aligned(self.spec.table.size)
         out = self._buffers[index]
-        result, rows = await self._train(minibatch, out, group)
+        result, rows, _ = await self._train(minibatch, out, group)
         return await self.prepare_push(result, out, rows)
 
-    async def _train(
-        self, minibatch: Minibatch, out: Floats, group: asyncio.TaskGroup
-    ) -> tuple[StepResult, Rows]:
+    async def _train(self, minibatch: Minibatch, out: Floats, group: asyncio.TaskGroup) -> Measured:
         """Wait for the weights that a minibatch needs, and write its gradient to ``out``."""
         work, span, step = minibatch
         prefetcher = self.prefetcher
         await prefetcher.next(step)
         if not self.is_pushing:  # otherwise `train` starts it after the push
             prefetcher.prefetch(group, step + 1)
-        call = None
-        if self.spec.table.rows:
-            with self.stopwatch.measure("network"):
-                call = await self.thread.pull_rows(SparseExamples("train", work.epoch, span, None))
-        weights = prefetcher.weights()
-        with self.stopwatch.measure("compute"):
-            result, rows = await self.thread.train(
-                weights, work.epoch, span, [span], step, out, work.learning_rate, call=call
-            )
-        return await self.thread.verified(result, out), rows
+        pulled: dict[str, Floats] = {}
+
+        async def compute() -> Measured:
+            call = None
+            if self.spec.table.rows:
+                examples = SparseExamples("train", work.epoch, span, None)
+                with self.stopwatch.measure("network"):
+                    call = await self.thread.pull_rows(examples)
+                assert call is not None
+                call.pulled |= pulled  # a repetition must not see newer rows
+                pulled.update(call.pulled)
+            weights = prefetcher.weights()
+            with self.stopwatch.measure("compute"):
+                result, rows = await self.thread.train(
+                    weights, work.epoch, span, [span], step, out, work.learning_rate, call=call
+                )
+            return await self.thread.measure(result, rows, out, len(span))
+
+        async def repeat() -> Measured:
+            prefetcher.upload_again()
+            return await compute()
+
+        return await self.watch.settle(work.epoch, await compute(), repeat)

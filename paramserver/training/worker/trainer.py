@@ -10,6 +10,7 @@ from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.reporter import Reporter
 from paramserver.training.worker.stopwatch import Stopwatch
 from paramserver.training.worker.table import WorkerTable
+from paramserver.training.worker.watch import DeviceWatch
 
 
 @dataclass(eq=False, repr=False)
@@ -23,6 +24,7 @@ class Trainer:
         prefetcher: Pulls and holds the weights. In SSP it respects the staleness bound.
         thread: Does the numerical work.
         stopwatch: Records how the worker spends its time.
+        watch: Settles suspicious gradients.
     """
 
     spec: TableRunSpec
@@ -31,6 +33,7 @@ class Trainer:
     prefetcher: WeightPrefetcher
     thread: ComputeThread
     stopwatch: Stopwatch
+    watch: DeviceWatch
 
     def __post_init__(self) -> None:
         """Set up the loop's own state. The generated ``__init__`` calls a subclass's override."""

@@ -22,6 +22,7 @@ from paramserver.shard.messages import Push
 from paramserver.training.driver.driver import Driver
 from paramserver.training.result import Result
 from paramserver.training.task import Compute, LocalSteps, StepResult
+from paramserver.training.worker.watch import TEST_STEP
 from tests.harness.cluster import Cluster, cluster, plan_of, recipe_of, train, until
 from tests.harness.computes import StartTogether, Wrapped
 from tests.system.cluster.test_replicated_deltas import counted
@@ -55,7 +56,7 @@ class Recorder:
         read_weights = compute.read_weights
 
         def recording(steps: LocalSteps) -> Any:
-            for span in steps.batches:
+            for span in () if steps.optimizer_steps == [TEST_STEP] else steps.batches:
                 if len(self.batches) == self._hold_after:
                     self.is_held = True
                     assert self.released.wait(SECONDS)

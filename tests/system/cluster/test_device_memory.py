@@ -101,7 +101,8 @@ async def test_seven_microbatches_cost_one_transfer_each_way_and_change_no_bit(
         expected = await workers.train(task, "pocl", in_place=True)
         assert not +workers.moved
         assert await workers.train(task, "pocl", in_place=False) == expected
-        assert workers.moved == {"upload": (STEPS + 1) * vector, "download": STEPS * vector}
+        # The known-answer test adds one transfer each way, and the evaluation an upload.
+        assert workers.moved == {"upload": (STEPS + 2) * vector, "download": (STEPS + 1) * vector}
         assert await workers.train(task, "pocl", in_place=False, peers=2) == expected
     assert workers.overlapped
 
@@ -110,7 +111,8 @@ async def test_the_host_adds_the_sums_for_which_the_device_has_no_room(workers: 
     task = plan_of(recipe_with(NORMALIZED)).task
     expected = await workers.train(task, "numpy", in_place=True)
     assert await workers.train(task, "numpy", in_place=False, vectors=2) == expected
-    assert workers.moved["download"] == 4 * STEPS * 4 * task.model.size  # three pairs, and one
+    # Each step has three pairs and a single microbatch, and there is the known-answer test.
+    assert workers.moved["download"] == (4 * STEPS + 1) * 4 * task.model.size
     assert await workers.train(task, "numpy", in_place=False, vectors=2, peers=2) == expected
     assert workers.overlapped
 

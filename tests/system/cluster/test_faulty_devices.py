@@ -1,33 +1,52 @@
-"""One worker of an asynchronous run returns deltas that are finite, but garbage."""
+"""Devices that return finite garbage are named and left out, and healthy ones are never named."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import replace
+import re
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import pytest
 
+from nodes.builtin.worker import backend
 from paramserver.base.arrays import Floats
 from paramserver.training.result import Result
 from paramserver.training.task import Compute, LocalSteps, StepResult
-from tests.harness.cluster import recipe_of, train
+from paramserver_kernels.factory import open_engine
+from tests.harness.cluster import recipe_of, train, train_reference
 from tests.harness.computes import Wrapped
+from tests.harness.faulty_devices import (
+    FOR_GOOD,
+    Damage,
+    FaultyGradients,
+    flip_exponent,
+    nan,
+    noise,
+    scale,
+)
 
 FAULTY = "worker-1"
-THREE_CYCLES = 30
-Damage = Callable[[Floats], None]
-
-
-def scale(delta: Floats) -> None:
-    delta *= 1000
-
-
-def flip_exponent(delta: Floats) -> None:
-    delta.view(np.uint32)[np.abs(delta).argmax()] |= 1 << 30
+EARLY = 10
+"""A number of gradients that each of four workers computes long before the end of a run."""
+MODES: dict[str, dict[str, Any]] = {
+    "bsp": {"train__microbatches": 4, "train__epochs": 3},
+    "deltas": {"consistency": "asp", "train__local_steps": 10, "train__epochs": 12},
+    "gradients": {
+        "consistency": "ssp",
+        "mode": "gradient",
+        "staleness": 0,
+        "train__epochs": 12,
+        "train__learning_rate": 0.02,
+    },
+    "averaging": {"train__local_steps": 2, "train__microbatches": 4, "train__epochs": 12},
+}
+ADAM = {"train__optimizer": "adam", "train__learning_rate": 0.01}
+ROUTINE = ("joined", "preparing", "straggling", "recovered")
+"""The kinds of events that name a worker without doubting its results."""
+long = partial(pytest.param, marks=pytest.mark.long)
 
 
 class FaultyTransfers(Wrapped):
@@ -75,110 +94,186 @@ class FaultyTransfers(Wrapped):
         delta[:] = 0
 
 
-class FaultySteps(Wrapped):
-    """A `Compute` that damages the change that each call makes, after ``healthy`` steps."""
-
-    def __init__(self, inner: Compute, damage: Damage, healthy: int) -> None:
-        super().__init__(inner, lambda: None, lambda: None)
-        self._damage = damage
-        self._healthy = healthy
-        self._old = np.zeros_like(inner.initial_weights(0))
-
-    def train_locally(self, steps: LocalSteps) -> StepResult:
-        self.read_weights(0, self._old)
-        result = super().train_locally(steps)
-        self._healthy -= len(steps.batches)
-        if self._healthy < 0:
-            delta = np.empty_like(self._old)
-            self.read_weights(0, delta)
-            with np.errstate(all="ignore"):
-                delta -= self._old
-                self._damage(delta)
-                self.write_weights(0, self._old + delta)
-        return result
-
-
 async def train_with(
-    directory: Path, wrap: Callable[[Compute], Compute], workers: int = 4, **keys: Any
-) -> tuple[Result, list[str]]:
-    """Make one worker faulty, and return the result with the run's messages."""
+    directory: Path,
+    mode: str,
+    wrap: Mapping[str, Callable[[Compute], Compute]],
+    workers: int = 4,
+    **keys: Any,
+) -> tuple[Result, Floats, list[str]]:
+    """Return the result, the weights and the messages about workers, who must all be in ``wrap``."""
     messages: dict[str, None] = {}
 
     def observe(state: dict[str, Any]) -> None:
-        messages.update(dict.fromkeys(event.get("message", "") for event in state["events"]))
+        events = [event for event in state["events"] if event["kind"] not in ROUTINE]
+        messages.update(dict.fromkeys(event.get("message", "") for event in events))
 
-    recipe = recipe_of(consistency="asp", train__local_steps=10, train__epochs=30, **keys)
-    result, _ = await train(
-        recipe, directory, shards=1, workers=workers, wrap={FAULTY: wrap}, progress=observe
+    recipe = recipe_of(**MODES[mode] | keys)
+    result, weights = await train(
+        recipe, directory, shards=1, workers=workers, wrap=wrap, progress=observe
     )
-    # Timing may make a healthy worker repeat a delta, but must never get it evicted.
-    outliers = [message for message in messages if "its delta on" in message]
-    return result, [message for message in outliers if FAULTY in message or "evicted" in message]
+    named = set(re.findall(r"worker-\d", f"{[*messages]} {result.error}"))
+    assert named <= wrap.keys(), (messages, result.error)
+    return result, weights, [message for message in messages if "worker-" in message]
+
+
+def assert_unharmed(result: Result, weights: Floats, mode: str, **keys: Any) -> None:
+    assert (result.status, result.examples) == ("done", MODES[mode]["train__epochs"] * 1438)
+    if mode == "bsp":
+        expected = train_reference(recipe_of(**MODES[mode] | keys), 4, "numpy")
+        assert weights.tobytes() == expected.tobytes()
+    else:
+        assert result.accuracy is not None
+        assert result.accuracy > 0.8
+
+
+def from_on(first: int, damage: Damage = scale) -> FaultyGradients:
+    return FaultyGradients(damage, range(first, FOR_GOOD))
 
 
 @pytest.mark.parametrize(
-    ("fault", "damage", "healthy"),
+    ("mode", "damage", "first", "keys"),
     [
-        (FaultySteps, scale, THREE_CYCLES),
-        (FaultyTransfers, flip_exponent, THREE_CYCLES),
-        (FaultyTransfers, scale, 0),
-        pytest.param(FaultyTransfers, scale, THREE_CYCLES, marks=pytest.mark.long),
-        pytest.param(FaultySteps, scale, 0, marks=pytest.mark.long),
+        ("bsp", scale, EARLY, {}),
+        ("bsp", noise, 0, ADAM),
+        ("deltas", noise, EARLY, ADAM),
+        ("deltas", flip_exponent, EARLY, {}),
+        ("deltas", scale, 0, ADAM),
+        ("gradients", scale, EARLY, {}),
+        ("averaging", scale, EARLY, ADAM),
+        *(
+            long(mode, damage, first, keys)
+            for mode in MODES
+            for damage in (scale, flip_exponent, noise, nan)
+            for first in (0, EARLY)
+            for keys in ({}, ADAM)
+        ),
     ],
 )
 async def test_the_worker_is_quarantined_and_the_model_is_unharmed(
-    tmp_path: Path, fault: Any, damage: Damage, healthy: int
+    tmp_path: Path, mode: str, damage: Damage, first: int, keys: dict[str, Any]
 ) -> None:
-    result, messages = await train_with(tmp_path, partial(fault, damage=damage, healthy=healthy))
-    assert (result.status, result.examples) == ("done", 30 * 1438)
-    assert result.accuracy is not None
-    assert result.accuracy > 0.92
+    wrap = {FAULTY: from_on(first, damage)}
+    result, weights, messages = await train_with(tmp_path, mode, wrap, **keys)
+    assert_unharmed(result, weights, mode, **keys)
+    assert messages[-1].startswith(f"{FAULTY} was evicted: quarantined")
+    assert "check its hardware" in messages[-1]
+
+
+@pytest.mark.parametrize(
+    ("mode", "damage", "first"), [("bsp", nan, EARLY), ("bsp", nan, 0), ("deltas", scale, EARLY)]
+)
+async def test_two_bad_workers_of_four_are_both_quarantined(
+    tmp_path: Path, mode: str, damage: Damage, first: int
+) -> None:
+    wrap = {name: from_on(first, damage) for name in (FAULTY, "worker-2")}
+    result, weights, messages = await train_with(tmp_path, mode, wrap)
+    assert_unharmed(result, weights, mode)
+    assert {text.split()[0] for text in messages if "quarantined" in text} == wrap.keys()
+
+
+@pytest.mark.parametrize("mode", ["bsp", "deltas"])
+async def test_a_tie_fails_the_run_and_names_both_sides(tmp_path: Path, mode: str) -> None:
+    wrap = {FAULTY: from_on(0), "worker-2": from_on(FOR_GOOD)}
+    result, _, _ = await train_with(tmp_path, mode, wrap, workers=2)
+    assert (result.status, result.cause, result.steps) == ("failed", "FaultyDevice", 0)
+    assert all(name in str(result.error) for name in wrap)
+    assert "learning_rate" not in str(result.error)
+
+
+@pytest.mark.parametrize("mode", ["bsp", "deltas", long("gradients"), long("averaging")])
+async def test_a_transient_fault_is_corrected(tmp_path: Path, mode: str) -> None:
+    wrap = {FAULTY: FaultyGradients(scale, {EARLY})}
+    result, weights, messages = await train_with(tmp_path, mode, wrap)
+    assert_unharmed(result, weights, mode)
     (message,) = messages
-    assert message.startswith(f"{FAULTY} was evicted: quarantined: its delta on numpy")
+    assert message.startswith(f"warning: the device of {FAULTY} had a fault")
 
 
-async def test_a_single_flipped_bit_costs_one_delta(tmp_path: Path) -> None:
-    wrap = partial(FaultyTransfers, damage=flip_exponent, healthy=THREE_CYCLES, count=1)
-    result, messages = await train_with(tmp_path, wrap)
+@pytest.mark.parametrize("number", [EARLY + 1, EARLY + 2])
+async def test_a_sum_on_the_device_is_repeated_as_a_whole(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
+    def open_with_own_memory(*_: Any, **__: Any) -> Any:
+        engine = open_engine("numpy")
+        engine.zero_copy = engine.unified_memory = False
+        return engine
+
+    monkeypatch.setattr(backend, "open_engine", open_with_own_memory)
+    wrap = {FAULTY: FaultyGradients(scale, {number})}
+    result, weights, (_,) = await train_with(tmp_path, "bsp", wrap, workers=2)
+    assert_unharmed(result, weights, "bsp")
+
+
+async def test_a_faulty_gradient_that_was_sent_ahead_is_not_applied(tmp_path: Path) -> None:
+    layers = [{"units": 1024, "activation": "relu"}, {"units": 512}, {"units": 10}]
+    recipe = recipe_of(
+        model__layers=layers, train__microbatches=2, train__epochs=1, train__learning_rate=0.01
+    )
+    wrap: Any = {"peer-0": faulty_out}
+    _, expected = await train(recipe, tmp_path / "healthy", both=2, hosts=2)
+    result, weights = await train(recipe, tmp_path, both=2, hosts=2, wrap=wrap)
     assert result.status == "done"
-    (message,) = messages
-    assert message.startswith(f"warning: {FAULTY}: its delta on numpy")
+    assert weights.tobytes() == expected.tobytes()
+
+
+def faulty_out(compute: Any) -> Any:
+    """Compute the first overlapped gradient after step 3 from weights that are far too large."""
+    gradient = compute.gradient
+
+    def faulty(weights: Floats | None, *args: Any) -> Any:
+        if args[4].step <= 3 or args[4].transfers is None or weights is None:
+            return gradient(weights, *args)
+        compute.gradient = gradient
+        args[4].transfers.wait_for_weights(0, len(weights))
+        return gradient(weights * 100, *args)
+
+    compute.gradient = faulty
+    return compute
+
+
+@pytest.mark.parametrize("count", [1, FOR_GOOD])
+async def test_a_delta_that_is_damaged_after_its_steps_is_not_pushed(
+    tmp_path: Path, count: int
+) -> None:
+    wrap = partial(FaultyTransfers, damage=flip_exponent, healthy=EARLY, count=count)
+    result, weights, messages = await train_with(tmp_path, "deltas", {FAULTY: wrap})
+    assert_unharmed(result, weights, "deltas")
+    assert ["quarantined" in message for message in messages] == ([] if count == 1 else [True])
 
 
 async def test_a_lone_worker_ends_the_run_instead_of_ruining_the_model(tmp_path: Path) -> None:
-    wrap = partial(FaultyTransfers, damage=scale, healthy=THREE_CYCLES)
-    result, _ = await train_with(tmp_path, wrap, workers=1)
-    assert (result.status, result.steps) == ("failed", 3)
-    assert f"{FAULTY}: its delta on numpy" in str(result.error)
+    wrap = partial(FaultyTransfers, damage=scale, healthy=31)
+    result, _, _ = await train_with(tmp_path, "deltas", {FAULTY: wrap}, workers=1)
+    assert (result.status, result.cause, result.steps) == ("failed", "FaultyDevice", 3)
+    assert FAULTY in str(result.error)
+    assert result.checkpoint is not None
 
 
-async def test_running_statistics_do_not_hide_an_outlier(tmp_path: Path) -> None:
-    def scale_weights(delta: Floats) -> None:
-        delta[: 64 * 16] *= 1000
+@pytest.mark.parametrize("mode", ["bsp", "deltas"])
+@pytest.mark.parametrize("data", ["rare class", "heavy tails"])
+async def test_data_with_large_gradients_is_trained_in_silence(
+    tmp_path: Path, mode: str, data: str, rng: np.random.Generator
+) -> None:
+    x = rng.normal(size=(2000, 8)).astype(np.float32)
+    keys: dict[str, Any] = {"train__epochs": 3, **ADAM}
+    if data == "rare class":
+        y = (np.arange(len(x)) % 400 == 0).astype(np.int64)
+        keys |= {"model__layers": [{"units": 2}], "train__class_weights": {"1": 1000.0}}
+    else:
+        y = (x[:, :1] + rng.standard_cauchy((len(x), 1))).astype(np.float32)
+        keys |= {"model": {"layers": [{"units": 1}], "loss": "mean_squared_error"}}
+    np.savez(tmp_path / "data.npz", x=x, y=y)
+    task = "classification" if data == "rare class" else "regression"
+    source = {"source": "npz", "path": str(tmp_path / "data.npz"), "task": task}
+    result, _, _ = await train_with(tmp_path / "run", mode, {}, data=source, **keys)
+    assert (result.status, result.epochs) == ("done", 3)
 
-    layers = [{"units": 16}, {"type": "batch_norm"}, {"units": 10}]
-    keys = {"model__layers": layers, "train__learning_rate": 1e-4}
-    wrap = partial(FaultySteps, damage=scale_weights, healthy=THREE_CYCLES)
-    _, messages = await train_with(tmp_path, wrap, 4, **keys)
-    (message,) = messages
-    assert message.startswith(f"{FAULTY} was evicted: quarantined")
 
-
-async def test_a_higher_loss_explains_a_lone_workers_large_delta(tmp_path: Path) -> None:
-    def wrap(compute: Any) -> Any:
-        healthy = compute.train_locally
-
-        def train_locally(steps: LocalSteps) -> StepResult:
-            if steps.epoch > 0:
-                return cast(StepResult, healthy(steps))
-            # It is as if these examples had been learned already.
-            tiny = [step._replace(rate=1e-3 * step.rate) for step in steps.optimizer_steps]
-            result: StepResult = healthy(steps._replace(optimizer_steps=tiny))
-            return replace(result, sums={**result.sums, "loss": 1e-3 * result.sums["loss"]})
-
-        compute.train_locally = train_locally
-        return compute
-
-    recipe = recipe_of(consistency="asp", train__local_steps=10, train__epochs=2)
-    result, _ = await train(recipe, tmp_path, shards=1, workers=1, wrap={FAULTY: wrap})
-    assert result.status == "done"
+@pytest.mark.parametrize("mode", ["bsp", "deltas"])
+@pytest.mark.parametrize("rate", [long(3.0), 1e20])
+async def test_a_rate_that_is_too_high_is_blamed_on_no_worker(
+    tmp_path: Path, mode: str, rate: float
+) -> None:
+    result, _, _ = await train_with(tmp_path, mode, {}, train__learning_rate=rate, train__epochs=3)
+    assert result.status == "done" or "lower train.learning_rate" in str(result.error)

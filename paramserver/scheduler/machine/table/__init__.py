@@ -6,7 +6,7 @@ Start reading at `paramserver.scheduler.machine.table.handlers.dispatch`.
     run             the state, and the transitions between its phases
     assignment      chooses a worker's next task, and takes tasks away from stragglers
     deltas          plans the work of SSP and ASP workers that push deltas
-    suspects        decides who is at fault for a delta that is far too large
+    devices         compares the workers' known answers, and quarantines faulty devices
     controls        an operator's changes: batch size, learning rate, disabled workers
     follow          the files and versions of a follow run
     review          adapts the microbatches to unequal workers, and says why a run is slow

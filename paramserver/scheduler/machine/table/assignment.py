@@ -156,6 +156,8 @@ def _has_task(run: TableRun, worker: Worker) -> bool:
 
 def _next_task(run: TableRun, worker: Worker, now: float) -> Work | None:
     workers = run.workers
+    if worker.is_unconfirmed and not run.finished:
+        return None
     if run.phase is Phase.TRAIN:
         if run.in_bsp:
             return _next_bsp_task(run, worker, now)

@@ -10,7 +10,6 @@ from paramserver.scheduler.advice import waiting_advice
 from paramserver.scheduler.dispatch.deltas import size_assignment
 from paramserver.scheduler.dispatch.local_steps import most_steps
 from paramserver.scheduler.machine.table.run import TableRun
-from paramserver.scheduler.machine.table.suspects import histories_for
 from paramserver.scheduler.messages import AssignedRange, DeltaPlan, DeltaProgress, Report
 from paramserver.scheduler.state.records import Worker
 
@@ -32,8 +31,6 @@ def first_plan(run: TableRun, worker: Worker, now: float) -> DeltaPlan | None:
 
     A worker that has abandoned a task still holds those assignments, and gets them again.
     """
-    if histories_for(run, worker) is None:
-        return None
     if not worker.training and not _extend(run, worker, 0, now):
         return None
     return _plan(run, worker, known=0, drained=False)
@@ -64,19 +61,18 @@ def _plan(run: TableRun, worker: Worker, *, known: int, drained: bool) -> DeltaP
         step=worker.step,
         schedule_offset=run.statistics.schedule_offset,
         learning_rate=run.statistics.fixed_rate,
-        histories=histories_for(run, worker) or [],
     )
 
 
 def _extend(run: TableRun, worker: Worker, queued: int, now: float) -> bool:
     """Give another assignment to a worker with ``queued`` untrained examples, if it may have one."""
-    if run.stopped_because is not None or run.workers.is_disabled(worker) or worker.suspicion:
+    if run.stopped_because is not None or run.workers.is_disabled(worker):
         return False
     share = run.spec.share_of(run.batch_size, _workers(run))
     own = worker.step_seconds
     steps = 1
     if own is not None:
-        peers = [one for one in run.workers.in_use if one is not worker and one.suspicion is None]
+        peers = [one for one in run.workers.in_use if one is not worker]
         unassigned = run.ranges.until_barrier(run.statistics.epochs_done)
         others = [one.step_seconds or own for one in peers]
         steps = size_assignment(own, others, queued / share, unassigned / share)

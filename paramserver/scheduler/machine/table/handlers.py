@@ -25,7 +25,7 @@ from paramserver.scheduler.machine.handlers import (
 )
 from paramserver.scheduler.machine.instructions import Answer, QueryResult, SnapshotDue
 from paramserver.scheduler.machine.stragglers import record_stragglers
-from paramserver.scheduler.machine.table import assignment, controls, deltas, follow, suspects
+from paramserver.scheduler.machine.table import assignment, controls, deltas, devices, follow
 from paramserver.scheduler.machine.table.review import review_speed
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
@@ -159,7 +159,7 @@ def _tick(run: TableRun, tick: Tick, now: float) -> None:
         run.end_validation(now)  # the driver is unresponsive: skip the best model rather than hang
     for peer, reason in run.workers.timed_out(now):
         run.evict(peer, reason, now)
-    _quarantine_convicted(run, now)
+    devices.compare_answers(run, now)
     fail_without_workers(run, tick, now)
     assignment.reassign(run, now, shards_in_doubt=tick.shards_in_doubt)
     record_stragglers(run, now)
@@ -214,7 +214,7 @@ def _join(run: TableRun, peer: PeerId, report: Report, now: float) -> Worker:
     """Add a worker to the run, at the run's current step.
 
     Raises:
-        Evicted: This incarnation was evicted, or its dataset differs from the run's.
+        Evicted: This incarnation was evicted, or its dataset or its known answer is wrong.
     """
     worker = add_worker(run, peer, report, now)
     worker.step = run.step.number if run.in_bsp else run.ranges.bound.floor
@@ -224,7 +224,9 @@ def _join(run: TableRun, peer: PeerId, report: Report, now: float) -> Worker:
             f"{run.spec.data_fingerprint}): give every worker the same data"
         )
         evict_failed(run, peer, FatalError(None, reason), now)
-        run.workers.raise_if_evicted(peer)
+    elif report.known_answer is not None:
+        devices.record_answer(run, worker, report.known_answer, now)
+    run.workers.raise_if_evicted(peer)
     return worker
 
 
@@ -232,7 +234,7 @@ def _record(run: TableRun, worker: Worker, report: Report, now: float) -> None:
     """Apply the results and errors in a report that is not a duplicate."""
     calibrated = report.speed is not None and report.progress is None
     has_trained = report.deltas is not None and report.deltas.step_seconds is not None
-    has_results = report.ranges or report.evaluated or report.norm
+    has_results = report.ranges or report.evaluated
     if run.spec.has_async_deltas:
         deltas.record_report(run, worker, report, now)
     if report.initialized or calibrated or has_trained or has_results:
@@ -255,30 +257,26 @@ def _record(run: TableRun, worker: Worker, report: Report, now: float) -> None:
         run.needs_scheduling = True
     if report.progress is not None and run.in_bsp:
         _record_steps(run, worker, report, report.progress, now)
-    if report.norm is not None:
-        suspects.record_norm(run, worker, report, now)
-        _quarantine_convicted(run, now)
     if report.ranges:
         run.ranges.bound.chain_version = max(run.ranges.bound.chain_version, report.chain_version)
     for number, position, examples, sums in report.ranges:
         run.range_done(worker, number, position, MetricSums(examples, sums), now)
     for number, examples, sums, weight in report.evaluated:
         run.range_evaluated(worker, number, MetricSums(examples, sums, weight), now)
-    if report.non_finite_error is not None:
-        _quarantine(run, worker, report.non_finite_error, now)
+    if report.warning is not None:
+        run.journal.record_hint(f"warning: {report.warning}", now)
+    if report.device_fault is not None:
+        devices.quarantine(run, worker, report.device_fault, now)
+    elif report.non_finite_error is not None:
+        _record_non_finite(run, worker, report.non_finite_error, now)
     if report.full_shard is not None:
         run.fail(ShardFull(report.full_shard), now)
     if report.fatal_error is not None:
         evict_failed(run, worker.id, FatalError(report.fatal_cause, report.fatal_error), now)
 
 
-def _quarantine_convicted(run: TableRun, now: float) -> None:
-    for worker, reason in suspects.convicted(run):
-        _quarantine(run, worker, reason, now)
-
-
-def _quarantine(run: TableRun, worker: Worker, reason: str, now: float) -> None:
-    """Evict a worker whose result was not finite or an outlier, and fail the run if it has diverged.
+def _record_non_finite(run: TableRun, worker: Worker, reason: str, now: float) -> None:
+    """Fail the run if it has diverged, and evict the worker unless a test has cleared its device.
 
     A follow run outlives a bad file, and needs its workers afterwards. It therefore bans a worker only
     for a second such result that no other worker has confirmed.
@@ -288,7 +286,8 @@ def _quarantine(run: TableRun, worker: Worker, reason: str, now: float) -> None:
     if run.follow is not None and error is not None:
         run.fail(Diverged(f"training on it diverged: {worker.id.name}: {reason}"), now)
         return
-    run.evict(worker.id, f"quarantined: {reason}", now, ban=run.follow is None or is_repeated)
+    if worker.id.name not in run.workers.answers:
+        run.evict(worker.id, f"quarantined: {reason}", now, ban=run.follow is None or is_repeated)
     if error is not None:
         run.fail_diverged(error, now)
 

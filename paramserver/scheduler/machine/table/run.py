@@ -332,12 +332,6 @@ class TableRun(BaseRun):
         if stopping or epochs:
             self._after_update(bool(epochs), now)
 
-    def release(self, worker: Worker, now: float) -> None:
-        """Take back an SSP or ASP assignment, of which the worker will push nothing more."""
-        self.ranges.release(worker)
-        self.reschedule()
-        self._end_if_drained(now)
-
     def _after_update(self, epoch_done: bool, now: float) -> None:
         """Decide what the run does after a weight update: train on, validate, finish or fail.
 

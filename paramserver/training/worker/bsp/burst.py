@@ -19,7 +19,7 @@ from paramserver.client import PartialSum
 from paramserver.config import Window
 from paramserver.shard import Shard, StepTransaction
 from paramserver.training.task import MicrobatchInfo, StepResult
-from paramserver.training.worker.bsp.gradients import GradientNotFinite, metrics_of
+from paramserver.training.worker.bsp.gradients import metrics_of
 from paramserver.training.worker.bsp.machine import Share, StepMachine
 from paramserver.training.worker.bsp.summation import Leaf, Summation, leaves_of
 from paramserver.training.worker.speed import SpeedMeter
@@ -60,7 +60,7 @@ class Burst:
         results: The microbatches that it has computed.
         examples: The number of examples in the applied steps.
         update_seconds: The time spent in the optimizer.
-        not_finite: The result that has ended the burst, and the name of its microbatch.
+        is_finite: False if a result with NaN or infinity has ended the burst.
     """
 
     transaction: StepTransaction
@@ -69,7 +69,7 @@ class Burst:
     results: list[tuple[MicrobatchInfo, StepResult]] = field(default_factory=list)
     examples: int = 0
     update_seconds: float = 0.0
-    not_finite: tuple[StepResult, str] | None = None
+    is_finite: bool = True
 
 
 class Bursts:
@@ -126,7 +126,6 @@ class Bursts:
         """Compute and commit a burst. If a gradient fails, the steps before it are still committed.
 
         Raises:
-            GradientNotFinite: A microbatch's result is not finite.
             NonFinite: A sum has overflowed.
         """
         self._prefetcher.upload_again()
@@ -136,12 +135,12 @@ class Bursts:
         except Exception:
             self._commit(burst)
             raise
-        if self._commit(burst) and burst.not_finite is not None:
-            self._thread.check_finite(*burst.not_finite)
-            raise GradientNotFinite
+        self._commit(burst)
+        if not burst.is_finite:  # the step is repeated without a burst, which finds the cause
+            self._last_discarded = burst.transaction.step
 
-    def _commit(self, burst: Burst) -> bool:
-        """Commit and report a burst's steps; return False if the shard has refused them."""
+    def _commit(self, burst: Burst) -> None:
+        """Commit and report a burst's steps, unless the shard refuses them."""
         transaction = burst.transaction
         pending = self._reporter.pending
         now = self._now()
@@ -151,11 +150,10 @@ class Bursts:
         if not transaction.commit():
             # Pushes repeat these steps. If an update has failed, the shard then reports its error.
             self._last_discarded = transaction.step
-            return False
+            return
         self._previous = transaction
         self._machine.record_committed(transaction.step)
         pending.microbatches += [metrics_of(info, result) for info, result in burst.results]
-        return True
 
     # On the compute thread
 
@@ -200,7 +198,7 @@ class Bursts:
             weights = None if info.microbatch else self._weights
             result = self._thread.gradient(weights, epoch, span, out, info)
             if not result.finite:
-                burst.not_finite = result, leaf.describe(step)
+                burst.is_finite = False
                 return None
             burst.results.append((info, result))
             if summation is not None:

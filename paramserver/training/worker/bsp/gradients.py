@@ -11,7 +11,7 @@ from contextlib import AbstractAsyncContextManager
 from functools import lru_cache, partial
 from typing import NamedTuple, cast
 
-from paramserver.base import Floats, Span, aligned, precise_clock
+from paramserver.base import Floats, Span, aligned, cancel_and_wait, precise_clock
 from paramserver.client import Overlapped, PartialSum
 from paramserver.config import OVERFLOW_LOSS, Rows, Window, subtrees
 from paramserver.errors import ParamserverError
@@ -21,14 +21,11 @@ from paramserver.shard import EncodedGradient
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver.training.worker.bsp.machine import Ranges, Share, StepMachine
 from paramserver.training.worker.bsp.summation import Leaf, Summation, leaves_of
-from paramserver.training.worker.compute_thread import SparseExamples
+from paramserver.training.worker.compute_thread import MAX_INLINE_SIZE, Measured, SparseExamples
 from paramserver.training.worker.overlap import Overlap
 from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.speed import SpeedMeter
 from paramserver.training.worker.trainer import Trainer
-
-MAX_INLINE_ADD = 1 << 19
-"""Largest table, in elements, whose gradients are added on the event loop (about 0.2 ms)."""
 
 
 class StepAbandoned(Exception):
@@ -67,6 +64,7 @@ class StepGradients:
         self._table = trainer.table
         self._prefetcher = trainer.prefetcher
         self._thread = trainer.thread
+        self._watch = trainer.watch
         self._machine = machine
         self._meter = meter
         self._now = precise_clock()
@@ -92,6 +90,7 @@ class StepGradients:
         Raises:
             StepAbandoned: Other workers have taken over.
             GradientNotFinite: A microbatch's result is not finite.
+            FaultyDevice: See `DeviceWatch.settle`.
             NonFinite: A sum has overflowed.
             StepPassed, ParamserverError: A read of rows failed.
         """
@@ -172,7 +171,9 @@ class StepGradients:
         else:
             result, rows, seconds = await compute()
         computed = self._now()
-        result = await self._thread.verified(result, out)
+        measured = await self._measure(window, leaf, result, rows, out)
+        repeat = partial(self._repeat, window, leaf, out, overlapped)
+        result, rows, _ = await self._watch.settle(window.epoch, measured, repeat)
         if not result.finite:
             if not self._spec.uses_solver:
                 self._thread.check_finite(result, leaf.describe(info.step))
@@ -180,12 +181,38 @@ class StepGradients:
             out[:] = 0  # the line search overshot and will backtrack
             result = StepResult(result.examples, {"loss": OVERFLOW_LOSS})
         self._reporter.pending.microbatches.append(metrics_of(info, result))
-        if leaf.completes and out.size > MAX_INLINE_ADD:
+        if leaf.completes and out.size > MAX_INLINE_SIZE:
             unused = await self._thread.run(summation.add, leaf, result, out, rows)
         else:
             unused = summation.add(leaf, result, out, rows)
         self._free_buffers += unused
         self._reporter.pending.record_time(compute=seconds + self._now() - computed)
+
+    async def _measure(
+        self, window: Window, leaf: Leaf, result: StepResult, rows: Rows, out: Floats
+    ) -> Measured:
+        """Measure what a microbatch has written to ``out``: its gradient, or the device's sum."""
+        summed = leaf.on_device or leaf.span
+        if leaf.span.stop < summed.stop and result.finite:
+            return Measured(result, rows, 0.0)  # it is checked as a part of that sum
+        examples = sum(
+            len(window.microbatch(self._step, i)) for i in range(summed.start, summed.stop)
+        )
+        return await self._thread.measure(result, rows, out, examples)
+
+    async def _repeat(
+        self, window: Window, leaf: Leaf, out: Floats, overlapped: Overlapped | None
+    ) -> Measured:
+        """Compute a microbatch again, after those that the device has added it to."""
+        if overlapped is not None:  # the push must not refer to what was sent ahead
+            await cancel_and_wait(*overlapped.staged.values())
+            overlapped.staged.clear()
+        self._prefetcher.upload_again()
+        info = self._info(window, self._step, leaf)
+        for index in range((leaf.on_device or leaf.span).start, leaf.span.stop):
+            again = info._replace(microbatch=index)
+            result, rows, _ = await self._compute_microbatch(window, again, out)
+        return await self._measure(window, leaf, result, rows, out)
 
     def _staging(
         self, overlap: Overlap, overlapped: Overlapped, pushed: Sequence[Span], last: list[Floats]

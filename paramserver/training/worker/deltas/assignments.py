@@ -16,17 +16,21 @@ from typing import NamedTuple
 
 from paramserver.base import MIN_REPORT_INTERVAL, Notifier, Span, report_interval
 from paramserver.scheduler.messages import DeltaPlan, DeltaProgress, RangeDone
-from paramserver.training.task import StepResult
+from paramserver.training.task import LocalSteps, StepResult
 from paramserver.training.worker.reporter import Reporter
 
 
 class Trained(NamedTuple):
-    """The ``result`` of some local ``steps``, which advanced an ``assignment`` to ``position``."""
+    """The ``result`` of some local ``steps``, which advanced an ``assignment`` to ``position``.
+
+    ``rates`` is the sum of their learning rates.
+    """
 
     assignment: int
     position: int
     steps: int
     result: StepResult
+    rates: float
 
 
 class Sent(NamedTuple):
@@ -79,13 +83,12 @@ class Assignments:
         starts = range(start, stop, share)[:count]
         return epoch, [Span(at, min(at + share, stop)) for at in starts]
 
-    def record(
-        self, batches: Sequence[Span], result: StepResult, step_seconds: float | None
-    ) -> None:
+    def record(self, steps: LocalSteps, result: StepResult, step_seconds: float | None) -> None:
         """Record that the worker has trained on the result of `next_batches`."""
         work = self.ranges[0]
-        position = batches[-1].stop
-        self.unsent.append(Trained(work.assignment, position, len(batches), result))
+        position = steps.batches[-1].stop
+        rates = sum(step.rate for step in steps.optimizer_steps)
+        self.unsent.append(Trained(work.assignment, position, len(steps.batches), result, rates))
         self._step_seconds = step_seconds
         self.ranges[0] = work._replace(start=position)
         if position == work.stop:
@@ -115,7 +118,7 @@ class Assignments:
             earlier = last.get(one.assignment)
             total = one.result if earlier is None else earlier.result + one.result
             last[one.assignment] = one._replace(result=total)
-        for assignment, position, _, result in last.values():
+        for assignment, position, _, result, _ in last.values():
             entry = RangeDone(assignment, position, result.examples, dict(result.sums))
             self._reporter.pending.range_done(entry, chain_version)
         return bool(last)

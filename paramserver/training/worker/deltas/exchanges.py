@@ -15,7 +15,6 @@ from typing import NamedTuple, TypeVar
 from paramserver.base import Notifier, aligned, precise_clock, thread_clock
 from paramserver.client import DeltaExchange, Fragment, PreparedDelta
 from paramserver.errors import NonFinite
-from paramserver.scheduler.messages import DeltaNorm
 from paramserver.training.worker.deltas.assignments import Assignments, Sent
 from paramserver.training.worker.deltas.checks import DeltaChecks
 from paramserver.training.worker.deltas.spacing import Spacing
@@ -76,12 +75,6 @@ class Exchanges:
         await self._pull(self.exchange.whole)
         await thread.run(thread.local.write_weights, 0, self.exchange.base.weights)
 
-    async def report_trial(self) -> None:
-        """Report the norm of the steps so far without pushing them, for the others to compare with."""
-        _, norm = await self._prepare(self._snapshot(self.exchange.whole, starts_cycle=False))
-        self.trainer.reporter.pending.norm = norm
-        self.work.unreported.clear()
-
     def is_ready(self) -> bool:
         """Return True if the next fragment's exchange can start."""
         has_room = self._pushing < self.spacing.max_pushes
@@ -141,23 +134,24 @@ class Exchanges:
         self._changes.notify()
         await merged
 
-    async def _prepare(self, snapshot: FragmentSnapshot) -> tuple[PreparedDelta, DeltaNorm]:
-        """Compute and check a fragment's delta, on another thread than the one that trains."""
+    async def _prepare(self, snapshot: FragmentSnapshot) -> tuple[PreparedDelta, int]:
+        """Compute a fragment's delta on another thread, check it, and return it with its steps."""
         fragment = snapshot.fragment
         loop = asyncio.get_running_loop()
         with self.trainer.stopwatch.measure("network"):
             await snapshot.copied
             delta = await loop.run_in_executor(None, self._timed, self.exchange.prepare, fragment)
         steps = [one for sent in snapshot.steps for one in sent.steps]
-        return delta, self.checks.check(self.work.plan, fragment, delta.norm, steps)
+        self.checks.check(delta.norm, steps)
+        return delta, sum(one.steps for one in steps)
 
     async def _push(self, snapshot: FragmentSnapshot) -> None:
         """Push a fragment's delta, and report the examples that all slices have now received."""
         trainer = self.trainer
         work = self.work
         fragment = snapshot.fragment
-        delta, norm = await self._prepare(snapshot)
-        length = self.spacing.length_of(norm.steps)
+        delta, steps = await self._prepare(snapshot)
+        length = self.spacing.length_of(steps)
         try:
             with trainer.stopwatch.measure("network"):
                 outcome = await self.exchange.push(
@@ -171,9 +165,9 @@ class Exchanges:
         done = work.acknowledge(snapshot.steps, fragment.slices)
         if any(sent.starts_cycle for sent in done):
             pending.cycles += 1
-            pending.cycle_steps = 0 if fragment is self.exchange.whole else norm.steps
+            pending.cycle_steps = 0 if fragment is self.exchange.whole else steps
         if work.report(done, trainer.table.router.entry.chain_version):
-            self.checks.record_pushed(norm)
+            self.checks.record_pushed()
 
     async def _pull(self, fragment: Fragment) -> None:
         with self.trainer.stopwatch.measure("network"):

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from statistics import fmean
 
 from paramserver.base import Span
-from paramserver.config import MOMENTUM_OPTIMIZERS, OptimizerPhase, TableRunSpec
+from paramserver.config import OptimizerPhase, TableRunSpec
 from paramserver.scheduler.messages import DeltaPlan
 from paramserver.shard import RATE_RAMP_STEPS, rate_factor
 from paramserver.training.task import LocalSteps, OptimizerStep
@@ -28,7 +27,6 @@ class LocalSchedule:
 
     Attributes:
         last_rate: The learning rate of the last step that was planned.
-        effective_rate: That rate times the mean `_momentum_gain` of the steps that were planned last.
     """
 
     def __init__(self, spec: TableRunSpec) -> None:
@@ -39,15 +37,11 @@ class LocalSchedule:
         self._full_rate = math.inf  # of the last step, without the warm-up
         self._max_rate = math.inf
         self.last_rate = 0.0
-        self.effective_rate = 0.0
 
     def next_steps(self, plan: DeltaPlan, epoch: int, batches: Sequence[Span]) -> LocalSteps:
         """Return the steps on some ``batches`` of an epoch. If they are not taken, call `restart`."""
         steps = [self._next_step(plan, epoch, batch) for batch in batches]
-        has_momentum = self._spec.optimizer.name in MOMENTUM_OPTIMIZERS
-        gain = fmean(map(_momentum_gain, steps)) if has_momentum else 1.0
         self.last_rate = steps[-1].rate
-        self.effective_rate = self.last_rate * gain
         return LocalSteps(epoch, batches, steps)
 
     def _next_step(self, plan: DeltaPlan, epoch: int, batch: Span) -> OptimizerStep:
@@ -86,13 +80,3 @@ class LocalSchedule:
         """Let the next step start the optimizer and its warm-up afresh."""
         self._taken = 0
         self._minibatches = 0.0
-
-
-def _momentum_gain(step: OptimizerStep) -> float:
-    """Return the factor by which momentum lengthens a step, if the gradient is constant.
-
-    With a momentum of 0.9, it grows from 1 to 10. A fresh optimizer's short delta would otherwise make
-    the next worker's healthy one look like an outlier.
-    """
-    momentum = step.momentum or 0.0
-    return (1 - momentum**step.number) / (1 - momentum)

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from paramserver.base import STRAGGLER_FACTOR, RootCauseTaskGroup, Span, precise_clock
 from paramserver.client import DeltaExchange
 from paramserver.scheduler.messages import DeltaPlan
+from paramserver.training.task import LocalSteps, StepResult
+from paramserver.training.worker.compute_thread import Measured
 from paramserver.training.worker.deltas.assignments import Assignments
 from paramserver.training.worker.deltas.checks import DeltaChecks, SuspiciousDelta
 from paramserver.training.worker.deltas.exchanges import Exchanges
@@ -26,7 +29,7 @@ class DeltaTrainer(Trainer):
         self._now = precise_clock()
         self._schedule = LocalSchedule(self.spec)
         self._spacing = Spacing(self.spec, uses_cpu=self.thread.codec_runner.uses_cpu)
-        self._checks = DeltaChecks(self.spec, self.reporter, self._schedule)
+        self._checks = DeltaChecks(self.spec, self.reporter, self._schedule, self.watch)
         self._by_stage: dict[Span, DeltaExchange] = {}  # left by the last task, if it ended well
         self._is_leaving = False
 
@@ -57,14 +60,38 @@ class DeltaTrainer(Trainer):
         self.reporter.compute_timeout = max(self.spec.timeout, usual)
         started = self._now()
         with self.stopwatch.measure("compute"):
-            result = await self.thread.train_locally(steps)
+            result = await self._train_watched(steps)
         spacing.record_steps(len(batches), self._now() - started)
-        work.record(batches, result, spacing.step_seconds)
+        work.record(steps, result, spacing.step_seconds)
+
+    async def _train_watched(self, steps: LocalSteps) -> StepResult:
+        """Take local steps, and settle each suspicious gradient before the optimizer applies it."""
+        epoch, batches, plan, _ = steps
+        limit = self.watch.limit(epoch)
+        total = StepResult(0, {})
+        is_watched = True
+        while True:
+            max_norm = limit.value if is_watched else None
+            steps = LocalSteps(epoch, batches, plan, max_norm)
+            result, weights = await self.thread.train_locally(steps)
+            total += result
+            if weights is None:
+                limit.record(max(result.step_norms, default=0.0), len(result.step_norms))
+                return total
+            taken = len(result.step_norms) - 1
+            batches = batches[taken:]
+            plan = plan[taken:]
+            repeat = partial(self.thread.run, self.thread.probe, weights, epoch, batches[0])
+            suspicious = Measured(result, (), result.step_norms[-1])
+            settled = await self.watch.settle(epoch, suspicious, repeat)
+            # No limit admits a gradient that is really not finite. `DeltaChecks` discards its delta.
+            is_watched = settled.norm <= limit.value
 
     async def train(self, plan: DeltaPlan) -> None:
         """Train a task. Its last results are added to the next report, which this does not send.
 
         Raises:
+            FaultyDevice: The device has computed something wrong.
             ParamserverError: A pull, push or report failed. The unreported examples are trained again.
         """
         self.stopwatch.start()
@@ -79,11 +106,6 @@ class DeltaTrainer(Trainer):
         exchanges = Exchanges(self, exchange, work, self._spacing, self._checks, self._timeout)
         try:
             await exchanges.pull_model()
-            if not plan.histories and plan.workers > 1:  # see the scheduler's module `suspects`
-                await self._take_steps(work, 1)
-                await exchanges.report_trial()
-                self._schedule.restart()
-                return
             async with RootCauseTaskGroup() as group:
                 reporting = group.create_task(work.keep_reporting(self.stopwatch.lap))
                 await self._loop(work, exchanges, group)

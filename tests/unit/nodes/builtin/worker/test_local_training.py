@@ -218,6 +218,30 @@ def test_local_steps_report_overflow(digits: Dataset, model: Model) -> None:
     assert not learner.local_steps(minibatches(digits), fresh_steps(3, 1e38)).finite
 
 
+@pytest.mark.parametrize("stop", [0, 2, MAX_ENQUEUED_STEPS + 1])
+def test_steps_that_end_at_a_large_gradient_continue_as_if_they_had_not(
+    engine: Engine, digits: Dataset, normalized: Model, stop: int
+) -> None:
+    x, y, position = minibatches(digits)[0]
+    count = 2 * MAX_ENQUEUED_STEPS + 3
+    weights = [np.full(len(x), 1e4 if at == stop else 1, np.float32) for at in range(count)]
+    batches = [(x, y, position, one) for one in weights]
+    steps = [*fresh_steps(stop + 2, 0.01), *fresh_steps(count - stop - 2, 0.01)]  # with a reset
+    found = []
+    for max_norm in (None, 100.0):
+        learner = Learner(engine, normalized, 32, local=OptimizerSpec("adam"), sample_weighted=True)
+        learner.write_weights(0, normalized.initial_weights(1))
+        result = learner.local_steps(batches, steps, max_norm)
+        if max_norm is not None:
+            assert (result.examples, len(result.step_norms)) == (stop * len(x), stop + 1)
+            assert result.step_norms[-1] > max_norm
+            result += learner.local_steps(batches[stop:], steps[stop:])
+        learner.read_weights(0, out := np.empty(normalized.size, np.float32))
+        found.append((out.tobytes(), result.sums["loss"]))
+    assert found[0][0] == found[1][0]
+    assert found[0][1] == pytest.approx(found[1][1])
+
+
 def test_a_long_delta_records_no_more_steps_than_a_short_one(digits: Dataset, model: Model) -> None:
     local = OptimizerSpec("sgd")
     one = ModelCompute(NumpyEngine(numpy_device()), model, digits, seed=1, max_batch=4, local=local)
@@ -244,7 +268,7 @@ def test_staging_limits_do_not_change_the_result(
     seen = []
     waits = []
     monkeypatch.setattr(computes, "EVAL_BATCH_SIZE", 20)
-    for held, ahead, largest in ((16 << 20, 64, 30), (1, 64, 30), (16 << 20, 7, 30), (1, 64, 3)):
+    for held, ahead, largest in ((16 << 20, 16, 30), (1, 16, 30), (16 << 20, 7, 30), (1, 16, 3)):
         monkeypatch.setattr(computes, "MAX_STAGED_BYTES", held)
         for module in ("compute", "learner"):
             monkeypatch.setattr(f"nodes.builtin.worker.{module}.MAX_ENQUEUED_STEPS", ahead)
@@ -257,7 +281,7 @@ def test_staging_limits_do_not_change_the_result(
         assert (result.examples, result.finite) == (1200, True)
         seen.append((result, out.tobytes()))
     assert seen[1:] == seen[:1] * 3
-    assert waits == [1, 40, 11, 42]
+    assert waits == [5, 42, 11, 44]
     engine.close()
 
 

@@ -1,4 +1,4 @@
-"""Which discarded deltas make a worker lower its learning rate."""
+"""Which deltas are discarded, and which make a worker lower its learning rate."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from unittest import mock
 import pytest
 
 from paramserver.base.spans import Span
-from paramserver.client.exchange import Fragment
 from paramserver.config.spec.table import Optimizer
-from paramserver.scheduler.messages import DeltaNorm, DeltaPlan, NormHistory
+from paramserver.scheduler.dispatch.outliers import NormLimit
+from paramserver.scheduler.messages import DeltaPlan, KnownAnswer
 from paramserver.training.task import StepResult
 from paramserver.training.worker.deltas.assignments import Trained
 from paramserver.training.worker.deltas.checks import DeltaChecks, SuspiciousDelta
@@ -18,7 +18,20 @@ from paramserver.training.worker.deltas.schedule import LocalSchedule
 from tests.harness.runs import spec
 
 RATE = 0.5
-USUAL = DeltaNorm(1.0, 1, 8, RATE, 0)
+RUN = spec("asp", microbatches=1, local_optimizer=Optimizer(learning_rate=RATE), untrained_loss=2.0)
+
+
+def checks_of(schedule: LocalSchedule, limit: NormLimit) -> DeltaChecks:
+    watch = mock.AsyncMock(known=KnownAnswer(1.0, 1.0), limit=lambda _: limit)
+    return DeltaChecks(RUN, mock.Mock(), schedule, watch)
+
+
+def plan_of(workers: int) -> DeltaPlan:
+    return DeltaPlan([], False, 16, workers, 0, 10, 0, 0, None)
+
+
+def step_with(loss: float = 1.0) -> list[Trained]:
+    return [Trained(0, 8, 1, StepResult(8, {"loss": 8 * loss}), RATE)]
 
 
 @pytest.mark.parametrize(
@@ -34,15 +47,29 @@ USUAL = DeltaNorm(1.0, 1, 8, RATE, 0)
 async def test_only_a_worker_that_diverges_on_a_share_halves_its_rate(
     workers: int, norm: float, loss: float, rate: float
 ) -> None:
-    optimizer = Optimizer(learning_rate=RATE)
-    run = spec("asp", microbatches=1, local_optimizer=optimizer, untrained_loss=2.0)
-    plan = DeltaPlan([], False, 16, workers, 0, 10, 0, 0, None, [NormHistory(USUAL, USUAL)])
-    schedule = LocalSchedule(run)
-    checks = DeltaChecks(run, mock.Mock(), schedule)
-    (whole,) = Fragment.split(run.table, 1)
+    plan = plan_of(workers)
+    schedule = LocalSchedule(RUN)
+    checks = checks_of(schedule, NormLimit())
     schedule.next_steps(plan, 0, [Span(0, 8)])
     with pytest.raises(SuspiciousDelta) as raised:
-        checks.check(plan, whole, norm, [Trained(0, 8, 1, StepResult(8, {"loss": 8 * loss}))])
+        checks.check(norm, step_with(loss))
     await checks.discard(raised.value, plan)
     schedule.next_steps(plan, 0, [Span(0, 8)])
     assert schedule.last_rate == rate
+
+
+async def test_a_large_delta_counts_only_if_its_second_try_is_about_as_large() -> None:
+    checks = checks_of(LocalSchedule(RUN), NormLimit())
+    for norm in (1e3, 1e6):
+        with pytest.raises(SuspiciousDelta) as raised:
+            checks.check(norm, step_with())
+        await checks.discard(raised.value, plan_of(2))
+    checks.check(2e6, step_with())
+    checks.record_pushed()
+    checks.check(2e6, step_with())
+
+
+def test_a_confirmed_gradient_explains_a_large_delta() -> None:
+    limit = NormLimit()
+    limit.confirm(1e3)
+    checks_of(LocalSchedule(RUN), limit).check(1e3, step_with())

@@ -31,7 +31,7 @@ def take(
     rate: float | None = None,
 ) -> list[tuple[float, int]]:
     """Return the rate and the number of each step on ``count`` shares, from a ``minibatch`` on."""
-    plan = DeltaPlan([], False, BATCH, workers, 0, 10, 0, offset, rate, [])
+    plan = DeltaPlan([], False, BATCH, workers, 0, 10, 0, offset, rate)
     start = minibatch * BATCH
     batches = Span(start, start + count * BATCH // workers).split(count)
     steps = schedule.next_steps(plan, 0, batches).optimizer_steps
@@ -62,13 +62,13 @@ def test_adams_rate_grows_with_the_workers() -> None:
     schedule = schedule_of(name="adam")
     rates = [rate for rate, _ in take(schedule, 10, RATE_RAMP_STEPS + 5, workers=4)]
     assert rates[RATE_RAMP_STEPS // 2 - 1] == pytest.approx(0.375)
-    assert rates[-1] == schedule.last_rate == schedule.effective_rate == 0.5
+    assert rates[-1] == schedule.last_rate == 0.5
 
 
 def test_adamws_weight_decay_keeps_the_recipes_rate() -> None:
     schedule = schedule_of(name="adamw")
     take(schedule, 10, RATE_RAMP_STEPS, workers=4)
-    plan = DeltaPlan([], False, BATCH, 4, 0, 10, 0, 0, None, [])
+    plan = DeltaPlan([], False, BATCH, 4, 0, 10, 0, 0, None)
     (step,) = schedule.next_steps(plan, 1, [Span(0, 4)]).optimizer_steps
     assert (step.rate, step.decay_rate) == (0.5, 0.25)
 
@@ -76,14 +76,6 @@ def test_adamws_weight_decay_keeps_the_recipes_rate() -> None:
 def test_an_operators_rate_is_used_as_it_is() -> None:
     schedule = schedule_of(name="adam", warmup=4)
     assert take(schedule, 0, 2, workers=4, rate=0.125) == [(0.125, 1), (0.125, 2)]
-
-
-def test_the_effective_rate_grows_as_momentum_builds_up() -> None:
-    schedule = schedule_of(name="momentum", momentum=0.5)
-    take(schedule, 10, 1)
-    assert schedule.effective_rate == 0.25
-    take(schedule, 11, 2)
-    assert schedule.effective_rate == 0.25 * (1.5 + 1.75) / 2
 
 
 def test_a_new_phase_and_reset_every_start_the_optimizer_afresh() -> None:
