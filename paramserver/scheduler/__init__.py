@@ -30,10 +30,6 @@ if TYPE_CHECKING:
     from paramserver.scheduler.dispatch.outliers import (
         OUTLIER_FACTOR,
         NormLimit,
-        describe_excess,
-        excess,
-        growth,
-        is_outlier,
         norms_agree,
         outvoted,
         results_agree,
