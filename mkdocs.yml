@@ -17,7 +17,6 @@ nav:
       - tutorials/fault-tolerance.md
       - tutorials/pytorch.md
       - tutorials/language-model.md
-      - tutorials/live-model.md
   - Your own script:
       - how-to/pytorch.md
       - how-to/from-ddp.md
@@ -40,7 +39,7 @@ nav:
       - how-to/search.md
       - how-to/devices.md
       - how-to/serving.md
-      - how-to/live-models.md
+      - how-to/new-data.md
       - how-to/onnx.md
       - how-to/scikit-learn.md
       - how-to/keras.md
@@ -86,7 +85,6 @@ nav:
       - concepts/scripts.md
       - concepts/sparse-tables.md
       - concepts/checkpoints.md
-      - concepts/live-models.md
       - concepts/data-delivery.md
       - concepts/performance.md
       - concepts/code-walkthrough.md
@@ -101,8 +99,6 @@ nav:
           - reference/task-api.md
           - reference/errors.md
       - reference/files.md
-      - reference/followed-sources.md
-      - reference/followed-columns.md
       - reference/serving.md
       - reference/versioned-tables.md
       - reference/client-memory.md

@@ -8,7 +8,6 @@
     │   ├── ModelTooLarge
     │   ├── BadCheckpoint
     │   ├── UnsupportedFormat
-    │   ├── UnknownVersion
     │   ├── DirectoryInUse
     │   ├── LockLost
     │   └── ClientClosed
@@ -156,10 +155,6 @@ class UnsupportedFormat(UserError):
     This is deliberately not a `BadCheckpoint`, whose handlers fall back to an older checkpoint and let
     the damaged one be deleted.
     """
-
-
-class UnknownVersion(UserError):
-    """A run has no version with this number, or has deleted it."""
 
 
 class DirectoryInUse(UserError):

@@ -108,46 +108,6 @@ groups:
           summary: Checkpoints are failing.
           description: "`paramserver status` shows the error."
 
-      - alert: ParamserverFollowStalled
-        expr: max by (job) (paramserver_health_problems{kind="follow_stalled"}) > 0
-        for: 10m
-        labels: { severity: warning }
-        annotations:
-          summary: A follow run cannot read its files or commit a version.
-          description: "`paramserver status` shows the error."
-
-      - alert: ParamserverRewrittenInput
-        expr: max by (job) (paramserver_health_problems{kind="rewritten_input"}) > 0
-        for: 10m
-        labels: { severity: warning }
-        annotations:
-          summary: Rows that a follow run has learned were replaced, updated or deleted.
-          description: "`paramserver status` names the file or the table's version."
-
-      - alert: ParamserverAnomalousInput
-        expr: max by (job) (paramserver_health_problems{kind="anomalous_input"}) > 0
-        for: 1m
-        labels: { severity: warning }
-        annotations:
-          summary: A follow run has files with unusual labels or scores.
-          description: "`paramserver runs review` says why, and accepts or excludes them."
-
-      - alert: ParamserverBadInput
-        expr: max by (job) (paramserver_health_problems{kind="bad_input"}) > 0
-        for: 10m
-        labels: { severity: warning }
-        annotations:
-          summary: A follow run has quarantined files.
-          description: "`paramserver status` names the last one."
-
-      - alert: ParamserverUnusedInput
-        expr: max by (job) (paramserver_health_problems{kind="unused_input"}) > 0
-        for: 10m
-        labels: { severity: warning }
-        annotations:
-          summary: A follow run cannot use a part of its files.
-          description: "`paramserver status` names the columns."
-
       - alert: ParamserverDriverGone
         expr: max by (job) (paramserver_health_problems{kind="driver_gone"}) > 0
         # No delay: the problem ends with its run, after cluster.recovery_timeout.
@@ -219,19 +179,3 @@ groups:
         annotations:
           summary: Run {{ $labels.run }} makes no progress.
           description: "`paramserver status` shows what it waits for."
-
-      # The following rules are for `paramserver serve --follow`, with one job per model.
-      - alert: ParamserverServedVersionStale
-        expr: max by (job) (paramserver_predict_version_stale) > 0
-        for: 10m
-        labels: { severity: warning }
-        annotations:
-          summary: A prediction service cannot take up the newest version.
-          description: The run's output is damaged, unreachable or empty. See the service's log.
-
-      - alert: ParamserverServedVersionOld
-        expr: max by (job) (paramserver_predict_version_age_seconds) > 2 * 86400
-        labels: { severity: warning }
-        annotations:
-          summary: A prediction service answers with a version that is over two days old.
-          description: Check that files arrive, and that `paramserver train --follow` runs.

@@ -64,14 +64,6 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="checkpoint_failed", peer=""}'
         values: 0x19 1x20
-      - series: 'paramserver_health_problems{job="lab", instance="a", kind="rewritten_input", peer=""}'
-        values: 0x19 1x20
-      - series: 'paramserver_health_problems{job="lab", instance="a", kind="anomalous_input", peer=""}'
-        values: 0x19 1x20
-      - series: 'paramserver_health_problems{job="lab", instance="a", kind="bad_input", peer=""}'
-        values: 0x19 1x20
-      - series: 'paramserver_health_problems{job="lab", instance="a", kind="follow_stalled", peer=""}'
-        values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="storage_unavailable", peer="b"}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="shard_full", peer="b"}'
@@ -79,8 +71,6 @@ tests:
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="slow_link", peer="b"}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="idle_gpu", peer=""}'
-        values: 0x19 1x20
-      - series: 'paramserver_health_problems{job="lab", instance="a", kind="unused_input", peer=""}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="lone_host", peer=""}'
         values: 0x19 1x20
@@ -125,46 +115,6 @@ tests:
             exp_annotations:
               summary: "A run waits for a worker that makes no progress."
               description: "`paramserver status` says where it is."
-      - { eval_time: 29m, alertname: ParamserverFollowStalled }
-      - eval_time: 30m
-        alertname: ParamserverFollowStalled
-        exp_alerts:
-          - exp_labels: { job: lab, severity: warning }
-            exp_annotations:
-              summary: "A follow run cannot read its files or commit a version."
-              description: "`paramserver status` shows the error."
-      - { eval_time: 29m, alertname: ParamserverRewrittenInput }
-      - eval_time: 30m
-        alertname: ParamserverRewrittenInput
-        exp_alerts:
-          - exp_labels: { job: lab, severity: warning }
-            exp_annotations:
-              summary: "Rows that a follow run has learned were replaced, updated or deleted."
-              description: "`paramserver status` names the file or the table's version."
-      - { eval_time: 20m, alertname: ParamserverAnomalousInput }
-      - eval_time: 21m
-        alertname: ParamserverAnomalousInput
-        exp_alerts:
-          - exp_labels: { job: lab, severity: warning }
-            exp_annotations:
-              summary: "A follow run has files with unusual labels or scores."
-              description: "`paramserver runs review` says why, and accepts or excludes them."
-      - { eval_time: 29m, alertname: ParamserverBadInput }
-      - eval_time: 30m
-        alertname: ParamserverBadInput
-        exp_alerts:
-          - exp_labels: { job: lab, severity: warning }
-            exp_annotations:
-              summary: "A follow run has quarantined files."
-              description: "`paramserver status` names the last one."
-      - { eval_time: 29m, alertname: ParamserverUnusedInput }
-      - eval_time: 30m
-        alertname: ParamserverUnusedInput
-        exp_alerts:
-          - exp_labels: { job: lab, severity: warning }
-            exp_annotations:
-              summary: "A follow run cannot use a part of its files."
-              description: "`paramserver status` names the columns."
       - { eval_time: 29m, alertname: ParamserverLoneHost }
       - eval_time: 30m
         alertname: ParamserverLoneHost
@@ -341,30 +291,3 @@ tests:
             exp_annotations:
               summary: "Run stuck makes no progress."
               description: "`paramserver status` shows what it waits for."
-
-  - name: one service with a stale and old version is enough
-    interval: 1m
-    input_series:
-      - series: 'paramserver_predict_version_stale{job="clicks", instance="a"}'
-        values: 1x20
-      - series: 'paramserver_predict_version_stale{job="clicks", instance="b"}'
-        values: 0x20
-      - series: 'paramserver_predict_version_age_seconds{job="clicks", instance="a"}'
-        values: 172200+60x20
-    alert_rule_test:
-      - { eval_time: 5m, alertname: ParamserverServedVersionStale }
-      - { eval_time: 5m, alertname: ParamserverServedVersionOld }
-      - eval_time: 15m
-        alertname: ParamserverServedVersionStale
-        exp_alerts:
-          - exp_labels: { job: clicks, severity: warning }
-            exp_annotations:
-              summary: "A prediction service cannot take up the newest version."
-              description: "The run's output is damaged, unreachable or empty. See the service's log."
-      - eval_time: 15m
-        alertname: ParamserverServedVersionOld
-        exp_alerts:
-          - exp_labels: { job: clicks, severity: warning }
-            exp_annotations:
-              summary: "A prediction service answers with a version that is over two days old."
-              description: "Check that files arrive, and that `paramserver train --follow` runs."

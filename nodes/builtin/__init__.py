@@ -24,12 +24,10 @@ if TYPE_CHECKING:
     from nodes.builtin.data.analysis.text import ASCII_BLOCKS, BLOCKS, format_analysis
     from nodes.builtin.data.config import TABULAR_FORMATS, parse_labels
     from nodes.builtin.data.dataset import Dataset
-    from nodes.builtin.data.following.folder import name_in
     from nodes.builtin.data.remote.mirror import local_path, local_sources
     from nodes.builtin.data.schema import Schema
     from nodes.builtin.data.sources import load_dataset, resolve_paths
     from nodes.builtin.data.tabular.model_inputs import load_pipeline
-    from nodes.builtin.driver.feed import FileFeed
     from nodes.builtin.driver.resume import (
         match_recipe,
         recipe_of,
@@ -38,7 +36,7 @@ if TYPE_CHECKING:
         without_operators_rate,
     )
     from nodes.builtin.driver.session import TrainingSession
-    from nodes.builtin.inference.evaluation import evaluate_model, open_device, open_forward
+    from nodes.builtin.inference.evaluation import evaluate_model, open_forward
     from nodes.builtin.inference.generation import generate
     from nodes.builtin.inference.inputs import open_inputs
     from nodes.builtin.inference.metrics_text import (
@@ -47,7 +45,6 @@ if TYPE_CHECKING:
         format_test_summary,
         format_warnings,
     )
-    from nodes.builtin.inference.serving.follower import Follower
     from nodes.builtin.inference.serving.predictor import Predictor
     from nodes.builtin.inference.serving.service import PredictionService
     from nodes.builtin.inference.trained import TrainedModel, load

@@ -253,7 +253,7 @@ def _print_result(result: Result, quote: Callable[[str], str] = escape_controls)
     def show(text: str) -> None:
         print(quote(str(text)))
 
-    if result.metrics and result.version is None:  # a version has printed its own score
+    if result.metrics:
         show(f"test {format_test_summary(result)}")
     if "baseline" in result.metrics:
         baseline = ": ".join(describe_baseline(result.metrics))
@@ -300,10 +300,8 @@ def _print_training(result: Result, show: Callable[[str], None]) -> None:
         loss = f", objective {result.objective:.8g}"
     elif result.loss is not None:
         loss = f", training loss {result.loss:.4f}"
-    when = f"after {pluralize(result.epochs, 'epoch')},"
-    if result.version is not None:
-        when = f"at version {result.version}, after"
-    show(f"{result.status} {when} {pluralize(result.steps, 'step')}{loss}")
+    epochs = pluralize(result.epochs, "epoch")
+    show(f"{result.status} after {epochs}, {pluralize(result.steps, 'step')}{loss}")
 
     workers = count_contributors(result)
     where = ""

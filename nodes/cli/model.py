@@ -26,7 +26,6 @@ from nodes.builtin import (
     evaluate_model,
     load,
     local_path,
-    open_device,
     open_forward,
     open_inputs,
     parse_labels,
@@ -55,12 +54,6 @@ Sql = Annotated[
     str | None, typer.Option(help="Query that derives the model's columns from `data`.")
 ]
 Device = Annotated[str, typer.Option(help="auto, cpu, gpu, numpy, or a device index or name.")]
-ModelVersion = Annotated[
-    int | None,
-    typer.Option(
-        "--version", min=1, help="Experimental. A version of `train --follow`. Default: the newest."
-    ),
-]
 HostOrDevice = Annotated[
     str, typer.Option(help="numpy (float64), or auto, cpu, gpu, a device index or name (float32).")
 ]
@@ -84,7 +77,6 @@ def evaluate(
         Path | None,
         typer.Option(envvar="PARAMSERVER_DATA", help="Dataset directory on this machine."),
     ] = None,
-    version: ModelVersion = None,
 ) -> None:
     """Evaluate a trained model on labeled data.
 
@@ -93,7 +85,7 @@ def evaluate(
     """
     data = parse_path(data) if data is not None else None
     metrics = evaluate_model(
-        _load("evaluate", model, data, version),
+        _load("evaluate", model, data),
         data,
         label=label,
         header=header,
@@ -121,7 +113,6 @@ def predict(
     header: Header = None,
     sql: Sql = None,
     device: HostOrDevice = "numpy",
-    version: ModelVersion = None,
     keep: Annotated[
         list[str] | None,
         typer.Option(
@@ -144,7 +135,7 @@ def predict(
     data = parse_path(data)
     if output is not None and output.exists() and os.path.exists(data) and output.samefile(data):
         raise UserError(f"--output {output}: would overwrite the data: choose another name")
-    trained = _load("predict", model, data, version)
+    trained = _load("predict", model, data)
     trained.require_one_prediction_per_row()
     options = trained.input_options(label, header, sql)
     if keep:
@@ -178,7 +169,7 @@ def predict(
                 file.writelines(batch.tobytes() for batch in batches)
 
 
-def _load(command: str, model: Path, data: Path | None, version: int | None) -> TrainedModel:
+def _load(command: str, model: Path, data: Path | None) -> TrainedModel:
     """Call `load_run`, but suggest the correct command if MODEL and DATA are swapped."""
     if data is not None and model.exists() and _is_model(data) and not _is_model(model):
         right = shlex.join(["paramserver", command, str(data), str(model)])
@@ -186,18 +177,18 @@ def _load(command: str, model: Path, data: Path | None, version: int | None) -> 
             f"{model} is not a model, but {data} is: the model comes first, as in `{right}`"
         )
     with importing():  # a model brings in the readers of its data
-        return load_run(model, version)
+        return load_run(model)
 
 
-def load_run(model: Path, version: int | None = None) -> TrainedModel:
-    """Load a model from a run directory or a model file, or one ``version`` of a run.
+def load_run(model: Path) -> TrainedModel:
+    """Load a model from a run directory or a model file.
 
     Raises:
         UserError: ``model`` names a recipe. The message suggests that recipe's latest run.
         ModelError: The model cannot be loaded.
     """
     if isinstance(parse_path(model), ObjectUrl) or _is_model(model):
-        return load(model, version=version)
+        return load(model)
     name = nodes.builtin.recipe_name(model)
     if (
         name in nodes.builtin.bundled_recipes() and not model.exists()
@@ -205,7 +196,7 @@ def load_run(model: Path, version: int | None = None) -> TrainedModel:
         run = _latest_run(name)
         hint = f"its latest run is {run}" if run else f"run `paramserver train {model}` first"
         raise UserError(f"{model} is a recipe, not a run directory: {hint}")
-    return load(model, version=version)
+    return load(model)
 
 
 def _latest_run(recipe: str) -> Path | None:
@@ -304,32 +295,23 @@ def serve(
         typer.Option(metavar="[HOST:]PORT", help="Address to listen on. Default host: loopback."),
     ] = "8000",
     device: HostOrDevice = "numpy",
-    version: ModelVersion = None,
-    follow: Annotated[
-        bool, typer.Option("--follow", help="Take up each new version of `train --follow`.")
-    ] = False,
 ) -> None:
     """Serve a model's predictions over HTTP, until Ctrl-C or SIGTERM.
 
     Examples:
         paramserver serve runs/NAME
         paramserver serve runs/NAME --listen 0.0.0.0:8000
-        paramserver serve runs/NAME --follow
     """
     import asyncio  # slow to import
 
-    from nodes.builtin import (
-        Follower,
-        PredictionService,  # slow to import
-        Predictor,
-    )
+    from nodes.builtin import PredictionService, Predictor  # slow to import
 
     try:
         host, port = split_address(f"127.0.0.1:{listen}" if listen.isdecimal() else listen)
     except ValueError as error:
         raise UserError(f"--listen {listen}: {error}") from None
 
-    async def run(service: PredictionService, what: str, follower: Follower | None) -> Signals:
+    async def run(service: PredictionService, what: str) -> Signals:
         stop = asyncio.Event()
         signals = Signals(lambda _: stop.set())
         signals.install()
@@ -337,38 +319,10 @@ def serve(
             echo(f"serving {what}: POST JSON rows to http://{address}/predict")
             if not is_loopback(host):
                 echo("warning: anyone who reaches this port can use the model; there is no TLS")
-            await (stop.wait() if follower is None else follower.run(stop))
+            await stop.wait()
         return signals
 
-    if follow:
-        if version is not None:
-            raise UserError("--follow serves the newest version: leave out --version or --follow")
-        output = parse_path(model)
-        service = PredictionService(None)
-        _check_followable(output)
-        with open_device(device) as (engine, _):
-            what = f"the versions of {output} as they appear"
-            signals = run_loop(run(service, what, Follower(output, service, engine)))
-    else:
-        trained = load_run(model, version)
-        with open_forward(device, trained) as (forward, _):
-            service = PredictionService(Predictor(trained, forward))
-            signals = run_loop(run(service, repr(trained), None))
+    trained = load_run(model)
+    with open_forward(device, trained) as (forward, _):
+        signals = run_loop(run(PredictionService(Predictor(trained, forward)), repr(trained)))
     signals.reraise()
-
-
-def _check_followable(output: Path) -> None:
-    """Raise `UserError` if ``output`` is a model or a run that will never have versions."""
-    from paramserver.checkpoint import newest_manifest  # slow to import
-    from paramserver.config import TableRunSpec
-
-    manifest = newest_manifest(output)
-    if manifest is not None and manifest.run is not None:
-        spec = manifest.run.spec
-        is_refused = not (isinstance(spec, TableRunSpec) and spec.follows)
-    else:
-        is_refused = output.suffix == Path(MODEL_FILE).suffix or os.path.isfile(output)
-    if is_refused:
-        raise UserError(
-            f"{output} is not the output of `train --follow`: serve it without --follow"
-        )

@@ -94,7 +94,6 @@ def submit_to_hosts(
     inputs: Callable[[Path], contextlib.AbstractContextManager[RunInputs]],
     *,
     script: Path | None = None,
-    follows: bool = False,
     detach: bool,
 ) -> bool:
     """Hand a run to its hosts and follow it, or return False if this process must drive it.
@@ -102,7 +101,7 @@ def submit_to_hosts(
     The arguments are those of `choose_driver` and `for_hosts`.
     """
     with interruptible():
-        driver = choose_driver(session, settings, script, follows=follows, detach=detach)
+        driver = choose_driver(session, settings, script, detach=detach)
     if driver is not None:
         prepare = for_hosts(session, settings, driver, inputs, open_receiver, detach=detach)
         command.submit(session, settings, prepare, detach=detach)

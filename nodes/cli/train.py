@@ -51,12 +51,6 @@ def train(
     ] = False,
     data: options.Data = None,
     label: options.Label = None,
-    follow: Annotated[
-        bool,
-        typer.Option(
-            "--follow", help="Experimental. Keep learning from each new file of a folder."
-        ),
-    ] = False,
 ) -> None:
     """Train a model on peers that this command starts, or on a running cluster.
 
@@ -64,7 +58,6 @@ def train(
         paramserver train digits --epochs 20
         paramserver train mine.csv --label price
         paramserver train mine.toml --workers 3
-        paramserver train events/ --label clicked --follow --output clicks
         paramserver train --resume runs/NAME
         paramserver train mine.toml --output /shared/runs/first --resume auto
         paramserver train mine.toml --config cluster.toml --detach
@@ -96,7 +89,6 @@ def train(
             "train.learning_rate": learning_rate,
             "train.optimizer": optimizer,
             "device.select": device,
-            "follow.enabled": follow or None,
             **given.flags(),
             **options.data_flags(data, label),
         }
@@ -121,7 +113,7 @@ def train(
             result.recipe = config.name
         else:
             resumed = stored_recipe(checkpoint) if checkpoint is not None else None
-            with interruptible():  # a follow run waits here for its first file
+            with interruptible():
                 config = load_recipe(
                     str(recipe), sets=sets, flags=flags, peer_file=given.config, resumed=resumed
                 ).config
@@ -133,7 +125,7 @@ def train(
             result, output=target, join=given.join, checkpoint=checkpoint, peer_file=given.config
         )
         dataset = None
-        if auto and checkpoint is not None and not config.follow.enabled:
+        if auto and checkpoint is not None:
             with interruptible():
                 dataset = session.load_same_data(config)
             if command.report_finished(session, config):
@@ -142,10 +134,7 @@ def train(
             from nodes.cli.over_ssh import submit_to_hosts  # slow to import
 
             inputs = session.inputs(config, dataset)
-            follows = config.follow.enabled
-            if submit_to_hosts(
-                command, session, config, lambda _: inputs, follows=follows, detach=detach
-            ):
+            if submit_to_hosts(command, session, config, lambda _: inputs, detach=detach):
                 return
         # With ``--resume auto``, whatever restarts this command keeps the driver alive.
         with interruptible():

@@ -58,18 +58,12 @@ class CheckpointConfig(Section):
             below 2 % of the time.
         keep: The number of most recent checkpoints to retain. At least 2 are needed, so that
             the run can fall back if the newest is damaged.
-        keep_versions: With `--follow`, the number of most recent versions to retain.
-        keep_days: With `--follow`, the last version of this many earlier days (UTC) is retained too,
-            as are those before the latest bursts of files, so that a bad day can be undone however many
-            files it had. Only days with a version count.
         upload_timeout: With an output in an object store, the seconds without progress after which
             the final upload is given up. The files then stay on the driver's disk.
     """
 
     every: Seconds | None = None
     keep: Annotated[int, Field(ge=2)] = 3
-    keep_versions: Annotated[int, Field(ge=2)] = 30
-    keep_days: Annotated[int, Field(ge=0)] = 7
     upload_timeout: Seconds = 300.0
 
     @property

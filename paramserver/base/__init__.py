@@ -72,8 +72,6 @@ if TYPE_CHECKING:
         LOG_FOLDERS,
         committed_files,
         find_tables,
-        parse_spark_batch,
-        spark_batches,
         table_refusal,
     )
     from paramserver.base.line_writer import LineWriter, nonblocking_echo

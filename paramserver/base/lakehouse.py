@@ -71,8 +71,8 @@ def committed_files(files: Sequence[Path]) -> list[Path]:
         log = root / LOG_FOLDERS[kind]
         committed = {
             root / name
-            for batch in spark_batches(os.listdir(log))
-            for name in parse_spark_batch(log / batch, (log / batch).read_bytes())
+            for batch in _spark_batches(os.listdir(log))
+            for name in _parse_spark_batch(log / batch, (log / batch).read_bytes())
         }
         files = [
             file
@@ -83,7 +83,7 @@ def committed_files(files: Sequence[Path]) -> list[Path]:
     return list(files)
 
 
-def spark_batches(listed: Iterable[str]) -> Iterator[str]:
+def _spark_batches(listed: Iterable[str]) -> Iterator[str]:
     """Yield the entries of Spark's log that name all committed files, given a listing of the log.
 
     A ".compact" entry repeats all earlier ones, which Spark then deletes. The later entries are
@@ -97,8 +97,8 @@ def spark_batches(listed: Iterable[str]) -> Iterator[str]:
     yield from map(str, range(compacted + 1, max(numbers.values(), default=-1) + 1))
 
 
-def parse_spark_batch(path: Path, content: bytes) -> dict[str, int]:
-    """Return the sizes of the files in the log entry at ``path``, by their names below the sink.
+def _parse_spark_batch(path: Path, content: bytes) -> list[str]:
+    """Return the names below the sink of the files in the log entry at ``path``.
 
     The log has absolute URIs, which are wrong if the folder was moved, or is mounted elsewhere. Only
     partition folders lie between the sink and a file, so the end of a URI is enough.
@@ -107,7 +107,7 @@ def parse_spark_batch(path: Path, content: bytes) -> dict[str, int]:
         ValueError: The entry is damaged, or has an unknown version.
     """
     sink = path.parent.parent.name
-    sizes = {}
+    names = []
     try:
         version, *lines = content.splitlines()
         if version != b"v1":
@@ -117,7 +117,7 @@ def parse_spark_batch(path: Path, content: bytes) -> dict[str, int]:
             for partition in takewhile(lambda one: "=" in one and one != sink, folders):
                 name = f"{partition}/{name}"
             if entry["action"] == "add":
-                sizes[name] = int(entry["size"])
+                names.append(name)
     except (ValueError, KeyError, TypeError):
         raise ValueError(f"{path} is not an intact entry of Spark's log, version 1") from None
-    return sizes
+    return names

@@ -7,7 +7,7 @@ not keep old versions of slices in memory (`paramserver.shard`).
 
 - `log` commits checkpoints, fences earlier writers and deletes old checkpoints. Start reading there.
 - `copying` verifies and copies a checkpoint's files into another log.
-- `retention` decides which checkpoints and versions stay.
+- `retention` decides which checkpoints stay.
 - `manifest` describes one checkpoint, and `messages` defines the requests to the shards.
 - `service` assembles a shard's components, and `calls` runs their blocking calls on threads.
 - `slices` pins slices on their primaries, and moves them to and from a checkpoint's files.
@@ -30,11 +30,9 @@ if TYPE_CHECKING:
     from paramserver.checkpoint.manifest import (
         FileDigest,
         Manifest,
-        Version,
         decode_manifest,
         encode_manifest,
     )
-    from paramserver.checkpoint.retention import Retention
     from paramserver.checkpoint.rows import (
         ROWS_PREFIX,
         MappedRows,
@@ -45,7 +43,6 @@ if TYPE_CHECKING:
         row_tensors,
         write_rows,
     )
-    from paramserver.checkpoint.runs.chains import read_rows, read_weights
     from paramserver.checkpoint.runs.checkpointer import Checkpointer
     from paramserver.checkpoint.runs.export import ModelExport, export_model
     from paramserver.checkpoint.runs.optimizer_state import OptimizerState
@@ -66,7 +63,6 @@ if TYPE_CHECKING:
         refuse_remains,
         run_location,
     )
-    from paramserver.checkpoint.runs.versions import ListedVersion, VersionReader
     from paramserver.checkpoint.saved_map import (
         coordinator_directory,
         keep_map_saved,
@@ -75,7 +71,6 @@ if TYPE_CHECKING:
     )
     from paramserver.checkpoint.service import CheckpointService
     from paramserver.checkpoint.storage.bucket import STREAM_BYTES, Bucket, ObjectInfo
-    from paramserver.checkpoint.storage.credentials import delta_options
     from paramserver.checkpoint.storage.directory import (
         Directory,
         LocalDirectory,

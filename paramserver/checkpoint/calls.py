@@ -33,13 +33,12 @@ class StorageCalls:
     Args:
         storage: The cluster's storage; None in a driver, and in a shard that has none.
         timeout: Seconds that one call, such as writing one slice, may take.
-        niceness: By how much the threads' priority is lowered.
     """
 
-    def __init__(self, storage: Directory | None, timeout: float, niceness: int = NICENESS) -> None:
+    def __init__(self, storage: Directory | None, timeout: float) -> None:
         self._storage = storage
         self._timeout = timeout
-        self._threads = ThreadPoolExecutor(THREADS, "storage", lower_thread_priority, (niceness,))
+        self._threads = ThreadPoolExecutor(THREADS, "storage", lower_thread_priority, (NICENESS,))
         self._slots = asyncio.Semaphore(THREADS)
         self._is_closed = False
 

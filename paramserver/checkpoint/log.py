@@ -56,7 +56,7 @@ from paramserver.checkpoint.manifest import (
     decode_manifest,
     encode_manifest,
 )
-from paramserver.checkpoint.retention import Retention, Summary, independent, retained
+from paramserver.checkpoint.retention import Summary, independent, retained
 from paramserver.checkpoint.storage.directory import Directory
 from paramserver.errors import BadCheckpoint, Fenced, NotReady, Rejected, StorageFailed
 
@@ -67,10 +67,7 @@ READ_BYTES = 16 << 20
 _TOMBSTONE = "log/dropped"
 _POSITION = re.compile(r"(?:log/)?(\d{6,15})-(\d{10,15})(.*)")
 _IN_LOG = re.compile(r"\.(json|ack|damaged|superseded|aside)(\.[0-9a-f]{16}\.part)?")
-_IN_FOLDER = re.compile(
-    r"-(attempt[0-9]+-step[0-9]+(-version[0-9]+)?-[0-9a-f]+|[0-9a-f]+(-[0-9]+)?)/[^/]+"
-)
-_VERSION = re.compile(r"-version([0-9]{1,18})-")
+_IN_FOLDER = re.compile(r"-(attempt[0-9]+-step[0-9]+-[0-9a-f]+|[0-9a-f]+(-[0-9]+)?)/[^/]+")
 
 
 class LogPosition(NamedTuple):
@@ -126,18 +123,6 @@ class LogListing(NamedTuple):
     def newest(self) -> LogPosition | None:
         """The position of the newest checkpoint that is not marked as damaged, or None."""
         return next((one for one in self.checkpoints if one not in self.damaged), None)
-
-
-def _version_numbers(keys: Iterable[str], listing: LogListing) -> dict[int, LogPosition]:
-    """Return the position of each version that has a folder among ``keys``, by its number."""
-    numbers = {}
-    for folder in sorted({key.partition("/")[0] for key in keys}):
-        position, name = parse_position(folder)
-        is_unfinished = position == listing.next or position in listing.seals
-        match = _VERSION.search(name)
-        if position is not None and not is_unfinished and match:
-            numbers[int(match[1])] = position
-    return numbers
 
 
 class CheckpointLog:
@@ -410,17 +395,6 @@ class CheckpointLog:
         expected = manifest.sizes.items()
         return all(sizes.get(key) == size for key, size in expected if key.startswith(own))
 
-    def last_version(self) -> int:
-        """Return the highest version number that a follow run may have used in this log, or 0.
-
-        Damaged versions count too, so that a number is never used twice.
-        """
-        listing = self.listing()
-        numbers = _version_numbers(self.directory.list(""), listing)
-        for summary in self._summarize(listing.checkpoints).values():  # their folders may be lost
-            numbers |= _version_numbers(summary.sizes, listing)
-        return max(numbers, default=0)
-
     def _summarize(self, positions: Iterable[LogPosition]) -> dict[LogPosition, Summary]:
         """Return a summary of each intact manifest at ``positions``.
 
@@ -441,11 +415,11 @@ class CheckpointLog:
         self._summaries = summaries
         return found
 
-    def collect(self, keep: int, versions: int = 0, days: int = 0) -> LogPosition | None:
+    def collect(self, keep: int) -> LogPosition | None:
         """Delete all but the newest ``keep`` verified checkpoints, and the files of failed writes.
 
-        Older checkpoints stay if `retained` needs them: ``versions`` and ``days`` are those of
-        `Retention`. A file stays for as long as a checkpoint that stays inherits it.
+        An older checkpoint stays if `retained` needs it. A file stays for as long as a checkpoint that
+        stays inherits it.
 
         The invariant is that damage to one checkpoint never causes the deletion of another that is
         still needed. A checkpoint counts toward ``keep`` only if its manifest is intact, all its files
@@ -476,12 +450,9 @@ class CheckpointLog:
         if positions[:1] != listing.checkpoints[:1]:
             return None
         oldest = positions[keep - 1] if len(positions) >= keep else LogPosition(0, 0)
-        kept = retained(intact, Retention(keep, versions, days))
+        kept = retained(intact, keep)
         needed = {key for summary in kept for key in summary.sizes}
         records = {position for position, summary in counted.items() if summary in kept}
-        numbers = _version_numbers(sizes, listing)
-        # Even a damaged version stays while it has the highest number, or that would be used again.
-        highest = numbers[max(numbers)] if numbers else None
 
         def is_garbage(key: str) -> bool:
             if key in needed:
@@ -491,7 +462,7 @@ class CheckpointLog:
                 return False
             if position >= listing.next or position in listing.aside:
                 return False
-            if position < oldest and position != highest and position not in records:
+            if position < oldest and position not in records:
                 return True
             if key.startswith("log/"):
                 return False

@@ -71,28 +71,6 @@ class SavedRun(FrozenModel):
         return progress.to_dict()
 
 
-class Version(FrozenModel):
-    """The metadata of a follow run's version: the checkpoint taken after it has learned a file.
-
-    Attributes:
-        number: Set by the commit. It starts at 1 and only rises, also after a fallback or a rollback.
-        time: Set by the commit, to its time in Unix seconds.
-        file: The name of the file that was learned last.
-        position: That file's position in the run's file log.
-        examples: The number of examples in that file.
-        score: The model's metrics on that file before it was learned.
-        restored_from: The number of the version of which a rollback has made this copy.
-    """
-
-    number: Count = 0
-    time: Seconds = 0.0
-    file: str | None = None
-    position: Count = 0
-    examples: Count = 0
-    score: dict[str, float] = Field(default_factory=dict)
-    restored_from: Count | None = None
-
-
 class Manifest(FrozenModel):
     """The description of a complete checkpoint, which lists all its files with their hashes.
 
@@ -110,8 +88,6 @@ class Manifest(FrozenModel):
         run: The state of the run; None for a table of the client library.
         chain: The folders of the earlier checkpoints whose files it inherits, the newest first; see
             `paramserver.checkpoint.runs.chains`.
-        parent: The folder of the previous checkpoint, if every slice has an increment since that one.
-        version: Its record, if the checkpoint is a version.
         shutdowns: If a versioned table was saved for a shutdown, its latest clean shutdowns in a row,
             with this one last. They tell its clients that they can go on after the restart.
     """
@@ -126,8 +102,6 @@ class Manifest(FrozenModel):
     opaque: dict[FileName, FileDigest] = Field(default_factory=dict)
     run: SavedRun | None = None
     chain: tuple[Folder, ...] = ()
-    parent: Folder | None = None
-    version: Version | None = None
     shutdowns: tuple[CleanShutdown, ...] = ()
 
     @model_validator(mode="after")
@@ -139,8 +113,6 @@ class Manifest(FrozenModel):
             raise ValueError(f"it does not list the files of {slices} slices")
         if any(file.age > len(self.chain) for one in self.slices for file in one.files):
             raise ValueError("its chain lacks the folder of a file")
-        if self.parent is not None and self.parent >= self.folder:
-            raise ValueError("its parent is not an earlier checkpoint")
         if self.run is None:
             return self
         if self.run.spec.table != self.spec:
@@ -196,7 +168,7 @@ class Manifest(FrozenModel):
             stored._replace(files=[file._replace(age=0) for file in stored.files])
             for stored in self.slices
         )
-        return self.model_copy(update={"slices": slices, "chain": (), "parent": None})
+        return self.model_copy(update={"slices": slices, "chain": ()})
 
 
 def slice_file_name(index: int, number: int) -> str:

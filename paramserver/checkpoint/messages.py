@@ -61,13 +61,11 @@ class Increment(NamedTuple):
     """A request to checkpoint only the rows that have changed since an earlier checkpoint.
 
     ``parent`` is the folder of that checkpoint, and ``inherited`` is the number of its files of rows
-    that each slice reuses. If ``inherited`` is None, no file is reused: the shard writes all rows, and
-    then also the changed ones. A primary that does not know which rows have changed writes only all
-    rows.
+    that each slice reuses. A primary that does not know which rows have changed writes all rows.
     """
 
     parent: Folder
-    inherited: tuple[Count, ...] | None
+    inherited: tuple[Count, ...]
 
 
 class PendingFile(NamedTuple):

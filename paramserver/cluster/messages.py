@@ -95,11 +95,6 @@ ProblemKind = Literal[
     "driver_gone",
     "no_progress",
     "checkpoint_failed",
-    "follow_stalled",
-    "bad_input",
-    "rewritten_input",
-    "unused_input",
-    "anomalous_input",
     "slow_link",
     "idle_gpu",
     "replay_mismatch",
@@ -188,8 +183,7 @@ class PeerHealth(NamedTuple):
     Attributes:
         unreachable: The addresses that it keeps failing to connect to.
         problems: The problems of the slices and schedulers that it serves.
-        checkpoints: The checkpoint of each run whose scheduler it serves. It is None for a follow
-            run, whose checkpoint is as old as its newest file, which is no problem.
+        checkpoints: The checkpoint of each run whose scheduler it serves.
         accepts_few_shards: True if this peer started the cluster, and does not require a shard for
             each replica: it is a run's driver, or its ``cluster.replicas`` is not set.
         rows: Set by a shard that holds slices with sparse tables.
@@ -198,7 +192,7 @@ class PeerHealth(NamedTuple):
 
     unreachable: list[str]
     problems: list[Problem]
-    checkpoints: dict[str, RunCheckpoint | None]
+    checkpoints: dict[str, RunCheckpoint]
     accepts_few_shards: bool = False
     rows: ShardRows | None = None
     link: LinkUsage | None = None

@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from paramserver.scheduler.machine.progress import SavedProgress
     from paramserver.scheduler.run_document import (
         EpochEnd,
-        FollowDocument,
         HostGain,
         JournalEvent,
         RunDocument,

@@ -103,28 +103,6 @@ class CheckpointEvent(JournalEntry):
     error: str | None
 
 
-class VersionEvent(JournalEntry):
-    """A follow run has committed a version, or has resumed from it.
-
-    `metrics` is the score of `file` before it was learned. The first fit has no `file`.
-    """
-
-    kind: Literal["version"]
-    message: str
-    version: int
-    file: str | None
-    file_examples: int
-    metrics: Metrics
-
-
-class HeldEvent(JournalEntry):
-    """The guard of a follow run has held back a file."""
-
-    kind: Literal["held"]
-    message: str
-    file: str
-
-
 class BatchSizeEvent(JournalEntry):
     """An operator changed the batch size."""
 
@@ -185,10 +163,9 @@ Notice = (
     | LocalStepsEvent
     | SparesEvent
     | HintEvent
-    | HeldEvent
 )
 """The events that are not periodic; the status page lists their messages."""
-JournalEvent = EpochEnd | ValidationEnd | CheckpointEvent | VersionEvent | Notice
+JournalEvent = EpochEnd | ValidationEnd | CheckpointEvent | Notice
 
 
 class Validation(TypedDict):
@@ -326,47 +303,6 @@ class SpeedDocument(TypedDict):
     advice: AdviceDocument | None
 
 
-class FileScore(TypedDict):
-    """The `metrics` of a file before it was learned, and the `version` that learning it gave.
-
-    A file that the guard has `held` back gave none, and has the version that scored it.
-    """
-
-    version: int
-    file: str
-    examples: int
-    metrics: Metrics
-    held: bool
-
-
-class FollowDocument(TypedDict):
-    """The status of a follow run after its first fit.
-
-    Attributes:
-        version: The newest version; None until the first is committed.
-        files: The number of files that were learned since the first fit.
-        passes: The number of passes, to score or to learn a file, that this attempt has started.
-        file: The file that is being scored or learned.
-        scores: The scores of the most recent files, the oldest first.
-        quarantined: The number of files that were set aside.
-        last_quarantined: The name of the last of them, and the reason.
-        error: The I/O error that holds the run up, while the driver retries.
-        warnings: The other problems with the files: a message for each kind of health problem.
-        skipped_rows: The number of bad rows that were left out of the learned files.
-    """
-
-    version: int | None
-    files: int
-    passes: int
-    file: str | None
-    scores: list[FileScore]
-    quarantined: int
-    last_quarantined: str | None
-    error: str | None
-    warnings: dict[str, str]
-    skipped_rows: int
-
-
 EvictionCause = Literal[
     "failed", "stalled", "left", "restarting", "switching", "not_admitted", "out_of_memory"
 ]
@@ -420,8 +356,6 @@ class RunDocument(TypedDict):
         not_bit_identical: Why the script's result is not bit-identical to that of other runs.
         warnings: The first of each kind of warning that the workers have logged about the script.
         turned_away: Why each of the script's workers that was turned away had to go, by name.
-        follow: Set once a follow run has ended its first fit. The totals of epochs and of examples are
-            then 0, and `test_metrics` is the score of the latest file.
     """
 
     run: str
@@ -476,7 +410,6 @@ class RunDocument(TypedDict):
     not_bit_identical: list[str]
     warnings: list[str]
     turned_away: dict[str, str]
-    follow: FollowDocument | None
 
 
 def workers_in_use(run: RunDocument) -> list[str]:
@@ -487,7 +420,6 @@ def workers_in_use(run: RunDocument) -> list[str]:
 def checkpoint_age(run: RunDocument) -> float:
     """Return the seconds since a run's last checkpoint, or else since its attempt started."""
     saved = [e["elapsed"] for e in run["events"] if e["kind"] == "checkpoint" and not e["error"]]
-    saved += [e["elapsed"] for e in run["events"] if e["kind"] == "version"]
     return run["elapsed"] - max(saved, default=0.0)
 
 

@@ -82,12 +82,11 @@ if TYPE_CHECKING:
         RowSnapshot,
         ages,
         counter_stores,
-        lacks_row,
         stamp,
         store_widths,
     )
-    from paramserver.shard.rows.scan import chunk_rows, read_pinned, sorted_keys
-    from paramserver.shard.rows.store import RowStore, is_absent
+    from paramserver.shard.rows.scan import chunk_rows, read_pinned
+    from paramserver.shard.rows.store import is_absent
     from paramserver.shard.service import Shard
     from paramserver.shard.slice import DEMOTED, Slice
     from paramserver.shard.store import SliceStore

@@ -5,7 +5,6 @@ worker computes what (`paramserver.scheduler`), apply updates (`paramserver.shar
 checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
 
 - `task` defines the protocols that a kind of model implements. Start reading there.
-- `feed` adds the protocols of a follow run, whose data arrives file by file.
 - `driver` submits a run, follows it, and saves its checkpoints and its model.
 - `worker` pulls weights, trains, and pushes a delta or a gradient, in each consistency model.
 - `pacing` fits the transfers of a worker, also those of a script's worker, to the slowest link.
@@ -39,7 +38,6 @@ if TYPE_CHECKING:
     from paramserver.training.driver.ownership import discard, is_member, read_submitted, withdraw
     from paramserver.training.driver.plan import BasePlan, Plan, Resume, ScriptPlan, new_run_name
     from paramserver.training.driver.restarts import drive
-    from paramserver.training.driver.rollback import roll_back
     from paramserver.training.driver.script_driver import ScriptDriver
     from paramserver.training.events import (
         EVENTS_FILE,
@@ -49,7 +47,6 @@ if TYPE_CHECKING:
         Sink,
         with_validation,
     )
-    from paramserver.training.feed import Feed, FollowCompute, NewFile, Verdict
     from paramserver.training.pacing import CompressionSwitch, Pacing, bytes_in_flight
     from paramserver.training.result import Result
     from paramserver.training.result_file import RESULT_FILE

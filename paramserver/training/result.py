@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.base import encode_json, write_atomic
-from paramserver.checkpoint import Checkpoint, ObjectUrl, parse_location
+from paramserver.checkpoint import ObjectUrl, parse_location
 from paramserver.errors import NotReady, ParamserverError, TryAgain, error_class
 from paramserver.scheduler import (
     Gap,
@@ -80,8 +80,6 @@ class Result:
             model of an earlier attempt.
         rows: The number of rows in each sparse table of that model; empty for a dense model.
         checkpoint: Directory of the final checkpoint, or None.
-        version: Experimental. The newest version of a follow run, or None. The test metrics are then
-            the score of its file before that was learned.
         resume: Command that resumes an unfinished run, or None without a checkpoint.
         stopped_because: Why training ended before the last epoch, or None.
         validation: The ``last`` and the ``best`` validation, or None without validation.
@@ -136,7 +134,6 @@ class Result:
     model_file: str | None = None
     rows: dict[str, int] = field(default_factory=dict)
     checkpoint: str | None = None
-    version: int | None = None
     resume: str | None = None
     stopped_because: str | None = None
     validation: Validations | None = None
@@ -167,7 +164,6 @@ class Result:
         self.metrics = dict(run["test_metrics"])
         self.test_loss = self.metrics.get("loss")
         self.accuracy = self.metrics.get("accuracy")
-        self.version = run["follow"]["version"] if run["follow"] else self.version
         validation = run["validation"]
         if validation["last"] is not None:
             self.validation = {"last": validation["last"], "best": validation["best"]}
@@ -176,24 +172,6 @@ class Result:
             self.device = "; ".join(sorted(devices))  # a name may contain commas
         self.staleness = run["staleness"]
         self.exit_code = 0 if self.status in ("done", "stopped") else run["exit_code"] or 1
-
-    def describe_version(self, checkpoint: Checkpoint) -> None:
-        """Set this result's version, counts and metrics from a follow run's ``checkpoint``.
-
-        Steps that were trained after that version are not counted.
-        """
-        version = checkpoint.version
-        saved = checkpoint.manifest.run
-        assert version is not None
-        assert saved is not None
-        self.version = version.number
-        self.checkpoint = str(checkpoint.directory)
-        self.steps = saved.progress.steps
-        self.examples = saved.progress.examples
-        self.loss = saved.progress.loss
-        self.metrics = dict(version.score)
-        self.test_loss = self.metrics.get("loss")
-        self.accuracy = self.metrics.get("accuracy")
 
     def fail(self, error: Exception) -> None:
         """Record that the run has failed with ``error``."""

@@ -34,7 +34,7 @@ MODULES = (
     *(f"kernels.{name}" for name in KERNEL_SUITES),
     *("wire", "scheduler", "local", "train", "scaling", "checkpoint", "durability", "memory"),
     *("sparse", "billion", "start", "tables", "data", "managers", "serving", "torch"),
-    *("live", "lan", "hosts", "slowlink", "paced", "paced.tuning", "paced.pytorch"),
+    *("lan", "hosts", "slowlink", "paced", "paced.tuning", "paced.pytorch"),
 )
 SUITES: dict[str, Suite] = {
     suite.name: suite

@@ -134,13 +134,6 @@ class Device:
     iteration: int | None = None
     max_subtree = 1
 
-    def has_data(self, data: str | None) -> bool:
-        """Return True: the run follows no files."""
-        return True
-
-    async def use_data(self, data: str | None) -> None:
-        """Do nothing."""
-
     async def train(self, *args: Any) -> tuple[StepResult, tuple[()]]:
         _, _, span, batches, _, out, _, info, _ = args
         if not cast(MicrobatchInfo, info).discarded:

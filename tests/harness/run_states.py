@@ -44,7 +44,6 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "main_gaps": [],
         "not_bit_identical": [],
         "turned_away": {},
-        "follow": None,
         "waits_for": None,
         **changes,
     }

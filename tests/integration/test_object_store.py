@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import socket
 from collections.abc import Iterator
 from datetime import timedelta
@@ -128,6 +129,16 @@ def test_only_a_new_etag_causes_a_download(
     notes = capsys.readouterr().err
     assert f"s3://{BUCKET}/etag.csv" in notes
     assert str(Cache.default().directory) not in notes
+
+
+def test_only_what_spark_has_committed_is_read(minio: Minio) -> None:
+    names = [f"sink/site=a/{batch}.csv" for batch in range(3)]
+    for batch, name in enumerate(names):
+        minio.put(name, rows(40 * batch, 40 * batch + 40))
+    entries = [json.dumps({"path": f"file:///{name}", "action": "add"}) for name in names[1:]]
+    minio.put("sink/_spark_metadata/0", "\n".join(["v1", *entries]).encode())
+    url = ObjectUrl(f"s3:/{BUCKET}/sink/site=a/*.csv")
+    assert load_dataset(DataConfig(path=url, task="regression", test=0.0)).examples == 80
 
 
 def test_query_that_joins_a_local_file_follows_its_changes(minio: Minio, tmp_path: Path) -> None:

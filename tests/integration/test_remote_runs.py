@@ -21,9 +21,7 @@ from nodes.builtin.models.file import MODEL_FILE
 from paramserver.checkpoint.runs.saved import load_latest, open_log
 from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.errors import BadCheckpoint
-from tests.harness.command import run_in_process
 from tests.harness.faults.proxy import Proxy
-from tests.harness.follow_files import OPTIONS, clicks, newest, stop_at
 from tests.harness.minio import BUCKET, Minio
 from tests.harness.numpy_scripts import regression
 from tests.harness.process import THROTTLED_ENV, Hold, Running, environment, wait_for_exit
@@ -252,25 +250,3 @@ def test_a_scripts_run_is_uploaded_tracked_and_resumed(minio: Minio, tmp_path: P
     assert "after 10 steps" in running.stderr
     assert list(tmp_path.glob("tb/regression-*/events.out.*"))
     assert not list(tmp_path.glob("runs/*"))
-
-
-def test_a_follow_run_from_one_prefix_to_another(minio: Minio, tmp_path: Path) -> None:
-    events = f"s3://{BUCKET}/live/events/"
-    run = ObjectUrl(f"s3:/{BUCKET}/live/events-run")
-    train = ("paramserver", "train", events, *OPTIONS, "--output", str(run), "--resume", "auto")
-    with Running(*train, cwd=tmp_path) as running:
-        running.wait_until(lambda: "waiting for the first" in running.stderr)
-        minio.put("live/events/_temporary/0.csv", clicks(9))
-        urls = [minio.put(f"live/events/day={day}/a.csv", clicks(day)) for day in range(3)]
-        stop_at(running, run, 3)
-    minio.store.delete("live/events/day=0/a.csv")
-    undo = ("runs", "rollback", str(run), "--to", "1", "--exclude", urls[1])
-    assert run_in_process("paramserver", *undo).returncode == 0
-    serve = ("paramserver", "serve", str(run), "--follow", "--listen", "0")
-    with Running(*serve, cwd=tmp_path) as service:
-        service.wait_until(lambda: "restored from version 1" in service.stderr)
-        with Running(*train, cwd=tmp_path) as running:
-            stop_at(running, run, 5)
-        service.wait_until(lambda: "serving version 5" in service.stderr)
-    assert paramserver.load(run).version == 5
-    assert newest(run).file == "day=2/a.csv"

@@ -14,14 +14,12 @@ from pydantic import create_model
 
 import paramserver
 from nodes.builtin.data import load_dataset
-from nodes.builtin.data.following.file_log import FileLog
 from nodes.builtin.driver.resume import check_same_data, recipe_of
 from nodes.builtin.search.journal import SearchJournal
 from nodes.frameworks.state.framework import NUMPY
 from nodes.frameworks.state.script import OpenState
 from nodes.run.driver.resume import latest
 from paramserver.checkpoint import (
-    VersionReader,
     load_latest,
     open_directory,
     open_log,
@@ -42,9 +40,7 @@ from paramserver.scheduler.machine.saved import SavedTotals
 from paramserver.scheduler.machine.script.saved import SavedScriptTotals
 from paramserver.scheduler.machine.table import saved
 from paramserver.scheduler.state.early_stopping import ValidationHistory
-from paramserver.scheduler.state.follow import FollowState
 from paramserver.scheduler.state.statistics import PushTotals, ScriptTotals, Totals
-from paramserver.training.driver.rollback import request_rollback
 from tests.harness.checkpoints import forged
 from tests.harness.releases import DIRECTORY, RELEASES, assert_expected, copy_case
 from tests.harness.releases.cases import CASES, LISTS
@@ -105,14 +101,11 @@ def test_a_default_record_may_not_change_its_values() -> None:
         (ScriptTotals, SavedScriptTotals),
         (EpochQueue, saved.SavedQueue),
         (ValidationHistory, saved.SavedValidations),
-        (FollowState, saved.SavedFollow),
     ],
 )
 def test_a_checkpoint_has_a_key_for_each_field_of_the_state(working: type, stored: type) -> None:
     """A field without a key of its name would go back to its default at each resume."""
     fields = list_fields("state", working)
-    if working is FollowState:
-        del fields["state.passes"]  # each attempt counts its passes from zero
     assert fields.keys() == list_fields("state", stored).keys()
 
 
@@ -159,30 +152,18 @@ def last(home: Path, pattern: str) -> Path:
     return max(path for path in home.glob(pattern) if path.stat().st_size)
 
 
-def load_file_log(home: Path) -> object:
-    (log := FileLog(home / "out")).load(0)
-    return log.problems and log.excluded
-
-
 MANIFESTS = "out/checkpoints/log/*.json"
 STATES = "out/checkpoints/*/state.safetensors"
 READERS: dict[str, tuple[str, str, Callable[[Path], object]]] = {
     "model": ("dense", "out/model.safetensors", lambda home: paramserver.load(home / "out")),
     "resume": ("script", MANIFESTS, lambda home: latest(home / "out")),
     "resume from before": (
-        "follow",
+        "sparse",
         MANIFESTS,
         lambda home: latest(min(home.glob("out/checkpoints/0*"))),
     ),
-    "versions": ("follow", MANIFESTS, lambda home: VersionReader(home / "out").list()),
-    "collector": ("follow", MANIFESTS, lambda home: open_log(home / "out").collect(2)),
+    "collector": ("sparse", MANIFESTS, lambda home: open_log(home / "out").collect(2)),
     "script state": ("script", STATES, lambda home: OpenState(last(home, STATES), NUMPY).loop),
-    "file log": ("follow", "out/file-log/*.json", load_file_log),
-    "rollback": (
-        "follow",
-        "out/checkpoints/rollback-request.json",
-        lambda home: request_rollback(open_log(home / "out").directory, 3, ["day-5.csv"]),
-    ),
     "search": ("search", "out/search.jsonl", lambda home: SearchJournal(home / "out").read()),
     "marker": ("tables", f"storage/{MARKER}", lambda home: init_storage(home / "storage")),
     "map": ("tables", "storage/local/map.json", lambda home: read_saved_map(storage(home))),

@@ -14,7 +14,6 @@ its training data. `pretrained` decides what fine-tuning inherits of both.
     preparation/  split and shuffle the examples, and write them to the cache
     blocks/       store the prepared examples, and read them in the order of an epoch
     remote/       mirror data from object stores
-    following/    find, record and read the files of `train --follow`
     analysis/     implement `paramserver analyze`
 """
 

@@ -16,7 +16,7 @@ from nodes.builtin.data.encoded import Encoded, KnownIds, Labels
 from nodes.builtin.data.preparation.caching import identify_files
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.schema import Schema
-from paramserver.base import Doubles, Floats
+from paramserver.base import Floats
 
 if TYPE_CHECKING:  # it imports Arrow
     from nodes.builtin.data.pipeline.values import ValueCounts
@@ -41,7 +41,6 @@ class InputOptions:
         counts: Receives the counts of the unusual values in tabular data.
         named_inputs: The `model.inputs` of a model without a pipeline, to be found among the columns.
         keep: The columns of unlabeled tabular data to provide as `ModelInputs.kept`.
-        label_range: Makes absurd labels of a tabular regression invalid; see `reject_absurd`.
     """
 
     config: DataConfig = DataConfig(source="digits")  # noqa: RUF009 (immutable)
@@ -53,7 +52,6 @@ class InputOptions:
     counts: ValueCounts | None = None
     named_inputs: Mapping[str, Sequence[int]] | None = None
     keep: LabelColumns = ()
-    label_range: Doubles | None = None
 
 
 @dataclass(frozen=True)

@@ -5,8 +5,6 @@ and is done in `nodes.run.driver`. Start reading at `session`, and then read `ta
 
     session        loads the data, plans the run, and drives it
     task           translates a recipe into the run specification that the cluster executes
-    feed           hands the files of `--follow` to the driver, and sets bad ones aside
-    file_summary   reduces a followed file's evaluation to the numbers that the guard judges
     peer_count     chooses how many local peers pay for a model
     resume         checks that a checkpoint matches the recipe and the data
     continuation   decides which optimizer state a warm start keeps

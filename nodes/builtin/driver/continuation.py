@@ -9,7 +9,6 @@ import numpy as np
 
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import DATA_KEY, open_model, read_model
-from nodes.errors import ModelError
 from paramserver.base import Floats
 from paramserver.checkpoint import (
     BEST_FILE,
@@ -21,7 +20,6 @@ from paramserver.checkpoint import (
 )
 from paramserver.config import RowsSpec, TableRunSpec
 from paramserver.errors import BadCheckpoint
-from paramserver.training import RESULT_FILE
 
 
 def continue_state(
@@ -42,7 +40,6 @@ def continue_state(
         warning if rows lose their state, because a few examples can then undo what a row has learned.
 
     Raises:
-        ModelError: The file is left from an earlier stop of a follow run that has gone on since.
         NotReady: The checkpoint cannot be read now, or the temporary directory has no room for a copy.
     """
     tables = {
@@ -84,12 +81,6 @@ def _checkpoint_of(path: Path, tables: dict[str, RowsSpec]) -> Checkpoint:
     if path.name not in (MODEL_FILE, BEST_FILE) or not has_checkpoints(path.parent):
         raise BadCheckpoint(f"{path} is not the model in a run's directory with checkpoints")
     checkpoint = load_latest(path.parent)
-    # A run deletes its result when it is resumed, but keeps its model file until it stops again.
-    if checkpoint.version and path.name == MODEL_FILE and not path.with_name(RESULT_FILE).exists():
-        raise ModelError(
-            f"model.weights: {path} may be older than version {checkpoint.version.number}, because "
-            "its run is in progress or was killed: stop that run, or use `paramserver runs export`"
-        )
     spec = checkpoint.spec
     if isinstance(spec, TableRunSpec):
         has_tables = all(name in spec.table.rows for name in tables)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -14,7 +15,8 @@ from nodes.builtin.data.config import SOURCE_KEYS
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.driver.task import RecipeTask
-from nodes.builtin.inference.versions import write_checkpoint_model
+from nodes.builtin.models.file import DATA_KEY, write_model
+from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import (
     ENV_ALIASES,
@@ -28,7 +30,7 @@ from nodes.run import (
     restore_settings,
     stored_settings,
 )
-from paramserver.base import Floats
+from paramserver.base import Floats, content_hash
 from paramserver.checkpoint import MODEL_INFO_FILE, Checkpoint, ObjectUrl, parse_location
 from paramserver.config import TableRunSpec
 from paramserver.errors import BadCheckpoint, ConfigurationError
@@ -79,7 +81,7 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask]) -> Plan[RecipeTa
     # Data passed as arrays lacks the column and class names that the saved model has.
     dataset = replace(task.dataset, schema=_schema(checkpoint))
     task = RecipeTask(task.recipe, dataset)
-    if task.recipe.model.weights is not None or spec.follows:  # see `RecipeTask.start_from`
+    if task.recipe.model.weights is not None:  # see `RecipeTask.start_from`
         task.untrained_loss = spec.untrained_loss
     return replace(plan, task=task, resume=resume, model_info=task.model_info)
 
@@ -92,11 +94,18 @@ def save_recipe_model(checkpoint: Checkpoint, path: Path, weights: Floats) -> No
     """
     from nodes.builtin.solvers.distributed.state import SolverState  # only solvers need it
 
-    stored_recipe(checkpoint)  # explains a checkpoint without a recipe
+    recipe = stored_recipe(checkpoint)
     state = SolverState.read(checkpoint)
     if state is not None:
         weights = state.best_weights(weights)
-    write_checkpoint_model(checkpoint, path, weights)
+    info = checkpoint.read(MODEL_INFO_FILE)
+    # Building a model needs the dataset's manifest, but none of its blocks.
+    dataset = Dataset.open(content_hash(info), lambda _: info)
+    model = Pretraining(recipe.model, recipe.pretrain, dataset).model
+    if len(weights) != model.size:
+        raise BadCheckpoint(f"checkpoint {checkpoint.directory} does not match its recipe's model")
+    metadata = {DATA_KEY: checkpoint.spec_as(TableRunSpec).data_fingerprint}
+    write_model(path, weights, model, dataset.schema, json.dumps(recipe.dump_for_model()), metadata)
 
 
 def check_same_data(checkpoint: Checkpoint, recipe: Recipe, dataset: Dataset) -> None:
@@ -189,12 +198,6 @@ def match_recipe(checkpoint: Checkpoint, recipe: Recipe) -> Checkpoint:
         ConfigurationError: The recipes differ in keys that are fixed; one line per key.
     """
     stored = stored_recipe(checkpoint)
-    if stored.follow.enabled != recipe.follow.enabled:  # many inferred keys then differ too
-        started = "without" if recipe.follow.enabled else "with"
-        raise ConfigurationError(
-            f"--follow: the run in this output was started {started} it, "
-            "which cannot change: choose another --output"
-        )
     check_fixed_keys(stored.dump(), recipe, unused=recipe.unused_keys())
     old = stored.train
     new = recipe.train

@@ -44,7 +44,6 @@ from nodes.run import (
     with_peers,
 )
 from paramserver.base import announce, content_hash, echo, pluralize, run_loop, write_atomic
-from paramserver.checkpoint import run_location
 from paramserver.errors import (
     ConfigurationError,
     Diverged,
@@ -58,7 +57,6 @@ from paramserver.training import EventStream, Plan
 from paramserver_kernels.device.selection import select_device, select_gpus
 
 if TYPE_CHECKING:
-    from nodes.builtin.driver.feed import FileFeed
     from nodes.run import OpenRun, RunInputs
     from paramserver.monitor import RunPage
     from paramserver_kernels.engine.device_info import DeviceInfo
@@ -109,8 +107,8 @@ class TrainingSession(Session[Plan[RecipeTask]]):
     """A `Session` that trains the built-in model that a recipe describes."""
 
     _drives_because = (
-        "cluster.storage serves only `paramserver train` without --follow, --resume auto and a URL "
-        "as --output"
+        "cluster.storage serves only `paramserver train` without --resume auto and a URL as "
+        "--output"
     )
     """Why this process drives a run on a standing cluster, unless `cluster_can_drive` knows more."""
 
@@ -136,7 +134,6 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             NotReady: The extra of a tracker is not installed.
             KernelError: No device matches the configuration, or the named device fails its trial.
         """
-        feed = self._open_feed(recipe) if recipe.follow.enabled else None
         self._track(recipe.tracking, recipe.dump_for_model())
         # First: a cluster manager may be unreachable, and local peers are slow to import.
         launches = not self._joins(recipe)
@@ -162,10 +159,6 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             self._connect(self._place(recipe, peers, slot=slot))
         device = recipe.device
         info = select_device(device.select, device.target_cpu, echo) if local else None
-        if feed is not None and self._checkpoint is not None:
-            dataset = feed.resume(self._checkpoint)
-        elif feed is not None:
-            dataset = feed.fit(read_pretrained(recipe.model.weights))
         task = self._load_task(recipe, schema, dataset)
         if info is not None:
             info = self._settle_peers(task, info, slot or 0, chooses_peers=chooses_peers)
@@ -176,36 +169,14 @@ class TrainingSession(Session[Plan[RecipeTask]]):
                 f"using {pluralize(recipe.cluster.worker_count, 'local peer')} for this model on "
                 "this machine; --peers N sets another number"
             )
-        if not local and (feed is None or self._checkpoint is None):
+        if not local:
             _publish(plan.task.dataset, recipe.cluster.shared_cache)
         self.result.settings = recipe.dump()
         if self._checkpoint is None:
             self._write_recipe(given)
         if self._remote is not None:
             self._remote.link_saved_data(getattr(recipe.data, key) for key in SOURCE_KEYS)
-        if feed is not None:
-            plan.task.block_files = feed.blobs
-            plan = replace(plan, feed=feed)
         self._commit(plan, recipe.checkpoint)
-        if feed is not None and self._checkpoint is None:
-            feed.begin()
-
-    def _open_feed(self, recipe: Recipe) -> FileFeed:
-        """Return the `FileFeed` that supplies a follow run with its data files.
-
-        A follow run can be resumed only in its original output location, which holds its file log. Any
-        other location, or a checkpoint that the user has named, raises `UserError`.
-        """
-        from nodes.builtin.driver.feed import FileFeed  # slow to import
-
-        if self._checkpoint is not None:
-            source = run_location(self._checkpoint.directory)
-            if source.resolve() != self.location.resolve() or self._checkpoint.is_named:
-                raise UserError(
-                    f"a follow run continues only in its own output: use --resume {source} alone, and "
-                    "`paramserver runs rollback` to return to an older version"
-                )
-        return FileFeed(recipe, self.location)
 
     def load_same_data(self, recipe: Recipe) -> Dataset:
         """Load the data of a resumed run, before `prepare` starts any peer. Blocks.
@@ -225,9 +196,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             UserError: That is ``required``, and not possible.
             NotReady: The cluster is unreachable.
         """
-        if recipe.follow.enabled:
-            obstacle = "cannot follow a folder: run the command as a service, with --resume auto"
-        elif self._remote is not None:
+        if self._remote is not None:
             obstacle = "needs a local directory as --output"
         elif not self._joins(recipe):
             obstacle = "needs a standing cluster or hosts: add --join, --zookeeper or --on ssh"
@@ -392,13 +361,8 @@ class TrainingSession(Session[Plan[RecipeTask]]):
                     f"early_stopping.{key}: needs validation data: set data.validation, such as 0.1"
                 )
         solves = recipe.train.solver is not None  # a solver's batch size is only an upper bound
-        if recipe.follow.enabled:
-            from nodes.builtin.recipe.follow_defaults import check_first_fit  # slow to import
-
-            warnings = check_first_fit(recipe, dataset) if checkpoint is None else []
-        else:
-            warnings = check_data(dataset, dataset.examples if solves else recipe.train.batch_size)
-            warnings += check_schedule(recipe.scheduled_train, dataset.examples)
+        warnings = check_data(dataset, dataset.examples if solves else recipe.train.batch_size)
+        warnings += check_schedule(recipe.scheduled_train, dataset.examples)
         warnings += check_stale_momentum(recipe)
         if solves:
             solver_warnings = check_solver(recipe, task.model, dataset)
@@ -420,15 +384,8 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         length = pluralize(epochs, "epoch")
         if task.pretraining.epochs:
             length += f", the first {task.pretraining.epochs} for pretraining"
-        if recipe.follow.enabled:
-            length = f"following {recipe.data.path}"
         announce(f"run {self.result.run}: {size}, {_describe_method(recipe)}, {length}")
-        if checkpoint is None:
-            return
-        version = checkpoint.manifest.version
-        if version is not None:
-            echo(f"resuming from version {version.number}")
-        else:
+        if checkpoint is not None:
             done = checkpoint.run["epochs_done"]
             over = ": training is complete, raise --epochs to continue" if done >= epochs else ""
             echo(f"resuming from {checkpoint.directory}, after {pluralize(done, 'epoch')}{over}")

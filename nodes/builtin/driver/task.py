@@ -63,7 +63,6 @@ class RecipeTask:
         pretraining: Its layer-wise pretraining schedule, which may be empty.
         model: The model to train.
         class_weights: The factor of each class in the loss, if the recipe sets any.
-        block_files: The files that workers may download.
 
     Raises:
         UserError: The recipe's model does not fit the dataset.
@@ -75,7 +74,6 @@ class RecipeTask:
         self.pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
         self.model = self.pretraining.model
         self.class_weights = resolve_class_weights(recipe.train.class_weights, dataset)
-        self.block_files = BlockFiles(dataset.store)
 
     @cached_property
     def untrained_loss(self) -> float | None:
@@ -107,8 +105,6 @@ class RecipeTask:
             cluster_options=resume_options(self.recipe, join, peer_file),
             restores_best=self.recipe.early_stopping.restore_best,
             model_info=self.model_info,
-            keep_versions=checkpoint.keep_versions,
-            keep_days=checkpoint.keep_days,
         )
 
     def model_info(self) -> bytes:
@@ -167,7 +163,6 @@ class RecipeTask:
             recovery_timeout=recipe.cluster.recovery_timeout,
             progress_timeout=recipe.cluster.progress_timeout,
             recipe=recipe.dump(),
-            follows=recipe.follow.enabled,
         )
 
     def _choose_microbatches(self, workers: int, batch_size: int, requested: int | None) -> int:
@@ -264,7 +259,7 @@ class RecipeTask:
 
     def blobs(self) -> Mapping[str, Path]:
         """Return the files of the dataset's manifest and blocks; see `Task.blobs`."""
-        return self.block_files
+        return BlockFiles(self.dataset.store)
 
     def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:
         """Write a model file with the recipe and the data schema; see `Task.save`."""

@@ -2,7 +2,6 @@
 
 Start with `trained.TrainedModel`, which `inputs` feeds with batches. `generation` samples text,
 `serving` is the HTTP prediction service, and `spark_outputs` formats predictions for Spark.
-`versions` reads the models in checkpoints.
 
 `evaluation` evaluates a model on data. It accumulates a `metric_state` with `exact_sums`, and `metrics`
 turns that state into numbers. `baseline` warns about a model that has learned nothing, and

@@ -35,7 +35,6 @@ from paramserver.errors import UserError
 from paramserver.monitor import with_row_progress
 from paramserver.training import RESULT_FILE
 from paramserver_kernels.device.selection import select_cpu, select_device
-from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
 
 LabeledData = str | Path | DataFrame | Sequence[Any]
@@ -72,7 +71,6 @@ def evaluate_model(
     Returns:
         ``model``, ``data``, ``device``, ``task``, ``rows``, ``warnings``, and the metrics of
         `nodes.builtin.inference.metrics.compute_metrics`. Each position of a sequence counts as a row.
-        A version of a run also has its number, as ``version``.
 
     Raises:
         DataError: The data is invalid or does not match the model.
@@ -114,7 +112,6 @@ def evaluate_model(
     weighted = isinstance(train, dict) and train.get("class_weights") is not None
     return {
         "model": str(trained.path),
-        **({} if trained.version is None else {"version": trained.version}),
         "data": str(data) if isinstance(data, str | Path) else None,
         "device": name,
         "task": schema.task,
@@ -186,23 +183,8 @@ def _with_weights(batches: Iterator[InputBatch], weights: Floats) -> Iterator[In
 def open_forward(select: str, trained: TrainedModel) -> Iterator[tuple[ForwardPass | None, str]]:
     """Open the device `select`, and yield the forward pass of `trained` on it and the device's name.
 
-    The forward pass is None for NumPy, which is the model's default.
-    """
-    with open_device(select) as (engine, name):
-        if engine is None:
-            yield None, name
-        else:
-            yield EngineForward(engine, trained.model, trained.weights, trained.tables), name
-
-
-@contextlib.contextmanager
-def open_device(select: str) -> Iterator[tuple[Engine | None, str]]:
-    """Open the device that matches `select` for inference.
-
-    "auto" means the CPU here, because only training gives a GPU the trial that checks its results.
-
-    Yields:
-        The engine (None for NumPy on the host) and the device's name.
+    The forward pass is None for NumPy, which is the model's default. "auto" means the CPU here, because
+    only training gives a GPU the trial that checks its results.
     """
     info = select_cpu() if select.strip().lower() == "auto" else select_device(select)
     echo(f"device: {info}")
@@ -210,7 +192,7 @@ def open_device(select: str) -> Iterator[tuple[Engine | None, str]]:
         yield None, info.name
         return
     with contextlib.closing(open_engine(info.selector)) as engine:
-        yield engine, info.name
+        yield EngineForward(engine, trained.model, trained.weights, trained.rows), info.name
 
 
 def _load_recipe_dataset(

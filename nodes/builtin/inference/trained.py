@@ -32,10 +32,10 @@ from nodes.builtin.models.file import (
     parse_model,
     write_model,
 )
-from nodes.builtin.models.forward import ForwardPass, HostForward, RowTable
+from nodes.builtin.models.forward import ForwardPass, HostForward
 from nodes.builtin.models.model import Model
 from nodes.errors import DataError, ModelError, NoSuchObject
-from paramserver.base import Doubles, Floats, join_first, open_file, pluralize
+from paramserver.base import Doubles, Floats, join_first, pluralize
 from paramserver.checkpoint import (
     MappedRows,
     ObjectUrl,
@@ -44,9 +44,8 @@ from paramserver.checkpoint import (
     parse_location,
     write_rows,
 )
-from paramserver.config import MAX_DOCUMENT_BYTES, expand_path, format_first_error
-from paramserver.errors import NotReady, StorageFailed, UserError
-from paramserver.training import RESULT_FILE
+from paramserver.config import expand_path, format_first_error
+from paramserver.errors import NotReady, UserError
 
 if TYPE_CHECKING:  # it imports Arrow
     from nodes.builtin.data.pipeline.values import ValueCounts
@@ -69,7 +68,7 @@ READING_KEYS = ("header", "missing", "on_error", "delimiter", "decimal", "encodi
 """
 
 
-def load(path: str | Path, *, version: int | None = None) -> TrainedModel:
+def load(path: str | Path) -> TrainedModel:
     """Load a trained model for prediction. This needs neither a cluster nor OpenCL.
 
     The model keeps its answers if the file is later overwritten or deleted. Large sparse tables are
@@ -78,15 +77,13 @@ def load(path: str | Path, *, version: int | None = None) -> TrainedModel:
     Args:
         path: A run directory or a `.safetensors` model file, or the URL of one in an object store.
             ``paramserver runs export`` writes the model file of a checkpoint.
-        version: A version of a run that follows its data (``train --follow``). Such a run defaults to
-            its newest intact version, even if its directory has a model file.
 
     Returns:
         The model, including the preprocessing fitted in training.
 
     Raises:
         ModelError: The file is missing or corrupt, is not a paramserver model, or was overwritten while
-            it was read. Or the version is damaged, or is not among those that the run keeps.
+            it was read.
         NotReady: The object store is unreachable, or the temporary directory has no room for the rows.
 
     Examples:
@@ -99,8 +96,6 @@ def load(path: str | Path, *, version: int | None = None) -> TrainedModel:
         file = parse_location(expand_path(path))
     except ValueError as error:
         raise ModelError(str(error)) from None
-    if version is not None or _has_versions(file):
-        return _read_version(file, version)
     if isinstance(file, ObjectUrl):
         return _download(file)
     if file.is_dir():
@@ -117,46 +112,6 @@ def load(path: str | Path, *, version: int | None = None) -> TrainedModel:
             f"{file}: this is a data file, not a model: pass a run directory or a .safetensors file"
         )
     return _read(file, file)
-
-
-def _is_done(run: Path) -> bool:
-    """Return True if a local run's result says that it is done, which a follow run never is.
-
-    That is much quicker to find out than whether its checkpoints are versions.
-    """
-    if isinstance(run, ObjectUrl):
-        return False
-    try:
-        with open_file(run / RESULT_FILE) as file:
-            return bool(json.loads(file.read(MAX_DOCUMENT_BYTES))["status"] == "done")
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):
-        return False
-
-
-def _has_versions(location: Path) -> bool:
-    if location.suffix == ".safetensors" or _is_done(location):
-        return False
-    from paramserver.checkpoint import VersionReader, has_checkpoints  # slow to import
-
-    try:
-        return has_checkpoints(location) and bool(VersionReader(location).list())
-    except StorageFailed as error:
-        # A model file may be outdated, so it is no silent substitute for versions out of reach.
-        raise NotReady(f"{error} (to skip its checkpoints, pass {location / MODEL_FILE})") from None
-
-
-def _read_version(run: Path, number: int | None) -> TrainedModel:
-    from nodes.builtin.inference.versions import export_version  # slow to import
-
-    with tempfile.TemporaryDirectory() as directory:
-        file = Path(directory) / MODEL_FILE
-        try:
-            number = export_version(run, number, file)
-        except UserError as error:
-            raise ModelError(str(error)) from None
-        trained = _read(file, run)
-    trained.version = number
-    return trained
 
 
 def _suggest_export(location: Path) -> None:
@@ -219,8 +174,7 @@ class TrainedModel:
     and can be pickled, which copies all rows of sparse layers.
 
     Attributes:
-        path: The model file, or the run of a version.
-        version: The number of that version; None for a model file.
+        path: The model file.
         model: The network architecture.
         schema: The input shape, columns, preprocessing and class names.
         weights: All dense parameters as a flat float32 vector, in the order of the model's layout.
@@ -233,7 +187,6 @@ class TrainedModel:
         self, path: Path, saved: SavedModel, rows: Mapping[str, MappedRows] | None = None
     ) -> None:
         self.path = path
-        self.version: int | None = None
         self.model: Model = saved.model
         self.schema: Schema = saved.schema
         self.weights = saved.weights
@@ -246,13 +199,12 @@ class TrainedModel:
         features = pluralize(self.schema.features, "feature")
         size = self.model.size
         parameters = pluralize(size, "parameter")
-        if self.tables:
+        if self.rows:
             features = f"ids and {features}" if self.schema.features else "ids"
-            count = sum(map(len, self.tables.values()))
+            count = sum(map(len, self.rows.values()))
             parameters = f"{pluralize(count, 'row')}, {pluralize(size, 'dense parameter')}"
         outputs = pluralize(self.schema.outputs, *nouns)
-        version = "" if self.version is None else f", version {self.version}"
-        return f"<TrainedModel {self.path}{version}: {features}, {outputs}, {parameters}>"
+        return f"<TrainedModel {self.path}: {features}, {outputs}, {parameters}>"
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state to pickle, without the cached forward pass, which is rebuilt on demand."""
@@ -267,11 +219,6 @@ class TrainedModel:
                 file = Path(directory) / MODEL_FILE
                 write_rows(file, state["rows"])
                 self.rows = MappedRows.open(TensorFile(file))
-
-    @property
-    def tables(self) -> Mapping[str, RowTable]:
-        """The sparse tables in which predictions look up their ids."""
-        return self.rows
 
     @property
     def recipe(self) -> Mapping[str, Any]:
@@ -461,7 +408,7 @@ class TrainedModel:
         if header is not None:
             config = config.model_copy(update={"header": header})
         column = parse_labels(label) if label else None
-        known_ids = self._known_ids if self.tables else None
+        known_ids = self._known_ids if self.rows else None
         named = self.model.config.inputs if self.schema.tabular is None else None
         return InputOptions(config, column, sql, known_ids, labeled=labeled, named_inputs=named)
 
@@ -482,7 +429,7 @@ class TrainedModel:
 
     def _known_ids(self, ids: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
         known = np.zeros(len(ids), np.bool_)
-        for table in self.tables.values():  # each has its own admission and expiry
+        for table in self.rows.values():  # each has its own admission and expiry
             known[~known] = table.contains(ids[~known])
         return known
 
@@ -548,4 +495,4 @@ class TrainedModel:
 
     @cached_property
     def _forward(self) -> HostForward:
-        return HostForward(self.model, self.weights, self.tables)
+        return HostForward(self.model, self.weights, self.rows)

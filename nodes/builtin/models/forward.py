@@ -32,16 +32,6 @@ class RowLookup(Protocol):
         """Return the row of each id, as an array [ids, dim]. An id without a row gets zeros."""
 
 
-class RowTable(RowLookup, Protocol):
-    """The sparse table of a trained model, which also knows which ids it has."""
-
-    def contains(self, ids: npt.NDArray[np.int64], /) -> npt.NDArray[np.bool_]:
-        """Return a mask of the ids that have a row."""
-
-    def __len__(self) -> int:
-        """Return the number of rows."""
-
-
 Tables = Mapping[str, RowLookup]
 
 
@@ -58,10 +48,6 @@ class ForwardPass(ABC):
         self._model = model
         self._rows = model.max_batch_rows(MAX_BATCH_ROWS)
         self._weights = Parameters(model, engine.empty((model.size,)))
-        self.set_weights(weights)
-
-    def set_weights(self, weights: Floats) -> None:
-        """Replace the dense weights, float32 [model.size]. No forward pass may run meanwhile."""
         self._engine.upload(self._weights.flat, weights)
         self._engine.wait()
 

@@ -9,7 +9,5 @@ This package does not train: `nodes.builtin.driver` does. The keys that scripts 
     dense_defaults   the default model and training settings for rows of numbers
     sparse_defaults  the default model and training settings for examples with ids
     image_defaults   the default model and training settings for images
-    follow_defaults  adapts those defaults to `--follow`
-    follow_steps     the preprocessing that suits the later files of `--follow` too
     bundled/         the recipes that ship with the package, as TOML files
 """

@@ -69,7 +69,7 @@ def infer_recipe(
         validates = False  # trying would prepare the data twice
     if base and base.schema.ids is not None and not own_model and "data.sparse" not in given:
         data["sparse"] = True
-    choose = not own_model and may_be_sparse(recipe, given)
+    choose = not own_model and _may_be_sparse(recipe, given)
     load = partial(load_dataset, base=base, choose_sparse=choose)
     # The data's notes are printed when training finds it in the cache.
     with _explain_plain_text(config), mute_notes():
@@ -121,7 +121,7 @@ def infer_recipe(
     return {"data": data, **document, "model": inherited or document["model"]}
 
 
-def may_be_sparse(recipe: Recipe, given: Collection[str]) -> bool:
+def _may_be_sparse(recipe: Recipe, given: Collection[str]) -> bool:
     """Return True if the user's settings leave the choice of a sparse or dense model to the data.
 
     That is the case for tabular data, unless one of the ``given`` keys implies either kind. The

@@ -9,13 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from numbers import Real
-from operator import attrgetter
 from typing import Annotated, Any, ClassVar, Literal, Self, get_args
 
 from pydantic import BeforeValidator, Field, model_validator
 
 from nodes.builtin.data.config import PATH_KEYS, TABULAR_FORMATS, DataConfig
-from nodes.builtin.data.following.config import FollowConfig
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.layer_config import SPARSE_TYPES
 from nodes.builtin.models.pretraining.config import PretrainConfig
@@ -78,11 +76,7 @@ OPTIMIZERS_OF_KEY = {
     "epsilon": ("adagrad", "rmsprop", "adam", "adamw"),
 }
 """The optimizers that read a hyperparameter, unless all do."""
-NOT_WITH_FOLLOW = (
-    *("train.solver", "pretrain.method", "data.reconstruct"),
-    *("early_stopping.restore_best", "early_stopping.max_seconds"),
-)
-OPERATIONAL_SECTIONS = ("cluster", "launch", "device", "status", "checkpoint", "tracking", "follow")
+OPERATIONAL_SECTIONS = ("cluster", "launch", "device", "status", "checkpoint", "tracking")
 """The sections that do not affect the trained weights, and are therefore omitted from model files."""
 
 
@@ -315,15 +309,12 @@ class Recipe(RunSettings, _LeadingKeys):
         status: The status page.
         checkpoint: The checkpoint interval and retention.
         early_stopping: When to stop before the last epoch.
-        follow: Training on each file that appears in a folder.
         tracking: TensorBoard and MLflow.
     """
 
     LOCATION_KEYS: ClassVar[str] = rf"{RunSettings.LOCATION_KEYS}|data\.({'|'.join(PATH_KEYS)})$"
     MUTABLE_KEYS: ClassVar[str] = (
         rf"{RunSettings.MUTABLE_KEYS}|early_stopping\.|staleness$|pretrain\.(learning_rate|momentum)$"
-        r"|follow\.(poll|settle|guard|fail_on_data_loss|max_bad_fraction|ignored_columns)$"
-        r"|data\.on_error$"
         r"|train\.(epochs|batch_size|learning_rate|warmup|momentum|beta1|beta2|decay|epsilon"
         r"|weight_decay|l1|reset_every|clip_value|clip_norm)(\.|$)"
     )
@@ -332,7 +323,6 @@ class Recipe(RunSettings, _LeadingKeys):
     train: TrainConfig = Field(default_factory=TrainConfig)
     pretrain: PretrainConfig = Field(default_factory=PretrainConfig)
     early_stopping: EarlyStoppingConfig = Field(default_factory=EarlyStoppingConfig)
-    follow: FollowConfig = Field(default_factory=FollowConfig)
 
     @model_validator(mode="before")
     @classmethod
@@ -426,8 +416,6 @@ class Recipe(RunSettings, _LeadingKeys):
         pretrain = self.pretrain
         mode = self.mode
         excludes = "cannot be combined with"
-        if self.follow.enabled:
-            yield from self._follow_rules()
         if self.model.reads_ids:
             for index, layer in enumerate(self.model.layers):
                 empty = layer.type in SPARSE_TYPES and layer.frozen and self.model.weights is None
@@ -466,19 +454,6 @@ class Recipe(RunSettings, _LeadingKeys):
             yield "train.reset_every", train.reset_every, f"{excludes} local steps: {reason}"
             text = f"must be more than 1 with {train.optimizer}, because {reason}"
             yield "train.local_steps", train.local_steps == 1 and train.optimizer != "sgd", text
-
-    def _follow_rules(self) -> Iterator[tuple[str, object, str]]:
-        """Yield the rules of `_rules` for a follow run."""
-        formats = ", ".join(TABULAR_FORMATS)
-        yield (
-            "follow.enabled",
-            self.data.kind not in TABULAR_FORMATS,
-            f"--follow reads only {formats}",
-        )
-        for key, required in (("consistency", "bsp"), ("mode", "gradient")):
-            yield key, getattr(self, key) != required, f'--follow requires "{required}"'
-        for key in NOT_WITH_FOLLOW:
-            yield key, attrgetter(key)(self), "cannot be combined with --follow"
 
     @property
     def scheduled_train(self) -> TrainConfig:

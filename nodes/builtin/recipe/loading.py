@@ -19,7 +19,6 @@ from nodes.builtin.data.config import (
     dataset_name,
     infer_source,
 )
-from nodes.builtin.data.following.config import FollowConfig
 from nodes.builtin.data.paths import exists, is_pattern, pattern_root
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.models.config import ModelConfig
@@ -39,7 +38,6 @@ from paramserver.config import (
     COMMAND_LINE,
     DEFAULT,
     LoadedConfig,
-    Section,
     load,
     parse_document,
     read_document,
@@ -49,8 +47,6 @@ from paramserver.errors import ConfigurationError
 
 ENV_ALIASES = {"PARAMSERVER_DATA": "data.root"}
 SUFFIXES = (".toml", ".json")
-INFERRED = {"data", "model", "train", "early_stopping"}
-"""The sections in which keys may be inferred from the data."""
 METHOD_KEYS = ("consistency", "mode", "train.optimizer", "train.solver")
 """The keys on which it depends whether other keys are used."""
 
@@ -95,9 +91,8 @@ def load_recipe(
         model: A model that replaces the recipe's.
         data_only: Infer only the label and the task, which needs no pass over the data. A missing
             model is then a placeholder.
-        resumed: The recipe of the run that this one restarts. A follow run takes its inferred keys
-            from there, because the files from which they were inferred may have been deleted. A run
-            that pushed gradients goes on doing so, unless the recipe names a mode.
+        resumed: The recipe of the run that this one restarts. A run that pushed gradients goes on doing
+            so, unless the recipe names a mode.
 
     Returns:
         The recipe, and the source of each key's value.
@@ -107,7 +102,6 @@ def load_recipe(
         DataError: The data to infer keys from cannot be read.
     """
     flags = dict(flags or {})
-    follows = _asks_to_follow(sets, flags, environ)
     # Each override, whether a text of `--set` or a flag, is mapped to the key that it sets.
     keys = {text: text.partition("=")[0].strip() for text in sets}
     keys |= {key: key for key, value in flags.items() if value is not None}
@@ -116,9 +110,7 @@ def load_recipe(
         document = dict[str, Any](recipe)
         stem = "recipe"
     else:
-        name, document, stem = _resolve(
-            str(recipe), is_data="data.source" in keys.values(), follows=follows
-        )
+        name, document, stem = _resolve(str(recipe), is_data="data.source" in keys.values())
     as_read = dict(document)
     model_override = {"model": model.model_dump(mode="json")} if model is not None else {}
     if "model" in document:
@@ -127,9 +119,6 @@ def load_recipe(
     layers = partial(
         load, Recipe, name=name, peer_file=peer_file, environ=environ, aliases=ENV_ALIASES
     )
-    restarts = resumed is not None and resumed.follow.enabled
-    if resumed is not None and restarts:
-        document = _with_defaults(document, resumed.model_dump(mode="json", include=INFERRED))
     if resumed is not None and resumed.mode == "gradient":  # the default may be another mode
         document = {"mode": resumed.mode, **document}
     # An override of one layer, such as `model.layers.1.frozen`, must wait until there are layers.
@@ -138,24 +127,14 @@ def load_recipe(
     if "model" not in document and model is None and not sets_layers:
         late = {one: key for one, key in keys.items() if key.startswith("model.layers.")}
 
-    def without_model(**placeholders: dict[str, Any]) -> LoadedConfig[Recipe]:
+    def without_model() -> LoadedConfig[Recipe]:
         """Load the keys that are known so far, with a placeholder for a model that is inferred."""
-        known = _with_defaults(document, placeholders)
         return layers(
-            document={"name": stem, "model": {"layers": [{}]}, **known, **model_override},
+            document={"name": stem, "model": {"layers": [{}]}, **document, **model_override},
             sets=[text for text in sets if text not in late],
             flags={key: value for key, value in flags.items() if key not in late},
         )
 
-    first_file = None
-    # The format of a followed folder is unknown until it has a file.
-    if (follows or "follow" in document) and not restarts:
-        waiting = without_model(data={"source": "csv"}).config
-        if waiting.follow.enabled:
-            from nodes.builtin.recipe.follow_defaults import first_file_keys  # slow to import
-
-            first_file, defaults = first_file_keys(with_absolute_paths(waiting))
-            document = _with_defaults(document, defaults)
     preliminary = without_model()
     if preliminary.config.data.needs_listing:
         from nodes.builtin.data.remote.mirror import local_sources  # slow to import
@@ -163,32 +142,16 @@ def load_recipe(
         with local_sources(preliminary.config.data) as local:
             document["data"] = {**document.get("data", {}), "source": local.kind}
         preliminary = without_model()
-    weights = None if restarts else _with_model_file(preliminary.config.model).weights
-    base = read_pretrained(weights)
+    base = read_pretrained(_with_model_file(preliminary.config.model).weights)
     if base is not None:
-        inherited = _inherited_keys(base, preliminary)
-        own_data = dict(document.get("data", {}))
-        document["data"] = inherited | own_data
+        document["data"] = _inherited_keys(base, preliminary) | dict(document.get("data", {}))
         preliminary = without_model()
-        if first_file is not None:
-            from nodes.builtin.recipe.follow_defaults import warm_start_steps
-
-            if steps := warm_start_steps(first_file, preliminary.config.data, base):
-                inherited["pipeline"] = steps + inherited.get("pipeline", [])
-                document["data"] = inherited | own_data
-                preliminary = without_model()
-    if first_file is not None:
-        data = preliminary.config.data.model_copy(update={"path": first_file})
-        preliminary = preliminary._replace(
-            config=preliminary.config.model_copy(update={"data": data})
-        )
     if "model" not in document:
         given = _given_keys(preliminary, name) | set(late.values())
         inferred = _infer_sections(
             preliminary.config,
             given,
             base,
-            follows=first_file is not None,
             data_only=data_only,
             own_model=model is not None,
         )
@@ -196,11 +159,6 @@ def load_recipe(
             inferred[section] |= document.get(section, {})
         others = {key: document[key] for key in document if key not in inferred}
         document = {**inferred, **others, **model_override}
-    elif first_file is not None and base is None:
-        from nodes.builtin.recipe.follow_defaults import column_keys
-
-        columns = column_keys(with_absolute_paths(preliminary.config), chooses_model=False)
-        document = _with_defaults(document, {"data": columns})
     loaded = layers(document={"name": stem, **document}, sets=sets, flags=flags)
     if not isinstance(recipe, Mapping):
         check_protected_keys(loaded, name)
@@ -235,27 +193,21 @@ def _infer_sections(
     given: set[str],
     base: Pretrained | None,
     *,
-    follows: bool,
     data_only: bool,
     own_model: bool,
 ) -> dict[str, Any]:
-    """Infer a recipe's missing keys from its data, which is a first file if the run ``follows``.
+    """Infer a recipe's missing keys from its data.
 
     `load_recipe` describes ``data_only``, and `infer_recipe` the other arguments.
     """
     from nodes.builtin.recipe.auto import infer_recipe, infer_task  # slow to import
 
     known = with_absolute_paths(recipe)
-    infer = infer_recipe
-    if follows:
-        from nodes.builtin.recipe.follow_defaults import infer_follow_recipe
-
-        infer = infer_follow_recipe
     inferred: dict[str, Any]
     if data_only:
         inferred = {"data": infer_task(known.data, given)[0], "model": {"layers": [{}]}}
     else:
-        inferred = infer(known, given, base, own_model=own_model)
+        inferred = infer_recipe(known, given, base, own_model=own_model)
     if known.train.solver is not None:
         inferred["train"] = {}  # the inferred keys apply only to optimizers
     return inferred
@@ -270,33 +222,6 @@ def _with_same_weights(recipe: Recipe, resumed: Recipe) -> Recipe:
     if weights is None or weights.parent != recipe.model.weights:
         return recipe
     return recipe.model_copy(update={"model": recipe.model.model_copy(update={"weights": weights})})
-
-
-class _Following(Section):
-    """The part of a recipe that decides how its data is found, and so must be loaded first."""
-
-    follow: FollowConfig = FollowConfig()
-
-
-def _asks_to_follow(
-    sets: Sequence[str], flags: Mapping[str, object], environ: Mapping[str, str] | None
-) -> bool:
-    """Return True if the command line or the environment sets `follow.enabled`."""
-    sets = [text for text in sets if text.startswith("follow.")]
-    flags = {key: value for key, value in flags.items() if key.startswith("follow.")}
-    return load(_Following, sets=sets, flags=flags, environ=environ).config.follow.enabled
-
-
-def _with_defaults(
-    document: dict[str, Any], defaults: Mapping[str, dict[str, Any]]
-) -> dict[str, Any]:
-    """Return a copy of a recipe document in which missing keys are taken from ``defaults``."""
-    merged = dict(document)
-    for section, keys in defaults.items():
-        own = document.get(section, {})
-        if isinstance(own, Mapping):  # or else validation reports it
-            merged[section] = {**keys, **own}
-    return merged
 
 
 def _inherited_keys(base: Pretrained, loaded: LoadedConfig[Recipe]) -> dict[str, Any]:
@@ -362,23 +287,20 @@ def _written_keys(
     ]
 
 
-def _resolve(
-    recipe: str, *, is_data: bool = False, follows: bool = False
-) -> tuple[str, dict[str, Any], str]:
+def _resolve(recipe: str, *, is_data: bool = False) -> tuple[str, dict[str, Any], str]:
     """Return a recipe's label for error messages, its contents, and its default name.
 
     With `is_data`, a file that does not parse as a recipe is treated as data, whatever its suffix.
-    With `follows`, the format of a folder is left open.
     """
     path = parse_path(recipe)
     if recipe in bundled_recipes():
         name = f"{recipe}.toml"
         return name, parse_document(bundled_recipe_text(recipe).encode(), name), recipe
-    if is_data_path(path) or (follows and not path.suffix):
+    if is_data_path(path):
         if (path / RECIPE_FILE).is_file():
             _reject_run_directory(path)
         data = {"path": str(path)}
-        if path.is_dir() and not follows:
+        if path.is_dir():
             data["source"] = infer_source(path) or "images"
         return str(path), {"data": data}, sanitize_name(dataset_name(path))
     if path.suffix.lower() in UNSUPPORTED_SUFFIXES and path.is_file():

@@ -315,8 +315,6 @@ def record_error(result: SearchResult) -> Iterator[None]:
 
 
 def _check_recipe(recipe: Recipe, space: Space, metric: str | None) -> None:
-    if recipe.follow.enabled:
-        raise UserError("follow.enabled: a trial must end, so a search cannot follow a folder")
     if recipe.cluster.zookeeper.address is not None:
         raise UserError(
             "cluster.zookeeper.address: each trial of a search starts its own peers: remove the key"

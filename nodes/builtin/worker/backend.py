@@ -124,6 +124,5 @@ class RecipeBackend:
             pretraining=pretraining,
             class_weights=resolve_class_weights(train.class_weights, dataset),
             has_second_core=self._engine.info.compute_units > 1,
-            fetch_files=(lambda digest: bytes(blobs.fetch(digest))) if spec.follows else None,
         )
         return compute, fingerprint

@@ -11,7 +11,6 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.builtin.data import Dataset
-from nodes.builtin.data.blocks.store import Fetch
 from nodes.builtin.data.encoded import IdBatch, Labels
 from nodes.builtin.inference.metric_state import (
     MetricState,
@@ -62,7 +61,6 @@ class ModelCompute:
         pretraining: The layer-wise pretraining schedule.
         class_weights: float32 [classes]; weights the training and validation losses.
         has_second_core: True if another thread may gather examples while the device computes.
-        fetch_files: In a follow run, provides the manifests and blocks for `use_data`.
     """
 
     checks_finite = True
@@ -83,7 +81,6 @@ class ModelCompute:
         pretraining: Pretraining | None = None,
         class_weights: Floats | None = None,
         has_second_core: bool = False,
-        fetch_files: Fetch | None = None,
     ) -> None:
         self._model = model
         self._codec_runner = CodecRunner(engine.info)
@@ -93,11 +90,7 @@ class ModelCompute:
         self._class_weights = class_weights
         reads_ahead = has_second_core and dataset.schema.ids is None
         self._read_ahead = ReadAhead(dataset, seed) if reads_ahead else None
-        eval_rows = EVAL_BATCH_SIZE
-        if fetch_files is None:  # the sizes of a follow run's later files are unknown
-            eval_rows = min(eval_rows, max(len(dataset.test), len(dataset.validation), 1))
-        self._fetch_files = fetch_files
-        self._test = dataset.test
+        eval_rows = min(EVAL_BATCH_SIZE, max(len(dataset.test), len(dataset.validation), 1))
         self._gradient_chunks = gradient_chunks
         self._splits_to_fit = splits_to_fit
         self._is_full = False
@@ -127,16 +120,6 @@ class ModelCompute:
     def _buffers(self, rows: int) -> tuple[Floats, Labels, Floats]:
         """Allocate arrays for the features, the labels and the sample weights of ``rows`` examples."""
         return *self._dataset.buffers(rows), np.ones(rows, np.float32)
-
-    def use_data(self, fingerprint: str) -> None:
-        """Train and test on the rows of a follow run's next file; see `FollowCompute.use_data`."""
-        previous = self._dataset
-        opened = Dataset.open(fingerprint, self._fetch_files)
-        self._dataset = replace(previous, store=opened.store)
-        self._test = self._dataset.train
-        if self._read_ahead is not None:
-            self._read_ahead = ReadAhead(self._dataset, self._seed)
-        previous.store.discard()
 
     def codec_runner(self) -> CodecRunner:
         """Return the runner that compresses and decompresses vectors on this worker's device."""
@@ -282,7 +265,7 @@ class ModelCompute:
             return None
         if split == "train":
             return self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y, w)
-        rows = self._test if split == "test" else self._dataset.validation
+        rows = self._dataset.test if split == "test" else self._dataset.validation
         return rows.read(span.start, span.stop, x, y, w)
 
     def write_weights(self, start: int, values: Floats) -> None:
@@ -367,7 +350,7 @@ class ModelCompute:
         if schema.target is not None:
             outputs = schema.target.inverse(outputs)
             targets = schema.target.inverse(targets)
-        test = self._test
+        test = self._dataset.test
         return compute_state(schema, outputs, targets, len(test), w if test.weighted else None)
 
 

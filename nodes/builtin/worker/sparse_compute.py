@@ -52,11 +52,6 @@ class SparseModelCompute(ModelCompute):
         """Store the reader from which later calls get the rows of the sparse tables."""
         self._reader = reader
 
-    def use_data(self, fingerprint: str) -> None:
-        """Switch to a follow run's next file, and forget the examples of the previous one."""
-        super().use_data(fingerprint)
-        self._gathered = None
-
     def row_ids(
         self,
         split: Split | Literal["train"],

@@ -30,7 +30,7 @@ from nodes.run import (
     upload_run,
 )
 from paramserver.base import echo, escape_controls, run_loop
-from paramserver.checkpoint import ObjectUrl, VersionReader, export_model, load_latest
+from paramserver.checkpoint import ObjectUrl, export_model, load_latest
 from paramserver.cli import (
     ClusterOptions,
     Json,
@@ -119,19 +119,13 @@ def export(
     output: Annotated[
         Path | None, typer.Option("--output", help="A new file. Default: RUN/step-N.safetensors.")
     ] = None,
-    version: Annotated[
-        int | None,
-        typer.Option(
-            "--version", min=1, help="A version of `train --follow`. Default: the newest."
-        ),
-    ] = None,
     json_: Json = False,
 ) -> None:
     """Write the model file of a run's newest checkpoint, or of a given one, and print its path.
 
     The run may be in progress, or may have been killed. Neither a cluster nor the training data is
     needed. For a run in an object store, the file goes to the current directory by default.
-    Download a detached run first. The default name of a version is version-N.safetensors.
+    Download a detached run first.
 
     Examples:
         paramserver runs export runs/NAME
@@ -140,16 +134,10 @@ def export(
     from nodes.frameworks import export_script_model
 
     location = parse_path(run) if "/" in run or Path(run).is_dir() else parse_run(run)[1]
-    checkpoint = load_latest(location) if version is None else VersionReader(location).open(version)
-    # After a rollback, several versions have the same step.
-    unit = "step"
-    number = checkpoint.step
-    if checkpoint.version is not None:
-        unit = "version"
-        number = checkpoint.version.number
+    checkpoint = load_latest(location)
     # The default is never the run's own model file, which stands for a run that has ended.
     home = Path() if isinstance(checkpoint.home, ObjectUrl) else checkpoint.home
-    path = parse_path(output or home / f"{unit}-{number}.safetensors")
+    path = parse_path(output or home / f"step-{checkpoint.step}.safetensors")
     if isinstance(path, ObjectUrl) or path.is_dir() or not path.parent.is_dir():
         raise UserError(f"--output: {path} is not a file in an existing local directory")
     if path.suffix != ".safetensors":
@@ -160,7 +148,7 @@ def export(
         export_script_model(checkpoint, path)
     else:
         run_loop(export_model(checkpoint, path, save_recipe_model))
-    source = {"checkpoint": str(checkpoint.directory), "step": checkpoint.step, unit: number}
+    source = {"checkpoint": str(checkpoint.directory), "step": checkpoint.step}
     print_result({"model_file": str(path), **source}, [str(path)], json_=json_)
 
 

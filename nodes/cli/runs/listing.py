@@ -53,7 +53,6 @@ class Outcome(BaseModel):
     recipe: str = ""
     status: str = "interrupted"
     epochs: int = 0
-    version: int | None = None
     accuracy: float | None = None
     test_loss: float | None = None
     loss: float | None = None
@@ -164,8 +163,6 @@ def _time(seconds: float | None) -> str:
 
 
 def _status(row: Mapping[str, Any]) -> str:
-    if row.get("version"):
-        return f"{row['status']} at version {row['version']}"
     after = f" after {pluralize(row['epochs'], 'epoch')}" if row["epochs"] else ""
     return f"{row['status']}{after}"
 
@@ -233,9 +230,7 @@ def _outcome(path: Path, running: bool) -> Outcome:
             file.seek(max((path / EVENTS_FILE).stat().st_size - TAIL_BYTES, 0))
             event = json.loads(file.read().rpartition(b"\n")[0].rpartition(b"\n")[2])
         loss = event["metrics"].get("loss") if event.get("kind") != "validation" else None
-        return Outcome(
-            status=status, epochs=event["epoch"], version=event.get("version"), loss=loss
-        )
+        return Outcome(status=status, epochs=event["epoch"], loss=loss)
     return Outcome(status=status)
 
 

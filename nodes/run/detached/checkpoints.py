@@ -21,7 +21,6 @@ from paramserver.base import content_hash, echo
 from paramserver.checkpoint import (
     CHECKPOINTS_DIR,
     Manifest,
-    Retention,
     RunLog,
     has_checkpoints,
     is_ahead,
@@ -94,4 +93,4 @@ def _clean_up(state: RunState, newest: Manifest | None, directory: Path, keep: i
     if ahead:
         echo(f"the run has gone back to an earlier step: {ahead[0]} stays, and --resume accepts it")
     if newest is not None:
-        RunLog(log).collect(Retention(keep))
+        RunLog(log).collect(keep)

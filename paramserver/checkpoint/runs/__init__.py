@@ -4,7 +4,6 @@
 - `run_log` commits a driver's checkpoints, and copies a checkpoint from one run directory to another.
 - `checkpointer` takes consistent snapshots while the run trains, and restores them.
 - `chains` bounds and extends the chains of incremental checkpoints, and merges their rows.
-- `versions` lists and opens the versions of a run that follows its data.
 - `export` assembles a model file from a snapshot or from a checkpoint.
 - `warm_start` presents the weights of a model as the slices of a checkpoint.
 - `reslicing` presents a checkpoint with other slices than it was written with.

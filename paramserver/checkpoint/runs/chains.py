@@ -10,16 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-import numpy as np
-
-from paramserver.base import Floats
 from paramserver.checkpoint.manifest import Manifest
 from paramserver.checkpoint.messages import StoredSlice
 from paramserver.checkpoint.runs.saved import Checkpoint
-from paramserver.checkpoint.slices.files import decode, decode_rows
+from paramserver.checkpoint.slices.files import decode_rows
 from paramserver.config import RowBlock, merge_blocks
-from paramserver.errors import BadCheckpoint
-from paramserver.shard import WEIGHTS_TENSOR, is_absent, store_widths
+from paramserver.shard import is_absent, store_widths
 
 MAX_INCREMENTS = 50
 """The most incremental checkpoints that may follow a full one.
@@ -64,18 +60,6 @@ def extend(
     return slices, (parent.folder, *parent.chain)[:length]
 
 
-def read_weights(checkpoint: Checkpoint) -> Floats:
-    """Return a checkpoint's dense weights, float32 [size]; raise `BadCheckpoint` if damaged."""
-    spec = checkpoint.manifest.table_spec()
-    weights = np.empty(spec.size, np.float32)
-    for index, part in enumerate(np.split(weights, spec.bounds[1:-1])):
-        stored = decode(checkpoint.read_slice_file(index, 0)).get(WEIGHTS_TENSOR)
-        if stored is None or (stored.dtype, stored.shape) != (part.dtype, part.shape):
-            raise BadCheckpoint(f"the stored weights of slice {index} do not match their table")
-        part[:] = stored
-    return weights
-
-
 def read_rows(checkpoint: Checkpoint, store: int) -> Iterator[RowBlock]:
     """Yield the records of a row store in ascending order of keys, without deleted or expired ones.
 
@@ -97,18 +81,6 @@ def read_rows(checkpoint: Checkpoint, store: int) -> Iterator[RowBlock]:
                 yield block
             elif present.any():
                 yield RowBlock(block.keys[present], block.values[present])
-
-
-def read_increment(checkpoint: Checkpoint, store: int) -> Iterator[RowBlock]:
-    """Yield the records of a row store that have changed since the previous checkpoint.
-
-    Slices that were saved without an increment yield nothing. The arguments and errors are those of
-    `read_rows`.
-    """
-    for index, stored in enumerate(checkpoint.manifest.slices):
-        last = stored.files[-1]
-        if last.layer and not last.age:
-            yield from _read_layer(checkpoint, index, store, last.layer)
 
 
 def _read_layer(checkpoint: Checkpoint, index: int, store: int, layer: int) -> Iterator[RowBlock]:

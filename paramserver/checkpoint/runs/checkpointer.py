@@ -11,16 +11,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import logging
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-from paramserver.base import Floats, gather_or_cancel
+from paramserver.base import Floats
 from paramserver.checkpoint.calls import THREADS, StorageCalls
 from paramserver.checkpoint.log import MIN_KEPT
-from paramserver.checkpoint.manifest import Manifest, SavedRun, Version
+from paramserver.checkpoint.manifest import Manifest, SavedRun
 from paramserver.checkpoint.messages import (
     Increment,
     LoadSlices,
@@ -32,7 +31,6 @@ from paramserver.checkpoint.messages import (
     TransferStatus,
     WriteSlices,
 )
-from paramserver.checkpoint.retention import Retention
 from paramserver.checkpoint.rows import MappedRows
 from paramserver.checkpoint.runs import chains
 from paramserver.checkpoint.runs.export import ModelExport
@@ -58,8 +56,6 @@ from paramserver.errors import (
 )
 from paramserver.scheduler import new_run, read_progress
 from paramserver.scheduler.messages import ResumeRun
-
-_log = logging.getLogger(__name__)
 
 _OPERATOR_KEYS = ("learning_rate", "batch_size", "disabled")
 """The keys of the scheduler's state that an operator can change while a run is paused."""
@@ -111,10 +107,9 @@ class Checkpointer:
         opaque_files: Callable[[Mapping[str, object]], Awaitable[Sequence[Path]]],
         check: Callable[[Checkpoint], Awaitable[None]],
         *,
-        keep: Retention,
+        keep: int,
         training: bool = False,
         script_step: int | None = None,
-        version: Version | None = None,
     ) -> Checkpoint:
         """Try once to take a checkpoint. If nothing has changed, the last checkpoint is returned.
 
@@ -122,11 +117,10 @@ class Checkpointer:
             log: Where to commit the checkpoint.
             opaque_files: Returns further files for the checkpoint, given the scheduler's state.
             check: Called just before the commit. It can raise an error to prevent the commit.
-            keep: What to keep. If the disk is full, only the versions and `MIN_KEPT` checkpoints stay.
+            keep: The number of checkpoints to keep. If the disk is full, only `MIN_KEPT` stay.
             training: False if the run has ended. The shards then reserve no memory for updates during
                 the checkpoint.
             script_step: In a script's run, the step at which the state in ``opaque_files`` was saved.
-            version: The record that makes the checkpoint a version. This call sets its number and time.
 
         Raises:
             StorageFailed: The directory is full or unavailable.
@@ -149,26 +143,25 @@ class Checkpointer:
                 else:
                     state, snapshot = await self.snapshots.take_after(script_step, pin)
                 moment = spec.attempt, step_of(state)
-                if (training or version) and previous and previous.owner == log.owner:
+                if training and previous and previous.owner == log.owner:
                     last = Checkpoint.of(checkpoints, previous)
                     same_settings = all(
                         last.run.get(key) == state.get(key) for key in _OPERATOR_KEYS
                     )
                     is_same = same_settings and attempt_and_step(previous.folder) == moment
-                    if is_same and (version is None or _has_record(previous, version)):
+                    if is_same:
                         log.newest = previous
                         return last
                 files = await opaque_files(state)
-                number = await run(log.next_version, previous) if version else 0
                 writer = f"{log.owner}{next(self._tries):x}"
-                folders.append(folder_name(position, *moment, writer, number))
+                folders.append(folder_name(position, *moment, writer))
                 parent = previous if previous and previous.folder == self._last_folder else None
                 self._last_folder = None
                 increment = None
                 if parent is None:
                     await self._collect(log, keep)  # frees the room that a failed try's files take
-                elif has_rows and (training or version or script_step is not None):
-                    increment = await self._plan_increment(log, parent, version)
+                elif has_rows and (training or script_step is not None):
+                    increment = self._plan_increment(parent)
                 path = None if self.relays_next else _path_of(checkpoints.directory)
                 self.relays_next = bool(path and snapshot)  # in case the shards' storage fails
                 write = FolderFiles(self._calls, checkpoints, folders[0]).write
@@ -178,9 +171,8 @@ class Checkpointer:
                     else []
                 )
             chain: tuple[str, ...] = ()
-            if parent and increment and increment.inherited is not None:
+            if parent and increment:
                 slices, chain = chains.extend(parent, slices)
-            has_increments = all(stored.has_increment for stored in slices)
             manifest = Manifest(
                 table=spec.table_name,
                 spec=spec.table,
@@ -195,7 +187,6 @@ class Checkpointer:
                 },
                 run=SavedRun(spec=spec, progress=read_progress(state, spec)),
                 chain=chain,
-                parent=increment.parent if increment and has_increments else None,
             )
             await check(Checkpoint.of(checkpoints, manifest))
         except ParamserverError as error:
@@ -203,11 +194,8 @@ class Checkpointer:
                 await run(checkpoints.abandon, folders)
             # An outage is no reason to delete checkpoints.
             if isinstance(error, StorageFull):
-                await self._collect(log, keep._replace(checkpoints=MIN_KEPT))
+                await self._collect(log, MIN_KEPT)
             raise
-        if version is not None:
-            record = version.model_copy(update={"number": number, "time": time.time()})
-            manifest = manifest.model_copy(update={"version": record})
         await run(log.commit, position, manifest)
         self._last_folder = manifest.folder
         self.relays_next = False
@@ -216,42 +204,16 @@ class Checkpointer:
         await self._collect(log, keep)
         return Checkpoint.of(checkpoints, manifest)
 
-    async def _plan_increment(
-        self, log: RunLog, parent: Manifest, version: Version | None
-    ) -> Increment | None:
-        """Return the `Increment` for the checkpoint after ``parent``, or None if it needs none.
+    def _plan_increment(self, parent: Manifest) -> Increment | None:
+        """Return the `Increment` for the checkpoint after ``parent``, or None for a full copy.
 
-        A checkpoint is incremental only if an older, independent checkpoint exists to fall back to. A
-        follow run's ``version`` has an increment even if it is a full copy, so that a prediction
-        service need not load all rows again.
+        A checkpoint is incremental only if an older, independent checkpoint exists to fall back to.
         """
-        may_extend = self._has_two_chains and chains.can_extend(parent)
-        if may_extend and (version is None or await self._has_intact_increment(log, parent)):
+        if self._has_two_chains and chains.can_extend(parent):
             return Increment(parent.folder, tuple(len(one.files) - 1 for one in parent.slices))
-        return Increment(parent.folder, None) if version else None
+        return None
 
-    async def _has_intact_increment(self, log: RunLog, manifest: Manifest) -> bool:
-        """Return True if a checkpoint's increment is intact; otherwise mark the checkpoint as damaged.
-
-        A prediction service could not load any later version that builds on a corrupt increment.
-        """
-        files = FolderFiles(self._calls, log.checkpoints, manifest.folder)
-
-        async def verify(index: int, stored: StoredSlice) -> None:
-            for number, file in enumerate(stored.files):
-                if file.layer and not file.age:
-                    await files.read(index, number, file)
-
-        try:
-            await gather_or_cancel(itertools.starmap(verify, enumerate(manifest.slices)))
-        except BadCheckpoint as error:
-            _log.warning("%s: the next version is a full copy", error)
-            position = Checkpoint.of(log.checkpoints, manifest).position
-            await self._calls.run(log.checkpoints.give_up, position)
-            return False
-        return True
-
-    async def _collect(self, log: RunLog, keep: Retention) -> None:
+    async def _collect(self, log: RunLog, keep: int) -> None:
         self._has_two_chains = False
         with contextlib.suppress(ParamserverError):  # the next checkpoint tries again
             self._has_two_chains = await self._calls.run(log.collect, keep)
@@ -389,15 +351,6 @@ class Checkpointer:
                 raise
 
         await self._router.send_to_all(send, Deadline(spec.recovery_timeout))
-
-
-def _has_record(manifest: Manifest, version: Version) -> bool:
-    """Return True if ``manifest`` already records ``version``, apart from its number and time.
-
-    That is the case if an earlier try has committed the version.
-    """
-    stamp = {"number": version.number, "time": version.time}
-    return manifest.version is not None and manifest.version.model_copy(update=stamp) == version
 
 
 def _path_of(directory: Directory) -> StoragePath | None:

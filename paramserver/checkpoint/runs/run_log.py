@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import secrets
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,7 +15,6 @@ from paramserver.checkpoint.log import (
     parse_position,
 )
 from paramserver.checkpoint.manifest import FileDigest, Manifest
-from paramserver.checkpoint.retention import Retention
 from paramserver.checkpoint.runs.saved import (
     BEST_FILE,
     Checkpoint,
@@ -25,7 +23,7 @@ from paramserver.checkpoint.runs.saved import (
     newest_valid,
 )
 from paramserver.checkpoint.storage.directory import OnProgress
-from paramserver.errors import BadCheckpoint, Fenced, LockLost, StorageFailed
+from paramserver.errors import Fenced, LockLost
 
 
 class RunLog:
@@ -103,14 +101,12 @@ class RunLog:
             self.checkpoints.commit(position, manifest)
         self.newest = manifest
 
-    def collect(self, keep: Retention) -> bool:
-        """Delete the checkpoints that ``keep`` does not require.
+    def collect(self, keep: int) -> bool:
+        """Delete all but the newest ``keep`` checkpoints; see `CheckpointLog.collect`.
 
         Returns True if the run still has a fallback that shares no file with its newest checkpoint.
         """
-        fallback = self.checkpoints.collect(
-            max(keep.checkpoints, MIN_KEPT), keep.versions, keep.days
-        )
+        fallback = self.checkpoints.collect(max(keep, MIN_KEPT))
         return fallback is not None and fallback.segment >= self._since
 
     def supersede_after(self, start: Checkpoint) -> None:
@@ -125,50 +121,6 @@ class RunLog:
             for position in self.positions():
                 if position > first and position.segment != self.segment:
                     self.checkpoints.supersede(position)
-
-    def next_version(self, previous: Manifest | None) -> int:
-        """Return the next version's number, given the ``previous`` checkpoint from `take_over`."""
-        if previous is not None and previous.owner == self.owner and previous.version is not None:
-            return previous.version.number + 1
-        return self.checkpoints.last_version() + 1
-
-    def recommit(self, old: Checkpoint) -> Checkpoint:
-        """Roll a follow run back by committing a copy of the version ``old`` as its newest version.
-
-        The checkpoints in between are marked as abandoned. The copy shares no file with ``old``, so a
-        restore can fall back to ``old`` if the copy is damaged.
-
-        Args:
-            old: A version in this log. The copy gets its `Checkpoint.spec` and its `Checkpoint.run`.
-
-        Raises:
-            BadCheckpoint: One of the files is missing or corrupt. Nothing was committed.
-            LockLost: A later driver has taken over.
-        """
-        assert old.version is not None
-        position, previous = self.take_over()
-        number = self.next_version(previous)
-        manifest = old.with_own_state()
-        folder = folder_name(position, old.spec.attempt, old.step, secrets.token_hex(8), number)
-        try:
-            sources = manifest.folders
-            for name, digest in manifest.files.items():
-                pieces = old.log.stream(sources[name], name, digest)
-                self.checkpoints.directory.write(f"{folder}/{name}", *pieces)
-        except (BadCheckpoint, StorageFailed):
-            with contextlib.suppress(StorageFailed):
-                self.checkpoints.abandon([folder])
-            raise
-        stamp = {"number": number, "time": time.time(), "restored_from": old.version.number}
-        record = old.version.model_copy(update=stamp)
-        changes = {"folder": folder, "owner": self.owner, "version": record}
-        copy = manifest.flattened().model_copy(update=changes)
-        self.commit(position, copy)
-        positions = self.positions()
-        for undone in positions:
-            if old.position < undone < position:
-                self.checkpoints.supersede(undone)
-        return Checkpoint.of(self.checkpoints, copy, [at for at in positions if at <= old.position])
 
     def add_copy(
         self, manifest: Manifest, source: Path, on_progress: OnProgress = lambda _: None
@@ -191,20 +143,13 @@ class RunLog:
         if previous and same and (manifest.slices or previous.opaque == manifest.opaque):
             self.newest = previous
             return previous
-        version = manifest.version
-        number = 0
-        if version is not None:
-            number = max(version.number, self.next_version(previous))
-            version = version.model_copy(update={"number": number})
-        folder = folder_name(position, *attempt_and_step(manifest.folder), self.owner, number)
+        folder = folder_name(position, *attempt_and_step(manifest.folder), self.owner)
         target = self.checkpoints.directory
         lost = copy_checkpoint_files(
             original, source, target, on_progress, folder=folder, optional={BEST_FILE}
         )
         opaque = {name: digest for name, digest in manifest.opaque.items() if name not in lost}
-        copy = manifest.model_copy(
-            update={"folder": folder, "owner": self.owner, "opaque": opaque, "version": version}
-        )
+        copy = manifest.model_copy(update={"folder": folder, "owner": self.owner, "opaque": opaque})
         self.commit(position, copy)
         return copy
 

@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 
 from paramserver.base import open_atomic, pluralize
 from paramserver.checkpoint.log import CheckpointLog, LogPosition, parse_position
-from paramserver.checkpoint.manifest import FileDigest, Manifest, SavedRun, Version, slice_file_name
+from paramserver.checkpoint.manifest import FileDigest, Manifest, SavedRun, slice_file_name
 from paramserver.checkpoint.storage.directory import open_directory
 from paramserver.checkpoint.storage.identity import find_storage
 from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
@@ -44,9 +44,7 @@ MODEL_INFO_FILE = "model.json"
 STATE_FILE = "state.safetensors"
 """The opaque file of a script's checkpoint, with the state that its main worker has saved."""
 MAX_NAMED = 3
-_FOLDER = re.compile(
-    r"[0-9]+-[0-9]+-attempt([0-9]{1,10})-step([0-9]{1,18})(?:-version[0-9]+)?-[0-9a-f]+"
-)
+_FOLDER = re.compile(r"[0-9]+-[0-9]+-attempt([0-9]{1,10})-step([0-9]{1,18})-[0-9a-f]+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,16 +110,11 @@ class Checkpoint:
         assert position is not None
         return position
 
-    @property
-    def version(self) -> Version | None:
-        """The checkpoint's `Version` if it is a version of a follow run, and otherwise None."""
-        return self.manifest.version
-
     def with_own_state(self) -> Manifest:
         """Return a copy of the manifest with this object's settings (`spec`) and progress (`run`).
 
         These may have been replaced since the checkpoint was read, while `manifest` has the saved ones.
-        Call this method to store the checkpoint again, as a rollback does.
+        Call this method to store the checkpoint again.
         """
         run = SavedRun(spec=self.spec, progress=read_progress(self.run, self.spec))
         return self.manifest.model_copy(update={"spec": self.spec.table, "run": run})
@@ -173,15 +166,9 @@ def step_of(run: Mapping[str, Any]) -> int:
     return int(run["step"] if run.get("consistency") == "bsp" else run["steps"])
 
 
-def folder_name(
-    position: LogPosition, attempt: int, step: int, writer: str, version: int = 0
-) -> str:
-    """Return the name of a checkpoint's folder. The hexadecimal ``writer`` makes it unique.
-
-    The name has the number of a ``version``, so that the number outlives damage to the manifest.
-    """
-    label = f"-version{version}" if version else ""
-    return f"{position}-attempt{attempt}-step{step}{label}-{writer}"
+def folder_name(position: LogPosition, attempt: int, step: int, writer: str) -> str:
+    """Return the name of a checkpoint's folder. The hexadecimal ``writer`` makes it unique."""
+    return f"{position}-attempt{attempt}-step{step}-{writer}"
 
 
 def attempt_and_step(folder: str | None) -> tuple[int, int]:

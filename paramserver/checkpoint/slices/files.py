@@ -42,7 +42,6 @@ from paramserver.shard import (
     load_snapshot,
     read_pinned,
     require_room,
-    sorted_keys,
 )
 
 FILE_BYTES = 16 << 20
@@ -133,22 +132,12 @@ async def write_slice(
 
     if increment is not None and increment.parent != rows.changed_since:
         increment = None
-    if increment is not None and increment.inherited is not None:
+    if increment is not None:
         await write_layer(1 + increment.inherited[index], changed=True)
     else:
         await write_layer(1, changed=False)
-        if increment is not None and await _has_mostly_changed(rows):
-            increment = None  # a service reads the full copy about as quickly
-        if increment is not None:
-            await write_layer(len(written), changed=True)
     expiry = tuple(table.expire_after for table in tables)
     return StoredSlice(snapshot.updates, snapshot.step, written, increment is not None, expiry)
-
-
-async def _has_mostly_changed(rows: RowSnapshot) -> bool:
-    counts = rows.partition.counts
-    changed = [len(await sorted_keys(rows, store, changed=True)) for store in range(len(counts))]
-    return 2 * sum(changed) > sum(counts)
 
 
 def _encode(tensors: Tensors, store: int = 0, rows: int = 0) -> tuple[Sequence[Content], SliceFile]:

@@ -53,15 +53,3 @@ def profile_options() -> dict[str, Any]:
         if key in settings and not any(map(os.environ.get, variables)):
             options[option] = settings[key]
     return options
-
-
-def delta_options(bucket: str) -> dict[str, str]:
-    """Return the ``storage_options`` with which ``deltalake`` reaches a bucket's URL as `Bucket` does.
-
-    Temporary credentials are not renewed, so use the result at once.
-    """
-    options = profile_options() if bucket.startswith("s3") else {}
-    if provider := options.pop("credential_provider", None):
-        options |= provider()
-    strings = {f"aws_{key}": value for key, value in options.items() if isinstance(value, str)}
-    return strings | {"allow_http": "true"}

@@ -18,7 +18,6 @@ from paramserver.cluster.leader.view import LeaderView, available_shards
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_entries import RunEntry
 from paramserver.cluster.messages import SetSpareHosts
-from paramserver.config import TableRunSpec
 
 
 def set_spare_hosts(view: LeaderView, request: SetSpareHosts) -> ClusterMap:
@@ -67,8 +66,6 @@ def _can_vacate(view: LeaderView, run: RunEntry, hosts: tuple[str, ...]) -> bool
 def _hosts_needed(view: LeaderView, run: RunEntry, table: str) -> int:
     """Return the number of hosts that each chain of a run's table must still span."""
     entry = view.map.tables[table]
-    spec = view.runs.get(run.name)
-    may_be_live = spec is None or (isinstance(spec, TableRunSpec) and spec.follows)
-    if view.has_explicit_replicas or may_be_live or entry.storage is not None:
+    if view.has_explicit_replicas or entry.storage is not None:
         return entry.replicas
     return min(entry.replicas, max(run.hosts_in_use, 1))

@@ -254,8 +254,6 @@ class TableRunSpec(RunSpec):
         untrained_loss: The loss of an untrained model. A training loss far above it means divergence.
         data_fingerprint: A hash of the data set, to check that all workers loaded the same data.
         warm_start: True if the run started from a trained model, which is then validated as epoch 0.
-        follows: True if the epochs are only a first fit, after which the run learns each file that its
-            driver names, until it is stopped.
     """
 
     ORIGIN: ClassVar[str] = "not a script's"
@@ -277,7 +275,6 @@ class TableRunSpec(RunSpec):
     untrained_loss: Annotated[float, Field(ge=0)] | None = None
     data_fingerprint: str = ""
     warm_start: bool = False
-    follows: bool = False
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -289,13 +286,6 @@ class TableRunSpec(RunSpec):
             )
         if self.auto_local_steps and (self.mode, self.table.consistency) != ("delta", "asp"):
             raise ValueError('auto_local_steps requires ASP and the mode "delta"')
-        is_plain = self.mode == "gradient" and not self.uses_solver
-        if self.follows and (
-            self.table.consistency != "bsp" or not is_plain or self.early_stopping.max_seconds
-        ):
-            raise ValueError(
-                'a follow run requires BSP in the mode "gradient", without a solver or a time limit'
-            )
         return self
 
     @property
@@ -452,8 +442,7 @@ def parse_run_spec(document: object) -> RunSpec:
 class Phase(Enum):
     """The phase of a run.
 
-    In `SOLVE`, the driver's solver computes the weights for the next step. In `WAIT`, a follow run
-    waits for its next file.
+    In `SOLVE`, the driver's solver computes the weights for the next step.
     """
 
     INITIALIZE = "initialize"
@@ -461,5 +450,4 @@ class Phase(Enum):
     SOLVE = "solve"
     VALIDATE = "validate"
     EVALUATE = "evaluate"
-    WAIT = "wait"
     FINISHED = "finished"

@@ -18,7 +18,6 @@ class Window(NamedTuple):
         stride: Examples per step.
         microbatches: Microbatches per step.
         learning_rate: The rate that an operator has set, or None to follow the schedule.
-        data: In a follow run, the fingerprint of the epoch's file. None means the run's own data.
         min_examples: See `TableRunSpec.min_examples`.
     """
 
@@ -29,7 +28,6 @@ class Window(NamedTuple):
     stride: int
     microbatches: int
     learning_rate: float | None = None
-    data: str | None = None
     min_examples: int = 1
 
     @property

@@ -3,8 +3,8 @@
 Every line has ``time`` (Unix seconds), ``kind``, and the status of the run when the driver received
 the event: ``attempt``, ``step``, ``epoch`` (completed epochs), ``examples``, ``metrics`` (training),
 ``learning_rate``, ``staleness`` (mean, in pushes), ``samples_per_second`` and ``workers`` (a count).
-A follow run adds its ``version``, and ``pretraining`` names a layer while that is pretrained. An
-event's own fields are added, and take precedence:
+While a layer is pretrained, ``pretraining`` names it. An event's own fields are added, and take
+precedence:
 
 - Journal events: see `paramserver.scheduler.run_document.JournalEvent`.
 - ``gap``: ``missed``, the number of journal events that the driver was too slow to read.
@@ -126,7 +126,6 @@ class EventLog:
             "samples_per_second": run.get("samples_per_second", 0.0),
             "workers": len(workers_in_use(cast(RunDocument, run))) if run else 0,
             "spares": len(run.get("spares", ())),
-            **({"version": run["follow"]["version"]} if run.get("follow") else {}),
             **({"pretraining": run["pretraining"]} if run.get("pretraining") else {}),
             **event,
         }

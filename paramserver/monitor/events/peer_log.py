@@ -178,9 +178,6 @@ class AttemptLog:
 
 def _format_outcome(run: RunDocument) -> str:
     after = f"after {pluralize(run['epochs'], 'epoch')}"
-    follow = run["follow"]
-    if follow and follow["version"]:
-        after = f"at version {follow['version']}"
     if run["status"] == "done":
         loss = f", loss {run['loss']:.4f}" if run["loss"] is not None else ""
         return f"finished {after}{loss}"

@@ -86,9 +86,6 @@ class EventLines:
                 self._write(event["message"])
             case "local_steps":
                 self._write(event["message"])
-            case "version":
-                self.flush()
-                self._write(event["message"])
             case "progress" if pending:
                 validating = event["run"]["phase"] == "validate"
                 self._write_epochs(keep=int(validating and self._unvalidated is not None))
@@ -132,12 +129,6 @@ def is_training(run: RunDocument) -> bool:
 
 def format_activity(run: RunDocument) -> str | None:
     """Return what a run is doing before or after training; None while it trains or if it failed."""
-    follow = run["follow"]
-    if follow and run["phase"] in ("wait", "evaluate"):
-        activity = f"scoring {follow['file']}" if follow["file"] else "waiting for a new file"
-        return (
-            f"version {follow['version']}, {activity}" if follow["version"] else "saving the model"
-        )
     activities = {
         "initialize": f"{'initializing' if run['attempt'] == 1 else 'restoring'} the weights",
         "evaluate": "evaluating on the test data",
@@ -155,14 +146,7 @@ def format_workers(run: RunDocument) -> str:
 
 
 def format_epoch(run: RunDocument) -> str:
-    """Return the current epoch, as in "epoch 3/30", and the layer being pretrained if any.
-
-    After the first fit of a follow run, the result names its version and its file instead.
-    """
-    follow = run["follow"]
-    if follow and follow["version"]:
-        learning = f", learning {follow['file']}" if is_training(run) else ""
-        return f"version {follow['version']}{learning}"
+    """Return the current epoch, as in "epoch 3/30", and the layer being pretrained if any."""
     total = run["total_epochs"]
     layer = run["pretraining"]
     text = (

@@ -190,7 +190,6 @@ class _Content:
             pulse_style="cyan",
         )
         title = Text(INDENT) + self._title()
-        has_end = self.run is None or not self.run["follow"]
         fields = self._bar_fields(self.run) if self.run is not None and done else {}
         for omitted in ("step", "time", "percent"):
             if title.cell_len + sum(2 + len(text) for text in fields.values()) + 10 > width:
@@ -201,7 +200,7 @@ class _Content:
         line.add_column(ratio=1, min_width=4)
         for _ in fields:
             line.add_column(no_wrap=True, justify="right", overflow="ellipsis")
-        line.add_row(title, bar if has_end else "", *fields.values())
+        line.add_row(title, bar, *fields.values())
         return line
 
     def _title(self) -> Text:

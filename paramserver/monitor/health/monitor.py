@@ -24,11 +24,9 @@ from paramserver.base import (
     ROW_REPORT_INTERVAL,
     Clock,
     PeerId,
-    pluralize,
 )
 from paramserver.cluster import Coordinator, MapView, MemberInfo
 from paramserver.cluster.messages import (
-    PROBLEM_KINDS,
     GetHealthReply,
     LinkUsage,
     PeerHealth,
@@ -47,7 +45,7 @@ from paramserver.monitor.health.assessment import (
     merge_problems,
 )
 from paramserver.monitor.health.row_usage import estimate_row_bytes, have_same_slices, limit_reports
-from paramserver.scheduler import FollowDocument, SchedulerHost, checkpoint_age
+from paramserver.scheduler import SchedulerHost, checkpoint_age
 from paramserver.shard import SliceStore
 
 log = logging.getLogger(__name__)
@@ -86,7 +84,7 @@ class HealthMonitor:
     def __post_init__(self) -> None:
         self._coordinator: Coordinator | None = None
         self._published = HealthReport()
-        self._checkpoints: dict[tuple[str, int, int], RunCheckpoint | None] = {}
+        self._checkpoints: dict[tuple[str, int, int], RunCheckpoint] = {}
         self._leaderless_since: float | None = None
         self._logged: list[Problem] = []
         self.sources: list[Callable[[], list[Problem]]] = []
@@ -116,11 +114,10 @@ class HealthMonitor:
         self, runs: Iterable[str], reports: Iterable[PeerHealth]
     ) -> dict[str, RunCheckpoint]:
         """Return the published checkpoints of ``runs``, updated by the peers' ``reports``."""
-        known: dict[str, RunCheckpoint | None] = dict(self._published.checkpoints)
+        known = dict(self._published.checkpoints)
         for report in reports:
             known |= report.checkpoints
-        found = {name: known.get(name) for name in runs}
-        return {name: one for name, one in found.items() if one is not None}
+        return {name: known[name] for name in runs if name in known}
 
     def _coordination_problems(self) -> list[Problem]:
         coordinator = self._coordinator
@@ -179,10 +176,6 @@ class HealthMonitor:
         for run in self.runs.served_documents():
             problems += stall_problems(run["run"], run["stalls"])
             key = run["run"], run["attempt"], run["checkpoint"]["number"]
-            if run["follow"] is not None:
-                self._checkpoints[key] = None
-                problems += _follow_problems(run["run"], run["follow"])
-                continue
             directory = run["checkpoint"]["directory"]
             error = run["checkpoint"]["error"]
             # Computed once per checkpoint, so that the report changes only when there is news.
@@ -316,22 +309,6 @@ def _continues(problem: Problem, earlier: Problem) -> bool:
 def _refused(peer: MemberInfo, reason: str | None) -> Problem:
     text = f"peer {peer.name} at {peer.address} is refused, because {reason}"
     return Problem(kind="peer_refused", message=text, peers=[peer.name])
-
-
-def _follow_problems(run: str, follow: FollowDocument) -> list[Problem]:
-    problems = []
-    if follow["error"] is not None:
-        text = f"run {run}: no new version until this is fixed: {follow['error']}"
-        problems.append(_problem("follow_stalled", text))
-    if follow["quarantined"]:
-        files = pluralize(follow["quarantined"], "file")
-        last = follow["last_quarantined"]
-        problems.append(
-            _problem("bad_input", f"run {run}: {files} quarantined, most recently {last}")
-        )
-    warnings = follow["warnings"]
-    kinds = [kind for kind in PROBLEM_KINDS if kind in warnings]
-    return problems + [_problem(kind, f"run {run}: {warnings[kind]}") for kind in kinds]
 
 
 def _problem(kind: ProblemKind, message: str) -> Problem:

@@ -128,13 +128,10 @@ class Evaluations:
         self.started_at = now
         self.current = Evaluation.create(self.passes, split, examples, merged)
 
-    def task_for(
-        self, worker: Worker, step: int | None, ranges: RangeAssigner, data: str | None = None
-    ) -> Evaluate | None:
+    def task_for(self, worker: Worker, step: int | None, ranges: RangeAssigner) -> Evaluate | None:
         """Assign `worker` a range of examples to evaluate with the weights of `step`.
 
         The result is the worker's task, or None if all ranges are assigned to other workers.
-        For `data`, see `Window.data`.
         """
         current = self.current
         assignment = worker.assignment
@@ -146,7 +143,7 @@ class Evaluations:
             assignment = worker.assignment = ranges.grant(current.number, span, evaluate=True)
         start = assignment.span.start
         stop = assignment.span.stop
-        return Evaluate(assignment.number, start, stop, step, current.split, current.number, data)
+        return Evaluate(assignment.number, start, stop, step, current.split, current.number)
 
     def record(self, worker: Worker, number: int, sums: MetricSums) -> bool:
         """Record the result of assignment `number`; return False if it is stale or a duplicate.

@@ -26,7 +26,7 @@ from paramserver.scheduler.dispatch.balancing import (
     planned_speeds,
 )
 from paramserver.scheduler.dispatch.microbatches import fit_microbatches
-from paramserver.scheduler.messages import AssignedWindow, DataFile, MicrobatchDone, StepPlan
+from paramserver.scheduler.messages import AssignedWindow, MicrobatchDone, StepPlan
 from paramserver.scheduler.state.journal import MAX_EVENTS, Journal
 from paramserver.scheduler.state.records import MetricSums, Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
@@ -123,7 +123,6 @@ class BspSteps:
         assignments: The windows that have open steps, in order.
         results: Metrics of the open steps' microbatches, by step and microbatch.
         learning_rate: The operator's learning rate for new windows, or None.
-        file: In a follow run, the file that the current epoch consists of.
     """
 
     spec: Spec[TableRunSpec] = field(repr=False)
@@ -139,17 +138,6 @@ class BspSteps:
     assignments: list[WindowAssignment] = field(default_factory=list)
     results: dict[int, dict[int, MetricSums]] = field(default_factory=dict)
     learning_rate: float | None = None
-    file: DataFile | None = None
-
-    @property
-    def examples(self) -> int:
-        """The number of examples in the current epoch."""
-        return self.spec.examples if self.file is None else self.file.examples
-
-    @property
-    def data(self) -> str | None:
-        """In a follow run, the fingerprint of the file that is being learned; otherwise None."""
-        return None if self.file is None else self.file.fingerprint
 
     @property
     def horizon(self) -> int:
@@ -167,7 +155,7 @@ class BspSteps:
         """Assign more steps if few assigned steps remain; return True if any were assigned.
 
         Windows end where the workers must wait for the scheduler: at a validation, after the last
-        epoch, at the end of a file, and after every step of a solver.
+        epoch, and after every step of a solver.
 
         Args:
             stride: Examples per step.
@@ -196,7 +184,7 @@ class BspSteps:
                 break
             self._shrink_microbatches(stride, workers, now)
             self._grow_microbatches(stride, workers, now)
-            stop = min(start + (target - self.horizon) * stride, self.examples)
+            stop = min(start + (target - self.horizon) * stride, self.spec.examples)
             window = Window(
                 self.horizon,
                 epoch,
@@ -205,7 +193,6 @@ class BspSteps:
                 stride,
                 self.microbatches,
                 self.learning_rate,
-                self.data,
                 self.spec.min_examples,
             )
             assignment = WindowAssignment(window)
@@ -236,17 +223,15 @@ class BspSteps:
     def _next_position(self) -> tuple[int, int] | None:
         """Return the epoch and the example position at which the next steps to assign begin.
 
-        The result is None if no more steps can be assigned, because a validation is due, or a file
-        or the last epoch ends.
+        The result is None if no more steps can be assigned, because a validation is due, or the last
+        epoch ends.
         """
         if not self.assignments:
             return self.epoch, self.position
         spec = self.spec
         last = self.assignments[-1].window
-        if last.stop < self.examples:
+        if last.stop < spec.examples:
             return last.epoch, last.stop
-        if self.file is not None:
-            return None
         validates = spec.validation_examples > 0 and last.epoch >= spec.pretraining_epochs
         if validates or last.epoch + 1 >= spec.epochs:
             return None
@@ -526,18 +511,14 @@ class BspSteps:
         else:
             self.advance_minibatch()
             epoch_done = self.position == 0
-        if epoch_done and self.file is not None:  # users count a file as a version, not as an epoch
-            statistics.last_epoch = self.epoch_sums
-            self.epoch_sums = MetricSums()
-            self.file = None
-        elif epoch_done:
+        if epoch_done:
             statistics.count_epoch(self.epoch_sums, journal, now)
             self.epoch_sums = MetricSums()
 
     def advance_minibatch(self) -> None:
         """Move past the last closed step's minibatch, wrapping around to the next epoch."""
         self.position = self.last_stop
-        if self.position >= self.examples:
+        if self.position >= self.spec.examples:
             self.position = 0
             self.epoch += 1
 

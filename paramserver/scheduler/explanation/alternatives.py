@@ -179,7 +179,7 @@ def _script_local_steps(
 
 
 def _asynchronous(spec: TableRunSpec, model: StepModel, bounds: RunBounds) -> Iterator[Alternative]:
-    is_refused = spec.pretraining or spec.follows or not spec.elastic_microbatches
+    is_refused = spec.pretraining or not spec.elastic_microbatches
     if is_refused or bounds.steps < MIN_STEPS_FOR_LOCAL_STEPS:
         return
     until_barrier = bounds.epoch_steps if spec.validation_examples else bounds.steps

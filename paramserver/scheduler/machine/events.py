@@ -12,7 +12,6 @@ from paramserver.scheduler.messages import (
     AwaitStep,
     BestModelSaved,
     CheckpointDone,
-    FeedStatus,
     FetchEvalStats,
     Heartbeat,
     Leave,
@@ -27,7 +26,6 @@ from paramserver.scheduler.messages import (
     SetTurnedAway,
     SetWorkerEnabled,
     SolverStepDone,
-    StartFilePass,
     StopRun,
     TakeSnapshot,
 )
@@ -132,8 +130,6 @@ ControlRequest = (
     | SetLearningRate
     | SetWorkerEnabled
     | SolverStepDone
-    | StartFilePass
-    | FeedStatus
     | SetTurnedAway
 )
 """The requests of a run's driver and operators, which are passed to the run unchanged."""

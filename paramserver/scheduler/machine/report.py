@@ -15,7 +15,6 @@ from paramserver.scheduler.machine.stragglers import stalls, stragglers
 from paramserver.scheduler.messages import Directive
 from paramserver.scheduler.run_document import (
     CheckpointDocument,
-    FollowDocument,
     JournalEvent,
     RunDocument,
 )
@@ -35,7 +34,6 @@ class RunSummary(BaseModel, defer_build=True):
     loss: float | None
     events: list[JournalEvent]
     workers: dict[str, object]
-    follow: FollowDocument | None
 
 
 def build_directive(run: BaseRun, now: float) -> Directive:
@@ -50,7 +48,7 @@ def build_directive(run: BaseRun, now: float) -> Directive:
         attempt=run.spec.attempt,
         initializing=run.phase is Phase.INITIALIZE,
         save_best=details.save_best,
-        checkpoint=max(requested, saved + 1) if is_training and details.follow is None else None,
+        checkpoint=max(requested, saved + 1) if is_training else None,
         checkpoint_requested=requested > saved,
         finished=run.finished,
         state=describe(run, now),
@@ -84,13 +82,13 @@ def describe(run: BaseRun, now: float) -> RunDocument:
         "exit_code": run.exit_code,
         "consistency": details.consistency,
         "epochs": statistics.epochs_done,
-        "total_epochs": statistics.total_epochs if details.follow is None else 0,
+        "total_epochs": statistics.total_epochs,
         "pretraining": details.pretraining,
         "step": details.step,
         "final_step": details.final_step,
         "steps": statistics.steps,
         "examples": statistics.examples,
-        "total_examples": statistics.total_examples if details.follow is None else 0,
+        "total_examples": statistics.total_examples,
         "examples_per_epoch": statistics.examples_per_epoch,
         "repeated_examples": pushes.repeated_examples,
         "learning_rate": statistics.learning_rate,
@@ -145,7 +143,6 @@ def describe(run: BaseRun, now: float) -> RunDocument:
         "not_bit_identical": details.not_bit_identical,
         "warnings": details.warnings,
         "turned_away": details.turned_away,
-        "follow": details.follow,
     }
 
 

@@ -22,7 +22,6 @@ from paramserver.scheduler.machine.saved import SavedTotals, convert
 from paramserver.scheduler.messages import BestWeights
 from paramserver.scheduler.run_document import (
     EvictionCause,
-    FollowDocument,
     Metrics,
     SpeedDocument,
     Validations,
@@ -55,7 +54,6 @@ class Details:
     pushes: PushTotals = field(default_factory=PushTotals)
     staleness_bound: int | None = None
     local_steps: int | None = None
-    follow: FollowDocument | None = None
     waits_for: str | None = None
     deferred: list[str] = field(default_factory=list)
     main_gaps: list[Gap] = field(default_factory=list)

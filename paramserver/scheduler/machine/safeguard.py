@@ -38,8 +38,6 @@ def may_train_alone(run: BaseRun, host: str, now: float) -> bool:
 
     If that is not known yet, the driver is asked to keep the checkpoints elsewhere.
     """
-    if isinstance(run.spec, TableRunSpec) and run.spec.follows:  # it keeps all of its replicas
-        return True
     if host not in lone_hosts(run):
         return False
     safeguard = run.safeguard

@@ -8,7 +8,7 @@ positions index the epoch's permutation, and ranges are half-open. Import all na
     norms      the sizes of deltas, from which outliers are found
     scripts    the plan of a script's run, and the progress of its workers
     speeds     the measured speeds of workers and of their hosts' links
-    driver     what the scheduler and the driver exchange about checkpoints, solvers and followed files
+    driver     what the scheduler and the driver exchange about checkpoints and solvers
     operators  the requests that watch, adjust and stop a run
     common     the bounded numbers and the acknowledgment that the other messages share
 """
@@ -21,22 +21,17 @@ from paramserver.scheduler.messages.driver import (
     BestModelSaved,
     BestWeights,
     CheckpointDone,
-    DataFile,
     Directive,
     EvalStatsChunk,
-    FeedStatus,
     FetchEvalStats,
-    HeldFile,
     LoneHost,
     ResumeRun,
     SetSafeguard,
     SetTurnedAway,
     SnapshotAt,
     SolverStepDone,
-    StartFilePass,
     StepLoss,
     TakeSnapshot,
-    VersionDone,
 )
 from paramserver.scheduler.messages.norms import MAX_NORM, DeltaNorm, NormHistory
 from paramserver.scheduler.messages.operators import (
@@ -129,7 +124,6 @@ __all__ = [
     "CheckpointDone",
     "CheckpointRequested",
     "Cursor",
-    "DataFile",
     "DeltaNorm",
     "DeltaPlan",
     "DeltaProgress",
@@ -137,11 +131,9 @@ __all__ = [
     "Duration",
     "EvalStatsChunk",
     "Evaluate",
-    "FeedStatus",
     "FetchEvalStats",
     "Finished",
     "Heartbeat",
-    "HeldFile",
     "Increment",
     "InitWeights",
     "Leave",
@@ -183,7 +175,6 @@ __all__ = [
     "SnapshotAt",
     "SolverStepDone",
     "Speed",
-    "StartFilePass",
     "StepLoss",
     "StepPlan",
     "StepProgress",
@@ -191,7 +182,6 @@ __all__ = [
     "TakeSnapshot",
     "TimeBreakdown",
     "TrainRange",
-    "VersionDone",
     "VersionStaleness",
     "WatchRun",
     "Weight",

@@ -1,14 +1,13 @@
-"""What the scheduler and the driver exchange about checkpoints, solvers and followed files."""
+"""What the scheduler and the driver exchange about checkpoints and solvers."""
 
 from __future__ import annotations
 
 from typing import Annotated, NamedTuple
 
-from pydantic import Field, SkipValidation
+from pydantic import SkipValidation
 
-from paramserver.config import MAX_EXAMPLES
 from paramserver.rpc import RequestMessage, message
-from paramserver.scheduler.messages.common import Ack, Increment
+from paramserver.scheduler.messages.common import Ack
 from paramserver.scheduler.messages.scripts import ReasonsByWorker
 from paramserver.scheduler.run_document import RunDocument, Validation
 
@@ -232,69 +231,6 @@ class FetchEvalStats(RequestMessage[EvalStatsChunk]):
     run: str
     start: int
     offset: int
-
-
-class DataFile(NamedTuple):
-    """A file of a follow run. The `fingerprint` identifies its examples to the workers."""
-
-    name: str
-    fingerprint: str
-    examples: Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
-
-
-@message(3037)
-class StartFilePass(RequestMessage[Ack]):
-    """Ask the scheduler of a follow run to score `file`, or with `trains` to train on it.
-
-    The request is ignored unless the attempt has made exactly `passes` passes, so it is safe to retry.
-    """
-
-    run: str
-    attempt: int
-    passes: int
-    file: DataFile
-    trains: bool
-
-
-class VersionDone(NamedTuple):
-    """The driver's report that it has saved a new version of a follow run in `directory`.
-
-    See `paramserver.checkpoint.manifest.Version` for the other fields.
-    """
-
-    number: Increment
-    file: str | None
-    score: dict[str, Annotated[float, Field(allow_inf_nan=False)]]
-    restored_from: int | None
-    directory: str
-
-
-class HeldFile(NamedTuple):
-    """The driver's report that it has scored a file, and holds it back for a `reason`."""
-
-    name: str
-    examples: Increment
-    score: dict[str, Annotated[float, Field(allow_inf_nan=False)]]
-    reason: str
-
-
-@message(3038)
-class FeedStatus(RequestMessage[Ack]):
-    """Tell a follow run's scheduler the newest version and the problems with its files.
-
-    The driver sends this, and the scheduler shows it in the run's status; see `FollowDocument`.
-    `held` is set for as long as the last file that was scored is a held one.
-    """
-
-    run: str
-    attempt: int
-    version: VersionDone | None
-    quarantined: Increment
-    last_quarantined: str | None
-    error: str | None
-    warnings: dict[str, str]
-    skipped_rows: Increment
-    held: HeldFile | None = None
 
 
 @message(3039)

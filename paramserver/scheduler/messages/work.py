@@ -86,7 +86,6 @@ class Evaluate:
             which do not change during the pass.
         split: "validation" or "test".
         pass_id: Identifies the pass. All ranges of a pass use the same weights.
-        data: See `Window.data`.
     """
 
     assignment: int
@@ -95,7 +94,6 @@ class Evaluate:
     step: int | None
     split: str
     pass_id: int
-    data: str | None = None
 
 
 @message(3006)

@@ -26,7 +26,6 @@ from paramserver.scheduler.run_document import (
     Metrics,
     Notice,
     ValidationEnd,
-    VersionEvent,
     WorkerEventKind,
 )
 from paramserver.scheduler.state.records import MetricSums
@@ -90,7 +89,7 @@ class Journal:
     last_seq: int = 0
     epochs: Recent[EpochEnd] = field(default_factory=_bounded)
     validations: Recent[ValidationEnd] = field(default_factory=_bounded)
-    checkpoints: Recent[CheckpointEvent | VersionEvent] = field(default_factory=_bounded)
+    checkpoints: Recent[CheckpointEvent] = field(default_factory=_bounded)
     notices: Recent[Notice] = field(default_factory=_bounded)
     warned_metrics: list[set[str]] = field(default_factory=list)
 

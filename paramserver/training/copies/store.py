@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from paramserver.base import POLL_INTERVAL, SerialExecutor
-from paramserver.checkpoint import Retention, RunLog, decode_manifest, open_log, stage_range
+from paramserver.checkpoint import RunLog, decode_manifest, open_log, stage_range
 from paramserver.errors import StorageFailed
 from paramserver.files import FileServer, FileStore
 from paramserver.files.messages import Chunks
@@ -98,7 +98,7 @@ class CopyStore(CopyReceiver):
             log.add_copy(manifest, directory / STAGING / manifest.folder, self._advance)
         finally:
             shutil.rmtree(directory / STAGING, ignore_errors=True)
-        log.collect(Retention(KEPT_CHECKPOINTS))
+        log.collect(KEPT_CHECKPOINTS)
 
     @handles(DeleteCopy)
     async def _delete(self, request: Request[DeleteCopy]) -> Response:

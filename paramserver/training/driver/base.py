@@ -231,7 +231,6 @@ class BaseDriver(ABC):
             SlicesLost: All replicas of some slice, or of a script's state, are gone.
             TryAgain: The run was unreachable for ``recovery_timeout`` seconds, or while stopping.
             UserError: Another driver owns the run, or the cluster rejected its specification.
-            Rewound: A follow run needs another attempt, from its newest version.
             Outgrown: The run needs another attempt, with more slices.
         """
         result.approximation = self._spec.approximation

@@ -18,7 +18,6 @@ from paramserver.checkpoint import BEST_FILE
 from paramserver.config import RunSpec, TableRunSpec
 from paramserver.errors import (
     ParamserverError,
-    SlicesLost,
 )
 from paramserver.scheduler import (
     RunDocument,
@@ -32,7 +31,6 @@ from paramserver.training.blobs.server import BlobServer
 from paramserver.training.context import PeerContext, ask_scheduler
 from paramserver.training.driver.base import BaseDriver, StateListener
 from paramserver.training.driver.best_model import set_best_aside
-from paramserver.training.driver.follower import FileFollower, Rewound
 from paramserver.training.driver.ownership import (
     can_adopt,
 )
@@ -48,7 +46,7 @@ log = logging.getLogger(__name__)
 class Driver(BaseDriver):
     """Drives one attempt of a run whose weights are in a table; see `BaseDriver` for the arguments.
 
-    It also serves the task's blobs, runs its solver, feeds a follow run, and merges the test report.
+    It also serves the task's blobs, runs its solver, and merges the test report.
     Because the shards hold the run's state, it can continue an attempt whose driver has died.
     """
 
@@ -67,7 +65,6 @@ class Driver(BaseDriver):
         super().__init__(plan, spec, peer, output, listener, poll_peers)
         self._solver: RunSolver | None = None
         self._solving: asyncio.Task[None] | None = None
-        self._follower: FileFollower | None = None
         self._has_adopted = False
         self._warned_idle = False
         self._growth = HostGrowth()
@@ -110,32 +107,17 @@ class Driver(BaseDriver):
         saver = TableSaver(self.plan, self._spec, self._peer, self.output, self._solver)
         self._saver = saver
         try:
-            if self._spec.follows:
-                self._follower = FileFollower(
-                    self.plan, self._spec, self._peer, self.output, saver, self._fetch_test_payloads
-                )
             async with asyncio.TaskGroup() as group:
                 serving = group.create_task(self._serve_blobs())
-                feeding = group.create_task(self._follower.run()) if self._follower else None
                 state = await self._follow(result, saver, group)
                 serving.cancel()
-                if self._follower is not None and feeding is not None:
-                    async with self._follower.committing:
-                        feeding.cancel()
                 if self._solving is not None:
                     await self._finish_solver(self._solving, result)
             if self._solver is not None:
                 result.objective, result.loss, reason = self._solver.outcome
                 result.stopped_because = result.stopped_because or reason
-            if self._follower is not None and self._follower.newest is not None:
-                await saver.export_version(result)
-            else:
-                await self._add_test_report(result)
-                await self._finish(result, state, saver)
-        except BaseExceptionGroup as errors:
-            if self._follower is not None and errors.subgroup((Rewound, SlicesLost)):
-                await self._follower.settle()
-            raise
+            await self._add_test_report(result)
+            await self._finish(result, state, saver)
         finally:
             self._saver = None
             saver.close()
@@ -143,8 +125,6 @@ class Driver(BaseDriver):
     async def _observe(self, result: Result, state: RunDocument, group: asyncio.TaskGroup) -> None:
         if self._solver is not None and self._solving is None:
             self._solving = group.create_task(self._detect_lost_slices(self._solver.run))
-        if self._follower is not None:
-            await self._follower.observe(state)
         await super()._observe(result, state, group)
         saver = self._saver
         assert isinstance(saver, TableSaver)
@@ -161,7 +141,7 @@ class Driver(BaseDriver):
         peer = self._peer
         spec = self._spec
         blobs = self.plan.task.blobs()
-        if blobs or spec.follows:
+        if blobs:
             server = BlobServer(spec, blobs, peer.blob_pool, lambda: peer.runs.address(spec.name))
             await server.run(peer.files)
 
@@ -178,15 +158,11 @@ class Driver(BaseDriver):
         if result.test_loss is None or not result.steps or result.status == "failed":
             return
         try:
-            payloads = await self._fetch_test_payloads(self._spec.test_examples)
+            spans = evaluation_ranges(Span(0, self._spec.test_examples))
+            payloads = [await self._fetch_test_payload(span.start) for span in spans]
             result.metrics |= self.plan.task.test_report(payloads)
         except (ParamserverError, ArithmeticError) as error:
             log.warning("could not compute detailed test metrics: %s", error)
-
-    async def _fetch_test_payloads(self, examples: int) -> list[bytes]:
-        """Download the workers' statistics of the last test pass, which had this many examples."""
-        spans = evaluation_ranges(Span(0, examples))
-        return [await self._fetch_test_payload(span.start) for span in spans]
 
     async def _fetch_test_payload(self, start: int) -> bytes:
         """Download a worker's statistics for the range of test examples that begins at ``start``."""

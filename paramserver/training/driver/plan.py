@@ -16,14 +16,12 @@ from paramserver.base import Floats
 from paramserver.checkpoint import (
     Checkpoint,
     MappedRows,
-    Retention,
     RunLog,
     has_checkpoints,
     run_location,
 )
 from paramserver.config import ScriptRunSpec, TableRunSpec, TableSpec
 from paramserver.errors import BadCheckpoint
-from paramserver.training.feed import Feed
 from paramserver.training.task import BaseTask, MemberTask, S_co, Task
 
 if TYPE_CHECKING:
@@ -128,11 +126,6 @@ class BasePlan(ABC, Generic[S_co]):
     adapts_interval: bool = False
     tenure: int = 0
     site: DriverSite | None = None
-
-    @property
-    def retention(self) -> Retention:
-        """The checkpoints to retain."""
-        return Retention(self.keep_checkpoints)
 
     @property
     @abstractmethod
@@ -245,9 +238,6 @@ class Plan(BasePlan[TableRunSpec], Generic[T]):
         state: If ``weights`` is given, the state that the run takes over from an earlier run.
         restores_best: True if the run's result depends on the file of its best model.
         model_info: Returns the content of each checkpoint's `MODEL_INFO_FILE`, if the task needs one.
-        keep_versions: Number of newest versions to retain.
-        keep_days: Number of earlier days whose last version is retained.
-        feed: The files that a follow run learns after its first fit.
     """
 
     task: T
@@ -256,19 +246,11 @@ class Plan(BasePlan[TableRunSpec], Generic[T]):
     state: OptimizerState | None = None
     restores_best: bool = False
     model_info: Callable[[], bytes] | None = None
-    keep_versions: int = 30
-    keep_days: int = 7
-    feed: Feed | None = None
-
-    @property
-    def retention(self) -> Retention:
-        """The checkpoints and versions to retain."""
-        return Retention(self.keep_checkpoints, self.keep_versions, self.keep_days)
 
     @property
     def renews_restarts(self) -> bool:
-        """True for a follow run, because it never ends; see `BasePlan.renews_restarts`."""
-        return self.feed is not None
+        """False, because the limit applies to the whole run."""
+        return False
 
     def restarted(self, resume: Resume | None) -> Self:
         """Return the plan of the next attempt, in which a checkpoint replaces the initial weights."""

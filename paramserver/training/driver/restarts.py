@@ -9,7 +9,6 @@ from typing import TypeVar
 from paramserver.base import echo, pluralize
 from paramserver.errors import BadCheckpoint, SlicesLost, WorkersOutOfMemory
 from paramserver.training.driver.base import BaseDriver
-from paramserver.training.driver.follower import Rewound
 from paramserver.training.driver.spreading import Outgrown
 from paramserver.training.result import Result
 
@@ -29,7 +28,6 @@ async def drive(
         on_driver: Called with the driver of each attempt before it starts.
         restarts: Maximum number of additional attempts. A script needs one whenever its only worker
             dies, so only its attempts since the last one that has committed a checkpoint count.
-            The same holds for a follow run, which never ends. Its rollbacks are not restarts.
             An attempt that ends with `WorkersOutOfMemory` never counts.
 
     Returns:
@@ -49,7 +47,7 @@ async def drive(
         newest = log.newest if log else None
         try:
             return await driver.run(result)
-        except (Rewound, Outgrown):
+        except Outgrown:
             driver = driver.next_attempt(
                 await loop.run_in_executor(None, driver.plan.latest_resume)
             )

@@ -106,7 +106,7 @@ class ScriptSaver(RunSaver):
                 await self._blocking(self._plan.upload)
 
         self._committed = self._committed or await self._checkpointer.save(
-            run_log, opaque_files, upload, keep=self._plan.retention, script_step=step
+            run_log, opaque_files, upload, keep=self._plan.keep_checkpoints, script_step=step
         )
         return self._committed
 

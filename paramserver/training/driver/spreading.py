@@ -25,14 +25,13 @@ def spread_over(spec: TableRunSpec, hosts: int, *, has_trained: bool) -> TableRu
     microbatch, which is as many as can compute. A solver communicates little, and keeps its slices.
     Asynchronous workers on several hosts need at least one slice for each fragment of the model.
 
-    A run that ``has_trained`` gets other slices only in BSP, where all slices are at the same step. A
-    follow run keeps them too, because it can return to its older versions.
+    A run that ``has_trained`` gets other slices only in BSP, where all slices are at the same step.
     """
     table = spec.table
     is_bsp = table.consistency == "bsp"
     if table.rows or table.min_slice_bytes or spec.uses_solver:
         return spec
-    if has_trained and (spec.follows or not is_bsp):
+    if has_trained and not is_bsp:
         return spec
     rounds_by_slice = table.optimizer.clip_norm is not None or table.compression is not None
     if is_bsp and rounds_by_slice and not spec.elastic_microbatches:

@@ -7,7 +7,6 @@ import contextlib
 import itertools
 import json
 import logging
-import math
 import tempfile
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -26,12 +25,10 @@ from paramserver.checkpoint import (
     Checkpoint,
     ModelExport,
     RunLog,
-    Version,
 )
 from paramserver.client import PulledTable, TableClient
 from paramserver.config import TableRunSpec
 from paramserver.errors import (
-    BadCheckpoint,
     Moved,
     NotReady,
     ParamserverError,
@@ -78,7 +75,6 @@ class TableSaver(RunSaver):
         self._pins_best = False  # True while a checkpoint waits for its snapshot
         self._pins = itertools.count()
         self._saving: asyncio.Task[None] | None = None
-        self._uploaded_at = -math.inf
 
     async def unblock(self, directive: Directive) -> None:
         """Do what training waits for: load a checkpoint or a warm start, or save the best model."""
@@ -122,28 +118,14 @@ class TableSaver(RunSaver):
 
         self._saving = group.create_task(save())
 
-    async def save_version(self, version: Version) -> Checkpoint:
-        """Try once to save a follow run's current state as a new version.
-
-        Call this while the run waits for its next file. The errors are those of `Checkpointer.save`.
-        """
-        if self._saving is not None and not self._saving.done():  # a checkpoint of the first fit
-            await asyncio.wait({self._saving})
-        return await self._save(self._log, final=True, version=version)
-
-    async def _save(
-        self, run_log: RunLog, *, final: bool, version: Version | None = None
-    ) -> Checkpoint:
+    async def _save(self, run_log: RunLog, *, final: bool) -> Checkpoint:
         """Try once to write a checkpoint. A ``final`` one is written even if the loss has exploded."""
 
         async def before_commit(checkpoint: Checkpoint) -> None:
             if not final:
                 await self._check_divergence(checkpoint)
-            # Versions may be milliseconds apart, and each upload sends the whole log of events.
-            is_recent = self._loop.time() - self._uploaded_at < self._plan.checkpoint_interval
-            if run_log is self._log and self._plan.upload and not (version and is_recent):
+            if run_log is self._log and self._plan.upload:
                 await self._blocking(self._plan.upload)
-                self._uploaded_at = self._loop.time()
 
         with contextlib.ExitStack() as stack:
             stack.callback(self._unpin_best)
@@ -156,9 +138,12 @@ class TableSaver(RunSaver):
                 self._pins_best = False
                 return await self._blocking(self._write_opaque_files, stack, best)
 
-            keep = self._plan.retention
             return await self._checkpointer.save(
-                run_log, opaque_files, before_commit, keep=keep, training=not final, version=version
+                run_log,
+                opaque_files,
+                before_commit,
+                keep=self._plan.keep_checkpoints,
+                training=not final,
             )
 
     async def _pin_best(self) -> None:
@@ -185,16 +170,6 @@ class TableSaver(RunSaver):
         except (OSError, NotReady) as error:
             raise StorageFailed(f"cannot write a checkpoint in {self._output}: {error}") from error
         return sorted(directory.iterdir())
-
-    def delete_leftovers(self) -> None:
-        """Delete the temporary folders left by drivers that died while saving a version.
-
-        Blocks.
-        """
-        for folder in self._output.glob(".checkpoint-????????"):
-            with contextlib.suppress(OSError):
-                (folder / MODEL_INFO_FILE).unlink(missing_ok=True)
-                folder.rmdir()
 
     async def _check_divergence(self, checkpoint: Checkpoint) -> None:
         task = self._plan.task
@@ -314,21 +289,6 @@ class TableSaver(RunSaver):
                 weights = await self._blocking(export.weights)
             await self._write_model(MODEL_FILE, export, weights, {})
         result.model_file = str(self._output / MODEL_FILE)
-
-    async def export_version(self, result: Result) -> None:
-        """Write a follow run's model file from its newest intact version, and update ``result``.
-
-        The shards' weights are not used, because they may have learned only part of a file.
-        """
-        resume = await self._blocking(self._plan.latest_resume)
-        assert resume is not None
-        try:
-            await self._export(result, resume.checkpoint, final=False)
-        except BadCheckpoint:
-            resume = await self._blocking(resume.verified)
-            await self._export(result, resume.checkpoint, final=False)
-        if resume.checkpoint.version is not None:
-            result.describe_version(resume.checkpoint)
 
     async def save_fallback(self, result: Result) -> str | None:
         """Give a run that has diverged its best model, or else that of its last checkpoint."""

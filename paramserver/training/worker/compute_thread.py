@@ -18,7 +18,6 @@ from paramserver.client import TableClient
 from paramserver.config import MAX_WEIGHT, Rows, TableRunSpec
 from paramserver.errors import UserError
 from paramserver.scheduler import Split, evaluation_ranges
-from paramserver.training.feed import FollowCompute
 from paramserver.training.task import (
     FULL_BATCH,
     CheckedCompute,
@@ -126,29 +125,12 @@ class ComputeThread:
         # A solver goes on after a microbatch that is not finite, so it needs each one by itself.
         if isinstance(compute, SummingCompute) and spec.mode == "gradient" and not spec.uses_solver:
             self.max_subtree = compute.max_subtree
-        self.data: str | None = None
-        """The `Window.data` that `use_data` was last asked for."""
-        self._has_data = True
         self._has_reader = False
         self._ahead: tuple[SparseExamples, asyncio.Future[RowCall]] | None = None
 
     def run(self, function: Callable[..., T], *arguments: object) -> Awaitable[T]:
         """Run blocking numerical work on the compute thread."""
         return asyncio.get_running_loop().run_in_executor(self._executor, function, *arguments)
-
-    def has_data(self, data: str | None) -> bool:
-        """Return True if no call of `use_data` is needed to train on ``data``; see `Window.data`."""
-        return data is None or (data == self.data and self._has_data)
-
-    async def use_data(self, data: str | None) -> None:
-        """Switch the `Compute` of a follow run to a file, unless it has that file already."""
-        if not self.has_data(data):
-            self.drop_ahead()
-            # the call may fail, or be cancelled
-            self.data = data
-            self._has_data = False
-            await self.run(cast(FollowCompute, self.compute).use_data, data)
-            self._has_data = True
 
     async def pull_rows(self, examples: SparseExamples) -> RowCall | None:
         """Pull the rows that examples are known to need, for `train` or `evaluate`.

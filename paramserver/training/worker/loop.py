@@ -17,7 +17,6 @@ from paramserver.base import (
 )
 from paramserver.config import TableRunSpec
 from paramserver.errors import (
-    BlobUnavailable,
     Evicted,
     NonFinite,
     ParamserverError,
@@ -93,7 +92,6 @@ class RunWorker:
         table.use_compression(self._thread.codec_runner)
         self._leaving = False
         self._eval_pass = 0
-        self._missed_data: str | None = ""
 
     @property
     def scheduler_unreachable(self) -> bool:
@@ -153,13 +151,6 @@ class RunWorker:
                 # The error may come from a shard; only the scheduler knows the reason.
                 raise await self._send_final_report() or error from None
             except ParamserverError as error:
-                # A follow run may have finished a file while this worker lagged behind. The file is
-                # really missing only if the scheduler assigns it again.
-                may_lag = self.spec.follows and self._thread.data != self._missed_data
-                if isinstance(error, BlobUnavailable) and may_lag:
-                    self._missed_data = self._thread.data
-                    self._prefetcher.invalidate()
-                    continue
                 self.reporter.pending.record_fatal_error(error)
                 await self._send_final_report()
                 raise
@@ -226,7 +217,6 @@ class RunWorker:
 
     async def _evaluate(self, work: Evaluate) -> None:
         """Evaluate a range: in BSP with the weights of the given step, otherwise with the latest."""
-        await self._thread.use_data(work.data)
         if work.step is not None:
             if not await self._prefetcher.pull_committed(work.step):
                 return

@@ -191,15 +191,6 @@ def test_sparse_table_computes_what_pytorch_does() -> None:
 
 
 @pytest.mark.long
-def test_live_model_writes_increments_and_is_restored() -> None:
-    result = bench("live", "--quick", "--json", "--device=numpy")
-    rows = {row["case"]: row for row in parse_rows(result)}
-    assert 1 < rows["10M/increment"]["ratio"] < 2
-    assert {"10M/commit-to-answer", "memory/trainer", "memory/service"} <= rows.keys()
-    assert "restore" in result.stderr
-
-
-@pytest.mark.long
 def test_large_sparse_table_is_restored_and_moves_only_touched_rows() -> None:
     result = bench("billion", "--quick", "--json", "--device=numpy")
     rows = {row["case"]: row for row in parse_rows(result)}

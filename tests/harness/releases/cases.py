@@ -31,7 +31,7 @@ CASES = {
     "dense": Case(runs.write_run, runs.read_model, runs.resume_run),
     "asp": Case(runs.write_run, runs.read_model, partial(runs.resume_run, is_deterministic=False)),
     "solver": Case(runs.write_run, runs.read_model, runs.resume_run),
-    "follow": Case(runs.write_follow_run, runs.read_model, runs.resume_follow_run),
+    "sparse": Case(runs.write_sparse_run, runs.read_model, runs.resume_sparse_run),
     "script": Case(runs.write_script_run, resume=runs.resume_script_run),
     "torch": Case(runs.write_script_run, resume=runs.resume_script_run),
     "search": Case(runs.write_search, resume=runs.resume_search),

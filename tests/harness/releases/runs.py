@@ -16,8 +16,7 @@ import numpy as np
 from safetensors.numpy import load_file
 
 import paramserver
-from paramserver.checkpoint import VersionReader, load_latest, open_log
-from paramserver.training.driver.rollback import request_rollback
+from paramserver.checkpoint import Checkpoint, newest_manifest, open_log
 from tests.harness.numpy_scripts import regression
 from tests.harness.process import Running, run
 from tests.harness.releases import Results
@@ -54,6 +53,11 @@ model.layers = [
 ]
 """,
 }
+SPARSE_RECIPE = """\
+data = { path = "data.csv", label = "label", sparse = true, test = 0.0, validation = 0.0 }
+model.layers = [{ type = "sparse_linear" }]
+train = { batch_size = 1, microbatches = 1, row_slices = 2 }
+"""
 TORCH_SCRIPT = '''"""Trains with an optimizer and a schedule that have state."""
 
 import sys
@@ -75,20 +79,6 @@ for _ in run.epochs(int(sys.argv[-1])):
         optimizer.step()
         schedule.step()
 '''
-_FOLLOW = (
-    "train",
-    "events",
-    "--label=label",
-    "--follow",
-    "--output=out",
-    "--resume=auto",
-    "--peers=1",
-    "--set=follow.settle=0",
-    "--set=data.sparse=true",
-    "--set=train.row_slices=2",
-    "--epochs=1",
-    "--json",
-)
 
 
 def command(home: Path, *arguments: str) -> str:
@@ -138,18 +128,14 @@ def write_inputs(home: Path, name: str) -> None:
     (home / "rows.json").write_text(json.dumps(rows[:4]))
 
 
-def predict(home: Path, **version: int) -> list[list[float]]:
+def predict(home: Path) -> list[list[float]]:
     rows = json.loads((home / "rows.json").read_text())
-    return paramserver.load(home / "out", **version).predict(rows).tolist()
+    return paramserver.load(home / "out").predict(rows).tolist()
 
 
 def read_model(home: Path) -> Results:
-    """Predict with a case's model file, and with each version in its checkpoints."""
-    results = {"model": predict(home)}
-    for version, _, state in VersionReader(home / "out").list():
-        results[f"version {version.number}"] = predict(home, version=version.number)
-        results[f"record {version.number}"] = f"{state} {version.file} {version.restored_from}"
-    return results
+    """Predict with a case's model file."""
+    return {"model": predict(home)}
 
 
 def write_run(home: Path) -> None:
@@ -173,35 +159,41 @@ def resume_run(home: Path, *, is_deterministic: bool = True) -> Results:
     return counts | {"resumed": predict(home)} if is_deterministic else counts
 
 
-def _follow_until(home: Path, number: int) -> None:
-    reader = VersionReader(home / "out")
-    with Running("paramserver", *_FOLLOW, cwd=home, **NUMPY) as running:
-        running.wait_until(lambda: any(one.version.number >= number for one in reader.list()))
-        running.signal(signal.SIGTERM)
-        assert running.finish()[1]["version"] == number
+def _last_increment(home: Path) -> Checkpoint:
+    """Return the newest checkpoint of a case that inherits files from an earlier one."""
+    log = open_log(home / "out")
+    manifests = map(log.read, log.listing().checkpoints)
+    return Checkpoint.of(log, next(manifest for manifest in manifests if manifest.chain))
 
 
-def write_follow_run(home: Path) -> None:
-    """Leave a sparse run with increments, a quarantined file, one rollback done and one pending."""
-    (home / "events").mkdir()
-    for day in range(1, 7):
-        users = [i % 60 for i in range(180)] if day == 1 else [day, 100 + day] * 4
-        _write_csv(
-            home / f"events/day-{day}.csv", [{"user_id": user, "label": user % 2} for user in users]
-        )
-    (home / "events/day-3.csv").write_text("other,columns\n1,2\n")
-    (home / "rows.json").write_text(
-        json.dumps([{"user_id": user} for user in (1, 2, 104, 105, 106)])
+def write_sparse_run(home: Path) -> None:
+    """Leave a stopped sparse run, one of whose checkpoints is incremental."""
+    (home / "recipe.toml").write_text(SPARSE_RECIPE)
+    _write_csv(home / "data.csv", [{"user_id": i % 60, "label": i % 2} for i in range(300)])
+    (home / "rows.json").write_text(json.dumps([{"user_id": user} for user in (1, 2, 104)]))
+
+    def has_increment() -> bool:
+        manifest = newest_manifest(home / "out")
+        return manifest is not None and bool(manifest.chain)
+
+    options = (
+        "--epochs=10000",
+        "--peers=1",
+        "--output=out",
+        "--set=checkpoint.every=0.5",
+        "--json",
     )
-    _follow_until(home, 5)
-    assert load_latest(home / "out").manifest.chain
-    command(home, "runs", "rollback", "out", "--to=4", "--exclude=events/day-6.csv")
-    request_rollback(open_log(home / "out").directory, 3, ["day-5.csv"])
-    _write_csv(home / "events/day-7.csv", [{"user_id": user, "label": 1} for user in (2, 104) * 4])
+    with Running("paramserver", "train", "recipe.toml", *options, cwd=home, **NUMPY) as running:
+        running.wait_until(has_increment)
+        running.signal(signal.SIGTERM)
+        running.finish()
+    _last_increment(home)  # raises if the run has deleted it meanwhile
 
 
-def resume_follow_run(home: Path) -> Results:
-    _follow_until(home, 8)
+def resume_sparse_run(home: Path) -> Results:
+    start = _last_increment(home)
+    epochs = start.run["epochs_done"] + 1
+    command(home, "train", f"--resume={start.directory}", "--data=data.csv", f"--epochs={epochs}")
     return {"resumed": predict(home)}
 
 

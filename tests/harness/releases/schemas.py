@@ -17,7 +17,6 @@ from pydantic import BaseModel
 from typing_extensions import is_typeddict
 
 from nodes.builtin.data.blocks.manifest import DatasetManifest
-from nodes.builtin.data.following import file_log
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
 from nodes.builtin.models import file as model_file
 from nodes.builtin.recipe.config import Recipe
@@ -35,7 +34,6 @@ from paramserver.remote.detached import stored
 from paramserver.rpc.wire import registry
 from paramserver.rpc.wire.frames import FRAME_VERSION, OLDEST_CLIENT_PROTOCOL, PROTOCOL
 from paramserver.training import Result, SolverOutcome
-from paramserver.training.driver import rollback
 from tests.harness.messages import message_classes
 from tests.harness.releases.lists import ANY_DEFAULT, Entries, Sections
 
@@ -49,14 +47,6 @@ STORED: dict[str, dict[str, type]] = {
         "solver": SolverOutcome,
         "result": Result,
     },
-    file_log.FORMAT.tag: {
-        "file": file_log.FileRecord,
-        "failure": file_log.FailureRecord,
-        "rollback": file_log.RollbackRecord,
-        "verdict": file_log.VerdictRecord,
-        "review": file_log.ReviewRecord,
-    },
-    rollback.FORMAT.tag: {"request": rollback._Request, "answer": rollback._Answer},
     journal.FORMAT.tag: {"settings": records.Settings, "trial": records.Trial},
     stored.FORMAT.tag: {
         "state": stored.RunState,

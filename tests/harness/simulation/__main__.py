@@ -69,9 +69,6 @@ def simulate(
     lost_state: Annotated[
         bool, typer.Option("--lost-state", help="Restart the coordinator; add a second cluster.")
     ] = False,
-    follow: Annotated[
-        bool, typer.Option("--follow", help="Simulate a run that follows files, with rollbacks.")
-    ] = False,
     library: Annotated[
         bool, typer.Option("--library", help="Simulate clients that publish and pull versions.")
     ] = False,
@@ -111,7 +108,6 @@ def simulate(
         faulty_disk=faulty_disk,
         scripts=scripts,
         lost_state=lost_state,
-        follow=follow,
         library=library,
         takeover=takeover,
     ):

@@ -44,7 +44,6 @@ from paramserver.training.task import (
 from paramserver.training.worker.overlap import Overlap
 from tests.harness.simulation import rows
 from tests.harness.simulation.blobs import BlobCache
-from tests.harness.simulation.file_arithmetic import FileArithmetic
 from tests.harness.simulation.loop import SimulatedLoop, WouldBlock
 
 INITIAL_WEIGHT = 64.0
@@ -367,8 +366,6 @@ class ArithmeticBackend:
         """Return the run's exact arithmetic."""
         report("loading data")
         assert isinstance(blobs, BlobClient)
-        if spec.follows:
-            return FileArithmetic(spec), "numbers"
         kind = RowArithmetic if spec.table.rows else Arithmetic
         compute = kind(spec, BlobCache(spec, blobs))
         compute.max_subtree = self.max_subtree

@@ -37,7 +37,6 @@ class Saved:
         version: The steps of its run, or the updates of its table.
         files: The content that its writers gave each of its files, by key, inherited ones too.
         rows: The key and the row store of each of its files of rows, in the order of their loading.
-        number: Its number, if it is a version.
         acknowledged: True once its writer has been told that it is committed.
         deleted: True once the product has deleted one of its files.
         noticeable_since: The number of the disk operation from which on a collector can know that it
@@ -49,7 +48,6 @@ class Saved:
     version: int
     files: dict[str, bytes]
     rows: list[tuple[str, int]]
-    number: int | None
     acknowledged: bool = False
     deleted: bool = False
     noticeable_since: float = float("inf")
@@ -140,8 +138,7 @@ class Oracle:
                 for number, file in enumerate(stored[2][1:], 1)
             ]
             files |= {name: self._written[name] for name, _ in rows} | {key: content}
-            number = document["version"] and document["version"]["number"]
-            self._add(Saved(key, document["folder"], version, files, rows, number))
+            self._add(Saved(key, document["folder"], version, files, rows))
 
     def _add(self, new: Saved) -> None:
         for key in new.files.keys() & self._resized_at.keys() - {new.manifest}:
@@ -153,8 +150,6 @@ class Oracle:
     def on_acknowledged(self, folder: str) -> Saved:
         """Record that a commit has succeeded, and return its checkpoint."""
         one = next(one for one in self.saved if one.folder == folder)
-        if one.number and any(one.number <= (other.number or 0) for other in self.acknowledged):
-            self.report(f"the number of {folder} has been used before")
         one.acknowledged = True
         for key, content in one.files.items():
             if self.files.get(key) != content and key not in self._harmed:

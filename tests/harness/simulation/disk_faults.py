@@ -33,10 +33,8 @@ import numpy as np
 
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.checkpoint.log import CheckpointLog, LogPosition
-from paramserver.checkpoint.manifest import Manifest, Version
-from paramserver.checkpoint.retention import Retention
-from paramserver.checkpoint.runs.checkpointer import Checkpointer
-from paramserver.checkpoint.runs.saved import MODEL_FILE, Checkpoint
+from paramserver.checkpoint.manifest import Manifest
+from paramserver.checkpoint.runs.saved import MODEL_FILE
 from paramserver.checkpoint.storage.directory import MARKER, Subdirectory, marker
 from paramserver.checkpoint.tables.catalog import roll_back
 from paramserver.client.table import TableClient
@@ -110,10 +108,7 @@ class DiskFault(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DiskScenario:
-    """One of `SUBJECTS`, its number of shards, its run unless it is a table, and a series of faults.
-
-    With ``versions``, each checkpoint of the run is committed as a version.
-    """
+    """One of `SUBJECTS`, its number of shards, its run unless it is a table, and a series of faults."""
 
     subject: str
     shards: int
@@ -121,7 +116,6 @@ class DiskScenario:
     faults: tuple[DiskFault, ...]
     limits: tuple[tuple[str, int], ...] = LIMITS
     hosts: str = ""
-    versions: bool = False
 
     @classmethod
     def generate(cls, seed: int, *, rows: bool = False) -> DiskScenario:
@@ -158,19 +152,12 @@ class DiskScenario:
             faults += [draw(25)] * (rng.random() < 0.5)  # these hit the restore
         shards = rng.choice((1, 1, 2))
         hosts = draw_hosts(rng, SHARDS) * (subject != "table")
-        return cls(
-            subject,
-            shards,
-            spec,
-            tuple(faults),
-            hosts=hosts,
-            versions=subject != "table" and rng.random() < 0.4,
-        )
+        return cls(subject, shards, spec, tuple(faults), hosts=hosts)
 
     def __str__(self) -> str:
         table = self.spec.table
         details = f" ({table.consistency}{', rows' * bool(table.rows)})" * (self.subject != "table")
-        details += f", hosts {self.hosts}" * bool(self.hosts) + ", versions" * self.versions
+        details += f", hosts {self.hosts}" * bool(self.hosts)
         return f"{self.subject}{details}, {self.shards} shards: {'; '.join(map(str, self.faults))}"
 
 
@@ -538,11 +525,6 @@ class _Run(_Subject):
     def observed(self) -> Iterator[None]:
         """Also check where each attempt starts."""
         run = Driver.run
-        save = Checkpointer.save
-
-        async def save_version(*arguments: Any, **options: Any) -> Checkpoint:
-            options |= {"version": Version(), "keep": Retention(2, versions=3)}
-            return await save(*arguments, **options)
 
         async def observe(driver: Driver, result: Result) -> Result:
             if driver.plan.resume is None and self.oracle.acknowledged:
@@ -550,13 +532,7 @@ class _Run(_Subject):
             return await run(driver, result)
 
         self.cluster.fabric.request_hooks.append(self._check_restore)
-        with (
-            super().observed(),
-            mock.patch.object(Driver, "run", observe),
-            mock.patch.object(
-                Checkpointer, "save", save_version if self.scenario.versions else save
-            ),
-        ):
+        with super().observed(), mock.patch.object(Driver, "run", observe):
             yield
 
     def kill(self, kind: str) -> None:

@@ -6,7 +6,7 @@ A mutation is a TOML file in ``tests/mutations``. Its ``bug`` describes the defe
 run has sparse tables; with ``slow-network = true``, compressed gradients; with
 ``deltas = true``, asynchronous deltas. With ``faulty-disk = true``, they damage checkpoints. With
 ``scripts = true``, the workers execute a script.
-With ``lost-state = true``, the coordinator restarts. With ``follow = true``, the run follows files.
+With ``lost-state = true``, the coordinator restarts.
 With ``library = true``, clients publish and pull versions. With ``takeover = true``, a run over SSH
 loses its hosts.
 
@@ -47,7 +47,6 @@ KINDS = (
     "faulty-disk",
     "scripts",
     "lost-state",
-    "follow",
     "library",
     "takeover",
 )

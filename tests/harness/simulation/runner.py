@@ -37,7 +37,6 @@ from tests.harness.simulation.durability import (
     run_durable_scenario,
 )
 from tests.harness.simulation.faults import TERMINATE, inject
-from tests.harness.simulation.follow import FollowScenario, run_follow_scenario
 from tests.harness.simulation.invariants import InvariantChecker, MapPollChecker, check_final_state
 from tests.harness.simulation.loop import START_TIME, InvariantViolation, Process, SimulatedLoop
 from tests.harness.simulation.lost_state import LostStateScenario, run_lost_state_scenario
@@ -112,7 +111,6 @@ def simulate(
     faulty_disk: bool = False,
     scripts: bool = False,
     lost_state: bool = False,
-    follow: bool = False,
     library: bool = False,
     takeover: bool = False,
 ) -> SeedResult:
@@ -121,10 +119,10 @@ def simulate(
     With ``rows``, the run always has sparse tables, or the table is sparse. With ``storage``, the
     shards have one. With ``slow_network``, the run has compressed gradients. With ``faulty_disk``,
     a table or a run has its checkpoints on a disk that fails. With ``scripts``, the workers execute a
-    script. With ``lost_state``, the coordinator restarts under a library's table. With ``follow``, the
-    run's data arrives file by file. With ``library``, clients publish and pull versions, or with
-    ``rows`` they set, delete and scan rows. With ``takeover``, daemons keep a run on its hosts.
-    With ``deltas``, the run's workers push deltas in SSP or ASP.
+    script. With ``lost_state``, the coordinator restarts under a library's table. With ``library``,
+    clients publish and pull versions, or with ``rows`` they set, delete and scan rows. With
+    ``takeover``, daemons keep a run on its hosts. With ``deltas``, the run's workers push deltas in SSP
+    or ASP.
     """
     if seed % GC_INTERVAL == 0:
         gc.collect()
@@ -140,8 +138,6 @@ def simulate(
         if library
         else LostStateScenario.generate(seed)
         if lost_state
-        else FollowScenario.generate(seed, rows=rows)
-        if follow
         else ScriptScenario.generate(seed)
         if scripts
         else DiskScenario.generate(seed, rows=rows)
@@ -164,7 +160,6 @@ def simulate_scenario(
     | DetachedScenario
     | TakeoverScenario
     | ScriptScenario
-    | FollowScenario
     | LostStateScenario,
     seed: int,
     *,
@@ -224,8 +219,6 @@ def simulate_scenario(
                 if isinstance(scenario, VersionedScenario)
                 else run_lost_state_scenario(scenario, loop, trace, events)
                 if isinstance(scenario, LostStateScenario)
-                else run_follow_scenario(scenario, loop, trace, Path(directory), events)
-                if isinstance(scenario, FollowScenario)
                 else run_disk_scenario(scenario, loop, trace, Path(directory), events)
                 if isinstance(scenario, DiskScenario)
                 else run_script_scenario(scenario, loop, trace, Path(directory), events)

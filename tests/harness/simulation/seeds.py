@@ -25,7 +25,6 @@ def run_seeds(
     faulty_disk: bool = False,
     scripts: bool = False,
     lost_state: bool = False,
-    follow: bool = False,
     library: bool = False,
     takeover: bool = False,
 ) -> Iterator[SeedResult]:
@@ -41,7 +40,6 @@ def run_seeds(
         faulty_disk=faulty_disk,
         scripts=scripts,
         lost_state=lost_state,
-        follow=follow,
         library=library,
         takeover=takeover,
     )

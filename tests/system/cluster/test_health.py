@@ -7,11 +7,8 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from nodes.builtin.inference.serving.follower import Follower
-from nodes.builtin.inference.serving.service import PredictionService
 from paramserver.cluster.messages import PROBLEM_KINDS, Problem
 from paramserver.monitor.status.metrics import scrape
 from paramserver.peer.peer import Peer
@@ -72,10 +69,9 @@ async def test_probes_list_the_run_and_alerts_select_exported_series(
         await training.stop()
     for probe in probes:
         assert re.search(rf"\nrun {training.name}: active, no checkpoint for \d+ s\n", probe)
-    Follower(tmp_path, service := PredictionService(None), None)
     samples = [
         sample
-        for text in (*scrapes, durable_metrics, generate_latest(service.registry).decode())
+        for text in (*scrapes, durable_metrics)
         for family in text_string_to_metric_families(text)
         for sample in family.samples
     ]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shlex
@@ -10,11 +9,7 @@ import shutil
 import subprocess
 import sys
 import textwrap
-import urllib.error
-import urllib.request
-from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -77,6 +72,7 @@ def start_python(python: str, code: str, cwd: Path) -> subprocess.Popen[str]:
                 "concepts/consistency",
                 "how-to/checkpoints",
                 "how-to/data",
+                "how-to/new-data",
             )
         ),
     ],
@@ -241,45 +237,3 @@ def test_systemd_unit_is_valid(tmp_path: Path) -> None:
             check=False,
         )
         assert (done.returncode, done.stderr) == (0, "")
-
-
-@also_with_the_wheel
-def test_live_model_tutorial(tmp_path: Path, python: str) -> None:
-    page = "docs/tutorials/live-model.md"
-    mkdir, train, serve, good_days, bad_day, versions, rollback = code_blocks(page, "sh")
-    env = environment(**activated(python))
-    start = partial(Running, cwd=tmp_path, python=python, **activated(python))
-
-    def shell(commands: str) -> None:
-        subprocess.run(["bash", "-ec", commands], cwd=tmp_path, env=env, timeout=60, check=True)
-
-    def check_answer(url: str, example: str) -> None:
-        """Wait until the service has the version of a `curl` example, and compare their answers."""
-        command, output = example.splitlines()
-        row = shlex.split(command)[3].encode()
-        expected = json.loads(output)
-
-        def ask() -> Any:
-            try:
-                with urllib.request.urlopen(url, row, timeout=30) as response:
-                    return json.load(response)
-            except urllib.error.HTTPError as error:
-                error.close()
-                return {"version": None}
-
-        training.wait_until(lambda: ask()["version"] == expected["version"])
-        assert ask()["probabilities"] == pytest.approx(expected["probabilities"], abs=1e-3)
-
-    shell(mkdir)
-    with (
-        start(*shlex.split(train), PARAMSERVER_DEVICE__SELECT="numpy") as training,
-        start(*shlex.split(serve), "--listen=127.0.0.1:0") as service,
-    ):
-        service.wait_until(lambda: "/predict" in service.stderr)
-        (url,) = re.findall(r"http://\S+/predict", service.stderr)
-        steps = good_days, bad_day, versions + rollback
-        for commands, example in zip(steps, code_blocks(page, "console"), strict=True):
-            shell(commands)
-            check_answer(url, example)
-        training.process.terminate()
-        training.process.wait(60)

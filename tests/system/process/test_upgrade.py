@@ -28,7 +28,7 @@ from tests.harness.releases.runs import NUMPY, write_inputs
 
 PACKAGES = ("paramserver", "nodes", "kernels")
 # tests/unit/test_releases.py reads the files of the other cases too.
-IN_CI = ("dense", "follow", "script", "tables")
+IN_CI = ("dense", "sparse", "script", "tables")
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -151,35 +151,6 @@ async def test_page_passes_its_token_on(tab: Tab) -> None:
         await server.close()
 
 
-async def test_follow_run(tab: Tab) -> None:
-    metrics = [{"loss": 0.6, "roc_auc": 0.7}, {"loss": 0.5, "roc_auc": 0.8}, {"loss": 1.25}]
-    scores = [
-        {"version": version, "file": f"day-{version}.csv", "examples": 1000, "metrics": score}
-        for version, score in enumerate(metrics, 1201)
-    ]
-    scores.insert(2, scores[1] | {"file": "bad.csv", "held": True})
-    follow = {"version": 1203, "files": 1202, "file": None, "error": None, "scores": scores}
-    follow |= {"quarantined": 1, "last_quarantined": XSS_PAYLOAD}
-    tab.document["run"] |= {
-        "phase": "wait",
-        "total_examples": 0,
-        "total_epochs": 0,
-        "follow": follow,
-    }
-    await tab.open()
-    await tab.expect_text("#run-note", "Waiting for a new file.")
-    await tab.expect_text("#run-quarantined", f"Last quarantined: {XSS_PAYLOAD}")
-    await expect(tab.page.locator("#run-progress")).to_be_hidden()
-    assert (await tab.numbers())["Version"][0] == "1,203"
-    assert (await tab.rows("files"))[0] == ["day-1203.csv", "1,203", "1,000", "1.25", "–"]
-    chart = tab.page.locator("#chart-roc_auc svg")
-    await expect(chart).to_have_attribute("aria-label", re.compile("by version.*0.700 to 0.800"))
-    await expect(chart).to_contain_text("1,202")
-    await expect(chart.locator("circle.held")).to_have_count(1)
-    assert (await tab.rows("files"))[1][:2] == ["bad.csv", "held back"]
-    assert tab.errors == []
-
-
 async def test_a_regression_shows_its_error_in_the_unit_of_the_label(tab: Tab) -> None:
     tab.document["run"] |= {"target_scale": 5.0, "test_metrics": {"loss": 0.25}}
     await tab.open()

@@ -12,25 +12,20 @@ class BlockFiles(Mapping[str, Path]):
     """Maps the content hash of the manifest and of each block to its file.
 
     A lookup verifies the file, and repairs it if it is damaged.
-
-    Attributes:
-        stores: The datasets. A follow run replaces them while other threads look up files.
     """
 
-    def __init__(self, *stores: BlockStore) -> None:
-        self.stores = stores
+    def __init__(self, store: BlockStore) -> None:
+        self._store = store
 
     def __getitem__(self, digest: str) -> Path:
-        for store in self.stores:
-            if digest in store:
-                store.read(digest)
-                return store.path(digest)
-        raise KeyError(digest)
+        if digest not in self._store:
+            raise KeyError(digest)
+        self._store.read(digest)
+        return self._store.path(digest)
 
     def __iter__(self) -> Iterator[str]:
-        manifests = [store.digest for store in self.stores]
-        blocks = [block.hash for store in self.stores for block in store.manifest.blocks]
-        return iter(dict.fromkeys(manifests + blocks))
+        blocks = [block.hash for block in self._store.manifest.blocks]
+        return iter(dict.fromkeys([self._store.digest, *blocks]))
 
     def __len__(self) -> int:
         return sum(1 for _ in self)

@@ -154,11 +154,6 @@ class BlockStore:
             self._open.clear()
         self._entry.release()
 
-    def discard(self) -> None:
-        """Close the store, and delete its files unless another store or process still uses them."""
-        self.close()
-        self._cache.discard(self.digest)
-
     def _prefetch(self) -> None:
         while True:
             with self._lock:

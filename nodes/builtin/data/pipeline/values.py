@@ -190,10 +190,6 @@ class CellError(DataError):
         self.rows = rows
 
 
-class UnknownClass(CellError):
-    """Labels are not among the classes of a model."""
-
-
 class UnusableImages(CellError):
     """Images of one column cannot be decoded.
 
@@ -235,13 +231,11 @@ class ValueCounts:
         counts: The number of affected rows, for each column and each kind of event, such as an imputed
             value.
         examples: The first affected value, with the same keys as ``counts``.
-        quiet: The reader of the rows does not print the `lines`, because its caller reports them.
     """
 
     strict: bool = True
     counts: dict[Event, dict[str, int]] = field(default_factory=dict)
     examples: dict[tuple[Event, str], str] = field(default_factory=dict)
-    quiet: bool = False
 
     def count(self, event: Event, column: str, rows: int, example: str | None = None) -> None:
         """Record that ``event`` happened in ``rows`` rows of a column."""

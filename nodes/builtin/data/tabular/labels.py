@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 from nodes.builtin.data.encoded import Labels, Mask, fits_float32
 from nodes.builtin.data.label_encoding import LabelEncoder, fit_label_encoder, label_key
 from nodes.builtin.data.pipeline.inputs import Input
-from nodes.builtin.data.pipeline.values import CellError, UnknownClass, ValueCounts
+from nodes.builtin.data.pipeline.values import CellError, ValueCounts
 from nodes.builtin.data.readers.tabular.cells import (
     is_missing_token,
     missing_tokens,
@@ -165,7 +165,7 @@ def class_indices(name: str, column: pa.Array, encoder: LabelEncoder) -> Labels:
     For a column of lists, the result has an index for each item of each list.
 
     Raises:
-        UnknownClass: Labels are not among the classes.
+        CellError: Labels are not among the classes.
     """
     items = _items(column).fill_null("")
     encoded = pc.dictionary_encode(items)
@@ -174,7 +174,7 @@ def class_indices(name: str, column: pa.Array, encoder: LabelEncoder) -> Labels:
     labels: npt.NDArray[np.int32] = codes[encoded.indices.to_numpy()]
     unknown = np.flatnonzero(labels < 0)
     if len(unknown):
-        raise UnknownClass(
+        raise CellError(
             name,
             np.unique(_item_rows(column)[unknown]),
             f"has the label {items[unknown[0]].as_py()!r:.60}, which is not one of the "
@@ -183,20 +183,13 @@ def class_indices(name: str, column: pa.Array, encoder: LabelEncoder) -> Labels:
     return labels
 
 
-def usual_range(values: Labels, earlier: Doubles | None) -> Doubles:
+def usual_range(values: Labels) -> Doubles:
     """Return the range [2, targets] by which to judge the regression targets [rows, targets] of a file.
 
-    It covers their middle 90 %, so only a few rows can be absurd. If many have moved, the change may be
-    real, and it is for a follow run's guard to judge the whole file.
-
-    It also covers the range of ``earlier`` data. Without that, it grows to cover every value that is
-    not absurd, again and again. A long tail such as 10, 80, 500, 4000 thus stays whole, and only what
-    lies beyond a wide gap is left out.
+    It starts as their middle 90 %, so only a few rows can be absurd. It then grows to cover every value
+    that is not absurd, again and again. A long tail such as 10, 80, 500, 4000 thus stays whole, and
+    only what lies beyond a wide gap is left out.
     """
-    low = np.quantile(values, 0.05, axis=0, method="higher")
-    high = np.quantile(values, 0.95, axis=0, method="lower")
-    if earlier is not None:
-        return np.array([np.minimum(low, earlier[0]), np.maximum(high, earlier[1])])
     # Among ten rows or fewer, these are the extremes, so that none is absurd.
     usual: Doubles = np.quantile(values, [0.05, 0.95], axis=0, method="nearest")
     while True:

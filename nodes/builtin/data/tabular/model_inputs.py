@@ -147,8 +147,6 @@ def read_as_trained(
             count = target.outputs
             if count != schema.outputs:
                 raise DataError(f"{data.name}: has {count} of the model's {schema.outputs} targets")
-            if options.label_range is not None:
-                target = target.rejecting_absurd(data, options.config, options.label_range)
         reader = ChunkReader(data, names, inputs, target, options.config, counts=options.counts)
         yield ModelInputs(data.rows, chunks(reader), kept=data.kept())
 

@@ -21,7 +21,6 @@ from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.values import (
     CellError,
     Ragged,
-    UnknownClass,
     UnusableImages,
     ValueCounts,
 )
@@ -98,9 +97,7 @@ class Target:
         counts = [labels.count_targets(data, name) for name in names]
         return Target(names, task, None, len(names) if several else counts[0])
 
-    def rejecting_absurd(
-        self, data: ParsedRows, config: DataConfig, earlier: Doubles | None = None
-    ) -> Target:
+    def rejecting_absurd(self, data: ParsedRows, config: DataConfig) -> Target:
         """Return a copy for which the absurd regression targets of ``data`` are invalid.
 
         The `labels.usual_range` is fixed here, so that no verdict depends on how rows are chunked.
@@ -110,7 +107,7 @@ class Target:
         sample = [reader.labels(chunk)[1][::step].copy() for chunk in reader.chunks()]
         if not any(map(len, sample)):
             return self
-        return replace(self, usual_range=labels.usual_range(np.concatenate(sample), earlier))
+        return replace(self, usual_range=labels.usual_range(np.concatenate(sample)))
 
     def read_weights(self, batch: pa.RecordBatch) -> Floats | None:
         """Return a batch's sample weights, if it has any; raise `CellError` for invalid ones."""
@@ -208,7 +205,6 @@ class ChunkReader:
         self._bad_files: list[tuple[str, str]] = []
         self._bad_count = 0
         self._reasons: Counter[str] = Counter()
-        self._bad_reasons: Counter[str] = Counter()  # those that only `data.on_error` tolerates
         self._examples: dict[str, tuple[int, str]] = {}
 
     @property
@@ -280,13 +276,7 @@ class ChunkReader:
         ]
         if self.left_out == data.rows:
             raise DataError(f"{'; '.join(lines)}: no row remains")
-        if data.bad_rows is not None:
-            data.bad_rows.invalid = self._bad_count + self._bad_reasons.total()
-            for reason, _ in self._bad_reasons.most_common(1):
-                row, problem = self._examples[reason]
-                data.bad_rows.example = f"{data.locate(row)}: {problem}"
-        if not self.counts.quiet:
-            lines += [f"{data.name}: {line}" for line in self.counts.lines()]
+        lines += [f"{data.name}: {line}" for line in self.counts.lines()]
         for line in lines:
             echo(line)
 
@@ -295,9 +285,7 @@ class ChunkReader:
         if target is not None:
             chunk, weights = self._valid(chunk, target.read_weights)
             if weights is not None:
-                chunk = self._leave_out(
-                    chunk, weights == 0, "without weight", "sample weight 0", is_bad=False
-                )
+                chunk = self._leave_out(chunk, weights == 0, "without weight", "sample weight 0")
             for name in target.names:
                 mask = labels.missing_labels(chunk.batch[name], target.encoder)
                 chunk = self._require(chunk, mask, "label", name)
@@ -317,9 +305,7 @@ class ChunkReader:
                     advice = 'fill it in, or train with data.missing = "impute" or "drop"'
                     raise DataError(f"{self._locate(chunk, mask)}: {problem}: {advice}")
                 reason = "with missing values (data.missing)"
-                chunk = self._leave_out(
-                    chunk, mask, reason, problem, is_bad=self._missing != "drop"
-                )
+                chunk = self._leave_out(chunk, mask, reason, problem)
         return chunk
 
     def _require(self, chunk: Chunk, missing: Mask, what: str, name: str) -> Chunk:
@@ -328,9 +314,7 @@ class ChunkReader:
         if missing.any() and not (self._skip or self._missing == "drop"):
             error = InvalidRow(f"{self._locate(chunk, missing)}: {problem}: fill it in")
             raise error.with_advice(f", or {SKIP_ADVICE}")
-        return self._leave_out(
-            chunk, missing, f"without a {what}", problem, is_bad=self._missing != "drop"
-        )
+        return self._leave_out(chunk, missing, f"without a {what}", problem)
 
     def _valid(self, chunk: Chunk, read: Callable[[pa.RecordBatch], T]) -> tuple[Chunk, T]:
         while True:
@@ -347,23 +331,15 @@ class ChunkReader:
                     self._bad_count += len(error.rows)
                     chunk = chunk.without(mask)
                     continue
-                if isinstance(error, UnknownClass) and self._data.bad_rows is not None:
-                    self._data.bad_rows.has_unknown_class = True
                 if not self._skip:
                     raise self._cell_error(self._locate(chunk, mask), error) from None
-                chunk = self._leave_out(
-                    chunk, mask, "as invalid (data.on_error)", str(error), is_bad=True
-                )
+                chunk = self._leave_out(chunk, mask, "as invalid (data.on_error)", str(error))
             except DataError as error:
                 raise DataError(f"{self._data.name}: {error}") from None
 
-    def _leave_out(
-        self, chunk: Chunk, mask: npt.NDArray[Any], reason: str, problem: str, *, is_bad: bool
-    ) -> Chunk:
+    def _leave_out(self, chunk: Chunk, mask: npt.NDArray[Any], reason: str, problem: str) -> Chunk:
         if mask.any():
             self._reasons[reason] += int(mask.sum())
-            if is_bad:
-                self._bad_reasons[reason] = self._reasons[reason]
             self._examples.setdefault(reason, (int(chunk.positions[mask.argmax()]), problem))
         return chunk.without(mask)
 

@@ -2,7 +2,6 @@
 
 Start with `service.PredictionService`, which has the endpoints and their limits. It passes requests to
 `batching.Batcher`, which groups them, and `predictor.Predictor` computes each group in one forward
-pass. With ``--follow``, `follower.Follower` reads each new version of a run into a `live_model`.
-The status pages of a cluster are served by `paramserver.monitor` instead.
-`costs` estimates the memory of a request beforehand.
+pass. `costs` estimates the memory of a request beforehand. The status pages of a cluster are served by
+`paramserver.monitor` instead.
 """

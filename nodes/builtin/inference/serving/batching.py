@@ -7,15 +7,13 @@ import itertools
 import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.inference.serving.costs import BATCH_COST
 from nodes.builtin.inference.serving.predictor import Outcome, Predictor, RequestPart, Rows
 from nodes.errors import DataError
 from paramserver.errors import UserError
-
-T = TypeVar("T")
 
 ITERATIONS_PER_REQUEST = 3
 """The number of event loop iterations that a request needs from its socket to `Batcher.predict`."""
@@ -30,41 +28,31 @@ class Batcher:
     does not wait behind all large ones, and no large one waits forever.
 
     Args:
-        predictor: Computes the batches. The attribute of this name may be replaced at any time, and
-            may be None until the first request.
+        predictor: Computes the batches.
         on_batch: Called after each batch with its number of rows and its unusual values.
 
     Attributes:
         busy_since: The event loop time at which the current batch began; None if there is none.
     """
 
-    def __init__(
-        self, predictor: Predictor | None, on_batch: Callable[[int, ValueCounts], None]
-    ) -> None:
+    def __init__(self, predictor: Predictor, on_batch: Callable[[int, ValueCounts], None]) -> None:
         self.predictor = predictor
         self._on_batch = on_batch
         self._thread = ThreadPoolExecutor(1, "predict")
         self._queue: dict[asyncio.Future[Outcome], RequestPart] = {}
         self._arrived = asyncio.Event()
-        self._same_version = asyncio.Lock()
         self.busy_since: float | None = None
 
     async def predict(self, rows: Rows, emit: Callable[[list[dict[str, Any]]], None]) -> None:
-        """Compute a request with one version of the model, and ``emit`` each part's predictions.
+        """Compute a request, and ``emit`` each part's predictions.
 
         Other requests are answered between the parts. Canceling the call saves the remaining work.
 
         Raises:
             DataError: The request is invalid or too large.
         """
-        assert self.predictor is not None
-        first = next(self.predictor.split(rows))
-        if len(first.rows) == len(rows):
-            emit(await self._submit(first))
-            return
-        async with self._same_version:
-            for part in self.predictor.split(rows):
-                emit(await self._submit(part))
+        for part in self.predictor.split(rows):
+            emit(await self._submit(part))
 
     async def _submit(self, part: RequestPart) -> list[dict[str, Any]]:
         future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
@@ -81,14 +69,6 @@ class Batcher:
             )
         return outcome
 
-    async def between_batches(self, call: Callable[[], T]) -> T:
-        """Run ``call`` on the prediction thread between two batches, and return its result.
-
-        Use it to change the model without affecting a request that is being computed.
-        """
-        async with self._same_version:
-            return await asyncio.get_running_loop().run_in_executor(self._thread, call)
-
     async def run(self) -> None:
         """Compute batches until canceled. An unexpected error fails only its batch's futures."""
         with self._thread:
@@ -99,7 +79,6 @@ class Batcher:
                 self.busy_since = None
 
     async def _compute_batch(self, cheapest_first: bool) -> None:
-        assert self.predictor is not None
         batch = self._next_batch(self.predictor.batch_rows, cheapest_first)
         if not batch:
             return

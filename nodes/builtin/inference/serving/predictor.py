@@ -108,8 +108,6 @@ class Predictor:
         """Return what a request's rows must contain, and what the predictions mean."""
         schema = self._trained.schema
         description: dict[str, Any] = {"task": schema.task, "max_rows": self.max_rows}
-        if self._trained.version is not None:
-            description["version"] = self._trained.version
         if self._pipeline is not None:
             description["columns"] = {one.name: one.kind for one in self._pipeline.inputs}
         else:
@@ -248,13 +246,6 @@ class Predictor:
         return [{name: _field(row, name) for name in self._plain_types} for row in rows]
 
     def _format(self, results: Predictions) -> list[dict[str, Any]]:
-        predictions = self._name_outputs(results)
-        if self._trained.version is not None:
-            for prediction in predictions:
-                prediction["version"] = self._trained.version
-        return predictions
-
-    def _name_outputs(self, results: Predictions) -> list[dict[str, Any]]:
         rows = results.tolist()
         classes = self._classes
         if targets := self._trained.schema.target_names:

@@ -81,19 +81,15 @@ class PredictionService:
     """Serves ``POST /predict`` and ``GET /model``, ``/livez``, ``/readyz`` and ``/metrics``.
 
     Args:
-        predictor: Computes the predictions. With None, the service is ready once `batcher` has one.
-
-    Attributes:
-        batcher: Runs the predictor.
-        registry: The metrics.
+        predictor: Computes the predictions.
     """
 
-    def __init__(self, predictor: Predictor | None) -> None:
+    def __init__(self, predictor: Predictor) -> None:
         self._pending_bytes = 0
         self._sizes = list(SIZE_CLASSES)
         self._turns = [asyncio.Semaphore(count) for count in SIZE_CLASSES.values()]
         self._check_host = True
-        self.registry = registry = CollectorRegistry()
+        self._registry = registry = CollectorRegistry()
         ProcessCollector(registry=registry)
         options: dict[str, Any] = {"namespace": NAMESPACE, "registry": registry}
         self._requests = Counter("requests", "Requests by HTTP status.", ["status"], **options)
@@ -107,12 +103,7 @@ class PredictionService:
             "unusual_values", "Values unlike those in training.", ["column", "reason"], **options
         )
         self._logged: set[tuple[str, str]] = set()
-        self.batcher = Batcher(predictor, self._observe)
-
-    def _require_predictor(self) -> Predictor:
-        if self.batcher.predictor is None:
-            raise _Refusal(503, "no version of the model is loaded yet: try again")
-        return self.batcher.predictor
+        self._batcher = Batcher(predictor, self._observe)
 
     def _observe(self, rows: int, counts: ValueCounts) -> None:
         """Update the metrics after a batch, and log the first unusual value of a column and reason."""
@@ -142,7 +133,7 @@ class PredictionService:
         listener = await asyncio.get_running_loop().create_server(
             server, sock=sock, backlog=server.limit
         )
-        async with in_background(self.batcher.run()):
+        async with in_background(self._batcher.run()):
             try:
                 yield join_address(*listener.sockets[0].getsockname()[:2])
             finally:
@@ -165,24 +156,22 @@ class PredictionService:
         match request.method, request.path:
             case "POST", "/predict":
                 return await self._predict(request)
-            case "GET" | "HEAD", "/readyz" if self.batcher.predictor is None:
-                return web.Response(status=503, text="not ready: no version is loaded yet\n")
             case "GET" | "HEAD", "/readyz" if self._is_stuck():
                 text = f"not ready: a batch has been computing for over {STUCK_AFTER:g} s\n"
                 return web.Response(status=503, text=text)
             case "GET" | "HEAD", "/livez" | "/readyz":
                 return web.Response(text="ok\n")
             case "GET" | "HEAD", "/" | "/model":
-                return web.json_response(self._require_predictor().describe())
+                return web.json_response(self._batcher.predictor.describe())
             case "GET" | "HEAD", "/metrics":
-                body = generate_latest(self.registry)
+                body = generate_latest(self._registry)
                 return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
             case _, "/predict":
                 raise _Refusal(405, "method not allowed: POST rows as JSON")
         raise _Refusal(404, "not found: use POST /predict, or GET /model, /readyz or /metrics")
 
     def _is_stuck(self) -> bool:
-        since = self.batcher.busy_since
+        since = self._batcher.busy_since
         return since is not None and asyncio.get_running_loop().time() - since >= STUCK_AFTER
 
     async def _predict(self, request: web.BaseRequest) -> web.Response:
@@ -205,11 +194,10 @@ class PredictionService:
         return web.json_response(text=answer)
 
     async def _answer(self, body: bytearray) -> str:
-        self._require_predictor()
         document = _parse(body)
         rows = document if isinstance(document, list) else [document]
         parts: list[str] = []
-        await self.batcher.predict(rows, lambda part: parts.append(json.dumps(part)[1:-1]))
+        await self._batcher.predict(rows, lambda part: parts.append(json.dumps(part)[1:-1]))
         return f"[{', '.join(parts)}]" if rows is document else parts[0]
 
     async def _read(self, request: web.BaseRequest) -> bytearray:

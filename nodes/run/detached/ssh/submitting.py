@@ -36,7 +36,6 @@ def choose_driver(
     settings: RunSettings,
     script: Path | None,
     *,
-    follows: bool,
     detach: bool,
 ) -> str | None:
     """Prepare the hosts, and return the driver's host, or None if the driver must stay here. Blocks.
@@ -45,7 +44,6 @@ def choose_driver(
         session: The run's session, which gets the `Survey`.
         settings: The run's settings.
         script: The file of the script that the workers run; None for a recipe.
-        follows: True if the run follows a folder on this machine.
         detach: True if the driver may not stay here.
 
     Raises:
@@ -59,7 +57,7 @@ def choose_driver(
     demand = "--detach" if detach else None
     if config.driver not in (None, LOCALHOST):
         demand = f"--driver {config.driver}"
-    reason = _reason_to_stay(settings, session.location, follows=follows)
+    reason = _reason_to_stay(settings, session.location)
     if reason is not None and demand is not None:
         raise UserError(f"{demand}: the driver must run on this machine, because {reason}")
     if reason is None:
@@ -76,14 +74,13 @@ def choose_driver(
     return None
 
 
-def _reason_to_stay(settings: RunSettings, location: Path, *, follows: bool) -> str | None:
+def _reason_to_stay(settings: RunSettings, location: Path) -> str | None:
     config = settings.launch.ssh
     cluster = settings.cluster
     reasons = {
         "--driver is localhost": config.driver == LOCALHOST,
         "--hosts names no other machine": set(config.hosts) == {LOCALHOST},
         "launch.ssh.tunnel is set": config.tunnel,
-        "it reads the followed folder": follows,
         "it needs your credentials for the output's URL": isinstance(location, ObjectUrl),
         "other workers may join it here": not is_loopback(cluster.host),
     }

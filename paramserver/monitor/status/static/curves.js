@@ -51,10 +51,10 @@ function caption(figure, title, curves, format) {
   trim(element, curves.length + 1);
 }
 
-// Draws curves, each {name, points: [{x, y}], latest, label}; `axis` is the unit of x, and the name
-// selects the color. The points of "held" are not joined. The y axis extends at least down to `floor` and up to `ceiling`.
-export function draw(figure, { title, curves, format, tick, axis = "epoch", floor = Infinity, ceiling = -Infinity }) {
-  const lines = curves.map((curve) => ({ ...curve, segments: curve.name === "held" ? curve.points.flatMap((point) => segments([point])) : segments(curve.points) }));
+// Draws curves, each {name, points: [{x, y}], latest, label}, whose name
+// selects the color. The y axis extends at least down to `floor` and up to `ceiling`.
+export function draw(figure, { title, curves, format, tick, floor = Infinity, ceiling = -Infinity }) {
+  const lines = curves.map((curve) => ({ ...curve, segments: segments(curve.points) }));
   const all = lines.flatMap((line) => line.segments.flat());
   caption(figure, title, curves, format);
   if (all.length === 0) {
@@ -79,11 +79,10 @@ export function draw(figure, { title, curves, format, tick, axis = "epoch", floo
     parts.push(svgElement("line", { class: "grid", x1: LEFT, x2: WIDTH - RIGHT, y1: toY(y), y2: toY(y) }));
     parts.push(svgElement("text", { x: LEFT - 7, y: Number(toY(y)) + 4, "text-anchor": "end" }, tick(y)));
   }
-  parts.push(svgElement("text", { x: 0, y: HEIGHT - 6, "text-anchor": "start" }, axis));
+  parts.push(svgElement("text", { x: 0, y: HEIGHT - 6, "text-anchor": "start" }, "epoch"));
   for (const x of ticks(start, end)) {
-    if (axis === "version" && (!Number.isInteger(x) || Number(toX(x)) < LEFT + 20)) continue; // its label needs the room
     const atEdge = Number(toX(x)) > WIDTH - 20;
-    parts.push(svgElement("text", { x: atEdge ? WIDTH - RIGHT : toX(x), y: HEIGHT - 6, "text-anchor": atEdge ? "end" : "middle" }, axis === "version" ? count(x) : short(x)));
+    parts.push(svgElement("text", { x: atEdge ? WIDTH - RIGHT : toX(x), y: HEIGHT - 6, "text-anchor": atEdge ? "end" : "middle" }, short(x)));
   }
   for (const line of lines) {
     for (const segment of line.segments) {
@@ -99,7 +98,7 @@ export function draw(figure, { title, curves, format, tick, axis = "epoch", floo
     return values.length > 0 ? `${line.label ?? line.name}: from ${format(values[0].y)} to ${format(values.at(-1).y)}` : "";
   });
   const svg = figure.querySelector("svg") ?? svgElement("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "img" });
-  svg.setAttribute("aria-label", `${title} by ${axis}. ${descriptions.filter(Boolean).join("; ")}.`);
+  svg.setAttribute("aria-label", `${title} by epoch. ${descriptions.filter(Boolean).join("; ")}.`);
   svg.replaceChildren(...parts);
   if (svg.parentElement !== figure) figure.append(svg);
   figure.querySelector("p")?.remove();

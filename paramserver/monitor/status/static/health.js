@@ -15,15 +15,10 @@ const KIND_LABELS = {
   shard_full: "Shard nearly full",
   under_replicated: "Under-replicated",
   peer_unreachable: "Unreachable",
-  unused_input: "Input not used",
   lone_host: "Only one host in use",
   driver_gone: "Driver gone",
   no_progress: "No progress",
   checkpoint_failed: "Checkpoint failed",
-  follow_stalled: "No new versions",
-  bad_input: "Files quarantined",
-  rewritten_input: "Learned rows rewritten",
-  anomalous_input: "Unusual files await review",
   slow_link: "Slow link",
   idle_gpu: "GPU not used",
   replay_mismatch: "Replay mismatch",
@@ -87,8 +82,6 @@ function renderRuns(status, checkpoints) {
     return spares > 0 ? `${inUse} + ${count(spares)} spare` : inUse;
   };
   const checkpoint = (run) => {
-    const { version } = map(status.run).run === run.name ? map(map(status.run).follow) : {};
-    if (isNumber(version)) return `version ${count(version)}`;
     const { age, saved } = map(checkpoints[run.name]);
     return isNumber(age) ? (saved ? `${duration(age)} ago` : `none for ${duration(age)}`) : DASH;
   };

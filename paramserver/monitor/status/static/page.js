@@ -20,7 +20,7 @@ function renderHeader(status) {
   const name = run.run === undefined ? `Cluster ${text(status.cluster)}` : text(run.run);
   write(byId("name"), name);
   write(byId("subtitle"), run.run === undefined ? via.slice(2) : `${active ? "Run" : "Last run"} on ${cluster}${via}`);
-  const progress = run.phase === undefined ? "" : run.phase === "finished" ? `${text(run.status)} · ` : run.follow ? "" : `${Math.floor(100 * progressOf(run))} % `;
+  const progress = run.phase === undefined ? "" : run.phase === "finished" ? `${text(run.status)} · ` : `${Math.floor(100 * progressOf(run))} % `;
   document.title = `${map(status.health).state === "degraded" ? "degraded · " : ""}${progress}${name}`;
 }
 

@@ -8,14 +8,12 @@ import { DASH, clientTables, clock, count, duration, entries, isNumber, list, lo
 import { renderTime } from "/static/time.js";
 
 const UNRESPONSIVE_AFTER = 3; // seconds without contact before a worker is shown as unresponsive
-const LISTED_FILES = 5;
 
 const PHASE_LABELS = {
   initialize: "starting",
   train: "training",
   validate: "validating",
   evaluate: "testing",
-  wait: "following",
   finished: "finished",
 };
 
@@ -27,7 +25,6 @@ function phaseOf(run, active) {
   }
   if (!active) return ["ended early", "muted"];
   if (run.waits_for) return ["waiting", "muted"];
-  if (run.follow && run.phase === "evaluate") return ["scoring", ""];
   return [Object.hasOwn(PHASE_LABELS, run.phase) ? PHASE_LABELS[run.phase] : text(run.phase), ""];
 }
 
@@ -42,12 +39,11 @@ export function renderRun(status) {
   const known = run.phase !== undefined;
   const named = known || Boolean(run.waits_for);
   show(byId("run-phase"), named);
-  for (const part of ["run-percent", "run-progress"]) show(byId(part), known && !run.follow);
+  for (const part of ["run-percent", "run-progress"]) show(byId(part), known);
   for (const part of ["run", "workers-section", "run-section"]) show(byId(part), known);
   show(byId("curves"), known && list(map(map(run.curves).training).examples).length > 0);
-  const error = run.error ?? map(run.follow).error;
-  show(byId("run-error"), Boolean(error));
-  write(byId("run-error"), text(error));
+  show(byId("run-error"), Boolean(run.error));
+  write(byId("run-error"), text(run.error));
   const [word, kind] = phaseOf(run, active);
   write(byId("run-phase"), word);
   byId("run-phase").dataset.kind = kind;
@@ -55,7 +51,6 @@ export function renderRun(status) {
   renderEvents(run);
   renderSpeed(run);
   renderTime(run);
-  renderFiles(map(run.follow));
   renderUncharted(run);
   if (!known) return;
 
@@ -64,8 +59,8 @@ export function renderRun(status) {
   byId("run-progress").value = fraction;
   byId("run-progress").dataset.kind = kind;
   write(byId("run-percent"), done ? "" : `${Math.floor(100 * fraction)} %`);
-  descriptionList("run-numbers", [...(run.follow ? followNumbers(run) : epochNumbers(run)), ...modeNumbers(run)]);
-  renderCharts(scoresOf(map(run.follow)).length > 0 ? scoreCharts(run.follow) : epochCharts(run));
+  descriptionList("run-numbers", [...epochNumbers(run), ...modeNumbers(run)]);
+  renderCharts(epochCharts(run));
   renderWorkers(run, status);
   renderDetails(run);
 }
@@ -85,8 +80,6 @@ function renderNote(status, run, active, known) {
     message = active ? `Its scheduler is on ${text(run.at)}. ` : `It has ended. Its scheduler was on ${text(run.at)}. `;
   } else if (!known) message = clientTables(status).length > 0 ? "" : "No run is in progress.";
   else if (run.phase === "finished") message = outcome(run);
-  else if (run.follow && !active) message = `Its driver exited at version ${count(run.follow.version)}.`;
-  else if (run.follow) message = run.follow.file ? `File ${text(run.follow.file)}` : "Waiting for a new file.";
   else if (isNumber(run.total_epochs)) {
     const total = run.total_epochs;
     const where = total > 0 ? `${count(Math.min(run.epochs + 1, total))} of ${count(total)}` : count(run.epochs + 1);
@@ -107,7 +100,7 @@ function renderNote(status, run, active, known) {
 }
 
 function outcome(run) {
-  const extent = run.follow ? `version ${count(run.follow.version)}` : `${count(run.epochs)} ${run.epochs === 1 ? "epoch" : "epochs"}`;
+  const extent = `${count(run.epochs)} ${run.epochs === 1 ? "epoch" : "epochs"}`;
   const after = `Ended after ${extent} and ${duration(run.seconds)} of training`;
   const reason = run.stopped_because ? ` (${text(run.stopped_because)})` : "";
   const where = run.output ? ` Output is in ${text(run.output)}.` : "";
@@ -154,17 +147,6 @@ function modeNumbers(run) {
     ["Consistency", text(run.consistency).toUpperCase(), waits],
     ...(isNumber(run.local_steps) ? [["Local steps", count(run.local_steps), "between two exchanges"]] : []),
     ...(isAsync ? [["Staleness", mean(staleness), "pushes since the pull, on average"]] : []),
-  ];
-}
-
-function followNumbers(run) {
-  const { version, files, quarantined, skipped_rows: skipped } = map(run.follow);
-  return [
-    ["Version", count(version), "the newest"],
-    ["Files learned", count(files), "since the first fit"],
-    ["Quarantined", count(quarantined), quarantined === 1 ? "file" : "files"],
-    ["Skipped", count(skipped), skipped === 1 ? "bad row" : "bad rows"],
-    ["Examples", count(run.examples), `in ${duration(run.seconds)} of training`],
   ];
 }
 
@@ -219,46 +201,6 @@ function renderUncharted(run) {
   table("metrics", columns, names, "No metrics.");
 }
 
-// Returns the scores of the files. A regression's begin with the errors that are in the label's unit.
-function scoresOf(follow) {
-  return list(follow.scores).map(map).map((score) => {
-    const { mae, mse, ...others } = map(score.metrics);
-    return isNumber(mse) ? { ...score, metrics: { mae, rmse: Math.sqrt(mse), ...others } } : score;
-  });
-}
-
-// Returns the names of the metrics in any of the scores. A file with one class has no ROC AUC.
-const metricsOf = (scores) => Object.keys(Object.assign({}, ...scores.map((score) => map(score.metrics)), { loss: null }));
-
-// Returns one chart per metric, with the score of each file at the version that learning it gave.
-// A held file lies between two versions.
-function scoreCharts(follow) {
-  const scores = scoresOf(follow);
-  return metricsOf(scores).map((name) => {
-    const point = (score) => ({ x: score.version + (score.held ? 0.5 : 0), y: map(score.metrics)[name] });
-    const curve = (name, label, points) => ({ name, label, points, latest: points.at(-1)?.y });
-    const curves = [curve("validation", "latest file, before learning", scores.filter((score) => !score.held).map(point))];
-    if (scores.some((score) => score.held)) curves.push(curve("held", "held back", scores.filter((score) => score.held).map(point)));
-    const { format, tick } = styleOf(name); // a fixed range would flatten the changes between files
-    return { name, title: capitalized(label(name)), axis: "version", curves, format, tick };
-  });
-}
-
-// Renders the latest files of a follow run, and the last one that it has quarantined.
-function renderFiles(follow) {
-  show(byId("run-quarantined"), follow.quarantined > 0);
-  write(byId("run-quarantined"), `Last quarantined: ${text(follow.last_quarantined)}`);
-  const scores = scoresOf(follow);
-  show(byId("files-section"), scores.length > 0);
-  const columns = [
-    ["File", (score) => text(score.file)],
-    ["Version", (score) => (score.held ? "held back" : count(score.version)), true],
-    ["Examples", (score) => count(score.examples), true],
-    ...metricsOf(scores).map((name) => [capitalized(label(name)), (score) => styleOf(name).format(map(score.metrics)[name]), true]),
-  ];
-  table("files", columns, scores.slice(-LISTED_FILES).reverse(), "No files.");
-}
-
 function renderCharts(charts) {
   charts.forEach((chart, index) => {
     const figure = child(byId("curves"), index, "figure");
@@ -311,8 +253,8 @@ function renderWorkers(run, status) {
   );
 }
 
-// Epochs, validations, versions and successful checkpoints are routine, and are shown elsewhere on the page.
-const isNotable = (event) => event.message && event.kind !== "version" && (event.kind !== "checkpoint" || event.error);
+// Epochs, validations and successful checkpoints are routine, and are shown elsewhere on the page.
+const isNotable = (event) => event.message && (event.kind !== "checkpoint" || event.error);
 
 function renderEvents(run) {
   const events = list(run.events).map(map).filter(isNotable);
@@ -323,10 +265,9 @@ function renderDetails(run) {
   const pushes = map(run.pushes);
   const saved = map(run.checkpoint);
   const repeated = run.repeated_examples > 0 ? `, ${count(run.repeated_examples)} repeated` : "";
-  const total = run.follow ? "" : ` of ${count(run.total_examples)}`;
   descriptionList("run-facts", [
     ["Steps", count(run.steps)],
-    ["Examples", `${count(run.examples)}${total}${repeated}`],
+    ["Examples", `${count(run.examples)} of ${count(run.total_examples)}${repeated}`],
     ["Batch size", `${count(run.batch_size)} examples`],
     ["Consistency", text(run.consistency).toUpperCase()],
     ["Pushes", `${count(pushes.applied)}, ${count(pushes.duplicate)} duplicate, ${count(pushes.rejected)} rejected`],

@@ -8,7 +8,6 @@ Start reading at `paramserver.scheduler.machine.table.handlers.dispatch`.
     deltas          plans the work of SSP and ASP workers that push deltas
     suspects        decides who is at fault for a delta that is far too large
     controls        an operator's changes: batch size, learning rate, disabled workers
-    follow          the files and versions of a follow run
     review          adapts the microbatches to unequal workers, and says why a run is slow
     saved           what a checkpoint stores
 """

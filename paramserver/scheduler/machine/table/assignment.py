@@ -167,14 +167,14 @@ def _next_task(run: TableRun, worker: Worker, now: float) -> Work | None:
         return run.ranges.task_for(worker, run.stride, count, run.statistics, stopping=stopping)
     if run.finished:
         return Finished(run.status, run.error)
-    if run.phase in (Phase.SOLVE, Phase.WAIT):
+    if run.phase is Phase.SOLVE:
         return None
     # A new spare must be able to retry the task that it still has, which no other worker would get.
     is_finishing = workers.is_spare(worker) and worker.straggling is None and _has_task(run, worker)
     if not workers.is_eligible(worker) and not is_finishing:
         return None
     if run.phase is not Phase.INITIALIZE:
-        return run.evaluations.task_for(worker, run.final_step, run.ranges, run.step.data)
+        return run.evaluations.task_for(worker, run.final_step, run.ranges)
     # One worker initializes the weights, unless the driver restores them.
     if run.spec.resumed or run.initializer not in (None, worker.id):
         return None
@@ -198,7 +198,7 @@ def _next_bsp_task(run: TableRun, worker: Worker, now: float) -> Work | None:
     postpone_calibration(worker, now)  # in case this one fails
     # Not the window's own first step, which may be the short one at the end of an epoch.
     window = run.step.assignments[-1].window
-    window = window._replace(start=0, stop=min(window.stride, run.step.examples))
+    window = window._replace(start=0, stop=min(window.stride, run.spec.examples))
     return Calibrate(window, is_spare)
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from paramserver.base import PeerId, stable_name
+from paramserver.base import PeerId
 from paramserver.config import Phase
-from paramserver.errors import Diverged, Rejected, ShardFull
+from paramserver.errors import ShardFull
 from paramserver.scheduler.machine.events import (
     EvalStatsReceived,
     Event,
@@ -25,7 +25,7 @@ from paramserver.scheduler.machine.handlers import (
 )
 from paramserver.scheduler.machine.instructions import Answer, QueryResult, SnapshotDue
 from paramserver.scheduler.machine.stragglers import record_stragglers
-from paramserver.scheduler.machine.table import assignment, controls, deltas, follow, suspects
+from paramserver.scheduler.machine.table import assignment, controls, deltas, suspects
 from paramserver.scheduler.machine.table.review import review_speed
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
@@ -34,10 +34,8 @@ from paramserver.scheduler.messages import (
     AwaitStep,
     BestModelSaved,
     EvalStatsChunk,
-    FeedStatus,
     FetchEvalStats,
     Report,
-    RequestCheckpoint,
     RequestPull,
     ResumeRun,
     SetBatchSize,
@@ -45,7 +43,6 @@ from paramserver.scheduler.messages import (
     SetWorkerEnabled,
     SnapshotAt,
     SolverStepDone,
-    StartFilePass,
     StepLoss,
     StepProgress,
     TakeSnapshot,
@@ -93,15 +90,6 @@ def dispatch(run: TableRun, event: Event, now: float) -> Answer | None:
         case ResumeRun():
             if run.phase is Phase.INITIALIZE:
                 run.restore(event.state, event.updates, now)
-        case StartFilePass():
-            follow.start_file_pass(run, event, now)
-        case FeedStatus():
-            follow.record_status(run, event, now)
-        case RequestCheckpoint() if run.follow is not None:
-            raise Rejected(
-                f"run {run.spec.name} commits a checkpoint after each file, and no others: "
-                "`paramserver runs versions` lists them"
-            )
         case SetBatchSize():
             controls.set_batch_size(run, event.batch_size, now)
         case SetLearningRate():
@@ -278,17 +266,9 @@ def _quarantine_convicted(run: TableRun, now: float) -> None:
 
 
 def _quarantine(run: TableRun, worker: Worker, reason: str, now: float) -> None:
-    """Evict a worker whose result was not finite or an outlier, and fail the run if it has diverged.
-
-    A follow run outlives a bad file, and needs its workers afterwards. It therefore bans a worker only
-    for a second such result that no other worker has confirmed.
-    """
-    is_repeated = any(name == stable_name(worker.id.name) for *_, name, _ in run.workers.non_finite)
+    """Evict a worker whose result was not finite or an outlier, and fail the run if it has diverged."""
     error = run.workers.record_non_finite(worker, reason, run.statistics, now)
-    if run.follow is not None and error is not None:
-        run.fail(Diverged(f"training on it diverged: {worker.id.name}: {reason}"), now)
-        return
-    run.evict(worker.id, f"quarantined: {reason}", now, ban=run.follow is None or is_repeated)
+    run.evict(worker.id, f"quarantined: {reason}", now, ban=True)
     if error is not None:
         run.fail_diverged(error, now)
 

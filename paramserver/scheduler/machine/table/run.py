@@ -24,16 +24,14 @@ from paramserver.scheduler.machine.instructions import SnapshotDue
 from paramserver.scheduler.machine.run import BaseRun, Details
 from paramserver.scheduler.machine.saved import SavedSums, convert
 from paramserver.scheduler.machine.table.saved import (
-    SavedFollow,
     SavedPushTotals,
     SavedQueue,
     SavedTableProgress,
     SavedValidations,
 )
-from paramserver.scheduler.messages import BestWeights, DataFile, SnapshotAt
+from paramserver.scheduler.messages import BestWeights, SnapshotAt
 from paramserver.scheduler.run_document import EvictionCause
 from paramserver.scheduler.state.early_stopping import EarlyStopping, ValidationHistory, divergence
-from paramserver.scheduler.state.follow import FollowState
 from paramserver.scheduler.state.records import MetricSums, Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
 from paramserver.scheduler.state.statistics import PushTotals, TableStatistics
@@ -55,7 +53,6 @@ class TableRun(BaseRun):
         solver_ended: Whether the solver has converged or used up its passes.
         snapshot_step: BSP step at whose start `snapshot` is to be taken.
         switch_step: The first BSP step that was assigned after the workers in use last changed.
-        follow: The state of a follow run after its first fit.
     """
 
     spec: Spec[TableRunSpec]
@@ -71,7 +68,6 @@ class TableRun(BaseRun):
     solver_ended: bool = False
     snapshot_step: int | None = None
     switch_step: int = 0
-    follow: FollowState | None = None
 
     def __init__(self, spec: TableRunSpec, now: float) -> None:
         statistics = TableStatistics(spec=spec, last_step_at=now)
@@ -98,10 +94,8 @@ class TableRun(BaseRun):
 
     @property
     def waits_for_driver(self) -> bool:
-        """True if the driver must fetch the result, name the next file, or save the best model."""
-        return (
-            self.phase in (Phase.WAIT, Phase.FINISHED) or self.evaluations.pending_best is not None
-        )
+        """True if the driver must fetch the result, or save the best model."""
+        return self.phase is Phase.FINISHED or self.evaluations.pending_best is not None
 
     @property
     def unfenced(self) -> Collection[PeerId]:
@@ -188,7 +182,6 @@ class TableRun(BaseRun):
             pushes=self.statistics,
             staleness_bound=self.spec.staleness if self.spec.table.consistency == "ssp" else None,
             local_steps=None if self.spec.mode == "gradient" else self.local_steps,
-            follow=self.follow.dump(self.step.file) if self.follow is not None else None,
             save_best=save_best,
         )
 
@@ -265,7 +258,6 @@ class TableRun(BaseRun):
     def close_steps(self, now: float, count: int = 1) -> None:
         """Record the oldest `count` unfinished BSP steps as done; the shards have committed them."""
         epochs = self.statistics.epochs_done
-        file = self.step.file
         self.step.close(self.statistics, self.journal, now, count)
         self.early_stopping.check_time_limit(self.statistics.seconds(now))
         self.revision += 1
@@ -278,10 +270,6 @@ class TableRun(BaseRun):
         if self.spec.uses_solver:
             self.phase = Phase.SOLVE
             self.reschedule()
-        elif self.follow is not None and file is not None and self.step.file is None:
-            self.follow.files += 1
-            self.follow.examples = file.examples
-            self._wait_for_file(now)
         else:
             self._after_update(self.statistics.epochs_done > epochs, now)
 
@@ -371,7 +359,7 @@ class TableRun(BaseRun):
     def _continue_training(self, now: float) -> None:
         """Enter the training phase, or end training if the run is complete or stopping."""
         self.phase = Phase.TRAIN
-        complete = self._is_complete and not self.spec.uses_solver and self.follow is None
+        complete = self._is_complete and not self.spec.uses_solver
         if complete or self.solver_ended or self.stopped_because is not None:
             self._end_training(now)
         elif self.in_bsp:
@@ -406,35 +394,7 @@ class TableRun(BaseRun):
             self.journal.record_phase(Phase.EVALUATE, "evaluating on the test data", now)
             self._evaluate("test", now)
         else:
-            self._complete(now)
-
-    def _complete(self, now: float) -> None:
-        """Finish a run after its training and its test. A follow run waits for new files instead."""
-        if not self.spec.follows:
             self.finish("done", now)
-            return
-        self.follow = FollowState()
-        self.early_stopping = EarlyStopping(self.spec)
-        self._wait_for_file(now)
-
-    # The files of a follow run
-
-    def _wait_for_file(self, now: float) -> None:
-        """Hold the run and its training clock, so that the driver can commit a version."""
-        self.phase = Phase.WAIT
-        self.statistics.ended = now
-        self.reschedule()
-
-    def start_file(self, file: DataFile, now: float, *, trains: bool) -> None:
-        """Begin a pass over a follow run's file, which trains on it or evaluates the weights on it."""
-        self.step.file = file
-        if not trains:
-            self._evaluate("test", now)
-            return
-        assert self.statistics.ended is not None
-        self.statistics.exclude_time(self.statistics.ended, now)
-        self.statistics.ended = None
-        self._continue_training(now)
 
     # Evaluation
 
@@ -443,8 +403,6 @@ class TableRun(BaseRun):
         validating = split == "validation"
         self.phase = Phase.VALIDATE if validating else Phase.EVALUATE
         examples = self.spec.validation_examples if validating else self.spec.test_examples
-        if self.step.file is not None:
-            examples = self.step.file.examples
         # The driver fetches the statistics of a test by range, so those ranges stay apart.
         merged = self._examples_at_once(examples) if validating else 0
         self.evaluations.start(split, examples, merged, now)
@@ -469,14 +427,12 @@ class TableRun(BaseRun):
         self.revision += 1
         evaluation = self.evaluations.current
         assert evaluation is not None
-        if evaluation.remaining or (self.finished and self.spec.follows):
+        if evaluation.remaining:
             return
         total = evaluation.total()
         self.journal.warn_of_omissions(total, now)
         epochs = self.statistics.epochs_done
-        if not math.isfinite(total.loss) and self.follow is not None:
-            self.fail(Diverged(f"the model's loss on it is {total.loss}"), now)
-        elif not math.isfinite(total.loss):
+        if not math.isfinite(total.loss):
             what = f"the {evaluation.split} loss after epoch {epochs} is {total.loss}"
             pretraining = 0 < epochs <= self.spec.pretraining_epochs
             rate = learning_rate_key(self.spec, pretraining=pretraining)
@@ -488,16 +444,9 @@ class TableRun(BaseRun):
             self._record_test(total, now)
 
     def _record_test(self, total: MetricSums, now: float) -> None:
-        """Record the metrics of the test data, or of the file that a follow run has scored."""
+        """Record the metrics of the test data, and finish the run."""
         self.statistics.test = total
-        if self.stop_reason is not None:
-            self.finish("stopped", now)
-        elif self.follow is not None:
-            self.step.file = None
-            self.phase = Phase.WAIT
-            self.reschedule()
-        else:
-            self._complete(now)
+        self.finish("done" if self.stop_reason is None else "stopped", now)
 
     def _record_validation(self, pass_id: int, total: MetricSums, now: float) -> None:
         """Record a validation; if it is the best so far, wait for the driver to save the model."""
@@ -546,9 +495,6 @@ class TableRun(BaseRun):
         if self.stop_reason is not None:
             return
         super().stop(reason, now)
-        # An unfinished file is learned again from its start, so its steps are not worth waiting for.
-        if self.follow is not None:
-            self.finish("stopped", now)
         self._end_if_drained(now)
 
     # Checkpoints
@@ -580,7 +526,6 @@ class TableRun(BaseRun):
             queue=convert(self.ranges.checkpoint_queue(self.workers.active.values()), SavedQueue),
             early_stopping=convert(history, SavedValidations),
             solver_ended=self.solver_ended,
-            follow=convert(self.follow, SavedFollow) if self.follow is not None else None,
         ).to_dict()
 
     def restore(self, state: Mapping[str, object], updates: int, now: float) -> None:
@@ -627,10 +572,7 @@ class TableRun(BaseRun):
         stopping.check_time_limit(statistics.seconds(now))
         unvalidated = saved.epochs_done > stopping.validated_epochs
         is_due = (unvalidated and self._should_validate) or self._should_validate_start
-        self.follow = convert(saved.follow, FollowState) if saved.follow is not None else None
-        if self.follow is not None:
-            self._wait_for_file(now)
-        elif is_due and not self.spec.uses_solver:
+        if is_due and not self.spec.uses_solver:
             self._evaluate("validation", now)
         else:
             self._continue_training(now)

@@ -18,8 +18,6 @@ from paramserver.errors import BadCheckpoint
 from paramserver.scheduler.dispatch.ranges import EpochQueue
 from paramserver.scheduler.machine.progress import Examples, SavedProgress
 from paramserver.scheduler.machine.saved import SavedSums, convert
-from paramserver.scheduler.run_document import FileScore
-from paramserver.scheduler.state.follow import MAX_SCORES
 from paramserver.scheduler.state.records import BoundedValidation
 
 
@@ -53,21 +51,6 @@ class SavedValidations:
     since_best: Count
 
 
-@dataclass(frozen=True, kw_only=True)
-class SavedFollow:
-    """The stored form of `FollowState`."""
-
-    files: Count
-    examples: Count
-    version: Count | None
-    scores: Annotated[list[FileScore], Field(max_length=MAX_SCORES)]
-    quarantined: Count
-    last_quarantined: str | None
-    error: str | None
-    warnings: dict[str, str]
-    skipped_rows: Count
-
-
 @dataclass(kw_only=True)
 class SavedPushTotals:
     """The stored form of `PushTotals`."""
@@ -99,7 +82,6 @@ class SavedTableProgress(SavedProgress, SavedPushTotals):
         queue: Examples that remain to be trained (SSP, ASP).
         early_stopping: Best and latest validation.
         solver_ended: Whether the solver has converged or used up its passes.
-        follow: The state of a follow run after its first fit.
     """
 
     consistency: Consistency
@@ -114,7 +96,6 @@ class SavedTableProgress(SavedProgress, SavedPushTotals):
     queue: SavedQueue
     early_stopping: SavedValidations
     solver_ended: bool
-    follow: SavedFollow | None
 
     @model_validator(mode="after")
     def _check(self) -> Self:

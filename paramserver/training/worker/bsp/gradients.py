@@ -119,13 +119,6 @@ class StepGradients:
         await self._compute_microbatch(window, info, out)
         self._free_buffers.append(out)
 
-    async def use_data(self, window: Window) -> None:
-        """In a follow run, switch the training data to the file that ``window`` belongs to."""
-        self.drop_ahead()
-        self._meter.start_microbatch(0, 0, self._now())  # as in `_release_buffers`
-        await self._thread.use_data(window.data)
-        self._meter.end_microbatch(self._now(), typical=False)
-
     # One microbatch
 
     def _info(self, window: Window, step: int, leaf: Leaf) -> MicrobatchInfo:
@@ -202,8 +195,6 @@ class StepGradients:
         return overlap.staging(self._step, summands, rank, overlapped.staged)
 
     def _is_typical(self, window: Window, info: MicrobatchInfo) -> bool:
-        if window.data is not None:  # a small file has only one step
-            return info.examples == min(window.stride, window.stop)
         return info.examples == min(window.stride, self._spec.examples)
 
     async def _compute_microbatch(

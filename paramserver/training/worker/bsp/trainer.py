@@ -105,7 +105,6 @@ class BspTrainer(Trainer):
 
     async def calibrate(self, work: Calibrate) -> None:
         """Measure this worker's speed on a microbatch whose result is discarded."""
-        await self.thread.use_data(work.window.data)
         self._meter.reset()
         if not work.is_spare:
             self._record_updates(work.window.step)
@@ -164,9 +163,6 @@ class BspTrainer(Trainer):
 
     async def _work_on(self, share: Share) -> StepEvent:
         """Take a burst of steps, or pull the current step's weights, or compute and push that step."""
-        if not self.thread.has_data(share.window.data):
-            await self._gradients.use_data(share.window)
-            return StepEvent.READY  # meanwhile, the plan may have moved on to yet another file
         step = self._machine.step
         overlapped = None
         try:

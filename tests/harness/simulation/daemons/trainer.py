@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 
 from paramserver.base import content_hash
-from paramserver.checkpoint import MODEL_FILE, Manifest, Retention
+from paramserver.checkpoint import MODEL_FILE, Manifest
 from paramserver.checkpoint.messages import SliceFile, StoredSlice
 from paramserver.checkpoint.runs.saved import folder_name
 from paramserver.config import TableSpec
@@ -109,4 +109,4 @@ class Trainer:
         log.checkpoints.directory.write([*manifest.sizes][-1], content)
         log.commit(position, manifest)
         self._saved = step
-        log.collect(Retention(2, 0, 0))
+        log.collect(2)

@@ -13,7 +13,6 @@ import pytest
 
 from paramserver.config import SshConfig
 from paramserver.remote import find_packages
-from tests.harness import follow_files
 from tests.harness.managers.contract import (
     COMMON,
     CSV,
@@ -189,19 +188,6 @@ def test_table_on_fresh_hosts_equals_a_local_run_and_a_second_launch_sends_nothi
     assert "host2: sending pip" in first.stderr
     assert not re.search("sending|installing", second.stderr)
     assert checksum(tmp_path / "first") == checksum(tmp_path / "second") == local_checksum(CSV)
-
-
-@pytest.mark.long  # system/process/test_follow.py sends files to a worker with its own cache
-def test_followed_files_reach_a_host(tmp_path: Path) -> None:
-    for day in range(3):
-        follow_files.deliver(tmp_path / "events", f"{day}.csv", follow_files.clicks(day))
-    with open_ssh(hosts=1) as network:
-        command = ["train", "events", *follow_files.OPTIONS, *network.options, "--output", "out"]
-        with start(network, tmp_path, command) as running:
-            output = tmp_path / "out"
-            running.wait_until(lambda: follow_files.newest(output).number == 3, START_TIMEOUT)
-            driver(running).terminate()
-            assert running.finish()[1]["rows"]["linear"] == 14
 
 
 def test_each_broken_host_gets_one_line_while_localhost_trains(tmp_path: Path) -> None:

@@ -112,7 +112,7 @@ class Files:
             files = sorted(set(find_files(self._path)), key=natural_order)
             if files == [self._path]:
                 self._path.stat()
-            # A single file is read as it is. A follow run names its first file by a pattern.
+            # A single file is read as it is.
             if len(files) > 1 or self._path.is_dir():
                 try:
                     files = committed_files(files)

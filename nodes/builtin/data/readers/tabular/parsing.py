@@ -68,7 +68,6 @@ class ParsedRows:
         categorical: See `TabularData.categorical`. The batches have the values of these columns.
         rows: The number of rows that `batches` yields.
         is_complete: False if `Selection.head` may have left rows unread.
-        bad_rows: See `ReadOptions`.
 
     Raises:
         DataError: Columns have unsupported types.
@@ -92,7 +91,6 @@ class ParsedRows:
             n: pa.string() if n in selection.text else pa.null() for n in selection.columns
         }
         self._skip = options.config.on_error == "skip"
-        self.bad_rows = options.bad_rows
         self._spool = Spool(options.scratch)
         self._kept = Spool(options.scratch)
         self._parts: list[PartReader] = []
@@ -130,15 +128,12 @@ class ParsedRows:
         """
         if self._bad_files:
             problems = join_first([error.problem for error in self._bad_files], separator="; ")
-            if not (self._skip and self.rows) or self.bad_rows is not None:
+            if not (self._skip and self.rows):
                 if any(isinstance(error, InvalidRow) for error in self._bad_files):
                     raise InvalidRow(problems).with_advice(f", or {SKIP_ADVICE}")
                 raise DataError(problems)
             files = pluralize(len(self._bad_files), "file")
             echo(f"{self.name}: skipped what is unreadable in {files} (data.on_error): {problems}")
-        if self._malformed and self.bad_rows is not None:
-            self.bad_rows.malformed = self._malformed
-            self.bad_rows.example = self._first_malformed
         if self._malformed:
             share = f"{self._malformed:,} of {pluralize(self.rows + self._malformed, 'row')}"
             echo(f"{self.name}: skipped {share} (data.on_error), such as {self._first_malformed}")

@@ -17,23 +17,6 @@ Reject = Callable[[str], None]
 """Reports a malformed row, by a message with its location. If it returns, the row is left out."""
 
 
-@dataclass
-class BadRows:
-    """Counts the rows that `data.on_error` has skipped.
-
-    Attributes:
-        malformed: The rows that could not be split into columns.
-        invalid: The rows with a value or a label that could not be used.
-        example: The location and the problem of one of them.
-        has_unknown_class: True if some label is not among the classes.
-    """
-
-    malformed: int = 0
-    invalid: int = 0
-    example: str = ""
-    has_unknown_class: bool = False
-
-
 @dataclass(frozen=True)
 class ReadOptions:
     """How to read tabular data.
@@ -54,8 +37,6 @@ class ReadOptions:
             decimal point there too, and "," that the pipeline itself parses the decimal commas.
         date_formats: The formats in which a query read columns of dates in training.
         date_zones: The time zones that such columns had in training.
-        bad_rows: Counts the skipped rows. A file whose rest is unreadable is then an error,
-            because the rows that it has lost cannot be counted.
     """
 
     config: DataConfig = DataConfig(source="digits")  # noqa: RUF009 (immutable)
@@ -68,7 +49,6 @@ class ReadOptions:
     decimals: Mapping[str, str] = field(default_factory=dict)
     date_formats: Mapping[str, str] = field(default_factory=dict)
     date_zones: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    bad_rows: BadRows | None = None
 
     def has_decimal_comma(self, column: str) -> bool:
         """Return True if a reader that turns a number into text must give it a decimal comma.

@@ -125,10 +125,6 @@ class TabularData:
         """The columns that the SQL query may have redefined under an input column's name, if any."""
         return getattr(self._origin, "changed", ())
 
-    def add_empty_columns(self, names: Sequence[str]) -> None:
-        """Add columns that the data lacks. `parse` fills them with missing values."""
-        self.names = (*self.names, *names)
-
     def first_values(self, name: str) -> pa.Array | None:
         """Return the first batch of values of the column ``name``, unparsed, or None if it is empty."""
         part = next(part for part in self._readable if name in part.names)

@@ -105,3 +105,10 @@ def test_fine_tuning_keeps_the_ids(tmp_path: Path) -> None:
     assert entries(data.batch(np.arange(2), *data.buffers(2))) == expected
     with pytest.raises(DataError, match=r"model\.weights: .* only a sparse model reads"):
         load_text(tmp_path / "b.csv", text, Pretrained(base), test=0.0)
+
+
+def test_a_word_among_numeric_ids_is_no_bad_row(tmp_path: Path) -> None:
+    text = csv_text({"user_id": [*range(29), "u3"] * 4, "clicked": [0, 1] * 60})
+    steps = [{"type": "ids", "columns": ["user_id"]}]
+    keys = {"pipeline": steps, "sparse": True, "on_error": "skip", "test": 0.0}
+    assert load_text(tmp_path / "clicks.csv", text, **keys).examples == 120

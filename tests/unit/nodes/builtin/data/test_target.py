@@ -11,6 +11,7 @@ from nodes.builtin.data.blocks.statistics import Moments
 from nodes.builtin.models import Model
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.file import write_model
+from tests.harness.tables import csv_text, load_text
 
 
 def prices(directory: Path, **keys: object) -> Dataset:
@@ -59,3 +60,15 @@ def test_inverse_round_trips_at_any_magnitude() -> None:
         y = (np.array([[1.0], [2.0], [4.0]]) * size).astype(np.float32)
         scale = Moments.of(y).scale()
         np.testing.assert_allclose(scale.inverse(scale.apply(y)), y, rtol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("tail", "skipped"), [((99_999_999, -9999), 2), ((100, 600, 5000, 40_000), 0)]
+)
+def test_absurd_targets_are_skipped_but_a_long_tail_is_not(
+    tmp_path: Path, tail: tuple[int, ...], skipped: int
+) -> None:
+    labels = [*(30 + row / 10 for row in range(100)), *tail]
+    text = csv_text({"size": [row % 7 for row in range(len(labels))], "price": labels})
+    dataset = load_text(tmp_path / "prices.csv", text, task="regression", on_error="skip", test=0.0)
+    assert dataset.examples == len(labels) - skipped

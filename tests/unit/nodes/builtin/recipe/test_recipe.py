@@ -1,6 +1,5 @@
 import json
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any
 
 import numpy as np
@@ -563,11 +562,3 @@ def test_a_script_is_referred_to_its_command(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("import torch\n")
     with pytest.raises(ConfigurationError, match="script.*`paramserver run`"):
         load_recipe(str(tmp_path / "train.py"), environ={})
-
-
-def test_a_section_that_is_no_dict_gets_the_defaults_of_a_follow_run(tmp_path: Path) -> None:
-    rows = (f"{row % 7},{'ab'[row % 2]}" for row in range(60))
-    (tmp_path / "day.csv").write_text("\n".join(["size,label", *rows, ""]))
-    data = MappingProxyType({"path": str(tmp_path)})
-    recipe = load_recipe({"data": data, "follow": {"enabled": True}}).config
-    assert (recipe.data.on_error, recipe.data.test) == ("skip", 0.0)

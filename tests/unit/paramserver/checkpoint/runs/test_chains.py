@@ -1,4 +1,4 @@
-"""Chains of increments, and the versions that they store, from a real slice but without a network."""
+"""Chains of increments, and the rows that they store, from a real slice but without a network."""
 
 from __future__ import annotations
 
@@ -14,27 +14,25 @@ import pytest
 
 from nodes.run.detached.checkpoints import copy_checkpoint
 from paramserver.checkpoint.calls import StorageCalls
-from paramserver.checkpoint.manifest import Version, slice_file_name
+from paramserver.checkpoint.manifest import slice_file_name
 from paramserver.checkpoint.messages import SliceFile, StoredSlice, WriteSlices
-from paramserver.checkpoint.retention import SECONDS_PER_DAY, Retention
 from paramserver.checkpoint.runs import chains
 from paramserver.checkpoint.runs.checkpointer import Checkpointer
 from paramserver.checkpoint.runs.run_log import RunLog
 from paramserver.checkpoint.runs.saved import Checkpoint, load_latest, open_log
 from paramserver.checkpoint.runs.snapshots import Snapshot
-from paramserver.checkpoint.runs.versions import VersionReader
 from paramserver.checkpoint.slices import files
-from paramserver.config.spec.rows import RowBlock, RowsSpec, keys_of, merge_blocks
+from paramserver.config.spec.rows import RowBlock, RowsSpec, keys_of
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
-from paramserver.errors import BadCheckpoint, TryAgain, UnknownVersion
+from paramserver.errors import BadCheckpoint, TryAgain
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.shard.pinning import SliceSnapshot
 from paramserver.shard.rows import changes, scan
-from paramserver.shard.rows.partition import RowMemory, RowPartition, lacks_row
+from paramserver.shard.rows.partition import RowMemory, RowPartition
 from paramserver.shard.rows.update import RowGradients, RowUpdate
 from paramserver.shard.table import ShardTable
-from tests.harness.checkpoints import DAMAGE, manifest_path
+from tests.harness.checkpoints import DAMAGE
 from tests.harness.stored_runs import StorageHost
 
 ROWS = RowsSpec(dim=4, admit_after=2, expire_after=8)
@@ -43,17 +41,16 @@ SPEC = TableRunSpec(name="run", examples=100, table=TABLE)
 
 
 class Trainer:
-    """Updates one slice's rows, and commits versions with a real `Checkpointer`."""
+    """Updates one slice's rows, and commits checkpoints with a real `Checkpointer`."""
 
     replicas = ()
 
     def __init__(self, output: Path, rng: np.random.Generator) -> None:
         self.log = RunLog(open_log(output))
-        self.reader = VersionReader(output)
         self._rng = rng
         self.rows = RowPartition(TABLE, RowMemory())
         self.calls = StorageCalls(None, 60.0)
-        self.keep = Retention(2, versions=100)
+        self.keep = 100
         self.checkpointer = Checkpointer(SPEC, mock.Mock(), str, output)
         self.checkpointer.snapshots = mock.Mock(
             take=self._take, session=lambda **_: contextlib.nullcontext()
@@ -86,16 +83,16 @@ class Trainer:
         return [stored]
 
     async def learn(self, failure: Exception | None = None) -> Checkpoint:
-        """Change a few rows and counters, and commit a version."""
+        """Change a few rows and counters, and commit a checkpoint."""
         self.update(self._rng.integers(350, 450, 20))
         opaque = mock.AsyncMock(return_value=[])
         check = mock.AsyncMock(side_effect=failure)
-        return await self.checkpointer.save(
-            self.log, opaque, check, keep=self.keep, version=Version()
-        )
+        return await self.checkpointer.save(self.log, opaque, check, keep=self.keep, training=True)
 
-    def numbers(self, state: str = "ok") -> list[int]:
-        return [one.version.number for one in self.reader.list() if one.state == state]
+    def numbers(self, *, damaged: bool = False) -> list[int]:
+        """Return the numbers, from 1, of the intact or the damaged checkpoints, the newest first."""
+        listing = self.log.checkpoints.listing()
+        return [at.number + 1 for at in listing.checkpoints if (at in listing.damaged) == damaged]
 
 
 @pytest.fixture
@@ -126,7 +123,7 @@ def on_disk(checkpoint: Checkpoint) -> list[object]:
     return [listed(*chains.read_rows(checkpoint, store)) for store in (0, 1)]
 
 
-async def test_every_version_is_read_and_restored_exactly(trainer: Trainer) -> None:
+async def test_every_checkpoint_is_read_and_restored_exactly(trainer: Trainer) -> None:
     longer = ROWS.model_copy(update={"expire_after": 99})  # which must revive no row
     lengths = []
     for _ in range(10):
@@ -140,7 +137,6 @@ async def test_every_version_is_read_and_restored_exactly(trainer: Trainer) -> N
             trainer.calls, folder, manifest.slices[0], table, slice_, lambda: True
         )
         assert on_disk(checkpoint) == in_memory(slice_.rows) == in_memory(trainer.rows)
-        assert (chains.read_weights(checkpoint) == checkpoint.step).all()
     assert lengths == [0, 0, 1, 2, 3, 0, 1, 2, 3, 0]
 
 
@@ -149,21 +145,11 @@ async def test_an_increment_reads_and_writes_only_the_changed_rows(trainer: Trai
         await trainer.learn()
     with mock.patch.object(trainer.rows.stores[0], "keys", side_effect=AssertionError):
         checkpoint = await trainer.learn()
-    assert 0 < len(listed(*chains.read_increment(checkpoint, 0))) <= 20
+    (stored,) = checkpoint.manifest.slices
+    assert 0 < sum(file.rows for file in stored.files if not file.age and not file.store) <= 20
 
 
-async def test_changes_lead_to_any_later_version_even_in_another_chain(trainer: Trainer) -> None:
-    versions = [await trainer.learn() for _ in range(9)]
-    for index, held in enumerate(versions[:-1]):
-        assert trainer.reader.changes(versions[-1], held) is None
-        for new in versions[index + 1], versions[-1]:
-            (changed,) = trainer.reader.changes(held, new) or ()
-            keys, records = merge_blocks([changed, *chains.read_rows(held, 0)])
-            live = ~lacks_row(ROWS, records, new.step)
-            assert listed(RowBlock(keys[live], records[live])) == on_disk(new)[0]
-
-
-@pytest.mark.parametrize("doubt", ["failed try", "failover", "flipped", "gone"])
+@pytest.mark.parametrize("doubt", ["failed try", "failover", "gone"])
 async def test_any_doubt_leads_to_a_full_copy(trainer: Trainer, doubt: str) -> None:
     *_, last = [await trainer.learn() for _ in range(3)]
     if doubt == "failed try":
@@ -199,53 +185,22 @@ def test_tracking_has_the_updates_since_the_pin_and_is_bounded(
 async def test_a_damaged_full_copy_falls_back_to_the_other_chain(
     trainer: Trainer, tmp_path: Path
 ) -> None:
-    trainer.keep = Retention(2)
-    versions = [await trainer.learn() for _ in range(9)]
+    trainer.keep = 2
+    checkpoints = [await trainer.learn() for _ in range(9)]
     assert trainer.numbers() == [9, 8, 5]
-    DAMAGE["flipped"](versions[5].directory / slice_file_name(0, 1))
-    with pytest.raises(BadCheckpoint) as damage, trainer.reader.reading(versions[-1]):
-        versions[-1].verify()
+    DAMAGE["flipped"](checkpoints[5].directory / slice_file_name(0, 1))
+    with pytest.raises(BadCheckpoint) as damage:
+        checkpoints[-1].verify()
     load_latest(tmp_path).previous(damage.value).verify()
-    assert (trainer.numbers(), trainer.numbers("damaged")) == ([5], [9, 8])
-
-
-async def test_the_last_versions_of_earlier_days_stay(trainer: Trainer) -> None:
-    trainer.keep = Retention(2, versions=3, days=2)
-    versions = []
-    for day in 2, 2, 2, 5, 9, 9, 9, 9, 9:
-        with mock.patch("time.time", return_value=float(day * SECONDS_PER_DAY)):
-            versions.append(await trainer.learn())
-    assert trainer.numbers() == [9, 8, 7, 5, 4, 3]
-    needed = {key for n in trainer.numbers() for key in trainer.reader.open(n).manifest.sizes}
-    assert needed == {key for key in versions[0].log.directory.list("") if "log/" not in key}
-    with pytest.raises(UnknownVersion), trainer.reader.reading(versions[0]):
-        versions[0].verify()
-    with pytest.raises(UnknownVersion, match="it has 3, 4, 5, 7, 8, 9"):
-        trainer.reader.open(6)
-
-
-async def test_a_rollback_commits_a_copy_with_a_number_never_used(trainer: Trainer) -> None:
-    versions = [await trainer.learn() for _ in range(5)]
-    DAMAGE["gone"](manifest_path(versions[-1].directory))
-    copy = RunLog(trainer.log.checkpoints).recommit(old := trainer.reader.open(3))
-    assert (trainer.numbers(), trainer.numbers("undone")) == ([6, 3, 2, 1], [4])
-    assert (len(trainer.reader.unreadable), trainer.reader.list()[0].version.restored_from) == (
-        1,
-        3,
-    )
-    assert (on_disk(copy), copy.manifest.chain) == (on_disk(old), ())
-    assert trainer.reader.changes(versions[3], copy) is None
-    assert copy.previous(BadCheckpoint("damaged")).version == old.version
+    assert (trainer.numbers(), trainer.numbers(damaged=True)) == ([5], [9, 8])
 
 
 async def test_a_copy_in_another_log_is_self_contained(trainer: Trainer, tmp_path: Path) -> None:
     first, *_, last = [await trainer.learn() for _ in range(4)]
-    reader = VersionReader(other := tmp_path / "other")
-    assert not reader.list()
-    for source in first, last:  # the second replaces the first, at the same position
+    other = tmp_path / "other"
+    for source in first, last:
         other.mkdir()
         RunLog(open_log(other)).add_copy(source.manifest, source.directory)
-        assert [one.version for one in reader.list()] == [source.version]
         assert on_disk(load_latest(other)) == on_disk(source)
         shutil.rmtree(other)
 

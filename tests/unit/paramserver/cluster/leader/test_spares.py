@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import pytest
-
 from paramserver.cluster.leader.decisions import add_table
 from paramserver.cluster.leader.spares import set_spare_hosts
 from paramserver.cluster.leader.view import LeaderView
@@ -49,14 +47,8 @@ def test_only_the_runs_own_chains_leave_a_spare_host_and_they_return() -> None:
     assert {chain.members[0].host for chain in view.map.chains_of_run("r")} == {*"abcd"}
 
 
-@pytest.mark.parametrize(
-    "view",
-    [
-        replace(START, has_explicit_replicas=True),
-        replace(START, runs={"r": RUN.model_copy(update={"follows": True})}),
-    ],
-)
-def test_explicit_replicas_and_live_tables_keep_a_second_host(view: LeaderView) -> None:
+def test_explicit_replicas_keep_a_second_host() -> None:
+    view = replace(START, has_explicit_replicas=True)
     assert used(settled(with_spare_hosts(view, "abc"))) == {*"ad"}
 
 

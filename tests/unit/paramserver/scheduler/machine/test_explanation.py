@@ -105,7 +105,7 @@ def test_one_setting_is_advised(run: dict[str, Any], setting: str, speedup: floa
     [
         {},
         {"mbit": 20, "in_use": "a", "steps": 100},
-        {"mbit": 20, "in_use": "a", "follows": True, **RECIPE},
+        {"mbit": 20, "in_use": "a", **RECIPE, "elastic_microbatches": False},
         {"mbit": 200, "script": False, "task": "linear"},
         {"fixed": 50},
     ],

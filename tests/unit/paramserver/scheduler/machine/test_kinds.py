@@ -32,7 +32,6 @@ STARTING = MemberProgress(0, 0, 0, 0, "script", 0.0, 0.0, 0.0, False, None, [])
         (SCRIPT, messages.RequestPull("run", *A, 0)),
         (SCRIPT, messages.BestModelSaved("run", 1)),
         (SCRIPT, messages.SolverStepDone("run", 0, False, False)),
-        (SCRIPT, messages.FeedStatus("run", 1, None, 0, None, None, {}, 0)),
     ],
 )
 def test_event_for_the_other_kind_is_rejected_and_changes_nothing(

@@ -9,7 +9,8 @@ import pytest
 from nodes.builtin.data import IdSchema
 from nodes.builtin.data.pipeline.config import Step
 from nodes.builtin.data.pipeline.hashing import MISSING_ID, string_ids
-from nodes.builtin.data.pipeline.values import CellError
+from nodes.builtin.data.pipeline.inputs import Input
+from nodes.builtin.data.pipeline.values import CellError, InputKind, Ragged, Strings, ValueCounts
 from nodes.errors import DataError
 from tests.unit.nodes.builtin.data.pipeline.helpers import fit
 
@@ -200,3 +201,33 @@ def test_ids_that_repeat_only_beyond_the_sample_are_kept_but_row_ids_are_not() -
     assert list(pipeline.id_columns) == ["user_id", "shop_id"]
     assert "'id', 'uuid' look like IDs" in pipeline.notes[0]
     assert not fit(columns, sparse=None).sparse  # these are all rows, so users hardly repeat
+
+
+def test_an_id_is_the_same_in_every_spelling() -> None:
+    pipeline = fit({"user": [7.0, 8.0]}, Step("ids", "user"), sparse=True)
+    (seven,) = ids(pipeline, {"user": [7]})
+    (word,) = ids(pipeline, {"user": ["u3"]})
+    assert ids(pipeline, {"user": ["7", "7.0", "007", "u3"]}) == [seven, seven, seven, word]
+    assert seven != word
+
+
+def test_rounded_amounts_share_an_id() -> None:
+    pipeline = fit({"amount": [0.5, 2.5]}, Step("ids", "amount", digits=2), sparse=True)
+    first, second, third = ids(pipeline, {"amount": [0.4001, 0.4002, 9e4]})
+    assert first == second != third
+
+
+@pytest.mark.parametrize("kind", ["id", "category"])
+@pytest.mark.parametrize("code", [7, 2**53 + 1, -(2**53) - 1, 2**64 - 1])
+def test_a_padded_code_does_not_depend_on_the_other_rows(kind: InputKind, code: int) -> None:
+    def read_first(*cells: str) -> int | str:
+        source = Input(name="user_id", kind=kind, numeric=True)
+        value = source.read(pa.array(cells), ValueCounts(strict=False))
+        if isinstance(value, Ragged):
+            return int(value.indices[0])
+        assert isinstance(value, Strings)
+        return str(value.decode()[0])
+
+    for padded in (f"{code:018d}", f"{code:024d}", f"{code:+024d}"):
+        for other in ("1", "1.0", "u3", "NA", str(2**63)):
+            assert read_first(padded, other) == read_first(str(code))

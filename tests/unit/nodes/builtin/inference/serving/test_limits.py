@@ -79,20 +79,18 @@ def test_values_that_would_take_quadratic_memory_reach_no_reader(tmp_path: Path)
         next(predictor.split([[0, 0], [0, "x"]]))
 
 
-async def test_small_requests_pass_large_ones_but_new_versions_wait(topics: TrainedModel) -> None:
+async def test_small_requests_pass_large_ones(topics: TrainedModel) -> None:
     batcher = Batcher(Predictor(topics), lambda *_: None)
     running = asyncio.create_task(batcher.run())
     events: list[str] = []
     await asyncio.gather(
         batcher.predict([LONG_ROW] * 10, lambda _: events.append("part")),
         *(batcher.predict([LONG_ROW], lambda _: events.append("long")) for _ in range(10)),
-        batcher.between_batches(lambda: events.append("version")),
         batcher.predict([ROW], lambda _: events.append("small")),
     )
     await cancel_and_wait(running)
     assert events.index("small") <= 2
     assert events.count("part") > 2
-    assert events[-1] == "version"
 
 
 async def test_uploads_give_way_to_small_requests(

@@ -50,7 +50,7 @@ def choose(hosts: str, driver: str | None = None, *, detach: bool = False) -> st
     session: Any = SimpleNamespace(
         location=Path(), directory=Path(), result=SimpleNamespace(run="r")
     )
-    return choose_driver(session, settings, None, follows=False, detach=detach)
+    return choose_driver(session, settings, None, detach=detach)
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Tables of several files, and files that change."""
 
 import errno
+import json
 import os
 import tempfile
 from pathlib import Path
@@ -58,6 +59,27 @@ def test_a_table_format_that_keeps_old_rows_is_refused(tmp_path: Path, marker: s
     for name in "table", "table/data/day=1", "table/**/*.parquet", "link":
         assert "include old rows" in error(tmp_path / name)
     assert read(tmp_path / "table/**/new.parquet")["x"] == [1]
+
+
+@pytest.mark.parametrize("name", ["events", "events/site=a b%3A", "events/**/*.parquet"])
+def test_only_what_spark_has_committed_is_read(tmp_path: Path, name: str) -> None:
+    def commit(batch: str, *numbers: int) -> None:
+        paths = [Path(f"/old place/site=a b%3A/{number}.parquet") for number in numbers]
+        entries = [json.dumps({"path": path.as_uri(), "action": "add"}) for path in paths]
+        write(tmp_path / "events/_spark_metadata" / batch, "\n".join(["v1", *entries]))
+
+    partition = tmp_path / "events/site=a b%3A"
+    partition.mkdir(parents=True)
+    for number in range(4):
+        pq.write_table(pa.table({"x": [number]}), partition / f"{number}.parquet")
+    commit("0", 1)
+    assert read(tmp_path / name)["x"] == [1]
+    commit("10", 3)
+    with pytest.raises(DataError):  # the entries in between are missing
+        read(tmp_path / name)
+    commit("9.compact", 1, 2)
+    (tmp_path / "events/_spark_metadata/0").unlink()
+    assert read(tmp_path / name)["x"] == [1, 2, 3]
 
 
 def test_a_folder_of_images_with_a_table_is_not_a_table(tmp_path: Path) -> None:
