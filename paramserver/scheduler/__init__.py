@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from paramserver.scheduler.machine.progress import SavedProgress
     from paramserver.scheduler.run_document import (
         EpochEnd,
-        FollowDocument,
         HostGain,
         JournalEvent,
         RunDocument,

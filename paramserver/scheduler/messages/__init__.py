@@ -7,7 +7,7 @@ positions index the epoch's permutation, and ranges are half-open. Import all na
     reports    the reports in which a worker tells its results and asks for more work
     scripts    the plan of a script's run, and the progress of its workers
     speeds     the measured speeds of workers and of their hosts' links
-    driver     what the scheduler and the driver exchange about checkpoints, solvers and followed files
+    driver     what the scheduler and the driver exchange about checkpoints and solvers
     operators  the requests that watch, adjust and stop a run
     common     the bounded numbers and the acknowledgment that the other messages share
 """
@@ -20,22 +20,17 @@ from paramserver.scheduler.messages.driver import (
     BestModelSaved,
     BestWeights,
     CheckpointDone,
-    DataFile,
     Directive,
     EvalStatsChunk,
-    FeedStatus,
     FetchEvalStats,
-    HeldFile,
     LoneHost,
     ResumeRun,
     SetSafeguard,
     SetTurnedAway,
     SnapshotAt,
     SolverStepDone,
-    StartFilePass,
     StepLoss,
     TakeSnapshot,
-    VersionDone,
 )
 from paramserver.scheduler.messages.operators import (
     CheckpointRequested,
@@ -130,18 +125,15 @@ __all__ = [
     "CheckpointDone",
     "CheckpointRequested",
     "Cursor",
-    "DataFile",
     "DeltaPlan",
     "DeltaProgress",
     "Directive",
     "Duration",
     "EvalStatsChunk",
     "Evaluate",
-    "FeedStatus",
     "FetchEvalStats",
     "Finished",
     "Heartbeat",
-    "HeldFile",
     "Increment",
     "InitWeights",
     "KnownAnswer",
@@ -183,7 +175,6 @@ __all__ = [
     "SnapshotAt",
     "SolverStepDone",
     "Speed",
-    "StartFilePass",
     "StepLoss",
     "StepPlan",
     "StepProgress",
@@ -191,7 +182,6 @@ __all__ = [
     "TakeSnapshot",
     "TimeBreakdown",
     "TrainRange",
-    "VersionDone",
     "VersionStaleness",
     "WatchRun",
     "Weight",

@@ -60,7 +60,7 @@ class DeviceWatch:
     async def start(self) -> None:
         """Take the known-answer test, unless that is done or impossible, and report the answer next."""
         spec = self._spec
-        if self.known is not None or spec.table.rows or spec.uses_solver or spec.follows:
+        if self.known is not None or spec.table.rows or spec.uses_solver:
             return
         self._reporter.activity = "testing the device"
         self.known = await self._thread.run(self._answer)

@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 40, "96308ef5538e2ff3fc31b572c4464748a32d4697178f5c95095293577e90cc2a"
+STATES = 41, "448ed2271dcb05a92279467691ed40a9b859fd22a354e29a4614159ef5a6003d"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
