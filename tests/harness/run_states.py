@@ -25,7 +25,7 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "metrics": {"loss": 0.12344, "accuracy": 0.97211},
         "test_metrics": {},
         "learning_rate": 0.05,
-        "staleness": {"mean": 1.26},
+        "staleness": {"mean": 1.26, "bound": None, "max_lead": 0},
         "validation": {"last": None, "best": None},
         "events": [{"seq": seq, "elapsed": 0.0, **event} for seq, event in enumerate(events, 1)],
         "workers": {"worker-0": {}, "worker-1": {}},

@@ -224,10 +224,21 @@ def _progress(state: RunDocument) -> str:
     if not is_training(state):
         return format_activity(state) or str(state["status"])
     parts = [format_epoch(state), f"step {state['steps']:,}", *format_metrics(state)]
+    parts.append(_consistency(state))
     if state["local_steps"] is not None:
         parts.append(pluralize(state["local_steps"], "local step"))
     speed = f"{format_rate(state['samples_per_second'])} examples/s on average"
     return ", ".join([*parts, speed, format_workers(state)])
+
+
+def _consistency(state: RunDocument) -> str:
+    """Name a run's consistency, with the staleness of its pushes if they can be stale."""
+    name = state["consistency"].upper()
+    if name == "BSP":
+        return name
+    staleness = state["staleness"]
+    bound = "" if staleness["bound"] is None else f" (bound {staleness['bound']})"
+    return f"{name}{bound} with a mean staleness of {staleness['mean']:.1f}"
 
 
 def _worker_problems(state: RunDocument) -> list[str]:

@@ -78,16 +78,18 @@ async def tab(browser: Browser, document: dict[str, Any]) -> AsyncIterator[Tab]:
 
 
 async def test_cluster_section(tab: Tab) -> None:
+    for table in tab.document["map"]["tables"].values():
+        table["peers"] = [{"name": "peer-1", "slices": 3, "backups": 2}]
     await tab.open()
     await tab.expect_text("#name", "mnist-mlp")
     await tab.expect_text("#subtitle", "Run on cluster local, seen from peer-0")
     await tab.expect_text("#leader", "leader: peer-1")
     await expect(tab.page).to_have_title("60 % mnist-mlp")
     assert await tab.rows("members") == [
-        ["peer-0 this peer", "shard, worker", "PoCL, cpu-cascadelake", "127.0.0.1:7000"],
-        ["peer-1 leader", "shard, worker", "NVIDIA H200", "127.0.0.1:7001"],
-        ["peer-2", "candidate", "–", "127.0.0.1:7002"],
-        ["peer-10", "worker", "numpy", "10.0.0.5:7010"],
+        ["peer-0 this peer", "shard, worker", "–", "PoCL, cpu-cascadelake", "127.0.0.1:7000"],
+        ["peer-1 leader", "shard, worker", "6 primary, 4 backup", "NVIDIA H200", "127.0.0.1:7001"],
+        ["peer-2", "candidate", "–", "–", "127.0.0.1:7002"],
+        ["peer-10", "worker", "–", "numpy", "10.0.0.5:7010"],
     ]
     links = await tab.page.locator("#members a").all()
     assert [await link.get_attribute("href") for link in links] == [
@@ -102,6 +104,13 @@ async def test_cluster_section(tab: Tab) -> None:
     assert facts["Leader term"] == ["1 / 17"]
     assert await tab.rows("faults") == [["/local/1/members/x", "invalid member: not a JSON object"]]
     assert tab.errors == []
+
+
+async def test_a_loop_of_unknown_length_shows_no_percentage(tab: Tab) -> None:
+    tab.document["run"]["total_examples"] = 0
+    await tab.open()
+    await expect(tab.page).to_have_title("mnist-mlp")
+    await tab.expect_text("#run-percent", "")
 
 
 async def test_members_and_elections(tab: Tab) -> None:

@@ -14,6 +14,13 @@ export function renderCluster(status) {
 // A member without roles is a driver, or else only a candidate in the election.
 const rolesOf = (member) => list(member.roles).join(", ") || (member.driver ? "driver" : "candidate");
 
+// Describes the slices of all tables that a peer holds.
+function slicesOf(status, name) {
+  const held = entries(map(status.map).tables).flatMap(([, entry]) => list(entry.peers).map(map).filter((peer) => peer.name === name));
+  const total = (key) => count(held.reduce((sum, peer) => sum + (isNumber(peer[key]) ? peer[key] : 0), 0));
+  return held.length === 0 ? DASH : `${total("slices")} primary, ${total("backups")} backup`;
+}
+
 function renderMembers(status) {
   const coordinator = map(status.coordinator);
   const me = map(status.peer).name;
@@ -26,6 +33,7 @@ function renderMembers(status) {
     [
       ["Peer", ([name]) => ({ text: name, href: statusUrl(status, name), mark: badges(name) })],
       ["Roles", ([, member]) => rolesOf(member)],
+      ["Slices", ([name]) => slicesOf(status, name)],
       ["Device", ([, member]) => text(member.device)],
       ["Address", ([, member]) => text(member.address)],
     ],

@@ -20,7 +20,8 @@ function renderHeader(status) {
   const name = run.run === undefined ? `Cluster ${text(status.cluster)}` : text(run.run);
   write(byId("name"), name);
   write(byId("subtitle"), run.run === undefined ? via.slice(2) : `${active ? "Run" : "Last run"} on ${cluster}${via}`);
-  const progress = run.phase === undefined ? "" : run.phase === "finished" ? `${text(run.status)} · ` : `${Math.floor(100 * progressOf(run))} % `;
+  const percentage = progressOf(run) === null ? "" : `${Math.floor(100 * progressOf(run))} % `;
+  const progress = run.phase === "finished" ? `${text(run.status)} · ` : percentage;
   document.title = `${map(status.health).state === "degraded" ? "degraded · " : ""}${progress}${name}`;
 }
 
@@ -56,6 +57,7 @@ function render(status, state, message) {
   const known = status.members !== undefined;
   if (known && cluster.hidden) cluster.open = selectRun(status)[0].run === undefined || Object.keys(map(map(status.coordinator).faults)).length > 0;
   show(cluster, known);
+  show(byId("members-section"), known);
   if (known) renderCluster(status);
   show(byId("main"), true);
   byId("main").removeAttribute("data-stale");

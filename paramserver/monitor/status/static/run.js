@@ -56,17 +56,19 @@ export function renderRun(status) {
 
   const done = run.status === "done"; // early stopping may have ended it long before its last epoch
   const fraction = done ? 1 : progressOf(run);
-  byId("run-progress").value = fraction;
+  show(byId("run-progress"), fraction !== null);
+  byId("run-progress").value = fraction ?? 0;
   byId("run-progress").dataset.kind = kind;
-  write(byId("run-percent"), done ? "" : `${Math.floor(100 * fraction)} %`);
+  write(byId("run-percent"), done || fraction === null ? "" : `${Math.floor(100 * fraction)} %`);
   descriptionList("run-numbers", [...epochNumbers(run), ...modeNumbers(run)]);
   renderCharts(epochCharts(run));
   renderWorkers(run, status);
   renderDetails(run);
 }
 
+// Returns the part of the run that is done, or null if its length is unknown.
 export function progressOf(run) {
-  return isNumber(run.examples) && run.total_examples > 0 ? Math.min(run.examples / run.total_examples, 1) : 0;
+  return isNumber(run.examples) && run.total_examples > 0 ? Math.min(run.examples / run.total_examples, 1) : null;
 }
 
 // Renders the note next to the phase: what the run waits for, its outcome, or its scheduler's peer.
@@ -267,7 +269,7 @@ function renderDetails(run) {
   const repeated = run.repeated_examples > 0 ? `, ${count(run.repeated_examples)} repeated` : "";
   descriptionList("run-facts", [
     ["Steps", count(run.steps)],
-    ["Examples", `${count(run.examples)} of ${count(run.total_examples)}${repeated}`],
+    ["Examples", `${count(run.examples)}${run.total_examples === 0 ? "" : ` of ${count(run.total_examples)}`}${repeated}`],
     ["Batch size", `${count(run.batch_size)} examples`],
     ["Consistency", text(run.consistency).toUpperCase()],
     ["Pushes", `${count(pushes.applied)}, ${count(pushes.duplicate)} duplicate, ${count(pushes.rejected)} rejected`],

@@ -64,10 +64,15 @@ def test_peers_and_progress_are_formatted() -> None:
         "  third     a:1       shard (1 primary slice, 2 backup slices)  http://a:2/",
         "  w         lab:7000  worker (abacus)                           http://a:2/",
         "run digits-1: epoch 3/3, step 1,234, loss 0.1234, accuracy 0.9721, "
-        "9,872 examples/s on average, 2 workers",
+        "BSP, 9,872 examples/s on average, 2 workers",
         "  straggler w: its device hangs",
         "  no checkpoint for 5 s",
     ]
+
+
+def test_an_asynchronous_run_shows_its_staleness() -> None:
+    run = state(run="r", consistency="ssp", staleness={"mean": 1.26, "bound": 4, "max_lead": 3})
+    assert "SSP (bound 4) with a mean staleness of 1.3" in "".join(lines_of(run=run))
 
 
 def test_a_lone_host_is_shown_with_its_run_and_degrades_nothing() -> None:
