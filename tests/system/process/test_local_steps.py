@@ -79,7 +79,7 @@ def test_a_faulty_worker_is_replaced_and_the_summary_repeats_the_warnings(tmp_pa
     assert abs(np.load(tmp_path / "weights.npy") - 1) < 0.1
     assert "quarantined" in result["turned_away"]["worker-1"]
     warnings = "\n".join(result["warnings"])
-    assert "were lost with worker-1, because its change was" in warnings
+    assert "were lost with worker-1, because its weights have changed far more" in warnings
     assert "erased some of log.txt: append" in warnings
 
 
