@@ -17,62 +17,51 @@ nav:
       - tutorials/fault-tolerance.md
       - tutorials/pytorch.md
       - tutorials/language-model.md
-  - Your own script:
-      - how-to/pytorch.md
-      - how-to/from-ddp.md
-      - how-to/accelerate.md
-      - how-to/pytorch-embeddings.md
-      - how-to/transformers.md
-      - how-to/qlora.md
-      - how-to/lightning.md
-      - how-to/jax.md
-  - Built-in models:
-      - how-to/recipes.md
+  - Pull and push from your own code:
+      - how-to/library.md
+      - how-to/sparse-tables.md
+      - how-to/publish-weights.md
+      - how-to/durable-tables.md
+      - how-to/custom-task.md
+  - Run a cluster:
+      - how-to/operations.md
+      - how-to/health.md
+      - how-to/share-a-cluster.md
+      - how-to/access.md
+      - how-to/upgrade.md
+  - Train a model on your data:
       - how-to/data.md
-      - how-to/tabular-files.md
-      - how-to/analyze.md
       - how-to/pipelines.md
       - how-to/sparse-features.md
       - how-to/images.md
+      - how-to/recipes.md
       - how-to/models.md
-      - how-to/solvers.md
       - how-to/search.md
       - how-to/devices.md
-      - how-to/serving.md
-      - how-to/new-data.md
-      - how-to/onnx.md
-      - how-to/scikit-learn.md
-      - how-to/keras.md
-      - how-to/from-deeplearning4j.md
-  - Several machines:
+  - Train with your own script:
+      - how-to/pytorch.md
+      - how-to/from-ddp.md
+      - how-to/pytorch-embeddings.md
+      - how-to/transformers.md
+      - how-to/accelerate.md
+      - how-to/lightning.md
+      - how-to/jax.md
+  - Train on several machines:
       - how-to/ssh.md
-      - how-to/cluster-managers.md
       - how-to/project-files.md
-      - how-to/ray.md
-      - how-to/spark.md
-      - how-to/slurm.md
+      - how-to/cluster-managers.md
       - how-to/kubernetes.md
+  - Make a run faster:
+      - how-to/bottlenecks.md
+      - how-to/local-steps.md
+  - Resume a run, or use its model:
       - how-to/checkpoints.md
       - how-to/object-stores.md
-      - how-to/tracking.md
-      - how-to/bottlenecks.md
-      - how-to/slow-networks.md
-      - how-to/local-steps.md
-  - Operating a cluster:
-      - how-to/operations.md
-      - how-to/health.md
-      - how-to/upgrade.md
-      - how-to/share-a-cluster.md
-      - how-to/detached-runs.md
-      - how-to/durable-tables.md
-      - how-to/packaging.md
-  - The library:
-      - how-to/library.md
-      - how-to/publish-weights.md
-      - how-to/sparse-tables.md
-      - how-to/access.md
-      - how-to/rows.md
-      - how-to/custom-task.md
+      - how-to/new-data.md
+      - how-to/serving.md
+  - Move from another library:
+      - how-to/from-deeplearning4j.md
+      - how-to/keras.md
   - Concepts:
       - concepts/architecture.md
       - concepts/consistency.md
@@ -100,7 +89,6 @@ nav:
           - reference/errors.md
       - reference/files.md
       - reference/serving.md
-      - reference/versioned-tables.md
       - reference/client-memory.md
       - reference/pipeline-steps.md
       - reference/ssh-hosts.md

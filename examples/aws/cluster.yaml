@@ -1,5 +1,5 @@
 # A Ray cluster on AWS: an on-demand head node, and up to eight spot workers that start on demand.
-# See docs/how-to/ray.md. From the repository's root:
+# See docs/how-to/cluster-managers.md. From the repository's root:
 #
 #   pip wheel --no-deps --wheel-dir dist .
 #   ray up examples/aws/cluster.yaml

@@ -161,14 +161,15 @@ ROW = re.escape("[7] [[0.5, 1.0]]")
 
 
 @pytest.mark.parametrize(
-    ("python", "document", "instances", "result"),
+    ("python", "document", "block", "instances", "result"),
     [
-        ("checkout", "README.md", 2, re.escape("[1. 2. 3.]")),
-        ("checkout", "docs/how-to/rows.md", 1, ROW),
-        pytest.param("wheel", "docs/how-to/rows.md", 1, ROW, marks=WHEEL),
+        ("checkout", "README.md", -1, 2, re.escape("[1. 2. 3.]")),
+        ("checkout", "docs/how-to/sparse-tables.md", 1, 1, ROW),
+        pytest.param("wheel", "docs/how-to/sparse-tables.md", 1, 1, ROW, marks=WHEEL),
         pytest.param(
             "checkout",
             "docs/how-to/sparse-tables.md",
+            0,
             2,
             r"squared error 0\.0\d?",
             marks=pytest.mark.long,
@@ -177,13 +178,13 @@ ROW = re.escape("[7] [[0.5, 1.0]]")
     indirect=["python"],
 )
 def test_client_example(
-    tmp_path: Path, python: str, document: str, instances: int, result: str
+    tmp_path: Path, python: str, document: str, block: int, instances: int, result: str
 ) -> None:
     command = "paramserver", "start", "--embedded", "--listen", "127.0.0.1:0"
     with Running(*command, cwd=tmp_path, python=python, **activated(python)) as peer:
         peer.wait_until(lambda: "others join" in peer.stderr)
         (address,) = re.findall(r"--join (\S+);", peer.stderr)
-        code = code_blocks(document, "python")[-1].replace("127.0.0.1:7000", address)
+        code = code_blocks(document, "python")[block].replace("127.0.0.1:7000", address)
         for script in [start_python(python, code, tmp_path) for _ in range(instances)]:
             out, _ = script.communicate(timeout=60)
             assert script.returncode == 0
