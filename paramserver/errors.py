@@ -2,13 +2,13 @@
 
     ParamserverError                   exit 1   the run failed
     ├── Diverged
+    ├── FaultyDevice                   exit 3
     ├── ScriptFailed
     ├── UserError                      exit 2   invalid user input
     │   ├── ConfigurationError
     │   ├── ModelTooLarge
     │   ├── BadCheckpoint
     │   ├── UnsupportedFormat
-    │   ├── UnknownVersion
     │   ├── DirectoryInUse
     │   ├── LockLost
     │   └── ClientClosed
@@ -128,6 +128,12 @@ class Diverged(ParamserverError):
     """Training has diverged: the loss or a gradient is not finite, or the loss has exploded."""
 
 
+class FaultyDevice(ParamserverError):
+    """A device computes wrong results, and no worker is left that is known to be right."""
+
+    exit_code = 3
+
+
 class ScriptFailed(ParamserverError):
     """A user's script has raised an exception, or has exited with an error while it trained."""
 
@@ -156,10 +162,6 @@ class UnsupportedFormat(UserError):
     This is deliberately not a `BadCheckpoint`, whose handlers fall back to an older checkpoint and let
     the damaged one be deleted.
     """
-
-
-class UnknownVersion(UserError):
-    """A run has no version with this number, or has deleted it."""
 
 
 class DirectoryInUse(UserError):

@@ -13,9 +13,6 @@ RUNS = {
     "stop": Command("nodes.cli.runs.control:stop", "Stop a run, and save its model."),
     "add-host": Command("nodes.cli.runs.hosts:add", "Add a machine to a run over SSH."),
     "remove-host": Command("nodes.cli.runs.hosts:remove", "Take a machine out of a run over SSH."),
-    "versions": Command("nodes.cli.runs.versions:versions", "List the versions of a follow run."),
-    "rollback": Command("nodes.cli.runs.versions:rollback", "Return a follow run to a version."),
-    "review": Command("nodes.cli.runs.versions:review", "Accept or exclude held files."),
     "export": Command("nodes.cli.runs.files:export", "Write the model of a checkpoint."),
     "download": Command("nodes.cli.runs.files:download", "Copy a detached run to this machine."),
     "upload": Command("nodes.cli.runs.files:upload", "Copy a run to an object store."),
@@ -84,7 +81,7 @@ COMMANDS: dict[str, dict[str, Command | CommandGroup]] = {
     },
 }
 PARAMSERVER = CommandGroup(
-    "Train neural networks on one machine or on a cluster.\n\n"
+    "A parameter server that trains neural networks on one machine or on a cluster.\n\n"
     "To train a small example in a few seconds, run `paramserver train digits`.",
     COMMANDS,
 )

@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from paramserver.scheduler.dispatch.evaluation import Split, evaluation_ranges
     from paramserver.scheduler.dispatch.local_steps import most_steps
     from paramserver.scheduler.dispatch.outliers import (
-        delta_excess,
-        describe_excess,
-        excess,
-        growth,
-        is_outlier,
+        OUTLIER_FACTOR,
+        NormLimit,
+        norms_agree,
+        outvoted,
+        results_agree,
     )
     from paramserver.scheduler.gaps import Gap, describe_gaps, merge_gaps
     from paramserver.scheduler.host import SchedulerHost
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from paramserver.scheduler.machine.progress import SavedProgress
     from paramserver.scheduler.run_document import (
         EpochEnd,
-        FollowDocument,
         HostGain,
         JournalEvent,
         RunDocument,

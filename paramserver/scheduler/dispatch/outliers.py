@@ -1,91 +1,93 @@
-"""Tells whether a worker's change to the weights is far too large to be right. No I/O.
+"""Tells when a gradient is suspicious, and which of several devices is wrong. No I/O.
 
-A device without error correction may return finite garbage, and one such change would ruin the model
-for all workers. No fixed limit could tell it from training, because the size of a healthy change
-depends on the model, the optimizer and the learning rate. But the other workers share all of those. So
-a change is an *outlier* if its norm exceeds `OUTLIER_FACTOR` times the median of what their changes
-lead one to expect. A worker's own changes could not show that it was faulty from the start.
+A device without error correction may return finite garbage, and one such gradient would ruin the model
+for all workers. Its norm alone proves nothing, because healthy data causes large gradients too. So a
+norm over a worker's `NormLimit` only makes it compute again. A device is faulty if the same computation
+gives results whose norms do not agree: twice on that device, or on others that outvote it.
 
-This rule applies to deltas (`paramserver.scheduler.machine.table.suspects`) and to local steps.
+Norms are compared within `OUTLIER_FACTOR`, which no difference in rounding between devices reaches.
 """
 
 from __future__ import annotations
 
 import math
-import statistics
-from collections.abc import Iterable
+from collections.abc import Mapping, Sequence
+from typing import TypeVar
 
-from paramserver.scheduler.messages import DeltaNorm, NormHistory
+K = TypeVar("K")
 
 OUTLIER_FACTOR = 5.0
+FIRST_WINDOW = 100
+"""The norms after which a `NormLimit` is lowered, until one of its suspicions has proved false."""
 
 
-def growth(ratio: float) -> float:
-    """Return the most by which a change's norm is multiplied if it has ``ratio`` times the steps.
+class NormLimit:
+    """The norm above which one worker's gradient is *suspicious*, and must be computed again.
 
-    Steps in one direction add up linearly, and random ones by the square root. The former is the
-    worse case for a longer change, and the latter for a shorter one.
+    The limit is `OUTLIER_FACTOR` times the largest norm that a check has confirmed. Unchecked norms
+    never raise it, or a faulty device could raise it little by little. They do lower it: after each
+    window, it is at most that factor times the window's largest norm.
+
+    Each false suspicion doubles the window. Data whose gradient is large in one step of 500 therefore
+    causes about four checks, however long the run is.
+
+    Attributes:
+        value: The limit. It is 0 until a norm has been confirmed.
     """
-    return max(ratio, math.sqrt(ratio))
+
+    def __init__(self) -> None:
+        self.value = 0.0
+        self._window = FIRST_WINDOW
+        self._count = 0
+        self._largest = 0.0
+
+    def record(self, norm: float, count: int = 1) -> None:
+        """Record that ``count`` gradients were accepted, of which the largest had ``norm``."""
+        if math.isfinite(norm):
+            self._largest = max(self._largest, norm)
+        self._count += count
+        if self._count >= self._window and self._largest:
+            self.value = min(self.value, OUTLIER_FACTOR * self._largest)
+            self._count = 0
+            self._largest = 0.0
+
+    def confirm(self, norm: float) -> None:
+        """Raise the limit for a ``norm`` that a check has shown to be right, if it is finite."""
+        if not self.value < norm < math.inf:
+            return
+        if self.value:
+            self._window *= 2
+        self.value = OUTLIER_FACTOR * norm
+        self._count = 0
+        self._largest = norm
 
 
-def excess(norm: float, expected: Iterable[float]) -> float | None:
-    """Return a norm as a multiple of the median of the ``expected`` ones, or None without any.
+def norms_agree(first: float, second: float) -> bool:
+    """Return True if two results for the same examples are about as large, or both are not finite."""
+    if not (math.isfinite(first) and math.isfinite(second)):
+        return math.isfinite(first) == math.isfinite(second)
+    return max(first, second) <= OUTLIER_FACTOR * min(first, second)
 
-    A norm of NaN counts as infinite. An expected norm says nothing if it is zero, as after steps
-    that were all skipped, or if it is not finite.
+
+def results_agree(first: Sequence[float], second: Sequence[float]) -> bool:
+    """Return True if all the norms agree that two workers have got from the same computation."""
+    return all(map(norms_agree, first, second))
+
+
+def outvoted(results: Mapping[K, Sequence[float]]) -> list[K] | None:
+    """Return the workers that differ from the largest group whose norms agree.
+
+    Args:
+        results: The norms that each worker has got from the same computation.
+
+    Returns:
+        None if another group is as large, as when there are only two workers and they differ.
     """
-    usable = [one for one in expected if 0 < one < math.inf]
-    if not usable:
+    groups = [
+        {worker for worker, norms in results.items() if results_agree(norms, center)}
+        for center in results.values()
+    ]
+    largest = max(groups, key=len)
+    if any(len(group) == len(largest) and group.isdisjoint(largest) for group in groups):
         return None
-    return math.inf if math.isnan(norm) else norm / statistics.median_high(usable)
-
-
-def is_outlier(multiple: float | None) -> bool:
-    """Return True if a result of `excess` is too large."""
-    return multiple is not None and multiple > OUTLIER_FACTOR
-
-
-def describe_excess(multiple: float) -> str:
-    """Return the words for a result of `excess`, such as "1,000 times the usual size"."""
-    if multiple == math.inf:
-        return "NaN, infinite or nearly so"
-    return f"{multiple:{',.0f' if multiple < 1e6 else '.0e'}} times the usual size"
-
-
-def expected_norm(history: NormHistory, delta: DeltaNorm) -> float:
-    """Return the largest norm that a worker's ``history`` explains for a healthy ``delta``.
-
-    Its latest delta explains one that is longer, or has a higher rate, in proportion. Its largest
-    delta explains those of a fresh optimizer: late in training, Adam's first steps may be a hundred
-    times those of a worker that has trained all along. That allowance is in proportion to the rate.
-    """
-    latest, largest = history
-    by_latest = growth(delta.steps / latest.steps) * max(_ratio(delta.rate, latest.rate), 1)
-    by_largest = math.sqrt(delta.steps / largest.steps) * _ratio(delta.rate, largest.rate)
-    return max(
-        latest.norm * by_latest * _noise(delta, latest),
-        largest.norm * by_largest * _noise(delta, largest),
-    )
-
-
-def delta_excess(delta: DeltaNorm, histories: Iterable[NormHistory]) -> float | None:
-    """Return the `excess` of a delta over what some workers' ``histories`` explain."""
-    return excess(delta.norm, (expected_norm(history, delta) for history in histories))
-
-
-def with_delta(history: NormHistory | None, delta: DeltaNorm) -> NormHistory:
-    """Return a worker's history after a further delta. It begins anew in each stage of training."""
-    if history is None or history.latest.stage != delta.stage:
-        return NormHistory(delta, delta)
-    largest = max(history.largest, delta, key=lambda one: one.norm / math.sqrt(one.steps))
-    return NormHistory(delta, largest)
-
-
-def _noise(delta: DeltaNorm, other: DeltaNorm) -> float:
-    """Return the factor by which smaller minibatches make a delta noisier than the ``other``."""
-    return math.sqrt(max(other.examples / other.steps / (delta.examples / delta.steps), 1))
-
-
-def _ratio(rate: float, other: float) -> float:
-    return rate / other if other else math.inf
+    return [worker for worker in results if worker not in largest]

@@ -5,10 +5,9 @@ positions index the epoch's permutation, and ranges are half-open. Import all na
 
     work       the work that the scheduler assigns, and the permission to pull weights for it
     reports    the reports in which a worker tells its results and asks for more work
-    norms      the sizes of deltas, from which outliers are found
     scripts    the plan of a script's run, and the progress of its workers
     speeds     the measured speeds of workers and of their hosts' links
-    driver     what the scheduler and the driver exchange about checkpoints, solvers and followed files
+    driver     what the scheduler and the driver exchange about checkpoints and solvers
     operators  the requests that watch, adjust and stop a run
     common     the bounded numbers and the acknowledgment that the other messages share
 """
@@ -21,24 +20,18 @@ from paramserver.scheduler.messages.driver import (
     BestModelSaved,
     BestWeights,
     CheckpointDone,
-    DataFile,
     Directive,
     EvalStatsChunk,
-    FeedStatus,
     FetchEvalStats,
-    HeldFile,
     LoneHost,
     ResumeRun,
     SetSafeguard,
     SetTurnedAway,
     SnapshotAt,
     SolverStepDone,
-    StartFilePass,
     StepLoss,
     TakeSnapshot,
-    VersionDone,
 )
-from paramserver.scheduler.messages.norms import MAX_NORM, DeltaNorm, NormHistory
 from paramserver.scheduler.messages.operators import (
     CheckpointRequested,
     RequestCheckpoint,
@@ -50,8 +43,10 @@ from paramserver.scheduler.messages.operators import (
     WatchRun,
 )
 from paramserver.scheduler.messages.reports import (
+    MAX_NORM,
     DeltaProgress,
     Heartbeat,
+    KnownAnswer,
     Leave,
     MicrobatchDone,
     PushCounts,
@@ -61,6 +56,7 @@ from paramserver.scheduler.messages.reports import (
     StepProgress,
     TimeBreakdown,
     VersionStaleness,
+    describe_norm,
 )
 from paramserver.scheduler.messages.scripts import (
     MAX_NAMED_METRICS,
@@ -129,21 +125,18 @@ __all__ = [
     "CheckpointDone",
     "CheckpointRequested",
     "Cursor",
-    "DataFile",
-    "DeltaNorm",
     "DeltaPlan",
     "DeltaProgress",
     "Directive",
     "Duration",
     "EvalStatsChunk",
     "Evaluate",
-    "FeedStatus",
     "FetchEvalStats",
     "Finished",
     "Heartbeat",
-    "HeldFile",
     "Increment",
     "InitWeights",
+    "KnownAnswer",
     "Leave",
     "LinkSpeed",
     "LocalStepsReport",
@@ -151,7 +144,6 @@ __all__ = [
     "MemberPlan",
     "MemberProgress",
     "MicrobatchDone",
-    "NormHistory",
     "Outcome",
     "Place",
     "PlanState",
@@ -183,7 +175,6 @@ __all__ = [
     "SnapshotAt",
     "SolverStepDone",
     "Speed",
-    "StartFilePass",
     "StepLoss",
     "StepPlan",
     "StepProgress",
@@ -191,10 +182,10 @@ __all__ = [
     "TakeSnapshot",
     "TimeBreakdown",
     "TrainRange",
-    "VersionDone",
     "VersionStaleness",
     "WatchRun",
     "Weight",
     "Work",
+    "describe_norm",
     "merge_warnings",
 ]

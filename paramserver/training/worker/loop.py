@@ -17,8 +17,8 @@ from paramserver.base import (
 )
 from paramserver.config import TableRunSpec
 from paramserver.errors import (
-    BlobUnavailable,
     Evicted,
+    FaultyDevice,
     NonFinite,
     ParamserverError,
     ShardFull,
@@ -47,6 +47,7 @@ from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.stale_gradients import StaleGradientTrainer
 from paramserver.training.worker.stopwatch import Stopwatch
 from paramserver.training.worker.table import WorkerTable
+from paramserver.training.worker.watch import DeviceWatch
 
 log = logging.getLogger(__name__)
 
@@ -86,14 +87,14 @@ class RunWorker:
         self._prefetcher = WeightPrefetcher(
             table, spec.table, spec.timeout, wait_for_permit, self._stopwatch
         )
-        shared = spec, reporter, table, self._prefetcher, self._thread, self._stopwatch
+        self._watch = DeviceWatch(spec, self._thread, reporter)
+        shared = spec, reporter, table, self._prefetcher, self._thread, self._stopwatch, self._watch
         self._bsp = BspTrainer(*shared, self.shard)
         self._deltas = DeltaTrainer(*shared)
         self._gradients = StaleGradientTrainer(*shared)
         table.use_compression(self._thread.codec_runner)
         self._leaving = False
         self._eval_pass = 0
-        self._missed_data: str | None = ""
 
     @property
     def scheduler_unreachable(self) -> bool:
@@ -131,6 +132,8 @@ class RunWorker:
                 return await self._work()
             except NonFinite as error:  # the sum of a step's microbatches overflowed
                 self.reporter.pending.non_finite_error = str(error)
+            except FaultyDevice as error:
+                self.reporter.pending.device_fault = str(error)
             except ShardFull as error:  # not this worker's fault, and no other could do better
                 self.reporter.pending.full_shard = error.text[:MAX_ERROR_CHARS]
             except TRANSIENT_ERRORS as error:
@@ -153,13 +156,6 @@ class RunWorker:
                 # The error may come from a shard; only the scheduler knows the reason.
                 raise await self._send_final_report() or error from None
             except ParamserverError as error:
-                # A follow run may have finished a file while this worker lagged behind. The file is
-                # really missing only if the scheduler assigns it again.
-                may_lag = self.spec.follows and self._thread.data != self._missed_data
-                if isinstance(error, BlobUnavailable) and may_lag:
-                    self._missed_data = self._thread.data
-                    self._prefetcher.invalidate()
-                    continue
                 self.reporter.pending.record_fatal_error(error)
                 await self._send_final_report()
                 raise
@@ -182,6 +178,7 @@ class RunWorker:
             )
             heartbeats = group.create_task(sending)
             try:
+                await self._watch.start()
                 return await self._loop(group)
             finally:
                 heartbeats.cancel()
@@ -226,7 +223,6 @@ class RunWorker:
 
     async def _evaluate(self, work: Evaluate) -> None:
         """Evaluate a range: in BSP with the weights of the given step, otherwise with the latest."""
-        await self._thread.use_data(work.data)
         if work.step is not None:
             if not await self._prefetcher.pull_committed(work.step):
                 return

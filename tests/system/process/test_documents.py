@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shlex
@@ -10,11 +9,7 @@ import shutil
 import subprocess
 import sys
 import textwrap
-import urllib.error
-import urllib.request
-from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -77,6 +72,7 @@ def start_python(python: str, code: str, cwd: Path) -> subprocess.Popen[str]:
                 "concepts/consistency",
                 "how-to/checkpoints",
                 "how-to/data",
+                "how-to/new-data",
             )
         ),
     ],
@@ -137,7 +133,10 @@ def test_each_section_of_the_readme_with_commands_has_a_test() -> None:
 
 @pytest.mark.parametrize(
     ("document", "example", "added"),
-    [("README.md", "finetune_gpt2.py", 2), ("docs/how-to/pytorch.md", "pytorch_digits.py", 6)],
+    [
+        ("docs/how-to/transformers.md", "finetune_gpt2.py", 2),
+        ("docs/how-to/pytorch.md", "pytorch_digits.py", 6),
+    ],
 )
 def test_a_documented_change_is_that_of_an_example(document: str, example: str, added: int) -> None:
     (diff,) = code_blocks(document, "diff")
@@ -162,13 +161,15 @@ ROW = re.escape("[7] [[0.5, 1.0]]")
 
 
 @pytest.mark.parametrize(
-    ("python", "document", "instances", "result"),
+    ("python", "document", "block", "instances", "result"),
     [
-        ("checkout", "docs/how-to/rows.md", 1, ROW),
-        pytest.param("wheel", "docs/how-to/rows.md", 1, ROW, marks=WHEEL),
+        ("checkout", "README.md", -1, 2, re.escape("[1. 2. 3.]")),
+        ("checkout", "docs/how-to/sparse-tables.md", 1, 1, ROW),
+        pytest.param("wheel", "docs/how-to/sparse-tables.md", 1, 1, ROW, marks=WHEEL),
         pytest.param(
             "checkout",
             "docs/how-to/sparse-tables.md",
+            0,
             2,
             r"squared error 0\.0\d?",
             marks=pytest.mark.long,
@@ -177,13 +178,13 @@ ROW = re.escape("[7] [[0.5, 1.0]]")
     indirect=["python"],
 )
 def test_client_example(
-    tmp_path: Path, python: str, document: str, instances: int, result: str
+    tmp_path: Path, python: str, document: str, block: int, instances: int, result: str
 ) -> None:
     command = "paramserver", "start", "--embedded", "--listen", "127.0.0.1:0"
     with Running(*command, cwd=tmp_path, python=python, **activated(python)) as peer:
         peer.wait_until(lambda: "others join" in peer.stderr)
         (address,) = re.findall(r"--join (\S+);", peer.stderr)
-        code = code_blocks(document, "python")[-1].replace("127.0.0.1:7000", address)
+        code = code_blocks(document, "python")[block].replace("127.0.0.1:7000", address)
         for script in [start_python(python, code, tmp_path) for _ in range(instances)]:
             out, _ = script.communicate(timeout=60)
             assert script.returncode == 0
@@ -241,45 +242,3 @@ def test_systemd_unit_is_valid(tmp_path: Path) -> None:
             check=False,
         )
         assert (done.returncode, done.stderr) == (0, "")
-
-
-@also_with_the_wheel
-def test_live_model_tutorial(tmp_path: Path, python: str) -> None:
-    page = "docs/tutorials/live-model.md"
-    mkdir, train, serve, good_days, bad_day, versions, rollback = code_blocks(page, "sh")
-    env = environment(**activated(python))
-    start = partial(Running, cwd=tmp_path, python=python, **activated(python))
-
-    def shell(commands: str) -> None:
-        subprocess.run(["bash", "-ec", commands], cwd=tmp_path, env=env, timeout=60, check=True)
-
-    def check_answer(url: str, example: str) -> None:
-        """Wait until the service has the version of a `curl` example, and compare their answers."""
-        command, output = example.splitlines()
-        row = shlex.split(command)[3].encode()
-        expected = json.loads(output)
-
-        def ask() -> Any:
-            try:
-                with urllib.request.urlopen(url, row, timeout=30) as response:
-                    return json.load(response)
-            except urllib.error.HTTPError as error:
-                error.close()
-                return {"version": None}
-
-        training.wait_until(lambda: ask()["version"] == expected["version"])
-        assert ask()["probabilities"] == pytest.approx(expected["probabilities"], abs=1e-3)
-
-    shell(mkdir)
-    with (
-        start(*shlex.split(train), PARAMSERVER_DEVICE__SELECT="numpy") as training,
-        start(*shlex.split(serve), "--listen=127.0.0.1:0") as service,
-    ):
-        service.wait_until(lambda: "/predict" in service.stderr)
-        (url,) = re.findall(r"http://\S+/predict", service.stderr)
-        steps = good_days, bad_day, versions + rollback
-        for commands, example in zip(steps, code_blocks(page, "console"), strict=True):
-            shell(commands)
-            check_answer(url, example)
-        training.process.terminate()
-        training.process.wait(60)

@@ -78,16 +78,18 @@ async def tab(browser: Browser, document: dict[str, Any]) -> AsyncIterator[Tab]:
 
 
 async def test_cluster_section(tab: Tab) -> None:
+    for table in tab.document["map"]["tables"].values():
+        table["peers"] = [{"name": "peer-1", "slices": 3, "backups": 2}]
     await tab.open()
     await tab.expect_text("#name", "mnist-mlp")
     await tab.expect_text("#subtitle", "Run on cluster local, seen from peer-0")
     await tab.expect_text("#leader", "leader: peer-1")
     await expect(tab.page).to_have_title("60 % mnist-mlp")
     assert await tab.rows("members") == [
-        ["peer-0 this peer", "shard, worker", "PoCL, cpu-cascadelake", "127.0.0.1:7000"],
-        ["peer-1 leader", "shard, worker", "NVIDIA H200", "127.0.0.1:7001"],
-        ["peer-2", "candidate", "–", "127.0.0.1:7002"],
-        ["peer-10", "worker", "numpy", "10.0.0.5:7010"],
+        ["peer-0 this peer", "shard, worker", "–", "PoCL, cpu-cascadelake", "127.0.0.1:7000"],
+        ["peer-1 leader", "shard, worker", "6 primary, 4 backup", "NVIDIA H200", "127.0.0.1:7001"],
+        ["peer-2", "candidate", "–", "–", "127.0.0.1:7002"],
+        ["peer-10", "worker", "–", "numpy", "10.0.0.5:7010"],
     ]
     links = await tab.page.locator("#members a").all()
     assert [await link.get_attribute("href") for link in links] == [
@@ -102,6 +104,13 @@ async def test_cluster_section(tab: Tab) -> None:
     assert facts["Leader term"] == ["1 / 17"]
     assert await tab.rows("faults") == [["/local/1/members/x", "invalid member: not a JSON object"]]
     assert tab.errors == []
+
+
+async def test_a_loop_of_unknown_length_shows_no_percentage(tab: Tab) -> None:
+    tab.document["run"]["total_examples"] = 0
+    await tab.open()
+    await expect(tab.page).to_have_title("mnist-mlp")
+    await tab.expect_text("#run-percent", "")
 
 
 async def test_members_and_elections(tab: Tab) -> None:
@@ -149,35 +158,6 @@ async def test_page_passes_its_token_on(tab: Tab) -> None:
         await tab.expect_text("#connection", "polling")
     finally:
         await server.close()
-
-
-async def test_follow_run(tab: Tab) -> None:
-    metrics = [{"loss": 0.6, "roc_auc": 0.7}, {"loss": 0.5, "roc_auc": 0.8}, {"loss": 1.25}]
-    scores = [
-        {"version": version, "file": f"day-{version}.csv", "examples": 1000, "metrics": score}
-        for version, score in enumerate(metrics, 1201)
-    ]
-    scores.insert(2, scores[1] | {"file": "bad.csv", "held": True})
-    follow = {"version": 1203, "files": 1202, "file": None, "error": None, "scores": scores}
-    follow |= {"quarantined": 1, "last_quarantined": XSS_PAYLOAD}
-    tab.document["run"] |= {
-        "phase": "wait",
-        "total_examples": 0,
-        "total_epochs": 0,
-        "follow": follow,
-    }
-    await tab.open()
-    await tab.expect_text("#run-note", "Waiting for a new file.")
-    await tab.expect_text("#run-quarantined", f"Last quarantined: {XSS_PAYLOAD}")
-    await expect(tab.page.locator("#run-progress")).to_be_hidden()
-    assert (await tab.numbers())["Version"][0] == "1,203"
-    assert (await tab.rows("files"))[0] == ["day-1203.csv", "1,203", "1,000", "1.25", "–"]
-    chart = tab.page.locator("#chart-roc_auc svg")
-    await expect(chart).to_have_attribute("aria-label", re.compile("by version.*0.700 to 0.800"))
-    await expect(chart).to_contain_text("1,202")
-    await expect(chart.locator("circle.held")).to_have_count(1)
-    assert (await tab.rows("files"))[1][:2] == ["bad.csv", "held back"]
-    assert tab.errors == []
 
 
 async def test_a_regression_shows_its_error_in_the_unit_of_the_label(tab: Tab) -> None:

@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 40, "c3d15998b4dba148375b14aa2af755e6592876e5b62cd7d84861db3795ef1f2f"
+STATES = 41, "448ed2271dcb05a92279467691ed40a9b859fd22a354e29a4614159ef5a6003d"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
