@@ -122,6 +122,7 @@ async def _wait_for_peers(peer: Peer, cluster: ClusterConfig, plan: BasePlan[Run
 
     deadline = asyncio.get_running_loop().time() + cluster.recovery_timeout
     timeout = FIRST_NOTICE_AFTER
+    is_first_notice = True
     while not await peer.coordinator.changes.until(enough, timeout):
         left = deadline - asyncio.get_running_loop().time()
         lacks, remedy = _missing(cluster, plan, peer.join, *_count_peers(peer, plan.run))
@@ -129,5 +130,9 @@ async def _wait_for_peers(peer: Peer, cluster: ClusterConfig, plan: BasePlan[Run
             raise NotReady(
                 f"{lacks} after {cluster.recovery_timeout:g} s (cluster.recovery_timeout): {remedy}"
             )
-        echo(f"{lacks}: waiting up to {left:.0f} s; {remedy}")
+        if is_first_notice:  # Peers that were started along with the run need a few seconds.
+            echo(f"waiting for peers to join cluster {cluster.name}")
+        else:
+            echo(f"{lacks}: waiting up to {left:.0f} s; {remedy}")
+        is_first_notice = False
         timeout = min(left, NOTICE_INTERVAL)

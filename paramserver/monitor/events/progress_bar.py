@@ -33,6 +33,10 @@ from paramserver.training import Event, Result
 REFRESH_RATE = 5
 """Redraws per second."""
 
+EPOCH_LINE_INTERVAL = 5.0
+"""Minimum seconds between two epoch lines. The bar shows the current epoch and its metrics, and more
+lines would only scroll the run's events out of sight."""
+
 INDENT = "  "
 RIGHT_MARGIN = 3
 """Columns left free on the right, for the ^C that a terminal echoes."""
@@ -59,7 +63,7 @@ class TerminalProgress(ProgressDisplay):
         self._console = _Terminal()
         self._content = _Content()
         self._display = _Display(self._content, self._console)
-        self._lines = EventLines(echo)
+        self._lines = EventLines(echo, EPOCH_LINE_INTERVAL)
         self._redirect = redirect_echo(self._display.print)
 
     def __enter__(self) -> TerminalProgress:

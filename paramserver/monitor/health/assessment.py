@@ -100,11 +100,12 @@ class HealthTracker:
         latest = self._links | {name: one.link for name, one in evidence.reports.items()}
         self._links = {name: latest.get(name) for name in evidence.view.present}
         findings = _Assessment(evidence, self._links).findings()
-        self._since = {one[:2]: self._since.get(one[:2], now) for one in findings}
+        keys = [(condition_of(one.kind), one.subject) for one in findings]
+        self._since = {key: self._since.get(key, now) for key in keys}
         subjects: dict[tuple[ProblemKind, str, tuple[str, ...]], list[str]] = {}
         for kind, subject, text, peers in findings:
             grace = SLOW_LINK_GRACE if kind == "slow_link" else PROBLEM_GRACE
-            if now - self._since[kind, subject] >= grace:
+            if now - self._since[condition_of(kind), subject] >= grace:
                 subjects.setdefault((kind, text, peers), []).append(subject)
         problems = [
             Problem(kind=kind, message=f"{_names(names)}: {text}", peers=[*peers])
@@ -112,6 +113,15 @@ class HealthTracker:
         ]
         reported = (report.problems for _, report in sorted(evidence.reports.items()))
         return merge_problems(problems, *reported)
+
+
+def condition_of(kind: ProblemKind) -> ProblemKind:
+    """Return the kind of the lasting condition that a problem belongs to.
+
+    A table that loses its last replica still has too few. Its problem has grown worse, so it is
+    neither resolved, nor a new one that gets another grace period.
+    """
+    return "under_replicated" if kind == "unavailable" else kind
 
 
 def degrading(problems: Sequence[Problem]) -> list[Problem]:

@@ -42,6 +42,7 @@ from paramserver.monitor.health.assessment import (
     Evidence,
     HealthReport,
     HealthTracker,
+    condition_of,
     merge_problems,
 )
 from paramserver.monitor.health.row_usage import estimate_row_bytes, have_same_slices, limit_reports
@@ -239,9 +240,9 @@ class HealthMonitor:
             if not any(_continues(problem, earlier) for earlier in self._logged):
                 log.warning("%s", problem["message"])
         # A problem whose cause or extent has changed is not resolved.
-        remaining = {problem["kind"] for problem in problems}
+        remaining = {condition_of(problem["kind"]) for problem in problems}
         for problem in self._logged:
-            if problem["kind"] not in remaining:
+            if condition_of(problem["kind"]) not in remaining:
                 log.info("resolved: %s", _headline(problem))
         self._logged = problems
 

@@ -39,7 +39,10 @@ async def resume(directory: Path, address: str, *sets: str) -> Result:
     return result
 
 
-async def test_resume_reports_missing_peers_and_leaves_the_run_unchanged(tmp_path: Path) -> None:
+async def test_resume_reports_missing_peers_and_leaves_the_run_unchanged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nodes.run.driver.joined.NOTICE_INTERVAL", 0.1)
     directory = tmp_path / "my runs"
     secret = tmp_path / "secret"
     secret.write_bytes(SECRET)
@@ -54,9 +57,11 @@ async def test_resume_reports_missing_peers_and_leaves_the_run_unchanged(tmp_pat
     async with cluster(workers=1) as running:
         address = running.host.address
         with redirect_echo(said.append), pytest.raises(NotReady) as caught:
-            await resume(directory, address, *sets, "cluster.recovery_timeout=0.6")
+            await resume(directory, address, *sets, "cluster.recovery_timeout=2")
     options = ["--join", address, "--secret-file", str(secret)]
-    for text in (str(caught.value), next(line for line in said if "waiting" in line)):
+    first, second, *_ = (line for line in said if "waiting" in line)
+    assert first == "waiting for peers to join cluster local"
+    for text in (str(caught.value), second):
         assert f"cluster local at {address} lacks a shard" in text
         assert f"`{shlex.join(['paramserver', 'start', *options])}`" in text
         assert (

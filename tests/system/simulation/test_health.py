@@ -238,6 +238,23 @@ def test_lost_shards_are_named_across_leaders_and_damage_to_the_report() -> None
     simulate([WORKER, WORKER, SHARD, SHARD], scenario)
 
 
+def test_table_that_loses_its_last_replica_is_not_logged_as_resolved(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.INFO, "paramserver.monitor.health")
+
+    async def scenario(lab: Lab) -> None:
+        await lab.create_table()
+        for name in ("peer-1", "peer-2"):
+            await asyncio.sleep(REPORTED_WITHIN)
+            lab.cluster.member(name).crash(silently=False)
+        await asyncio.sleep(2 * REPORTED_WITHIN)
+
+    simulate([WORKER, SHARD, SHARD], scenario)
+    assert "table t: no live replica, because peer-2 has left the cluster" in caplog.messages
+    assert not [message for message in caplog.messages if message.startswith("resolved")]
+
+
 def test_missing_leader_is_reported() -> None:
     async def scenario(lab: Lab) -> None:
         for member in (lab.cluster.host, *lab.cluster.members):

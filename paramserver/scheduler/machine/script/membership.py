@@ -111,12 +111,11 @@ def record(run: ScriptRun, worker: Worker, progress: MemberProgress, now: float)
 def _record_local_steps(run: ScriptRun, report: LocalStepsReport, now: float) -> None:
     """Record the number of local steps, and tell the user once it has settled.
 
-    The user is told again only if the number has since doubled or halved.
+    The number may change again later. The status then shows it, but the user is not told twice.
     """
     run.local_steps = report.local_steps
-    is_news = not run.announced_local_steps / 2 < run.local_steps < 2 * run.announced_local_steps
-    if report.computing is not None and is_news:
-        run.announced_local_steps = run.local_steps
+    if report.computing is not None and not run.has_announced_local_steps:
+        run.has_announced_local_steps = True
         run.journal.record_local_steps(run.local_steps, report.computing, now)
         run.revision += 1
 

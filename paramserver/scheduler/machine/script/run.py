@@ -33,7 +33,7 @@ class ScriptRun(BaseRun):
         warnings: The first of each kind of warning that the workers have logged about the script.
         turned_away: Why each of the script's workers that was turned away had to go, by name.
         local_steps: The number of local steps, or 0 until the workers have reported one.
-        announced_local_steps: The settled number that the user was last told, or 0.
+        has_announced_local_steps: True once the user has been told the settled number.
     """
 
     spec: Spec[ScriptRunSpec]
@@ -46,7 +46,7 @@ class ScriptRun(BaseRun):
     warnings: list[str]
     turned_away: dict[str, str]
     local_steps: int = 0
-    announced_local_steps: int = 0
+    has_announced_local_steps: bool = False
 
     def __init__(self, spec: ScriptRunSpec, now: float) -> None:
         command = "paramserver worker --join ADDRESS script.py"

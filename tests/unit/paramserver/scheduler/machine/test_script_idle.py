@@ -150,11 +150,11 @@ def test_settled_length_is_announced_once_and_shown() -> None:
         LocalStepsReport(10),
         LocalStepsReport(120, 0.8),
         LocalStepsReport(10),
-        LocalStepsReport(130, 0.8),
+        LocalStepsReport(300, 0.8),
     ):
         workers.report = sent
         workers.train(3)
     assert [one for one in workers.messages if "settled" in one] == [
         "settled at 120 local steps; workers compute for 80% of their time"
     ]
-    assert describe(workers.run, workers.now)["local_steps"] == 130
+    assert describe(workers.run, workers.now)["local_steps"] == 300
