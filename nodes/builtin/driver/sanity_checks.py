@@ -191,14 +191,14 @@ def check_schedule(train: TrainConfig, examples: int) -> list[str]:
 
 
 def check_stale_momentum(recipe: Recipe) -> list[str]:
-    """Return a warning if a sparse model, which must push stale gradients, was given a momentum."""
+    """Return a warning if workers push stale gradients to an optimizer with momentum."""
     train = recipe.train
     has_momentum = train.optimizer in MOMENTUM_OPTIMIZERS and train.momentum
-    if recipe.consistency == "bsp" or not recipe.model.reads_ids or not has_momentum:
+    if recipe.consistency == "bsp" or recipe.mode != "gradient" or not has_momentum:
         return []
     return [
-        f"a sparse model pushes stale gradients in {recipe.consistency.upper()}, with which a momentum "
-        "can ruin it: use --set train.momentum=0, or --consistency bsp"
+        f"the workers push stale gradients in {recipe.consistency.upper()}, with which a momentum can "
+        "ruin the model: use --set train.momentum=0, or --consistency bsp"
     ]
 
 

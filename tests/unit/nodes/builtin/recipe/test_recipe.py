@@ -228,6 +228,11 @@ def test_a_sparse_model_has_little_momentum_by_default_if_its_gradients_are_stal
     assert check_stale_momentum(load(document, sets=["consistency=ssp", "train.momentum=0.9"]))
 
 
+def test_momentum_is_warned_of_with_stale_gradients_but_not_with_deltas() -> None:
+    assert check_stale_momentum(load("iris-cdbn", sets=["mode=hogwild"]))
+    assert not check_stale_momentum(load("iris-cdbn", sets=["consistency=asp"]))
+
+
 def test_a_restarted_run_goes_on_pushing_gradients() -> None:
     resumed = load("digits", sets=["mode=hogwild"])
     recipe = load("digits", sets=["consistency=asp"], resumed=resumed)
