@@ -250,18 +250,18 @@ class PushReply:
 
 @message(2012)
 class Push(RequestMessage[PushReply]):
-    """Push an SSP or ASP update, identified by (worker, incarnation, sequence). Body: the gradient.
+    """Push an SSP or ASP update, identified by (worker, incarnation, sequence). Body: the update.
 
     Attributes:
         acknowledged_below: The worker has received replies to all its pushes below this number.
-        scale: Multiplier that the shard applies to the gradient.
+        scale: Multiplier that the shard applies to the update, which is a gradient or a delta.
         ticket: The highest `PushReply.ticket` that the worker had received when it first sent this
             push, or 0. It tells the shard whether it may have forgotten the push; see
             `paramserver.shard.dedup`.
         learning_rate: If given, it replaces the scheduled rate for this update, which is the dense
             elements' rate if the table has any.
         rows: The number of rows in the body, for each sparse table.
-        encoded: True if the gradient is compressed with the table's codec.
+        encoded: True if the update is compressed with the table's codec.
         sets_rows: True if the rows in the body are new weights, not gradients. A row that is all NaN
             then deletes its key. The table must have no dense weights.
         is_delta: True if the body is the result of a worker's own optimizer steps, which each slice

@@ -7,7 +7,7 @@ checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
 - `task` defines the protocols that a kind of model implements. Start reading there.
 - `driver` submits a run, follows it, and saves its checkpoints and its model.
 - `worker` pulls weights, trains, and pushes a delta or a gradient, in each consistency model.
-- `pacing` fits the transfers of a worker, also those of a script's worker, to the slowest link.
+- `traffic` fits the transfers of a worker, also those of a script's worker, to the slowest link.
 - `blobs` delivers the training data from the driver to the workers.
 - `copies` keeps the checkpoints on a second machine while a run trains on a single host.
 - `context` lists the parts of a peer that a driver or a worker may use.
@@ -47,7 +47,6 @@ if TYPE_CHECKING:
         Sink,
         with_validation,
     )
-    from paramserver.training.pacing import CompressionSwitch, Pacing, bytes_in_flight
     from paramserver.training.result import Result
     from paramserver.training.result_file import RESULT_FILE
     from paramserver.training.task import (
@@ -69,6 +68,7 @@ if TYPE_CHECKING:
         Task,
         Transfers,
     )
+    from paramserver.training.traffic import ChunkLimits, CompressionSwitch, bytes_in_flight
     from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
     from paramserver.training.worker.role import WorkerRole
     from paramserver.training.worker.speed import SpeedMeter

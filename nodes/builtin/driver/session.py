@@ -31,7 +31,7 @@ from nodes.builtin.models.warm_start import warm_start
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import recipe_file
 from nodes.builtin.solvers.distributed.checks import check_solver
-from nodes.builtin.worker.trial import choose_device
+from nodes.builtin.worker.smoke_test import choose_device
 from nodes.run import (
     RECIPE_FILE,
     RECIPE_HEADER,
@@ -132,7 +132,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         Raises:
             UserError: The data or the model is invalid.
             NotReady: The extra of a tracker is not installed.
-            KernelError: No device matches the configuration, or the named device fails its trial.
+            KernelError: No device matches the configuration, or the named device fails its smoke test.
         """
         self._track(recipe.tracking, recipe.dump_for_model())
         # First: a cluster manager may be unreachable, and local peers are slow to import.

@@ -184,7 +184,7 @@ def open_forward(select: str, trained: TrainedModel) -> Iterator[tuple[ForwardPa
     """Open the device `select`, and yield the forward pass of `trained` on it and the device's name.
 
     The forward pass is None for NumPy, which is the model's default. "auto" means the CPU here, because
-    only training gives a GPU the trial that checks its results.
+    only training gives a GPU the smoke test that checks its results.
     """
     info = select_cpu() if select.strip().lower() == "auto" else select_device(select)
     echo(f"device: {info}")

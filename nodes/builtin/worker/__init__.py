@@ -6,7 +6,7 @@ deltas or gradients, and calls this code in between. The layers are in
 `nodes.builtin.models`.
 
 - `backend` opens the device, and builds a run's model and dataset on it. Before a GPU gets a model,
-  `trial` checks and times one step of it there.
+  `smoke_test` checks and times one step of it there.
 - `compute` gathers the examples of each minibatch. Start reading there, and then at `learner`.
   `sparse_compute` extends it to models with sparse tables, and `base_rate` initializes their bias.
 - `read_ahead` gathers the next examples while the device computes.

@@ -13,8 +13,8 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.worker.class_weights import resolve_class_weights
 from nodes.builtin.worker.compute import ModelCompute
 from nodes.builtin.worker.options import GradientClip
+from nodes.builtin.worker.smoke_test import choose_device
 from nodes.builtin.worker.sparse_compute import SparseModelCompute
-from nodes.builtin.worker.trial import choose_device
 from paramserver.config import (
     DeviceConfig,
     TableRunSpec,
@@ -53,12 +53,12 @@ class RecipeBackend:
     device: str = field(default="unknown device", init=False)
     kind: str = field(default="", init=False)
     _engine: Engine | None = field(default=None, init=False, repr=False)
-    _needs_trial: bool = field(default=False, init=False)
+    _needs_smoke_test: bool = field(default=False, init=False)
 
     def open(self) -> None:
         """Select the device, and compile its matrix multiplication kernels if it is a CPU.
 
-        Any other device is opened by `build`, after its trial with the run's model.
+        Any other device is opened by `build`, after its smoke test with the run's model.
 
         Raises:
             DeviceError: No device matches the configuration, or the device fails its self-test.
@@ -67,7 +67,7 @@ class RecipeBackend:
         # known before the slow compilation
         self.device = info.label
         self.kind = info.kind
-        self._needs_trial = not info.is_host
+        self._needs_smoke_test = not info.is_host
         if info.is_host:
             self._use(info)
 
@@ -104,7 +104,7 @@ class RecipeBackend:
             raise ConfigurationError(
                 f"the recipe's model has {model.size:,} weights, the run's table {spec.table.size:,}"
             )
-        if self._needs_trial:
+        if self._needs_smoke_test:
             report("trying the device")
             self._use(choose_device(self.config, recipe, dataset, self.on_progress))
         assert self._engine is not None

@@ -13,7 +13,7 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 - `script` tracks where the script is in its loops, and leads a joining worker to the others.
 - `position` has its loops and counters, and `phase` has what is saved for each call of ``prepare``.
 - `reading` opens a loop's data at the right batch.
-- `newcomer` gets a worker ready while the others train, and `pace` tells whether it can catch up.
+- `newcomer` gets a worker ready while the others train, and `catch_up` tells whether it can catch up.
 - `workers` passes values between the workers, and `main_worker` passes on the main one's decisions.
 - `local_steps/` lets each worker step on its own, and averages their weights meanwhile.
 - `arrays` has the operations with which it computes on the model's device.

@@ -20,7 +20,7 @@ from collections.abc import Iterator
 
 from nodes.frameworks.data import BatchSource, open_source
 from nodes.frameworks.group import Cursor, Joining, Readiness
-from nodes.frameworks.loop.pace import Pace
+from nodes.frameworks.loop.catch_up import CatchUpEstimate
 from nodes.frameworks.loop.position import END, Loop, Position
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.state import suspects
@@ -110,7 +110,7 @@ class Newcomer:
         self._spans_epochs = True
         source = open_source(stream, script.framework, script.generators, lambda *_: ())
         try:
-            self._catch_up(source, Pace(None))
+            self._catch_up(source, CatchUpEstimate(None))
         except UserError:  # each epoch may assign another iterator to the variable
             return None
         return source
@@ -135,24 +135,24 @@ class Newcomer:
                 steps = script.saved["length"]
                 # An iterator may have counted the batches of earlier loops too.
                 if steps is None or isinstance(known.data, Iterator):
-                    self._catch_up(known, Pace(None))
+                    self._catch_up(known, CatchUpEstimate(None))
                 else:
-                    self._catch_up(known, Pace(steps * accumulate))
+                    self._catch_up(known, CatchUpEstimate(steps * accumulate))
             if not self._is_outdated:
                 self._await_state("step", known)
                 return
             self._refresh()
 
-    def _catch_up(self, source: BatchSource, pace: Pace) -> None:
+    def _catch_up(self, source: BatchSource, estimate: CatchUpEstimate) -> None:
         """Draw batches until this worker has reached the members' position in the data.
 
         It stops early if its preview, the provisional state that it started from, is outdated.
         """
 
         def record() -> None:
-            pace.record(time.monotonic(), source.drawn, self._drawn(self._joining.cursor))
-            if pace.is_too_slow:
-                self._fall_behind(pace.lag)
+            estimate.record(time.monotonic(), source.drawn, self._drawn(self._joining.cursor))
+            if estimate.is_too_slow:
+                self._fall_behind(estimate.lag)
 
         with contextlib.closing(source.seek(self._script.saved["source"])) as batches:
             for _ in batches:
@@ -160,7 +160,7 @@ class Newcomer:
                     return
                 record()
         record()
-        while not (pace.has_caught_up or self._is_outdated) and source.next() is not None:
+        while not (estimate.has_caught_up or self._is_outdated) and source.next() is not None:
             record()
 
     def _fall_behind(self, lag: int) -> None:

@@ -78,7 +78,7 @@ from paramserver.shard.reducer.messages import (
     frame,
     unframe,
 )
-from paramserver.training import TRANSIENT_ERRORS, Pacing, bytes_in_flight
+from paramserver.training import TRANSIENT_ERRORS, ChunkLimits, bytes_in_flight
 from paramserver_kernels.codec import Codec, CodecName
 from paramserver_kernels.engine.magnitude import is_bounded
 
@@ -201,20 +201,20 @@ class MemberCollective:
             self._figures = previous._figures
         hosts, in_flight = self._figures
         payload = call.payload(session.spec, is_compressible=bool(lossy))
-        pacing = Pacing(hosts, in_flight * sum(call.sizes) // max(payload, 1))
+        limits = ChunkLimits(hosts, in_flight * sum(call.sizes) // max(payload, 1))
         apart = call.exact if self._codec else 0
         unit = padded_size(call.codec, 1)
         self._layout = layout_of(
-            call.sizes, call.dtypes, len(plan.members), hosts, apart, pacing.chunk_size, unit
+            call.sizes, call.dtypes, len(plan.members), hosts, apart, limits.chunk_size, unit
         )
         largest = max(map(len, self._layout.chunks))
-        self._open_chunks = pacing.open_chunks(largest)
+        self._open_chunks = limits.open_chunks(largest)
         self._window = TotalWindow(
             self._layout, buffer, self._open_chunks, is_decoded=call.codec is None
         )
         self._signatures = (
             call.signature(),
-            call.signature(pacing),
+            call.signature(limits),
         )  # of chunk 0, and of the others
         self._groups = [Span(0, call.parts)]
         if call.any_order and not self._is_alone:

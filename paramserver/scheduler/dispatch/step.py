@@ -151,7 +151,9 @@ class BspSteps:
 
     # Assigning
 
-    def extend(self, stride: int, workers: Workers, now: float, pace: Worker | None = None) -> bool:
+    def extend(
+        self, stride: int, workers: Workers, now: float, reference: Worker | None = None
+    ) -> bool:
         """Assign more steps if few assigned steps remain; return True if any were assigned.
 
         Windows end where the workers must wait for the scheduler: at a validation, after the last
@@ -161,14 +163,14 @@ class BspSteps:
             stride: Examples per step.
             workers: The run's workers.
             now: Current time in seconds.
-            pace: A worker whose progress and speed show how many steps are needed.
+            reference: A worker whose progress and speed show how many steps are needed.
         """
         current = self.committed
         ahead = 0
         before = self.horizon
-        if pace is not None:
-            current = max(current, min(pace.step, self.committed + 1))
-            ahead = self._lookahead(current, pace, workers)
+        if reference is not None:
+            current = max(current, min(reference.step, self.committed + 1))
+            ahead = self._lookahead(current, reference, workers)
         needed = self.number + 1 if self.spec.uses_solver else current + 2
         # The margin is rounded up, because a worker must know its next step when it pushes. Between
         # hosts, the push takes most of a step, and the rest may be shorter than a report interval.
@@ -200,14 +202,14 @@ class BspSteps:
             self.assignments.append(assignment)
         return self.horizon > before
 
-    def _lookahead(self, current: int, pace: Worker, workers: Workers) -> int:
-        """Return how many steps to assign ahead of step `current`, given the speed of `pace`."""
+    def _lookahead(self, current: int, reference: Worker, workers: Workers) -> int:
+        """Return how many steps to assign ahead of step `current`, given the speed of `reference`."""
         # A stop or a checkpoint waits for all assigned steps, so their duration must be known.
-        if pace.speed is None or not pace.speed.step > 0:
+        if reference.speed is None or not reference.speed.step > 0:
             return 0
         seconds = LOOKAHEAD_REPORTS * report_interval(len(workers.active))
-        ahead = round(min(seconds / pace.speed.step, 2 * MAX_LOOKAHEAD))
-        if self._trains_alone(pace, workers):
+        ahead = round(min(seconds / reference.speed.step, 2 * MAX_LOOKAHEAD))
+        if self._trains_alone(reference, workers):
             ahead -= ahead // 2
         # Doubling from the start limits the steps that are assigned by the first estimates.
         return min(ahead, current - self.first, MAX_LOOKAHEAD)

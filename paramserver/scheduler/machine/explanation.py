@@ -31,14 +31,18 @@ Advice is printed once, and only if two explanations in a row have given it.
 
 
 def review_explanation(run: BaseRun, situation: Situation, now: float) -> None:
-    """Update the explanation of the run's speed if that is due, and no trial is in progress."""
+    """Update the explanation of the run's speed if that is due, and no experiment is in progress."""
     spec = run.spec
     policy = run.spare_review.policy
     seconds = run.seconds(now)
     if not run.may_have_spares or (isinstance(spec, TableRunSpec) and spec.uses_solver):
         return
     step = policy.timer.seconds
-    if step is None or policy.trial is not None or seconds < max(run.explanation_due, MIN_INTERVAL):
+    if (
+        step is None
+        or policy.experiment is not None
+        or seconds < max(run.explanation_due, MIN_INTERVAL)
+    ):
         return
     model = situation.model
     run.explanation_due = seconds + max(MIN_INTERVAL, INTERVAL_PER_WORKER * len(model.workers))

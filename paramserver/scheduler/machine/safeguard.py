@@ -19,7 +19,7 @@ OBSTACLE_SECONDS = 300.0
 LINGER_SECONDS = 60.0
 """Seconds for which the driver goes on protecting checkpoints after the run has left a lone host.
 
-The protection then need not be set up again after a failed trial of the spares.
+The protection then need not be set up again after a failed experiment of the spares.
 """
 LINGER_STEPS = 20
 """The number of steps that must pass, as well as `LINGER_SECONDS`, before the protection ends."""

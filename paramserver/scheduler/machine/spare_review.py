@@ -22,7 +22,7 @@ from paramserver.scheduler.spares.reasons import (
 )
 
 MAX_SWITCH_SECONDS = 600.0
-"""A trial whose switch has not taken effect after this long ends without a verdict."""
+"""An experiment whose switch has not taken effect after this long ends without a verdict."""
 ADVICE_INTERVAL = 15.0
 """Seconds of training between two searches for workers that the user should remove."""
 ADVICE_STREAK = 4
@@ -138,8 +138,11 @@ def _take_sample(run: BaseRun, now: float) -> bool:
         return False
     if run.is_switching or len(workers) < len(names_in_use(run)):
         policy.timer.disturbed_at = run.seconds(now)
-        if policy.trial is not None and run.seconds(now) > policy.trial.began + MAX_SWITCH_SECONDS:
-            policy.trial = None
+        if (
+            policy.experiment is not None
+            and run.seconds(now) > policy.experiment.began + MAX_SWITCH_SECONDS
+        ):
+            policy.experiment = None
     speeds = [worker.speed or Speed() for worker in workers]
     return policy.timer.record(
         statistics.steps,

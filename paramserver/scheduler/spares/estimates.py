@@ -68,7 +68,7 @@ class StepEstimates:
         return min(self._both(names))
 
     def best_case(self, names: Names) -> float:
-        """Return the fewest seconds per step that a trial of the workers ``names`` might measure.
+        """Return the fewest seconds per step that an experiment of the workers ``names`` might measure.
 
         That is `shortest`, or less if the workers are on one host and no single host has been measured.
 

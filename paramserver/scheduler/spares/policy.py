@@ -1,8 +1,8 @@
 """Decides when a run changes the workers that it uses: a prediction proposes, a measurement decides.
 
-A change that the estimates have favored for some seconds becomes a *trial*. The run makes the switch,
+A change that the estimates keep favoring becomes an *experiment*. The run makes the switch,
 measures its steps again, and switches back unless they have gained enough. Both measurements are
-remembered and correct later estimates, so that a failed trial is not proposed again.
+remembered and correct later estimates, so that a failed experiment is not proposed again.
 
 Times are in seconds of training.
 """
@@ -26,7 +26,7 @@ from paramserver.scheduler.spares.model import CLEAR_CHANGE, Names, StepModel, W
 from paramserver.scheduler.spares.timing import StepTimer
 
 QUIET_SECONDS = 10.0
-"""No trial begins in the first or in the last this many seconds of training."""
+"""No experiment begins in the first or in the last this many seconds of training."""
 MIN_PATIENCE = 3.0
 """The fewest seconds for which a proposed switch must stay worthwhile before it is made."""
 MAX_PATIENCE = 10.0
@@ -45,14 +45,14 @@ SEARCH_SECONDS_PER_WORKER = 0.05
 """The seconds between two searches per worker, because a search among more workers takes longer."""
 MIN_POSSIBLE_GAIN = 1.15
 """The least speedup for which workers are set aside on the optimistic estimate alone."""
-TRIAL_TOLERANCE = 1.04
-"""A trial may fall short of its needed gain by this factor, because switching back has a cost too."""
-TRIAL_FRACTION = 0.02
-"""The fraction of the time that may be lost to trials."""
+EXPERIMENT_TOLERANCE = 1.04
+"""An experiment may miss its needed gain by this factor, because switching back has a cost too."""
+EXPERIMENT_FRACTION = 0.02
+"""The fraction of the time that may be lost to experiments."""
 CREDIT_SECONDS = 1200.0
-"""A run's budget for trials starts at, and never exceeds, `TRIAL_FRACTION` of this many seconds."""
+"""The budget for experiments starts at its limit, `EXPERIMENT_FRACTION` of this many seconds."""
 BACKOFF_SECONDS = 10.0
-"""The initial seconds between a failed trial and the next trial."""
+"""The initial seconds between a failed experiment and the next experiment."""
 RETRY_SECONDS = 300.0
 """The initial seconds before the spares are tried again, in case they have become faster."""
 MAX_BACKOFF = 3600.0
@@ -61,7 +61,7 @@ MAX_TIMED = 8
 
 Motive = Literal["likely", "possible", "recovered", "retry", "undo"]
 """Why a switch is made: the pessimistic estimate favors it, or only the optimistic one; spares have
-become faster, or may have; or a trial has failed.
+become faster, or may have; or an experiment has failed.
 """
 
 
@@ -93,7 +93,7 @@ class Switch(NamedTuple):
     after: float
 
 
-class SwitchTrial(NamedTuple):
+class SwitchExperiment(NamedTuple):
     """A switch whose effect is still being measured.
 
     The run used the workers ``previous`` until the time ``began``, when it had taken ``steps`` steps.
@@ -115,14 +115,14 @@ class SparePolicy:
         costs: The `StepModel.costs_of` each spare when it was set aside.
         proposal: The switch that the estimates favor. There has been one ever since `proposed_at`.
         decided: The switch that the run has yet to make.
-        trial: The trial that is under way.
-        undone: The switch back after a failed trial, until its own steps have been measured.
+        experiment: The experiment that is under way.
+        undone: The switch back after a failed experiment, until its own steps have been measured.
         started_at: The time of the first review.
         switched_at: The time of the last switch.
-        switch_cost: The seconds that the last trial's switch has cost; a guess before the first.
+        switch_cost: The seconds that the last experiment's switch has cost; a guess before the first.
         search_at: The time of the next search for a better subset.
-        paid_at: The time at which `TRIAL_FRACTION` has made up for the trials so far.
-        backoff: The wait after the next failed trial. The last such wait ends at `backoff_until`.
+        paid_at: The time at which `EXPERIMENT_FRACTION` has made up for the experiments so far.
+        backoff: The wait after the next failed experiment. The last such wait ends at `backoff_until`.
         retry_after: The wait after which the spares are tried again. It began at `retried_at`.
         retries: The number of those waits that have ended.
     """
@@ -133,7 +133,7 @@ class SparePolicy:
     proposal: Switch | None = None
     proposed_at: float = 0.0
     decided: Switch | None = None
-    trial: SwitchTrial | None = None
+    experiment: SwitchExperiment | None = None
     undone: Switch | None = None
     started_at: float | None = None
     switched_at: float = 0.0
@@ -162,10 +162,10 @@ class SparePolicy:
         """Drop all measurements of steps, because a step now has another number of examples."""
         self.interrupt(steps)
         self.timed = []
-        self.trial = None
+        self.experiment = None
 
     def record_loss(self) -> None:
-        """Reset the backoff and the budget for trials, so that a spare can replace a lost worker."""
+        """Reset the backoff and the budget for experiments, so that a spare replaces a lost worker."""
         self.paid_at = -CREDIT_SECONDS
         self.backoff_until = 0.0
 
@@ -181,17 +181,17 @@ class SparePolicy:
             self.retried_at = now
         seconds = self.timer.seconds
         if self.undone is not None and seconds is not None:
-            # If switching back has not helped, something else has slowed the trial, so it may recur.
+            # If switching back has not helped, something else slowed the experiment, so it may recur.
             if self.undone.after < (self.undone.before + self.undone.after) / 2 < seconds:
                 self.timed = self.timed[1:]
             self.undone = None
-        if self.trial is not None and seconds is not None:
-            self.decided = self._judge(self.trial, situation, seconds, now)
+        if self.experiment is not None and seconds is not None:
+            self.decided = self._judge(self.experiment, situation, seconds, now)
         if self.decided is not None and not self._still_holds(self.decided, situation):
             self.decided = None
         # While harmful workers are still leaving, a further one need not wait for the verdict.
-        is_free = self.trial is None or (
-            seconds is None and situation.in_use < {*self.trial.previous}
+        is_free = self.experiment is None or (
+            seconds is None and situation.in_use < {*self.experiment.previous}
         )
         if is_free and self.decided is None:
             self.decided = self._decide(situation, now)
@@ -211,7 +211,7 @@ class SparePolicy:
             self.undone = switch
         else:
             self.undone = None
-            self.trial = SwitchTrial(switch, previous, now, self.timer.steps)
+            self.experiment = SwitchExperiment(switch, previous, now, self.timer.steps)
         self.switched_at = now
         self.interrupt(self.timer.steps)
 
@@ -225,7 +225,7 @@ class SparePolicy:
         limits = replace(situation.limits, workers=1, hosts=1)
 
         def seconds(names: Names) -> float:
-            # No trial checks advice, so it is optimistic only where all messages cease.
+            # No experiment checks advice, so it is optimistic only where all messages cease.
             return estimates.shortest(names) if len(names) == 1 else estimates.longest(names)
 
         names = best_subset(model, in_use, in_use, limits, seconds)
@@ -299,7 +299,7 @@ class SparePolicy:
 
         A switch that even the pessimistic estimate favors comes first, then the return of recovered
         spares, and then a switch that only the optimistic estimate favors. Unless it removes a clearly
-        harmful worker, a switch must fit in the time budget for trials.
+        harmful worker, a switch must fit in the time budget for experiments.
         """
         model = situation.model
         in_use = situation.in_use
@@ -353,7 +353,7 @@ class SparePolicy:
             needed = CLEAR_CHANGE if names < in_use else math.inf
         if before < needed * after or situation.remaining * before < QUIET_SECONDS:
             return None
-        # A trial may need two switches. A return from one host is for safety, and need not pay.
+        # An experiment may need two switches. A return from one host is for safety, and need not pay.
         if needed >= 1 and situation.remaining * (before - after) < 2 * self.switch_cost:
             return None
         return Switch(sorted(names), motive, self.timer.seconds or before, after)
@@ -381,39 +381,39 @@ class SparePolicy:
         return self._weigh(names, "retry", situation, estimates)
 
     def _judge(
-        self, trial: SwitchTrial, situation: Situation, seconds: float, now: float
+        self, experiment: SwitchExperiment, situation: Situation, seconds: float, now: float
     ) -> Switch | None:
-        """End the trial once its outcome is clear; return the switch back if it has failed."""
+        """End the experiment once its outcome is clear; return the switch back if it has failed."""
         model = situation.model
-        previous = frozenset(trial.previous)
-        is_comparable = situation.in_use == frozenset(trial.switch.names)
+        previous = frozenset(experiment.previous)
+        is_comparable = situation.in_use == frozenset(experiment.switch.names)
         if not is_comparable or not situation.limits.allow(model, previous):
-            self.trial = None  # a worker has come or gone meanwhile
+            self.experiment = None  # a worker has come or gone meanwhile
             return None
-        before = trial.switch.before
-        needed = _needed_gain(model, previous, situation.in_use, trial.switch.motive)
-        if trial.switch.motive == "recovered":  # noise hides what one host of many adds
+        before = experiment.switch.before
+        needed = _needed_gain(model, previous, situation.in_use, experiment.switch.motive)
+        if experiment.switch.motive == "recovered":  # noise hides what one host of many adds
             needed = min(needed, 1 / MIN_POSSIBLE_GAIN)
         elif 1 <= needed < LONE_GAIN:
-            needed /= TRIAL_TOLERANCE
+            needed /= EXPERIMENT_TOLERANCE
         if not self.timer.is_conclusive(before / needed):
             return None
-        self.trial = None
-        steps = self.timer.steps - trial.steps
-        self.switch_cost = max(now - trial.began - steps * max(before, seconds), 0.0)
+        self.experiment = None
+        steps = self.timer.steps - experiment.steps
+        self.switch_cost = max(now - experiment.began - steps * max(before, seconds), 0.0)
         has_failed = before < needed * seconds
         lost = self.switch_cost
         if has_failed:
             lost += self.switch_cost + steps * max(seconds - before, 0.0)
         # The wait for a harmful worker to leave is not the price of an experiment.
         if has_failed or not situation.in_use < previous:
-            self.paid_at = max(self.paid_at, now - CREDIT_SECONDS) + lost / TRIAL_FRACTION
+            self.paid_at = max(self.paid_at, now - CREDIT_SECONDS) + lost / EXPERIMENT_FRACTION
         if not has_failed:
             self.backoff = max(self.backoff / 2, BACKOFF_SECONDS)
             return None
         self.backoff_until = now + self.backoff
         self.backoff = min(2 * self.backoff, MAX_BACKOFF)
-        return Switch(trial.previous, "undo", seconds, before)
+        return Switch(experiment.previous, "undo", seconds, before)
 
 
 def _needed_gain(model: StepModel, old: Names, new: Names, motive: Motive) -> float:

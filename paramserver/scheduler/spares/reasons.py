@@ -49,7 +49,7 @@ def describe_switch(switch: Switch) -> str:
     if switch.motive == "undo":
         return f"the last change did not pay, as a step takes {before}, and took {after} before it"
     if switch.motive == "retry":
-        return f"a step takes {before}, and this trial shows whether it could now take {after}"
+        return f"a step takes {before}, and this experiment shows whether it could now take {after}"
     return f"a step takes {before}, and should then take about {after}"
 
 

@@ -144,7 +144,7 @@ class SequencedPush(Work):
         table: ShardTable,
         message: Push,
         slices: Sequence[Slice],
-        gradient: Floats,
+        update: Floats,
         rows: Sequence[Rows] = (),
         *,
         payloads: Mapping[Slice, Floats] | None = None,
@@ -155,7 +155,7 @@ class SequencedPush(Work):
             table: The target table.
             message: The request.
             slices: The target slices.
-            gradient: The slices' concatenated gradient ranges.
+            update: The slices' concatenated ranges of the gradient or delta.
             rows: The gradients of each slice's rows, if the table has sparse tables.
             payloads: The result of `replayed_payloads`.
 
@@ -169,7 +169,7 @@ class SequencedPush(Work):
         self._message = message
         self._pulled = {ref.slice: ref.n for ref in message.slices}
         self.new: list[Slice] = []
-        self._gradients: list[Floats] = []
+        self._updates: list[Floats] = []
         self._new_mask = 0
         self.duplicates = self.in_flight_mask = start = 0
         self.staleness: list[int] = []
@@ -194,7 +194,7 @@ class SequencedPush(Work):
                 self.in_flight_mask |= bit
             else:
                 self.new.append(slice_)
-                self._gradients.append(gradient[start:stop])
+                self._updates.append(update[start:stop])
                 self._new_mask |= bit
             start = stop
         self.has_job = bool(self.new)
@@ -224,7 +224,7 @@ class SequencedPush(Work):
             self._row_update, ops = plan_rows(
                 self.table, gradients, rate, may_refuse=True, sets_rows=self._message.sets_rows
             )
-        self._changes = [*map(self._plan_change, self.new, self._gradients)]
+        self._changes = [*map(self._plan_change, self.new, self._updates)]
         ops += update_ops(self.table, self._changes)
         self._checksums = {
             change.slice: Checksum((change.out,))
@@ -233,7 +233,7 @@ class SequencedPush(Work):
         }
         return Job([*ops, *self._checksums.values()])
 
-    def _plan_change(self, slice_: Slice, gradient: Floats) -> Change:
+    def _plan_change(self, slice_: Slice, update: Floats) -> Change:
         """Plan the update of one slice's dense elements, which no other work may precede any more."""
         message = self._message
         out = self.table.buffers.empty(slice_.size)
@@ -241,10 +241,8 @@ class SequencedPush(Work):
             self.table, message, slice_, self._pulled[slice_.index]
         )
         if message.is_delta:
-            return delta_change(slice_, gradient, self._applied_delta(slice_), out)
-        return Change(
-            slice_, gradient, message.scale, None, out, learning_rate=message.learning_rate
-        )
+            return delta_change(slice_, update, self._applied_delta(slice_), out)
+        return Change(slice_, update, message.scale, None, out, learning_rate=message.learning_rate)
 
     def _applied_delta(self, slice_: Slice) -> AppliedDelta:
         message = self._message
@@ -290,7 +288,7 @@ class SequencedPush(Work):
         mask = sum(1 << slice_.index for slice_ in applied)
         self.table.dedup.end(self.worker, self._message.sequence, self._new_mask, mask)
         # the reply may wait long for the commit
-        self._gradients = []
+        self._updates = []
         self._changes = []
         self._payloads = {}
         self._checksums = {}

@@ -91,7 +91,7 @@ def read_notes(packed: Mapping[str, bytes], own: str) -> dict[str, Note]:
 def common_timing(notes: Iterable[Note]) -> Timing | None:
     """Return the timing of the workers' previous exchange, if they had one.
 
-    It is that of the worker with the slowest step, which sets the pace. The others' durations include
+    It is that of the slowest worker, for which the others wait. The others' durations include
     their wait for that worker.
     """
     return max((Timing(*note.timing) for note in notes if note.timing), default=None)

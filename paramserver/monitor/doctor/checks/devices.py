@@ -133,7 +133,7 @@ async def _report_default_device(findings: Findings) -> None:
     if "chosen" in message:
         findings.note(
             f'device.select = "auto" tries {message["chosen"]} first; a GPU trains a model only if '
-            "it computes a trial step correctly, and faster than the CPU"
+            "it computes a test step correctly, and faster than the CPU"
         )
     else:
         findings.problem(f"no device could be selected: {message['error']}")

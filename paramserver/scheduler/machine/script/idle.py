@@ -22,10 +22,10 @@ from paramserver.scheduler.machine.spare_review import (
 from paramserver.scheduler.machine.spares import spare_limits, step_model
 from paramserver.scheduler.spares.choice import MIN_GAIN
 from paramserver.scheduler.spares.model import Names, StepModel
-from paramserver.scheduler.spares.policy import MAX_BACKOFF, TRIAL_FRACTION
+from paramserver.scheduler.spares.policy import EXPERIMENT_FRACTION, MAX_BACKOFF
 from paramserver.scheduler.state.records import Worker
 
-STEPS_OF_A_TRIAL = 20
+STEPS_OF_AN_EXPERIMENT = 20
 """The steps that may wait for a slow worker after its return, until it has been measured again."""
 
 
@@ -76,17 +76,17 @@ def _set_aside(run: ScriptRun, model: StepModel, worker: Worker, now: float) -> 
     elif not spare_limits(run).allow(model, others):
         keep_in_use(run, worker.id, f"cluster.min_in_use is {run.spec.min_in_use}", now)
     elif not is_lone or may_train_alone(run, min(hosts), now):
-        _schedule_trial(run, model, name, now)
+        _schedule_experiment(run, model, name, now)
         use_only(run, model, others, "it gets no examples, so it waits as a spare", now)
 
 
-def _schedule_trial(run: ScriptRun, model: StepModel, name: str, now: float) -> None:
-    """Put off the next trial of a new spare, so that trials take only `TRIAL_FRACTION` of the time."""
+def _schedule_experiment(run: ScriptRun, model: StepModel, name: str, now: float) -> None:
+    """Put off the next experiment of a new spare, to stay within `EXPERIMENT_FRACTION` of the time."""
     policy = run.spare_review.policy
     compute, _, _ = model.costs_of(name)
-    lost = STEPS_OF_A_TRIAL * compute / len(model.workers)
+    lost = STEPS_OF_AN_EXPERIMENT * compute / len(model.workers)
     policy.retried_at = run.seconds(now)
-    policy.paid_at = max(policy.paid_at, run.seconds(now)) + lost / TRIAL_FRACTION
+    policy.paid_at = max(policy.paid_at, run.seconds(now)) + lost / EXPERIMENT_FRACTION
 
 
 def _forget_speeds_of_spares(run: ScriptRun, now: float) -> None:

@@ -244,7 +244,7 @@ class TableRun(BaseRun):
         self.journal.record_learning_rate(rate, self.step.horizon if self.in_bsp else None, now)
         self.revision += 1
 
-    def advance_steps(self, now: float, pace: Worker | None = None) -> None:
+    def advance_steps(self, now: float, reference: Worker | None = None) -> None:
         """Record the BSP steps that are complete, and assign further steps; see `BspSteps.extend`."""
         while self.phase is Phase.TRAIN and self.step.can_close(self.workers):
             # One report may complete hundreds of short steps, which are cheaper to count together.
@@ -253,7 +253,7 @@ class TableRun(BaseRun):
                 limit = min(limit, self.snapshot_step - self.step.number)
             self.close_steps(now, self.step.closable(limit))
         if self.phase is Phase.TRAIN and (self.stopped_because is None or self.spec.uses_solver):
-            self.needs_scheduling |= self.step.extend(self.stride, self.workers, now, pace)
+            self.needs_scheduling |= self.step.extend(self.stride, self.workers, now, reference)
 
     def close_steps(self, now: float, count: int = 1) -> None:
         """Record the oldest `count` unfinished BSP steps as done; the shards have committed them."""
@@ -359,8 +359,8 @@ class TableRun(BaseRun):
         elif self.in_bsp:
             # A lone worker's speed still holds after a validation, so its next burst need not be short.
             in_use = self.workers.in_use
-            pace = in_use[0] if len(in_use) == 1 else None
-            self.step.extend(self.stride, self.workers, now, pace)
+            reference = in_use[0] if len(in_use) == 1 else None
+            self.step.extend(self.stride, self.workers, now, reference)
         self.reschedule()
 
     def _end_if_drained(self, now: float) -> None:

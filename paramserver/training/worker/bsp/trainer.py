@@ -20,7 +20,7 @@ from paramserver.config import ITEMSIZE, Window
 from paramserver.errors import NonFinite, StepNotOpen
 from paramserver.scheduler.messages import Calibrate, StepPlan, StepProgress
 from paramserver.shard import Shard, SliceCodec
-from paramserver.training.pacing import Pacing, bytes_in_flight
+from paramserver.training.traffic import ChunkLimits, bytes_in_flight
 from paramserver.training.worker.bsp.burst import Bursts
 from paramserver.training.worker.bsp.gradients import (
     GradientNotFinite,
@@ -198,7 +198,9 @@ class BspTrainer(Trainer):
     def _chunk_size(self) -> int:
         """Return the most elements in a request that suit the slowest link, or 0 if it is unknown."""
         hosts = {group.member.host for group in self.table.router.groups()}
-        return Pacing(len(hosts), bytes_in_flight(self._machine.plan.link) // ITEMSIZE).chunk_size
+        return ChunkLimits(
+            len(hosts), bytes_in_flight(self._machine.plan.link) // ITEMSIZE
+        ).chunk_size
 
     async def _pull(self, step: int) -> StepEvent:
         """Pull the weights of a step, or learn that the step is already committed."""

@@ -41,9 +41,9 @@ LIMITS = (
     ("nodes.frameworks.member.layout.MIN_SPREAD_BYTES", 200),
     ("paramserver.shard.reducer.service.MAX_INLINE_SIZE", 20),
     ("nodes.frameworks.member.collective.GATHER_ROOM", 150),
-    ("paramserver.training.pacing.MIN_CHUNK_SIZE", 16),
-    ("paramserver.training.pacing.MAX_OPEN_CHUNKS", 3),
-    ("paramserver.training.pacing.ROUNDS", 1),
+    ("paramserver.training.traffic.MIN_CHUNK_SIZE", 16),
+    ("paramserver.training.traffic.MAX_OPEN_CHUNKS", 3),
+    ("paramserver.training.traffic.ROUNDS", 1),
 )
 """Small limits. With the last two, a worker that gets no replies would not reach every chunk."""
 SMALL_WINDOW = ("nodes.frameworks.member.totals.WINDOW_SIZE", 200)

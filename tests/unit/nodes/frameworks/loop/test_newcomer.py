@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nodes.frameworks.loop.pace import Pace
+from nodes.frameworks.loop.catch_up import CatchUpEstimate
 from paramserver.errors import RunEnded, TryAgain, UserError
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 from tests.harness.previews import FollowingGroup, RecordingGroup
@@ -258,10 +258,10 @@ def test_a_resumed_worker_offers_its_state_before_it_seeks(tmp_path: Path) -> No
         (9000, 9, False),
     ],
 )
-def test_pace_weighs_the_gain_against_the_rest_of_the_loop(
+def test_estimate_weighs_the_gain_against_the_rest_of_the_loop(
     length: int | None, own: int, is_too_slow: bool
 ) -> None:
-    pace = Pace(length)
-    pace.record(0, 0, 1000)
-    pace.record(10, own, 1100)
-    assert pace.is_too_slow == is_too_slow
+    estimate = CatchUpEstimate(length)
+    estimate.record(0, 0, 1000)
+    estimate.record(10, own, 1100)
+    assert estimate.is_too_slow == is_too_slow

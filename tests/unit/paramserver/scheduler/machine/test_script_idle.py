@@ -121,7 +121,9 @@ def test_faster_worker_takes_over_a_share_instead_of_being_set_aside() -> None:
 def test_worker_that_must_stay_is_named_once() -> None:
     workers = Workers({"a": 0.1, "b": 0.1, "slow": 2.0}, min_in_use=3)
     workers.train(20)
-    warning = "slow gets no examples, and sets the pace, but stays in use: cluster.min_in_use is 3"
+    warning = (
+        "slow gets no examples, and delays the others, but stays in use: cluster.min_in_use is 3"
+    )
     assert (workers.spares, workers.messages.count(warning)) == ([], 1)
 
 

@@ -68,7 +68,7 @@ def test_late_host_that_harms_is_set_aside() -> None:
     assert world.spares == {"3.0"}
 
 
-def test_slow_processor_is_retried_so_rarely_that_even_costly_trials_hardly_matter() -> None:
+def test_slow_processor_is_retried_so_rarely_that_even_costly_experiments_hardly_matter() -> None:
     world = PolicyWorld(Physics(work=16, optimizer=0.05, enter=60), [GOOD, GOOD, LAPTOP])
     assert world.advance(6 * 3600) > 0.96
     world.boxes[2] = GOOD

@@ -25,7 +25,7 @@ class _Sample(NamedTuple):
     members: int
 
 
-class Pace:
+class CatchUpEstimate:
     """Tells from the numbers of drawn batches whether a newcomer has caught up, or never will.
 
     Args:

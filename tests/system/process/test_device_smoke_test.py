@@ -12,7 +12,7 @@ import pytest
 from nodes.builtin.api.in_process import train_in_process
 from nodes.builtin.data.readers.in_memory import InMemoryData
 from nodes.builtin.driver import session
-from nodes.builtin.worker import trial
+from nodes.builtin.worker import smoke_test
 from paramserver.base import Floats
 from paramserver.errors import NotReady
 from paramserver_kernels.device import probe
@@ -75,7 +75,7 @@ def test_auto_skips_a_faulty_gpu_and_trains_the_right_model(
 ) -> None:
     messages = inject(fault)
     if fault == "hang":
-        monkeypatch.setattr(trial, "TRIAL_TIMEOUT", 4.0)
+        monkeypatch.setattr(smoke_test, "SMOKE_TEST_TIMEOUT", 4.0)
     np.testing.assert_array_equal(train("auto"), expected)
     (line,) = [one for one in messages if one.startswith("skipping")]
     assert faulty_gpu.NAME in line
@@ -92,7 +92,7 @@ def test_a_named_gpu_that_fails_is_not_replaced(inject: Inject) -> None:
         train("gpu")
 
 
-def test_a_working_gpu_passes_its_trial(expected: Floats, inject: Inject) -> None:
+def test_a_working_gpu_passes_its_smoke_test(expected: Floats, inject: Inject) -> None:
     messages = inject("none")
     np.testing.assert_allclose(train("gpu"), expected, atol=1e-3)
     assert faulty_gpu.NAME in next(one for one in messages if one.startswith("device: "))

@@ -6,8 +6,8 @@ import pytest
 
 from nodes.frameworks.member.layout import layout_of
 from paramserver.scheduler.messages import LinkSpeed, Speed
-from paramserver.training import pacing
-from paramserver.training.pacing import CompressionSwitch, Pacing, bytes_in_flight
+from paramserver.training import traffic
+from paramserver.training.traffic import ChunkLimits, CompressionSwitch, bytes_in_flight
 
 
 @pytest.mark.parametrize("hosts", [2, 4, 8])
@@ -17,17 +17,17 @@ def test_the_window_fills_a_round_trip_but_not_the_queue(
     bits_per_second: float, round_trip: float, hosts: int
 ) -> None:
     rate = bits_per_second / 8
-    paced = Pacing(hosts, bytes_in_flight(LinkSpeed(1 / rate, round_trip)) // 4)
-    layout = layout_of((20_000_000,), ("float32",), hosts, hosts, 0, paced.chunk_size)
+    limits = ChunkLimits(hosts, bytes_in_flight(LinkSpeed(1 / rate, round_trip)) // 4)
+    layout = layout_of((20_000_000,), ("float32",), hosts, hosts, 0, limits.chunk_size)
     largest = max(map(len, layout.chunks))
-    count = paced.open_chunks(largest)
+    count = limits.open_chunks(largest)
     assert count >= 2 * hosts
-    assert round_trip < 4 * count * largest / rate < 1.5 * (round_trip + pacing.QUEUE_SECONDS)
+    assert round_trip < 4 * count * largest / rate < 1.5 * (round_trip + traffic.QUEUE_SECONDS)
 
 
 def test_an_unknown_link_limits_nothing() -> None:
-    paced = Pacing(2, bytes_in_flight(None))
-    assert (paced.chunk_size, paced.open_chunks(1000)) == (0, pacing.MAX_OPEN_CHUNKS)
+    limits = ChunkLimits(2, bytes_in_flight(None))
+    assert (limits.chunk_size, limits.open_chunks(1000)) == (0, traffic.MAX_OPEN_CHUNKS)
 
 
 @pytest.mark.parametrize(
@@ -51,9 +51,9 @@ def test_compression_needs_a_limiting_link_and_a_core(
     expected: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pacing, "lossless_seconds_per_byte", lambda: 1.5e-9)
+    monkeypatch.setattr(traffic, "lossless_seconds_per_byte", lambda: 1.5e-9)
     switch = CompressionSwitch(setting)
     for now in range(4):
-        monkeypatch.setattr(pacing, "idle_seconds", lambda now=now: now * idle_cores)
+        monkeypatch.setattr(traffic, "idle_seconds", lambda now=now: now * idle_cores)
         switch.review(LinkSpeed(8 / bits_per_second), 2, Speed(step=step, payload=10**7), now)
     assert switch.is_on == expected

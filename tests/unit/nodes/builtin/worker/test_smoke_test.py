@@ -1,4 +1,4 @@
-"""The choice of a device from the results of its trials, and the comparison that a trial makes."""
+"""The choice of a device from its smoke tests, and the comparison that a smoke test makes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from nodes.builtin.driver.session import TrainingSession
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.pretraining.config import UnitType
 from nodes.builtin.recipe.config import Recipe
-from nodes.builtin.worker import trial
+from nodes.builtin.worker import smoke_test
 from nodes.builtin.worker.backend import RecipeBackend
 from nodes.builtin.worker.compute import ModelCompute
 from nodes.run import with_peers
@@ -42,8 +42,8 @@ def recipe_with(*layers: dict[str, Any], **sections: Any) -> Recipe:
     return parse_strict(Recipe, {"data": {"source": "iris"}, "model": model, **sections})
 
 
-class Trials(Machine):
-    """A machine whose trials take the times in `seconds`, and fail on the other devices."""
+class SmokeTests(Machine):
+    """A machine whose smoke tests take the times in `seconds`, and fail on the other devices."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, cache: Path) -> None:
         super().__init__(monkeypatch)
@@ -62,22 +62,24 @@ class Trials(Machine):
     def choose(self, select: str = "auto", units: int = 4, **sections: Any) -> DeviceInfo:
         recipe = recipe_with({"units": units}, **sections)
         config = DeviceConfig(select=select)
-        return trial.choose_device(config, recipe, load_dataset(recipe.data), self.messages.append)
+        return smoke_test.choose_device(
+            config, recipe, load_dataset(recipe.data), self.messages.append
+        )
 
 
 @pytest.fixture
-def machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Trials:
-    return Trials(monkeypatch, tmp_path)
+def machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> SmokeTests:
+    return SmokeTests(monkeypatch, tmp_path)
 
 
-def test_a_machine_with_only_a_cpu_has_no_trial(machine: Trials) -> None:
+def test_a_machine_with_only_a_cpu_has_no_smoke_test(machine: SmokeTests) -> None:
     machine.devices = [CPU]
     assert machine.choose() == CPU
     assert machine.tried == machine.messages == []
 
 
 def test_a_result_is_cached_for_its_driver_kernels_and_model(
-    machine: Trials, monkeypatch: pytest.MonkeyPatch
+    machine: SmokeTests, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert machine.choose() == machine.choose() == GPU
     assert (machine.tried, machine.messages) == ([GPU.name, CPU.name], [])
@@ -91,7 +93,7 @@ def test_a_result_is_cached_for_its_driver_kernels_and_model(
 
 
 def test_data_that_needs_other_kernels_does_not_inherit_a_result(
-    machine: Trials, tmp_path: Path
+    machine: SmokeTests, tmp_path: Path
 ) -> None:
     x = np.arange(40, dtype=np.float32).reshape(20, 2)
     labels = np.arange(20) % 3
@@ -105,11 +107,11 @@ def test_data_that_needs_other_kernels_does_not_inherit_a_result(
         data = {"source": "npz", "path": str(path), "task": task}
         model = {"layers": [{"type": "dense"}]}
         recipe = parse_strict(Recipe, {"data": data, "model": model, "train": {"batch_size": 8}})
-        trial.choose_device(DeviceConfig(), recipe, load_dataset(recipe.data), print)
+        smoke_test.choose_device(DeviceConfig(), recipe, load_dataset(recipe.data), print)
         assert machine.tried.count(GPU.name) == count
 
 
-def test_a_slower_gpu_is_skipped_unless_it_is_named(machine: Trials) -> None:
+def test_a_slower_gpu_is_skipped_unless_it_is_named(machine: SmokeTests) -> None:
     machine.seconds[GPU.name] = 0.03
     assert machine.choose() == CPU
     assert machine.choose("gpu") == machine.choose("1") == machine.choose("all") == GPU
@@ -118,20 +120,20 @@ def test_a_slower_gpu_is_skipped_unless_it_is_named(machine: Trials) -> None:
     assert "30.0 ms, and 20.0 ms on the CPU" in line
 
 
-def test_auto_tries_each_kind_of_gpu_once(machine: Trials) -> None:
+def test_auto_tries_each_kind_of_gpu_once(machine: SmokeTests) -> None:
     machine.devices += [OTHER_GPU, replace(GPU, index=3)]
     machine.seconds = {CPU.name: 0.02, OTHER_GPU.name: 0.01}
     assert machine.choose() == OTHER_GPU
     assert machine.messages == [f"skipping device {GPU} for this model: it hangs"]
 
 
-def test_numpy_takes_the_place_of_a_missing_cpu_device(machine: Trials) -> None:
+def test_numpy_takes_the_place_of_a_missing_cpu_device(machine: SmokeTests) -> None:
     machine.devices = [GPU]
     machine.seconds = {}
     assert machine.choose().type == "numpy"
 
 
-def test_a_named_device_that_failed_is_tried_again(machine: Trials) -> None:
+def test_a_named_device_that_failed_is_tried_again(machine: SmokeTests) -> None:
     del machine.seconds[GPU.name]
     with pytest.raises(DeviceError, match=r"Big GPU.*it hangs"):
         machine.choose("gpu")
@@ -141,7 +143,7 @@ def test_a_named_device_that_failed_is_tried_again(machine: Trials) -> None:
 
 
 def test_local_peers_are_replaced_if_their_gpu_is_skipped(
-    machine: Trials, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    machine: SmokeTests, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     del machine.seconds[GPU.name]
     monkeypatch.setattr(selection, "icd_files", lambda: ["a driver"])
@@ -167,12 +169,12 @@ def test_an_error_in_one_gradient_is_found(error: float) -> None:
 
     recipe = recipe_with({"units": 8}, {"type": "batch_norm"}, {"type": "layer_norm"})
     faulty, working, reference = (
-        trial._Step(engine(numpy_device()), recipe, load_dataset(recipe.data))
+        smoke_test._Step(engine(numpy_device()), recipe, load_dataset(recipe.data))
         for engine in (Faulty, NumpyEngine, NumpyEngine)
     )
-    trial._check(working, reference)
+    smoke_test._check(working, reference)
     with pytest.raises(DeviceError, match="wrong result: the gradient of layers"):
-        trial._check(faulty, reference)
+        smoke_test._check(faulty, reference)
 
 
 def test_an_error_in_a_kernel_outside_the_gradient_is_found() -> None:
@@ -181,9 +183,9 @@ def test_an_error_in_a_kernel_outside_the_gradient_is_found() -> None:
             if operation.name != "clip_value":
                 super()._run(operation, *arguments)
 
-    trial._check_kernels(Faulty(numpy_device()), recipe_with())
+    smoke_test._check_kernels(Faulty(numpy_device()), recipe_with())
     with pytest.raises(DeviceError, match="wrong result: clip_value"):
-        trial._check_kernels(Faulty(numpy_device()), recipe_with(train={"clip_value": 1.0}))
+        smoke_test._check_kernels(Faulty(numpy_device()), recipe_with(train={"clip_value": 1.0}))
 
 
 @pytest.mark.parametrize(
@@ -199,7 +201,7 @@ def test_an_error_in_a_kernel_outside_the_gradient_is_found() -> None:
     ],
     ids=str,
 )
-def test_a_trial_checks_every_kernel_that_training_uses(sections: dict[str, Any]) -> None:
+def test_a_smoke_test_checks_every_kernel_that_training_uses(sections: dict[str, Any]) -> None:
     class Spy(NumpyEngine):
         def __init__(self) -> None:
             super().__init__(numpy_device())
@@ -218,14 +220,12 @@ def test_a_trial_checks_every_kernel_that_training_uses(sections: dict[str, Any]
     dataset = load_dataset(recipe.data)
     tried = Spy()
     trained = Spy()
-    trial._Step(tried, recipe, dataset)()
-    trial._check_kernels(tried, recipe)
+    smoke_test._Step(tried, recipe, dataset)()
+    smoke_test._check_kernels(tried, recipe)
 
     backend = RecipeBackend(DeviceConfig(), dataset=dataset)
     backend._engine = trained
-    compute, _ = backend.build(
-        RecipeTask(recipe, dataset).spec("trial", 1, None), print, mock.Mock()
-    )
+    compute, _ = backend.build(RecipeTask(recipe, dataset).spec("run", 1, None), print, mock.Mock())
     assert isinstance(compute, ModelCompute)
     weights = compute.initial_weights(0)
     if recipe.mode == "gradient":

@@ -1,8 +1,8 @@
-"""Device trials: a GPU computes one step of a model before it may train that model.
+"""Smoke tests: a GPU computes one step of a model before it may train that model.
 
 A driver can compile a model's kernels wrongly, refuse them or hang in them, and a GPU can be slower
-than the CPU for a small model. A trial therefore computes a gradient in a child process,
-``python -m nodes.builtin.worker.trial``, compares it with the NumPy engine's, and times it. Kernels
+than the CPU for a small model. A smoke test therefore computes a gradient in a child process,
+``python -m nodes.builtin.worker.smoke_test``, compares it with NumPy's, and times it. Kernels
 that the run needs outside that gradient are checked on small cases. The result is cached
 for each combination of device, driver, kernel source and model.
 """
@@ -39,14 +39,14 @@ from paramserver_kernels.engine.interface import Engine, ProgressCallback
 from paramserver_kernels.errors import DeviceError
 from paramserver_kernels.factory import open_engine
 
-TRIAL_TIMEOUT = 180.0
-"""The timeout of a trial, in seconds. Most of a trial's time goes to compiling kernels."""
+SMOKE_TEST_TIMEOUT = 180.0
+"""The timeout of a smoke test, in seconds. Most of a smoke test's time goes to compiling kernels."""
 FAILURE_TTL = 24 * 3600.0
-"""Seconds for which "auto" skips a device that failed, before it gives the device another trial."""
+"""Seconds for which "auto" skips a device that failed, before it tests the device again."""
 MAX_ROWS = 1024
 """The most examples in the minibatch with which a device is tested."""
 MAX_MULTIPLY_ADDS = 10**10
-"""The most multiply-adds in a trial's forward pass, so that the reference takes only seconds."""
+"""The most multiply-adds in a smoke test's forward pass, so that the reference takes only seconds."""
 TIMED_STEPS = 5
 TOLERANCE = 0.03
 """The largest relative error of a tensor's gradient.
@@ -77,22 +77,22 @@ def choose_device(
 ) -> DeviceInfo:
     """Return the device on which to train a recipe.
 
-    A device other than a CPU must first pass a *device trial*: it computes one step of the model, and
+    A device other than a CPU must first pass a *smoke test*: it computes one step of the model, and
     the result is checked.
 
-    With ``device.select = "auto"``, the result is the best device that passes its trial and is faster
+    With ``device.select = "auto"``, the result is the best device that passes the test and is faster
     than the CPU, or else the CPU. ``on_progress`` gets one line about each device that is skipped. Any
     other selection names a device, which is never replaced, however slow it is.
 
     Raises:
-        DeviceError: No device matches, or the named device fails its trial.
+        DeviceError: No device matches, or the named device fails its smoke test.
     """
     best = select_device(config.select, config.target_cpu)
     if best.is_host:
         return best
-    trial = partial(_cached_trial, config, recipe, dataset, on_progress)
+    smoke_test = partial(_cached_smoke_test, config, recipe, dataset, on_progress)
     if config.select.strip().lower() != "auto":
-        result = trial(best, time.time())  # a cached failure may be stale
+        result = smoke_test(best, time.time())  # a cached failure may be stale
         if not result.ok:
             raise DeviceError(
                 f"device {best} cannot train this model: {result.reason}; update its driver, or "
@@ -104,10 +104,10 @@ def choose_device(
     candidates = working_devices(best.type, config.target_cpu)
     for kind in dict.fromkeys(info.kind for info in candidates):
         info = next(info for info in candidates if info.kind == kind)
-        result = trial(info, since)
+        result = smoke_test(info, since)
         reason = result.reason
         if result.ok:
-            baseline = trial(cpu, since)
+            baseline = smoke_test(cpu, since)
             if not baseline.ok or result.seconds <= baseline.seconds:
                 return info
             reason = (
@@ -118,7 +118,7 @@ def choose_device(
     return cpu
 
 
-def _cached_trial(
+def _cached_smoke_test(
     config: DeviceConfig,
     recipe: Recipe,
     dataset: Dataset,
@@ -126,12 +126,12 @@ def _cached_trial(
     info: DeviceInfo,
     since: float,
 ) -> probe.ProbeResult:
-    """Return the result of a device's trial, and run it unless it is cached; see `probe.cached`."""
+    """Run a device's smoke test unless its result is cached, and return that; see `probe.cached`."""
     model = Pretraining(recipe.model, recipe.pretrain, dataset).model
-    rows = _trial_rows(recipe, model, dataset)
+    rows = _smoke_test_rows(recipe, model, dataset)
 
     def run() -> probe.ProbeResult:
-        with tempfile.TemporaryDirectory(prefix="paramserver-trial-") as directory:
+        with tempfile.TemporaryDirectory(prefix="paramserver-smoke-test-") as directory:
             # The child cannot fetch blocks, and this machine's cache may have no room for them.
             store = BlockStore(Cache(Path(directory)), dataset.fingerprint(), dataset.store.read)
             copy = _FirstRows(dataset.name, dataset.schema, store)
@@ -141,17 +141,17 @@ def _cached_trial(
             Path(directory, RECIPE_FILE).write_text(json.dumps(own.dump()), encoding="utf-8")
             arguments = [directory, dataset.fingerprint(), *probe.device_arguments(info)]
             subject = f"device {info.index} with this model"
-            return probe.run_child(__name__, subject, arguments, on_progress, TRIAL_TIMEOUT)
+            return probe.run_child(__name__, subject, arguments, on_progress, SMOKE_TEST_TIMEOUT)
 
     # The data selects kernels too: unlike the recipe's section, `model.config` has its default loss.
     layers = model.config.model_dump_json(exclude={"weights"})
     weighted = recipe.train.class_weights is not None, dataset.manifest.weighted
     checks = _kernel_checks(recipe)
     key = repr((layers, model.shape, model.layout, rows, weighted, checks, config.memory))
-    return probe.cached(info, [probe.kernel_source_hash(), key], since, run, TRIAL_TIMEOUT)
+    return probe.cached(info, [probe.kernel_source_hash(), key], since, run, SMOKE_TEST_TIMEOUT)
 
 
-def _trial_rows(recipe: Recipe, model: Model, dataset: Dataset) -> int:
+def _smoke_test_rows(recipe: Recipe, model: Model, dataset: Dataset) -> int:
     """Return the size of the minibatch with which a device is tested.
 
     It is the size of one pass in training, limited by `MAX_ROWS` and `MAX_MULTIPLY_ADDS`.
@@ -189,7 +189,7 @@ class _Step:
         pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
         self._model = model = pretraining.model
         self._epoch = pretraining.epochs
-        self._rows = _trial_rows(recipe, model, dataset)
+        self._rows = _smoke_test_rows(recipe, model, dataset)
         self._compute = (SparseModelCompute if model.sparse_tables else ModelCompute)(
             engine,
             model,
@@ -262,8 +262,8 @@ def _check_kernels(engine: Engine, recipe: Recipe) -> None:
             raise DeviceError(f"wrong result: {name} differs from NumPy's by {error:.2%}")
 
 
-def _run_trial(directory: str, digest: str, *device: str) -> dict[str, object]:
-    """Check and time a device in this process. The arguments are those that `_cached_trial` passes."""
+def _run_smoke_test(directory: str, digest: str, *device: str) -> dict[str, object]:
+    """Check and time a device in this process, with the arguments from `_cached_smoke_test`."""
     info = probe.find_device(*device)
     document = json.loads(Path(directory, RECIPE_FILE).read_text(encoding="utf-8"))
     recipe = parse_strict(Recipe, document)
@@ -281,4 +281,4 @@ def _run_trial(directory: str, digest: str, *device: str) -> dict[str, object]:
 
 
 if __name__ == "__main__":
-    probe.answer(_run_trial, TRIAL_TIMEOUT)
+    probe.answer(_run_smoke_test, SMOKE_TEST_TIMEOUT)

@@ -49,7 +49,7 @@ def bytes_in_flight(link: LinkSpeed | None) -> int:
     return 1 << round(math.log2(min(max(size, 1), MAX_BYTES_IN_FLIGHT)))
 
 
-class Pacing(NamedTuple):
+class ChunkLimits(NamedTuple):
     """How the workers cut a collective, and how much of it they keep in flight.
 
     Attributes:
