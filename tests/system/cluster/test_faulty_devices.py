@@ -33,15 +33,15 @@ EARLY = 10
 """A number of gradients that each of four workers computes long before the end of a run."""
 MODES: dict[str, dict[str, Any]] = {
     "bsp": {"train__microbatches": 4, "train__epochs": 3},
-    "deltas": {"consistency": "asp", "train__local_steps": 10, "train__epochs": 12},
+    "deltas": {"consistency": "asp", "train__local_steps": 10, "train__epochs": 30},
     "gradients": {
         "consistency": "ssp",
         "mode": "gradient",
         "staleness": 0,
-        "train__epochs": 12,
+        "train__epochs": 30,
         "train__learning_rate": 0.02,
     },
-    "averaging": {"train__local_steps": 2, "train__microbatches": 4, "train__epochs": 12},
+    "averaging": {"train__local_steps": 2, "train__microbatches": 4, "train__epochs": 30},
 }
 ADAM = {"train__optimizer": "adam", "train__learning_rate": 0.01}
 ROUTINE = ("joined", "preparing", "straggling", "recovered")
@@ -124,7 +124,7 @@ def assert_unharmed(result: Result, weights: Floats, mode: str, **keys: Any) -> 
         assert weights.tobytes() == expected.tobytes()
     else:
         assert result.accuracy is not None
-        assert result.accuracy > 0.8
+        assert result.accuracy > 0.92
 
 
 def from_on(first: int, damage: Damage = scale) -> FaultyGradients:
