@@ -144,7 +144,7 @@ def test_further_seeds_with_deltas_reach_the_rare_paths() -> None:
 
 @pytest.mark.system
 def test_evaluation_does_not_read_from_a_deposed_primary() -> None:
-    assert failures_of([142], deltas=True) == ""
+    assert failures_of([292], deltas=True) == ""
 
 
 @pytest.mark.system

@@ -17,7 +17,7 @@ from paramserver.config.spec.table import Compression, Optimizer
 from paramserver.errors import RequestFailed
 from paramserver.scheduler.messages import Report
 from paramserver.training.worker.reporter import Reporter
-from tests.harness.simulation.faults import TERMINATE, Fault
+from tests.harness.simulation.faults import LATE_FAILOVER, TERMINATE, Fault
 from tests.harness.simulation.scenario import Scenario, generate_dense, with_hosts, with_lost_slices
 from tests.harness.simulation.slow_network import CODECS
 
@@ -32,6 +32,8 @@ SLOW_LINK_SIZE = 7168
 LOST_PLANS_EVERY = 8
 """In one of this many seeds, workers miss `LOST_PLAN_RATE` of the replies to their reports."""
 LOST_PLAN_RATE = 0.1
+LATE_FAILOVER_EVERY = 30
+"""In one of this many seeds, an idle worker learns of a failover only after the others have ended."""
 MAX_SNAPSHOT_DELAY = 1.0
 """Seconds between a checkpoint's progress and its weights, at most."""
 SPREAD_RATE = 0.5
@@ -59,6 +61,8 @@ def generate_deltas(seed: int) -> Scenario:
     )
     if has_slow_link:
         scenario = _with_slow_link(rng, scenario)
+    if seed % LATE_FAILOVER_EVERY == 22:
+        return _with_late_failover(scenario)
     if not scenario.resizes and not scenario.neighbors:
         scenario = _with_interruption(rng, scenario)
     if rng.random() < SPREAD_RATE:
@@ -96,6 +100,26 @@ def _with_slow_link(rng: Random, scenario: Scenario) -> Scenario:
         work=min(scenario.work, 0.01),
         bandwidth=4 * SLOW_LINK_SIZE / rng.choice((0.02, 0.05, 0.2)),
         has_gpus=True,
+    )
+
+
+def _with_late_failover(scenario: Scenario) -> Scenario:
+    """Let the first evaluation begin while a worker's map still names a deposed primary."""
+    spec = scenario.spec
+    table = spec.table.model_copy(update={"size": max(SIZES)})
+    changes = {"table": table, "validation_examples": 16, "min_shards": 3, "min_workers": 2}
+    shard = True, False
+    worker = False, True
+    return Scenario(
+        members=(shard, shard, shard, worker, worker),
+        spec=spec.model_copy(update=changes),
+        work=scenario.work,
+        slow=0.0,
+        lossy=0.0,
+        checkpoint_interval=scenario.checkpoint_interval,
+        faults=(Fault(LATE_FAILOVER, 0.0, spec.timeout / 4, "host", "peer-3"),),
+        replicas=2,
+        speeds=(1, 1, 1, 3, 1),
     )
 
 

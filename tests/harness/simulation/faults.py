@@ -12,7 +12,7 @@ from paramserver.cluster.coordination.store.interface import ANY, Create, Delete
 from paramserver.cluster.coordination.store.messages import Transact
 from paramserver.cluster.history import initial_map
 from paramserver.errors import StoreError
-from paramserver.scheduler.messages import CheckpointDone
+from paramserver.scheduler.messages import CheckpointDone, Report
 from paramserver.shard.messages import Pull
 from tests.harness.simulation.cluster import Cluster, Member
 
@@ -52,36 +52,32 @@ class Fault(NamedTuple):
 async def inject(cluster: Cluster, fault: Fault) -> None:
     """Wait for a fault's start time, inject it, and undo it after its duration."""
     if fault.after_checkpoint:
-        await _wait_for_checkpoint(cluster)
+        await _wait_for_request(cluster, lambda request: isinstance(request, CheckpointDone))
     await asyncio.sleep(fault.at)
     cluster.record(f"fault: {fault}")
     await _FAULTS[fault.kind](cluster, fault)
     cluster.record(f"fault ended: {fault.kind}")
 
 
-async def _wait_for_checkpoint(cluster: Cluster) -> None:
-    """Wait until a driver reports a checkpoint. The end of the run cancels the wait."""
-    reported = asyncio.Event()
+async def _wait_for_request(cluster: Cluster, matches: Callable[[object], bool]) -> None:
+    """Wait until any peer receives a matching request. The end of the run cancels the wait."""
+    received = asyncio.Event()
 
     def on_request(request: object) -> None:
-        if isinstance(request, CheckpointDone):
-            reported.set()
+        if matches(request):
+            received.set()
 
     cluster.fabric.request_hooks.append(on_request)
-    await reported.wait()
+    await received.wait()
 
 
 async def _wait_for_pull(cluster: Cluster) -> None:
     """Wait until a worker pulls weights that may not be committed yet, for at most `STALL` seconds."""
-    pulled = asyncio.Event()
-
-    def on_request(request: object) -> None:
-        if isinstance(request, Pull) and request.uncommitted:
-            pulled.set()
-
-    cluster.fabric.request_hooks.append(on_request)
+    pull = _wait_for_request(
+        cluster, lambda request: isinstance(request, Pull) and request.uncommitted
+    )
     with contextlib.suppress(TimeoutError):
-        await asyncio.wait_for(pulled.wait(), STALL)
+        await asyncio.wait_for(pull, STALL)
 
 
 async def _cut(cluster: Cluster, fault: Fault) -> None:
@@ -243,6 +239,44 @@ async def _depose(cluster: Cluster, fault: Fault) -> None:
             hooks.remove(on_request)
 
 
+async def _late_failover(cluster: Cluster, fault: Fault) -> None:
+    """Depose a slice's primary as soon as the worker ``other`` is idle, and let it find out late.
+
+    Only that worker can still reach the primary, and it has no push whose failure would tell it of the
+    failover. The coordinator's messages to it are held back from the moment at which the map changes.
+    """
+    fabric = cluster.fabric
+    has_trained = False
+
+    def is_idle(request: object) -> bool:
+        nonlocal has_trained
+        if not isinstance(request, Report) or request.worker != fault.other:
+            return False
+        has_trained = has_trained or request.deltas is not None
+        return has_trained and request.wants_work
+
+    await _wait_for_request(cluster, is_idle)
+    cluster_map = (await cluster.host.running()).view.map
+    (run,) = cluster_map.runs
+    scheduler = cluster_map.scheduler(run)
+    primaries = (chain.members[0] for chain in cluster_map.chains_of_run(run))
+    primary = next(one.name for one in primaries if one != scheduler)
+    others = [one.name for one in (cluster.host, *cluster.members) if one.name != fault.other]
+    held = [(primary, name) for name in others if name != primary]
+    held += [(name, primary) for name in others if name != primary]
+    fabric.silent.update(held)
+    try:
+        await _wait_for_request(
+            cluster, lambda request: isinstance(request, Transact) and cluster.writes_map(request)
+        )
+        held.append((cluster.host.name, fault.other))
+        fabric.silent.update(held)
+        await asyncio.sleep(fault.seconds)
+    finally:
+        for direction in held:
+            fabric.heal(direction)
+
+
 async def _old_map(cluster: Cluster, fault: Fault) -> None:
     """Roll the stored cluster map back to the first one, as if restored from a backup."""
     cluster.write(Set(f"{cluster.base}/map", cluster.first_map, ANY))
@@ -313,3 +347,6 @@ _FAULTS[NOT_FINITE] = _not_finite
 LOST_STATE = "lost state"
 """A further kind, which takes the place of some faults "old map"."""
 _FAULTS[LOST_STATE] = _lost_state
+LATE_FAILOVER = "late failover"
+"""A further kind, for a run with deltas whose shards are not workers."""
+_FAULTS[LATE_FAILOVER] = _late_failover
