@@ -149,17 +149,23 @@ class HealthMonitor:
     async def run(self, coordinator: Coordinator) -> None:
         """Follow the leader's report, refresh this peer's own, and log changes, until cancelled."""
         self._coordinator = coordinator
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._follow(coordinator))
+                await self._refresh_forever(coordinator)
+        finally:
+            self._coordinator = None  # a peer that stops closes its session, which is no problem
+
+    async def _refresh_forever(self, coordinator: Coordinator) -> None:
         started = self.clock()
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._follow(coordinator))
-            while True:
-                await asyncio.sleep(POLL_INTERVAL)
-                self._refresh(coordinator)
-                me = coordinator.members.own_info
-                # At first, the leader's report may still be about this peer's previous incarnation.
-                is_named = any(self.me.name in one["peers"] for one in self._published.problems)
-                if not is_named or self.clock() - started >= PROBLEM_GRACE:
-                    self._log_changes(driver=me is not None and me.driver)
+        while True:
+            await asyncio.sleep(POLL_INTERVAL)
+            self._refresh(coordinator)
+            me = coordinator.members.own_info
+            # At first, the leader's report may still be about this peer's previous incarnation.
+            is_named = any(self.me.name in one["peers"] for one in self._published.problems)
+            if not is_named or self.clock() - started >= PROBLEM_GRACE:
+                self._log_changes(driver=me is not None and me.driver)
 
     async def _follow(self, coordinator: Coordinator) -> None:
         async for document in coordinator.records.watch_health():

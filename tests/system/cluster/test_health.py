@@ -42,6 +42,13 @@ async def test_a_run_on_one_host_leaves_the_probe_ok() -> None:
         assert await get(peer, "/readyz") == "degraded: slow\nalso: one host\n"
 
 
+async def test_a_peer_that_has_stopped_is_not_degraded_by_its_closed_session() -> None:
+    async with cluster(shards=1) as running:
+        host = running.host
+    assert host.coordinator.state == "closed"
+    assert host.health.problems() == []
+
+
 @pytest.fixture
 def durable_metrics() -> str:
     """The metrics of a shard in a simulated cluster that has a durable table."""
