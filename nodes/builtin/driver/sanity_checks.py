@@ -196,9 +196,28 @@ def check_stale_momentum(recipe: Recipe) -> list[str]:
     has_momentum = train.optimizer in MOMENTUM_OPTIMIZERS and train.momentum
     if recipe.consistency == "bsp" or recipe.mode != "gradient" or not has_momentum:
         return []
+    remedy = "use --set train.momentum=0"
+    if not recipe.model.reads_ids:
+        remedy = "use --consistency asp without a mode, so that they push deltas"
     return [
         f"the workers push stale gradients in {recipe.consistency.upper()}, with which a momentum can "
-        "ruin the model: use --set train.momentum=0, or --consistency bsp"
+        f"ruin the model: {remedy}"
+    ]
+
+
+def check_optimizer_resets(recipe: Recipe) -> list[str]:
+    """Return a warning if local steps in BSP keep resetting an optimizer that starts with large steps.
+
+    AdaGrad and RMSprop divide by a sum of squares that starts at zero. Unlike Adam, they do not correct
+    for that, so their first steps are several times as large as their later ones.
+    """
+    optimizer = recipe.train.optimizer
+    is_reset = recipe.consistency == "bsp" and recipe.mode == "delta"
+    if not is_reset or optimizer not in ("adagrad", "rmsprop"):
+        return []
+    return [
+        f"local steps in BSP reset {optimizer} after every push, so its steps stay large and the loss "
+        "can stall: lower train.learning_rate, or use --consistency asp without a mode"
     ]
 
 

@@ -21,6 +21,7 @@ from nodes.builtin.driver.resume import (
 )
 from nodes.builtin.driver.sanity_checks import (
     check_data,
+    check_optimizer_resets,
     check_schedule,
     check_stale_momentum,
     suggest_learning_rate,
@@ -364,6 +365,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         warnings = check_data(dataset, dataset.examples if solves else recipe.train.batch_size)
         warnings += check_schedule(recipe.scheduled_train, dataset.examples)
         warnings += check_stale_momentum(recipe)
+        warnings += check_optimizer_resets(recipe)
         if solves:
             solver_warnings = check_solver(recipe, task.model, dataset)
             # A stored recipe has every key, even those that a solver ignores.

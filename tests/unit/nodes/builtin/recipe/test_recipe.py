@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from nodes.builtin.data import load_dataset, permutation
-from nodes.builtin.driver.sanity_checks import check_stale_momentum
+from nodes.builtin.driver.sanity_checks import check_optimizer_resets, check_stale_momentum
 from nodes.builtin.models import Model
 from nodes.builtin.recipe.config import MAX_BATCH_SIZE, Recipe
 from nodes.builtin.recipe.loading import (
@@ -231,6 +231,16 @@ def test_a_sparse_model_has_little_momentum_by_default_if_its_gradients_are_stal
 def test_momentum_is_warned_of_with_stale_gradients_but_not_with_deltas() -> None:
     assert check_stale_momentum(load("iris-cdbn", sets=["mode=hogwild"]))
     assert not check_stale_momentum(load("iris-cdbn", sets=["consistency=asp"]))
+
+
+@pytest.mark.parametrize("optimizer", ["adagrad", "rmsprop", "adam"])
+def test_an_optimizer_that_starts_with_large_steps_is_warned_of_if_reset(optimizer: str) -> None:
+    warned = [
+        choice
+        for choice in ("mode=iterative_reduce", "consistency=asp", "consistency=bsp")
+        if check_optimizer_resets(load("digits", sets=[choice, f"train.optimizer={optimizer}"]))
+    ]
+    assert warned == ([] if optimizer == "adam" else ["mode=iterative_reduce"])
 
 
 def test_a_restarted_run_goes_on_pushing_gradients() -> None:
