@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+import time
 from collections.abc import Iterator
 
 from rich.console import Console, ConsoleOptions, ConsoleRenderable, RenderResult
@@ -15,7 +16,7 @@ from rich.segment import ControlType, Segment
 from rich.table import Table
 from rich.text import Text
 
-from paramserver.base import echo, escape_controls, format_rate, redirect_echo
+from paramserver.base import Clock, echo, escape_controls, format_rate, redirect_echo
 from paramserver.monitor.events.progress import (
     EventLines,
     ProgressDisplay,
@@ -59,11 +60,11 @@ def can_draw() -> bool:
 class TerminalProgress(ProgressDisplay):
     """Draws a run's progress bar, metrics, throughput, staleness and workers on stderr."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock = time.monotonic) -> None:
         self._console = _Terminal()
         self._content = _Content()
         self._display = _Display(self._content, self._console)
-        self._lines = EventLines(echo, EPOCH_LINE_INTERVAL)
+        self._lines = EventLines(echo, EPOCH_LINE_INTERVAL, clock)
         self._redirect = redirect_echo(self._display.print)
 
     def __enter__(self) -> TerminalProgress:

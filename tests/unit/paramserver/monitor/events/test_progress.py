@@ -137,6 +137,20 @@ def test_the_time_left_ignores_the_speed_before_a_resume() -> None:
     assert render(display._content, 80)[0].rstrip().endswith("0:04 left")
 
 
+def test_quick_epochs_leave_the_events_in_sight_of_a_terminal() -> None:
+    clock = FakeClock()
+    lines = list[str]()
+    stream = EventStream(TerminalProgress(clock))
+    journal = [notice("evicted", "worker-1 was evicted")]
+    with redirect_echo(lines.append):
+        for epoch in range(1, 121):  # a minute of them
+            clock.now = epoch / 2
+            journal.append(epoch_end(epoch))
+            stream(state(*journal))
+    assert lines[0] == "worker-1 was evicted"
+    assert 10 <= len(lines) <= 15
+
+
 def test_the_status_page_stays_in_view_until_the_run_ends() -> None:
     display = TerminalProgress()
     display.show_page("http://a:1/")
