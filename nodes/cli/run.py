@@ -30,14 +30,6 @@ LOCAL_STEPS_HELP = (
 )
 
 
-def _local_steps_flags(local_steps: str | None) -> dict[str, object]:
-    """Return the keys that ``--local-steps`` sets. One local step is a synchronous step."""
-    if local_steps is None:
-        return {}
-    steps = options.parse_local_steps(local_steps)
-    return {"mode": "gradient" if steps == 1 else "diloco", "train.local_steps": steps}
-
-
 def run(
     given: options.RunOptions,
     script: Annotated[list[str], typer.Argument(metavar="SCRIPT [ARGS]...", hidden=True)],
@@ -86,7 +78,8 @@ def run(
                 "--consistency applies only to `train`: to let a script's workers train without "
                 "waiting for each other in every step, use --local-steps auto"
             )
-        flags = listener_flags(listen, insecure) | given.flags() | _local_steps_flags(local_steps)
+        flags = listener_flags(listen, insecure) | given.flags()
+        flags["train.local_steps"] = options.parse_local_steps(local_steps)
         flags |= {"project.include": include or None, "project.exclude": exclude or None}
         flags["warn_only"] = warn_only or None
         if command.rejoin(given, detach=detach):

@@ -7,7 +7,7 @@ import os
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
@@ -20,6 +20,7 @@ from paramserver.config import (
     ScriptRunSpec,
     Section,
     field_error,
+    find_override,
     load,
     parse_size,
 )
@@ -64,9 +65,6 @@ class ScriptConfig(RunSettings):
     """The settings of ``paramserver run``. The sections are those of a recipe.
 
     Attributes:
-        mode: With `"gradient"`, the shards add the workers' gradients in every step. With `"diloco"`,
-            each worker takes steps by itself, and the workers average their weights meanwhile. The
-            option `--local-steps` sets it.
         seed: Seeds the global generators of Python, NumPy and PyTorch before the script starts, and
             the random numbers of each microbatch.
         wait_for_main: Whether the workers wait for the main worker, and for its replacement if it is
@@ -92,10 +90,9 @@ class ScriptConfig(RunSettings):
     LOCATION_KEYS: ClassVar[str] = rf"{RunSettings.LOCATION_KEYS}|project\."
     MUTABLE_KEYS: ClassVar[str] = (
         rf"{RunSettings.MUTABLE_KEYS}|wait_for_main$|warn_only$|lossless_compression$"
-        r"|mode$|train\.local_steps$|train\.(compression|top_k_density)$|scale_learning_rate$"
+        r"|train\.local_steps$|train\.(compression|top_k_density)$|scale_learning_rate$"
     )
 
-    mode: Literal["gradient", "diloco"] = "gradient"
     seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
     wait_for_main: bool = True
     warn_only: list[CheckName] = Field(default_factory=list)
@@ -121,28 +118,21 @@ class ScriptConfig(RunSettings):
             return self.launch.on in ("local", "slurm")
         return self.project.in_place
 
-    @model_validator(mode="before")
-    @classmethod
-    def _default_local_steps(cls, values: Any) -> Any:
-        if not isinstance(values, dict) or values.get("mode") != "diloco":
-            return values
-        train = values.get("train", {})
-        if isinstance(train, dict):
-            return {**values, "train": {"local_steps": "auto", **train}}
-        return values
+    @property
+    def takes_local_steps(self) -> bool:
+        """True if each worker takes steps by itself. One local step is a synchronous step."""
+        return self.train.local_steps != 1
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        if self.mode != "diloco" and not self.scale_learning_rate:
+        if not self.takes_local_steps and not self.scale_learning_rate:
             raise field_error("scale_learning_rate", "has an effect only with --local-steps")
-        if self.mode == "diloco" and self.train.compression not in (None, *QUANTIZERS):
+        if self.takes_local_steps and self.train.compression not in (None, *QUANTIZERS):
             raise field_error(
                 "train.compression",
                 f'local steps use "int8", "int4", "int2" or "none", not "{self.train.compression}"',
             )
-        if self.mode != "diloco" and self.train.local_steps != 1:
-            raise field_error("train.local_steps", f'requires mode "diloco", not "{self.mode}"')
-        if self.mode == "diloco":
+        if self.takes_local_steps:
             self.__dict__["train"] = self.train.model_copy()
             self.train._set_default("compression", LOCAL_STEPS_CODEC)
             # Every exchange would wait for a worker without a share, even if the user has asked for it.
@@ -169,18 +159,21 @@ def load_script_config(
     if checkpoint is None:
         loaded = load(ScriptConfig, name="defaults", peer_file=peer_file, sets=sets, flags=flags)
     else:
-        stored = stored_script_config(checkpoint).dump()
+        earlier = stored_script_config(checkpoint)
+        stored = earlier.dump()
         for key in LISTENER_KEYS:
             del stored["cluster"][key]
         if checkpoint.spec.recipe.get("follows_gpus"):
             stored["cluster"].pop("peers", None)
-        if flags.get("mode", stored["mode"]) != stored["mode"]:  # each mode has its own defaults
+        if earlier.takes_local_steps and earlier.cluster.min_in_use == 1:
+            del stored["cluster"]["min_in_use"]  # or a new number of workers would raise it
+        del stored["project"]  # a checkpoint must not choose which files are sent
+        steps = find_override(ScriptConfig, "train.local_steps", sets, flags)
+        if steps is not None and (steps != 1) != earlier.takes_local_steps:
+            # Local and synchronous steps each have their own defaults.
             del stored["train"]["compression"]
             del stored["train"]["top_k_density"]
             stored["scale_learning_rate"] = True
-        if stored["mode"] == "diloco" and stored["cluster"]["min_in_use"] == 1:
-            del stored["cluster"]["min_in_use"]  # or a new number of workers would raise it
-        del stored["project"]  # a checkpoint must not choose which files are sent
         loaded = restore_settings(ScriptConfig, checkpoint, stored, sets, flags, peer_file)
     return loaded.config.with_absolute_paths()
 

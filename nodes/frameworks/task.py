@@ -99,7 +99,7 @@ class ScriptTask:
                 f"the script asks for {script.microbatches} microbatches, but the run has {fixed}: "
                 f"pass microbatches={fixed} in the script, or start a new run without --microbatches"
             )
-        if script.rows and settings.mode == "diloco":
+        if script.rows and settings.takes_local_steps:
             raise UserError(f"local steps cannot train the sparse table {min(script.rows)}")
         microbatches = fixed or microbatches or workers
         return ScriptRunSpec(
@@ -110,7 +110,7 @@ class ScriptTask:
             microbatches=microbatches,
             compression=settings.train.build_compression(),
             lossless_compression=settings.lossless_compression,
-            uses_diloco=settings.mode == "diloco",
+            takes_local_steps=settings.takes_local_steps,
             was_approximate=resumed is not None and resumed.approximation is not None,
             waits_for_main=settings.wait_for_main,
             min_in_use=settings.cluster.min_in_use,

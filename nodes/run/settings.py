@@ -120,7 +120,8 @@ class RunTrainConfig(Section):
 
     Attributes:
         microbatches: The number of microbatches per step, unless the script sets it.
-        local_steps: In the mode `"diloco"`, the steps after which each weight is averaged, or `"auto"`.
+        local_steps: The steps after which each weight is averaged, or `"auto"`. With 1, the steps are
+            synchronous, and the shards add the workers' gradients.
         compression: Compresses the workers' gradients and their total, with a recipe's codecs. With
             local steps, the default is `"int4"`, and workers that are all on one host do not compress.
         top_k_density: The fraction of the elements that `"top_k"` sends.

@@ -83,7 +83,7 @@ class DeltaExchange:
     """One worker's copy of the shards' weights, and the steps of an exchange.
 
     First `pull` the whole table, and start training from `base`. For each exchange, copy a fragment of
-    the trained weights to `sent`, and call `prepare`, `push`, `pull` and `merge` in this order. The
+    the trained weights to `sent`, and call `prepare`, `push`, `pull` and `rebase` in this order. The
     first and the last of these block, and may run on any thread. The exchanges of different fragments
     may overlap. After an error, discard the object.
 
@@ -153,7 +153,7 @@ class DeltaExchange:
         ):
             raise DeadlineExceeded(f"after {timeout:g} s table {table.name!r} {base.not_ready}")
 
-    def merge(self, fragment: Fragment, weights: Floats) -> None:
+    def rebase(self, fragment: Fragment, weights: Floats) -> None:
         """Rebase a fragment of the worker's ``weights``, float32 [size], onto the pulled ones."""
         _, span, _, state = fragment
         pulled = self.base.weights

@@ -98,12 +98,12 @@ class DeltaStream:
         return self._in_flight is None or self._in_flight.done() or self._steps >= self._due_at
 
     def swap(self, *, is_last: bool = False) -> Fragment:
-        """Merge the exchange that has ended, and copy out the next fragment, which is returned."""
+        """Finish the exchange that has ended, and copy out the next fragment, which is returned."""
         exchange = self._exchange
         if self._in_flight is not None:
             ended = self._in_flight.result()
             self._read(ended)
-            exchange.merge(ended, self._flat)
+            exchange.rebase(ended, self._flat)
             self._write(ended)
             self._in_flight = None
         turn = self._exchanges % len(self._fragments)

@@ -79,7 +79,7 @@ if TYPE_CHECKING:
         to_options,
         without_sets,
     )
-    from paramserver.config.loading import LoadedConfig, list_values, load
+    from paramserver.config.loading import LoadedConfig, find_override, list_values, load
     from paramserver.config.manager_names import ManagerName
     from paramserver.config.secrets import (
         StatusTokens,

@@ -86,11 +86,7 @@ def load(
     if peer_file is not None:
         layers.add_peer_file(peer_file)
     layers.add_environment(os.environ if environ is None else environ, aliases or {})
-    for text in sets:
-        layers.add_text(text)
-    for key, value in (flags or {}).items():
-        if value is not None:
-            layers.put(split_key(key), value, ValueSource(COMMAND_LINE, COMMAND_LINE))
+    _add_command_line(layers, sets, flags or {})
     if layers.errors:
         raise _config_error(layers.errors)
     for path, old, new in layers.replaced_options():
@@ -107,6 +103,30 @@ def load(
         ]
         raise _config_error(lines) from None
     return LoadedConfig(config, layers.provenance(config.model_dump(mode="json")))
+
+
+def find_override(
+    model: type[BaseModel], key: str, sets: Sequence[str], flags: Mapping[str, object]
+) -> object:
+    """Return the value that the environment or the command line gives a dotted key, or None.
+
+    The value is not validated. The other arguments are those of `load`.
+    """
+    layers = ConfigLayers(model)
+    layers.add_environment(os.environ, {})
+    _add_command_line(layers, sets, flags)
+    return dict(leaves(layers.merged)).get(split_key(key))
+
+
+def _add_command_line(
+    layers: ConfigLayers, sets: Sequence[str], flags: Mapping[str, object]
+) -> None:
+    """Add the overrides of ``--set``, and above them those of dedicated options."""
+    for text in sets:
+        layers.add_text(text)
+    for key, value in flags.items():
+        if value is not None:
+            layers.put(split_key(key), value, ValueSource(COMMAND_LINE, COMMAND_LINE))
 
 
 def _validate(model: type[Model], layers: ConfigLayers, creates_secret: bool) -> Model:

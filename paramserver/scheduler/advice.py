@@ -5,7 +5,7 @@ from __future__ import annotations
 from paramserver.base import pluralize
 from paramserver.config import RECIPE_TASK, TableRunSpec
 
-ENOUGH_ROUNDS = 24
+ENOUGH_CYCLES = 24
 """The fewest cycles of a worker that an automatic number of local steps leaves.
 
 With fewer, the workers drift so far apart that their mean learns much less.

@@ -67,10 +67,10 @@ class Threads:
         self.confirmed: set[str] = set()
 
     def take_local_steps(self, *sets: str) -> None:
-        """Give the workers local steps with these further settings, and equal shares of each step."""
+        """Give the workers these settings, which ask for local steps, and equal shares of each step."""
         count = len(self.workers)
         for rank, worker in enumerate(self.workers.values()):
-            worker.settings = load_script_config(["mode=diloco", *sets], {})
+            worker.settings = load_script_config(sets, {})
             worker.own_parts = slice(rank, None, count)
 
     def run(self, script: Callable[[str], Any]) -> dict[str, Future[Any]]:

@@ -186,11 +186,7 @@ class ScriptSession(Session[ScriptPlan]):
             "script_hash": script_hash(script),
             **config.dump(),
         }
-        parameters = {
-            "script": shlex.join(script),
-            "mode": config.mode,
-            **config.train.model_dump(),
-        }
+        parameters = {"script": shlex.join(script), **config.train.model_dump()}
         self._track(config.tracking, parameters)
 
     def _take_project(self) -> DriverProject | None:
@@ -385,7 +381,7 @@ class ScriptSession(Session[ScriptPlan]):
         counts = [pluralize(description.parameters, "trainable parameter")]
         if description.rows:
             counts.append(pluralize(len(description.rows), "sparse table"))
-        steps = f", local steps: {config.train.local_steps}" if config.mode == "diloco" else ""
+        steps = f", local steps: {config.train.local_steps}" if config.takes_local_steps else ""
         echo(f"run {run}: {' and '.join(counts)}{steps}")
         if checkpoint is not None:
             done = pluralize(checkpoint.run["steps"], "step")

@@ -127,7 +127,7 @@ class Script:
         self.rehearsal = self._group if isinstance(self._group, Rehearsal) else None
         self.settings = self._group.settings
         self.warn_only = self.settings.warn_only if self.settings else []
-        self.takes_local_steps = self.settings is not None and self.settings.mode == "diloco"
+        self.takes_local_steps = self.settings is not None and self.settings.takes_local_steps
         self.loops = [Loop(())]
         self.skipped_steps = 0
         self.planned_steps: int | None = None

@@ -375,7 +375,7 @@ class ScriptRunSpec(RunSpec):
         microbatches: The number of microbatches per step with which the run starts.
         compression: How the workers compress what they send to the reducers, if at all.
         lossless_compression: Whether they compress it without loss; None lets each of them decide.
-        uses_diloco: True if the workers take local steps, and average their weights.
+        takes_local_steps: True if the workers take local steps, and average their weights.
         was_approximate: True if an earlier attempt has had an `approximation`.
         waits_for_main: False if the workers train on while the main worker's role is vacant.
     """
@@ -387,7 +387,7 @@ class ScriptRunSpec(RunSpec):
     microbatches: Annotated[int, Field(gt=0, le=MAX_TABLE_MICROBATCHES)] = 1
     compression: Compression | None = None
     lossless_compression: bool | None = None
-    uses_diloco: bool = False
+    takes_local_steps: bool = False
     was_approximate: bool = False
     waits_for_main: bool = True
 
@@ -400,7 +400,7 @@ class ScriptRunSpec(RunSpec):
     @property
     def approximation(self) -> str | None:
         """Why the run's results are not bit-identical; see `RunSpec.approximation`."""
-        if self.uses_diloco:
+        if self.takes_local_steps:
             return (
                 "local steps are not bit-identical: their result depends on the workers and on timing, "
                 "and if a worker fails, its examples of the last cycle are not trained again"

@@ -22,7 +22,7 @@ import xxhash
 
 from paramserver.errors import BadFrame, TooLarge, VersionMismatch
 
-PROTOCOL = 42
+PROTOCOL = 43
 """The version of the messages and their meanings. The handshake negotiates it."""
 OLDEST_CLIENT_PROTOCOL = 35
 """The oldest protocol in which a peer serves clients: that of the first release."""

@@ -332,7 +332,7 @@ class WorkerGroup:
         The workers' shares follow their `planned_speeds`.
         """
         assert self.plan is not None
-        is_exact = isinstance(workers.spec, ScriptRunSpec) and not workers.spec.uses_diloco
+        is_exact = isinstance(workers.spec, ScriptRunSpec) and not workers.spec.takes_local_steps
         if count != self.plan.microbatches and is_exact:
             message = (
                 f"a step now has {pluralize(count, 'microbatch', 'microbatches')}, which changes the "

@@ -15,7 +15,7 @@ from paramserver.config import (
     ScriptRunSpec,
     TableRunSpec,
 )
-from paramserver.scheduler.advice import ENOUGH_ROUNDS, microbatches_option
+from paramserver.scheduler.advice import ENOUGH_CYCLES, microbatches_option
 from paramserver.scheduler.dispatch.balancing import suggest_microbatches
 from paramserver.scheduler.dispatch.local_steps import most_steps
 from paramserver.scheduler.messages import Speed
@@ -32,7 +32,7 @@ BATCH_PREFERENCES = {2: 1.25, 4: 1.0, 8: 0.75}
 """The `Alternative.preference` of a larger batch, by the factor by which the batch grows."""
 MIN_STEPS = 200
 """A larger batch must leave a run this many steps."""
-MIN_STEPS_FOR_LOCAL_STEPS = ENOUGH_ROUNDS * MIN_LOCAL_STEPS
+MIN_STEPS_FOR_LOCAL_STEPS = ENOUGH_CYCLES * MIN_LOCAL_STEPS
 MAX_ADVISED_LOCAL_STEPS = 100
 LOCAL_STEPS_CAVEAT = "local steps learn somewhat less from each example, so compare the loss"
 RUN_DIRECTORY = "RUN_DIRECTORY"

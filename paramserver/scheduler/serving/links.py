@@ -20,7 +20,7 @@ def reply_to_link_report(run: BaseRun, host: str) -> ReportLinkReply:
     limit = SLOW_FACTOR * min((link.byte for link in workers.links.values()), default=0.0)
     others = [link for name, link in workers.links.items() if name != host and link.byte]
     spec = run.spec
-    saves_traffic = isinstance(spec, ScriptRunSpec) and spec.uses_diloco
+    saves_traffic = isinstance(spec, ScriptRunSpec) and spec.takes_local_steps
     saves_traffic |= isinstance(spec, TableRunSpec) and spec.has_async_deltas
     return ReportLinkReply(
         step=median_low(steps or [0.0]),

@@ -81,8 +81,8 @@ def follow_divisor(recent: float, counted: int) -> float:
     at most `RECENT_DIVISOR_DECAY`.
 
     For example, eight tasks pull the same weights, and each pushes through a new handle. Their counts
-    are 1 to 8, which raise the recent divisor to 8. The next round has the same counts, but is divided
-    by 7 or 8 throughout. One straggler with a count of 100 raises it only to 9, whereas a plain
+    are 1 to 8, which raise the recent divisor to 8. The next eight have the same counts, but are
+    divided by 7 or 8 throughout. One straggler with a count of 100 raises it only to 9, whereas a plain
     maximum would all but discard the deltas that follow.
     """
     return min(max(float(counted), recent - RECENT_DIVISOR_DECAY), recent + 1)

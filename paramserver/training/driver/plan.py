@@ -33,7 +33,7 @@ T = TypeVar("T", bound=Task, covariant=True)
 MUTABLE_ON_RESUME = (
     *("staleness", "local_optimizer", "epochs", "untrained_loss", "early_stopping"),
     *("workers", "min_workers", "min_shards", "timeout", "recovery_timeout", "recipe"),
-    *("elastic_microbatches", "max_workers", "pause_timeout", "tenure", "uses_diloco"),
+    *("elastic_microbatches", "max_workers", "pause_timeout", "tenure", "takes_local_steps"),
     *("was_approximate", "compression"),
     "waits_for_main",
     "lossless_compression",

@@ -91,11 +91,11 @@ def test_a_script_is_joined_and_resumed(
 
 
 @either_is_oldest
-def test_diloco(older: str, younger: str, tmp_path: Path) -> None:
+def test_local_steps(older: str, younger: str, tmp_path: Path) -> None:
     def train(*places: str) -> list[Any]:
         threads = UnlikeThreads(tmp_path, b=("prepare", 1), c=("epoch_start", 2))
         for worker in threads.workers.values():
-            worker.settings = load_script_config(["mode=diloco", "train.local_steps=2"], {})
+            worker.settings = load_script_config(["train.local_steps=2"], {})
         return threads.results(partial(execute, "outputs_and_validation"), *places)
 
     assert_close(train(older, younger), train("cpu", "cpu"))

@@ -302,7 +302,7 @@ def test_a_loss_that_is_no_mean_keeps_its_batches_whole() -> None:
 
 
 def test_a_sole_worker_takes_local_steps() -> None:
-    with script_with("mode=diloco", "train.local_steps=2"):
+    with script_with("train.local_steps=2"):
         accelerator, model, optimizer, data = prepared(gradient_accumulation_steps=2)
         for step in accelerator.steps(data):
             for x, y in step:

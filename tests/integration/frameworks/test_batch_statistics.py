@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from nodes.frameworks.group import LocalGroup
-from nodes.frameworks.settings import ScriptConfig
+from nodes.frameworks.settings import load_script_config
 from paramserver.errors import UserError
 from paramserver.torch import prepare
 from tests.harness.script_threads import Threads
@@ -137,7 +137,7 @@ def test_other_statistics_do_not_excuse_other_weights(tmp_path: Path) -> None:
         Threads(tmp_path, b=("prepare", 1)).run(script)["b"].result()
 
 
-def test_samples_between_the_rounds_of_diloco_stop_no_worker(tmp_path: Path) -> None:
+def test_samples_between_two_merges_stop_no_worker(tmp_path: Path) -> None:
     def script(_: str) -> Any:
         run = prepare(model := network())
         for _epoch in run.epochs(2):
@@ -150,7 +150,7 @@ def test_samples_between_the_rounds_of_diloco_stop_no_worker(tmp_path: Path) -> 
 
     threads = Threads(tmp_path, b=("prepare", 1))
     for worker in threads.workers.values():
-        worker.settings = ScriptConfig(mode="diloco")
+        worker.settings = load_script_config(["train.local_steps=auto"], {})
     first, second = (outcome.result() for outcome in threads.run(script).values())
     torch.testing.assert_close(first, second, rtol=0, atol=0)
 

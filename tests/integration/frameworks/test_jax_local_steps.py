@@ -98,5 +98,8 @@ def test_a_copy_of_the_weights_in_an_optimizer_is_refused_under_any_name(tmp_pat
 
 
 def test_parameters_under_another_name_are_refused() -> None:
-    with script_with("mode=diloco"), pytest.raises(UserError, match=r"run\.state\.params"):
+    with (
+        script_with("train.local_steps=auto"),
+        pytest.raises(UserError, match=r"run\.state\.params"),
+    ):
         paramserver.jax.prepare(weights=jnp.zeros(2))

@@ -107,12 +107,12 @@ def test_a_resume_on_the_other_kind(tmp_path: Path, before: Any, after: Any) -> 
             torch.testing.assert_close(accumulating(after), expected)
 
 
-def test_diloco(tmp_path: Path) -> None:
+def test_local_steps(tmp_path: Path) -> None:
     results = []
     for scales in [(None, None), (8.0, None), (None, 8.0)]:
         threads = Threads(tmp_path, b=("prepare", 1))
         for index, worker in enumerate(threads.workers.values()):
-            worker.settings = load_script_config(["mode=diloco", "train.local_steps=3"], {})
+            worker.settings = load_script_config(["train.local_steps=3"], {})
             worker.share = mock.Mock(return_value=[index])
         results += train(threads, accumulating, scales)
     torch.testing.assert_close(results, results[:1] * 6)

@@ -148,7 +148,7 @@ def test_a_counter_that_misses_examples_is_a_warning(caplog: pytest.LogCaptureFi
     with new_script():
         model = Layer(COUNTERS["in place"])
         train(model).evaluate(BATCHES, model)
-    with script_with("mode=diloco"):
+    with script_with("train.local_steps=auto"):
         train(Layer(COUNTERS["in place"]))
     for text in ("in run.evaluate(),", "in local steps,"):
         assert caplog.text.count(f"{text} the buffer Layer.load") == 1

@@ -20,7 +20,7 @@ from tests.harness.scripts import new_script, train
 HERE = Path(__file__).parent
 GUIDE = ("outputs_and_validation", "a_worker_without_work", "the_main_worker_decides")
 ADAPTERS = ("accelerate:accumulate", "lightning:everything", "transformers:packed_lora")
-DILOCO = ("--set", "mode=diloco", "--set", "train.local_steps=2")
+LOCAL_STEPS = ("--local-steps", "2")
 
 
 @pytest.mark.timeout(900)
@@ -34,9 +34,9 @@ def test_on_a_simulated_gpu() -> None:
     ("options", "names"),
     [
         pytest.param((), GUIDE, id="guide"),
-        # test_on_a_simulated_gpu has the adapters and DiLoCo too, but with one kind of CPU.
+        # test_on_a_simulated_gpu has the adapters and local steps too, but with one kind of CPU.
         pytest.param((), ADAPTERS, id="adapters", marks=pytest.mark.long),
-        pytest.param(DILOCO, GUIDE[:1], id="diloco", marks=pytest.mark.long),
+        pytest.param(LOCAL_STEPS, GUIDE[:1], id="local-steps", marks=pytest.mark.long),
         pytest.param((), ["example:digits"], id="digits", marks=pytest.mark.long),
         pytest.param((), ["example:recommender"], id="recommender", marks=pytest.mark.long),
     ],

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 import paramserver.torch
-from nodes.frameworks.settings import ScriptConfig
+from nodes.frameworks.settings import load_script_config
 from paramserver.errors import UserError
 from tests.harness.script_threads import Threads
 
@@ -197,7 +197,7 @@ def test_unlike_devices_may_compute_other_updates(
     assert "round differently" in caplog.text
 
 
-def test_diloco_gives_all_workers_the_base_that_a_merge_has_rounded(tmp_path: Path) -> None:
+def test_local_steps_give_all_workers_the_base_that_a_merge_has_rounded(tmp_path: Path) -> None:
     torch.manual_seed(0)
     initial: Any = nn.Sequential(linear().requires_grad_(False), linear()).bfloat16()
 
@@ -214,7 +214,7 @@ def test_diloco_gives_all_workers_the_base_that_a_merge_has_rounded(tmp_path: Pa
 
     threads = Threads(tmp_path, b=("prepare", 1))
     for worker in threads.workers.values():
-        worker.settings = ScriptConfig(mode="diloco")
+        worker.settings = load_script_config(["train.local_steps=auto"], {})
     rounded = initial[0].weight + initial[1].weight - initial[1].weight
     assert all(one.result().equal(rounded) for one in threads.run(script).values())
 

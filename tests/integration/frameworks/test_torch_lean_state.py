@@ -173,7 +173,7 @@ def test_local_steps_average_a_frozen_base_that_differs(
     monkeypatch.setattr(TorchBackend, "check_optimizer", lambda *_: None)
     threads = Threads(tmp_path, b=("prepare", 1))
     for worker in threads.workers.values():
-        worker.settings = load_script_config(["mode=diloco", "train.local_steps=2"], {})
+        worker.settings = load_script_config(["train.local_steps=2"], {})
     assert all((one.result() == 0.5).all() for one in threads.run(script).values())
 
 

@@ -26,8 +26,6 @@ from tests.harness.process import Running
 from tests.harness.script_threads import Threads
 from tests.harness.scripts import PATIENCE, THREADS, new_script, train
 
-DILOCO = ("mode=diloco", "train.local_steps=6")
-
 
 @pytest.fixture(autouse=True)
 def one_thread() -> Iterator[None]:
@@ -367,7 +365,10 @@ def test_compression_trains_through_an_overflow(tmp_path: Path) -> None:
 def test_local_steps_survive_a_worker_that_dies(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
     gate = Gate(tmp_path / "gate", 23)
-    sets = [f"--set={x}" for x in (*DILOCO, "train.compression=int4", "cluster.timeout=30")]
+    sets = [
+        f"--set={x}"
+        for x in ("train.local_steps=6", "train.compression=int4", "cluster.timeout=30")
+    ]
     options = ("--json", *THREADS, "--workers", "2", "--shards", "1", "--output", "run", *sets)
     with Running("paramserver", "run", *options, "script.py", cwd=tmp_path, **gate.env) as running:
         running.wait_until(lambda: len(gate.arrived()) == 2, PATIENCE)

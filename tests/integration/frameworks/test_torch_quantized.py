@@ -176,8 +176,8 @@ def test_only_an_unlike_device_may_quantize_with_other_rounding(
 
 
 @pytest.mark.parametrize("name", ["nf4", "torchao-int8"])
-def test_diloco_trains_on_a_quantized_base(name: str) -> None:
-    with script_with("mode=diloco", "train.local_steps=2"):
+def test_local_steps_train_on_a_quantized_base(name: str) -> None:
+    with script_with("train.local_steps=2"):
         assert train(BASES[name]) != Worker(BASES[name]).model[1].weight.tolist()
 
 

@@ -367,8 +367,8 @@ def test_trainer_newcomer_overwrites_fold(tmp_path: Path) -> None:
     assert (tmp_path / "fold1/model.safetensors").exists()
 
 
-def test_diloco(tmp_path: Path) -> None:
-    with script_with("mode=diloco", "train.local_steps=3"):
+def test_local_steps(tmp_path: Path) -> None:
+    with script_with("train.local_steps=3"):
         result = train(prepare(eventful(tmp_path, 2)))
     assert sorted(result["seen"]) == sorted([*range(EXAMPLES)] * 2)
 
@@ -399,7 +399,7 @@ def test_local_steps_evaluate_and_save_the_mean_of_the_workers(tmp_path: Path) -
         prepare(trainer).train()
 
     threads = Threads(tmp_path, b=("prepare", 1))
-    threads.take_local_steps()
+    threads.take_local_steps("train.local_steps=auto")
     for worker in threads.run(work).values():
         worker.result()
     assert not torch.equal(*own[2])
@@ -426,7 +426,7 @@ def test_a_worker_with_local_steps_loads_only_its_share(tmp_path: Path) -> None:
         return sum(count for step, count in collated if step == 1), size
 
     threads = Threads(tmp_path, b=("prepare", 1))
-    threads.take_local_steps()
+    threads.take_local_steps("train.local_steps=auto")
     for worker in threads.run(work).values():
         loaded, size = worker.result()
         assert loaded <= size  # its half, once to count the labels and once to train

@@ -69,8 +69,8 @@ def test_remaining_member_takes_over_a_long_microbatch_without_failing(tmp_path:
 
 
 @pytest.mark.long
-def test_workers_of_diloco_all_shrink(tmp_path: Path) -> None:
-    command = "--workers 2 --set mode=diloco --set train.local_steps=2 fit.py --fits 2"
+def test_workers_with_local_steps_all_shrink(tmp_path: Path) -> None:
+    command = "--workers 2 --local-steps 2 fit.py --fits 2"
     code, result, _ = train(tmp_path, command)
     assert (code, result["steps"], result["turned_away"]) == (0, 8, {})
 

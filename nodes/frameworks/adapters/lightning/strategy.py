@@ -178,7 +178,7 @@ class _Hooks:
             yield "a module's own backward(): use on_before_backward or on_after_backward"
         if internals.validates_by_time(trainer):
             yield "a time as val_check_interval: pass a number of batches"
-        if settings is not None and settings.mode == "diloco":
+        if settings is not None and settings.takes_local_steps:
             yield "--local-steps: write the loop with paramserver.torch"
         for callback in trainer.callbacks:
             if is_kind(callback, *REFUSED_CALLBACKS):

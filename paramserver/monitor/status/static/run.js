@@ -144,7 +144,7 @@ function modeNumbers(run) {
   const isAsync = run.consistency === "ssp" || run.consistency === "asp";
   if (!isAsync && !isNumber(run.local_steps)) return [];
   const { mean: staleness, bound } = map(run.staleness);
-  const waits = isNumber(bound) ? `a lead of at most ${count(bound)} pushes` : isAsync ? "asynchronous" : "synchronous rounds";
+  const waits = isNumber(bound) ? `a lead of at most ${count(bound)} pushes` : isAsync ? "asynchronous" : "synchronous";
   return [
     ["Consistency", text(run.consistency).toUpperCase(), waits],
     ...(isNumber(run.local_steps) ? [["Local steps", count(run.local_steps), "between two exchanges"]] : []),

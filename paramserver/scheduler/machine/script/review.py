@@ -26,7 +26,7 @@ MERGED_MICROBATCHES = 16
 
 def review_speed(run: ScriptRun, now: float) -> None:
     """Adapt the shares and the spares to the workers' speeds. Call this periodically."""
-    if run.spec.uses_diloco:
+    if run.spec.takes_local_steps:
         # While the others wait for it in an exchange, only the slowest worker takes steps.
         steps = min((worker.step for worker in run.group.usable(run.workers)), default=0)
         _review_shares(run, steps, now)

@@ -158,7 +158,9 @@ def keep_in_use(
     """Tell the user and the policy that a worker cannot be set aside for ``seconds``."""
     run.group.required_until[peer] = now + seconds
     harm = (
-        "gets no examples, and delays the others" if run.spec.uses_diloco else "slows the run down"
+        "gets no examples, and delays the others"
+        if run.spec.takes_local_steps
+        else "slows the run down"
     )
     run.journal.record_hint(f"{peer.name} {harm}, but stays in use: {reason}", now)
     spares = {name: why for name, why in run.workers.spares.items() if name != peer.name}

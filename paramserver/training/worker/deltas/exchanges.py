@@ -1,7 +1,7 @@
 """Runs a worker's exchanges in the background, while it takes local steps.
 
 An exchange copies a fragment from the device, checks and pushes its delta, pulls the fragment, and
-merges it into the device's weights. The copy and the merge go through the compute thread, which runs
+rebases the device's weights onto it. The copy and the rebase go through the compute thread, which runs
 its calls in order. So the loop need not wait for either: they happen between two calls of the device.
 """
 
@@ -63,7 +63,7 @@ class Exchanges:
         self._cpu_time = thread_clock()
         self._weights = aligned(self.trainer.spec.table.size)
         self._pushing = 0
-        self._in_flight: set[int] = set()  # the slices between their snapshot and their merge
+        self._in_flight: set[int] = set()  # the slices between their snapshot and their rebase
         self._changes = Notifier()
         self._next = self._next_fragment()
 
@@ -129,10 +129,10 @@ class Exchanges:
         self._changes.notify()
         await self._pull(fragment)
         self.spacing.record_exchange(len(fragment.slices), self._now() - started)
-        merged = self.trainer.thread.run(self._timed, self._merge, fragment)
+        rebased = self.trainer.thread.run(self._timed, self._rebase, fragment)
         self._in_flight.difference_update(fragment.slices)
         self._changes.notify()
-        await merged
+        await rebased
 
     async def _prepare(self, snapshot: FragmentSnapshot) -> tuple[PreparedDelta, int]:
         """Compute a fragment's delta on another thread, check it, and return it with its steps."""
@@ -188,10 +188,10 @@ class Exchanges:
             fragment.span.start, self.exchange.sent[fragment.span]
         )
 
-    def _merge(self, fragment: Fragment) -> None:
+    def _rebase(self, fragment: Fragment) -> None:
         local = self.trainer.thread.local
         local.read_weights(fragment.span.start, self._weights[fragment.span])
-        self.exchange.merge(fragment, self._weights)
+        self.exchange.rebase(fragment, self._weights)
         local.write_weights(fragment.span.start, self._weights[fragment.span])
 
     def _timed(self, function: Callable[[Fragment], T], fragment: Fragment) -> T:

@@ -13,12 +13,10 @@ from tests.harness.checkpoints import unwritten
 @pytest.mark.parametrize(
     ("sets", "message"),
     [
-        (["train.local_steps=5"], 'train.local_steps.*requires mode "diloco"'),
         (["scale_learning_rate=false"], "scale_learning_rate.*--local-steps"),
         (["train.compression=int8", "train.top_k_density=0.2"], "requires train.compression"),
-        (["mode=diloco", "train.compression=bf16"], 'train.compression.*"int4"'),
+        (["train.local_steps=auto", "train.compression=bf16"], 'train.compression.*"int4"'),
         (["cluster.peers=2", "cluster.shards=1"], "either peers, or shards and workers"),
-        (["mode=delta"], "mode.*diloco"),
         (['warn_only=["all"]'], "warn_only.*admission"),
     ],
 )
@@ -33,7 +31,7 @@ def checkpoint_with(*sets: str) -> Any:
 
 
 def test_settings_survive_a_resume() -> None:
-    sets = ("mode=diloco", "train.local_steps=7", "checkpoint.every=5", "cluster.workers=3")
+    sets = ("train.local_steps=7", "checkpoint.every=5", "cluster.workers=3")
     assert load_script_config([], {}, checkpoint_with(*sets)) == load_script_config(sets, {})
     changed = load_script_config(
         ["scale_learning_rate=false"], {"cluster.peers": 1}, checkpoint_with(*sets)
@@ -43,12 +41,13 @@ def test_settings_survive_a_resume() -> None:
 
 
 def test_a_resume_may_change_the_kind_of_steps_and_takes_its_defaults() -> None:
-    local = {"mode": "diloco", "train.local_steps": "auto"}
-    synchronous = {"mode": "gradient", "train.local_steps": 1}
+    local = {"train.local_steps": "auto"}
+    synchronous = {"train.local_steps": 1}
     stored = checkpoint_with("train.compression=top_k", "train.top_k_density=0.2")
     assert load_script_config([], local, stored).dump() == load_script_config([], local).dump()
-    stored = checkpoint_with("mode=diloco", "scale_learning_rate=false")
+    stored = checkpoint_with("train.local_steps=auto", "scale_learning_rate=false")
     assert load_script_config([], synchronous, stored).dump() == load_script_config([], {}).dump()
+    assert load_script_config(["train.local_steps=1"], {}, stored).train.compression is None
 
 
 @pytest.mark.parametrize("change", ["seed=1", "train.microbatches=2"])
@@ -59,7 +58,7 @@ def test_the_examples_of_a_step_cannot_change_on_resume(change: str) -> None:
 
 def test_local_steps_keep_workers_in_use_only_if_told_to(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PARAMSERVER_CLUSTER__MIN_IN_USE")
-    sets = ["mode=diloco", "cluster.workers=3"]
+    sets = ["train.local_steps=auto", "cluster.workers=3"]
     assert load_script_config(sets, {}).cluster.min_in_use == 1
     assert load_script_config([*sets, "cluster.min_in_use=2"], {}).cluster.min_in_use == 2
     resumed = load_script_config([], {"cluster.workers": 4}, checkpoint_with(*sets))

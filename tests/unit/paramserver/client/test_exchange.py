@@ -67,7 +67,7 @@ class Worker:
         await exchange.push(delta, 1.0, workers=2)
         await exchange.pull(fragment, 1.0)
         self.weights += meanwhile
-        exchange.merge(fragment, self.weights)
+        exchange.rebase(fragment, self.weights)
         return delta.norm
 
 

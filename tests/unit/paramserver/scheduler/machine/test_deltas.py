@@ -14,7 +14,7 @@ import pytest
 from paramserver.base.identity import PeerId
 from paramserver.config.spec.run import MIN_LOCAL_STEPS, EarlyStoppingSpec
 from paramserver.config.spec.table import Optimizer
-from paramserver.scheduler.advice import ENOUGH_ROUNDS
+from paramserver.scheduler.advice import ENOUGH_CYCLES
 from paramserver.scheduler.machine.events import Event
 from paramserver.scheduler.machine.instructions import Assign, Respond
 from paramserver.scheduler.machine.report import describe
@@ -213,10 +213,10 @@ def test_a_worker_that_abandons_its_task_gets_the_unreported_examples_again() ->
 @pytest.mark.parametrize(
     ("settings", "most"),
     [
-        ({"epoch": 50 * ENOUGH_ROUNDS}, 50),
-        ({"epoch": 5 * ENOUGH_ROUNDS, "epochs": 10}, 50),
+        ({"epoch": 50 * ENOUGH_CYCLES}, 50),
+        ({"epoch": 5 * ENOUGH_CYCLES, "epochs": 10}, 50),
         ({"epoch": 3}, MIN_LOCAL_STEPS),
-        ({"early_stopping": EarlyStoppingSpec(max_seconds=30.5 * ENOUGH_ROUNDS * STEP)}, 30),
+        ({"early_stopping": EarlyStoppingSpec(max_seconds=30.5 * ENOUGH_CYCLES * STEP)}, 30),
         ({"auto_local_steps": False, "local_steps": 700}, 700),
     ],
     ids=["an epoch", "ten epochs", "a short run", "a time limit", "the user's number"],

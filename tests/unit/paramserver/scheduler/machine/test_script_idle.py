@@ -25,7 +25,7 @@ class Workers:
     def __init__(self, seconds: dict[str, float], microbatches: int = 0, **fields: Any) -> None:
         spec = ScriptRunSpec(
             name="run",
-            uses_diloco=True,
+            takes_local_steps=True,
             min_workers=len(seconds),
             microbatches=microbatches or len(seconds),
             elastic_microbatches=not microbatches,

@@ -145,10 +145,10 @@ def test_a_failure_in_step_17_keeps_the_batches_whole_in_all_workers(
     assert "steps 0 to 16 may have been wrong, and each batch stays whole" in caplog.text
 
 
-def test_the_second_check_also_runs_within_a_round_of_diloco(tmp_path: Path) -> None:
+def test_the_second_check_also_runs_within_a_cycle_of_local_steps(tmp_path: Path) -> None:
     threads = Threads(tmp_path, b=("prepare", 1))
     for worker in threads.workers.values():
-        worker.settings = load_script_config(["mode=diloco", "train.local_steps=10"], {})
+        worker.settings = load_script_config(["train.local_steps=10"], {})
     for outcome in threads.run(lambda _: with_late_sum()).values():
         assert outcome.result()[16:] == [2, 1, 1]
 

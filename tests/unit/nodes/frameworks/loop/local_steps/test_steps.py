@@ -358,18 +358,18 @@ def test_all_workers_get_the_main_workers_variables(tmp_path: Path) -> None:
 def test_a_lone_worker_learns_exactly_what_it_does_in_synchronous_steps() -> None:
     with script_with():
         expected = train()
-    with script_with("mode=diloco", "train.local_steps=2"):
+    with script_with("train.local_steps=2"):
         assert train().tobytes() == expected.tobytes()
 
 
-@pytest.mark.parametrize("modes", [("gradient", "diloco"), ("diloco", "gradient")])
-def test_a_state_continues_in_the_other_kind_of_steps(modes: Sequence[str], tmp_path: Path) -> None:
+@pytest.mark.parametrize("steps", [("1", "auto"), ("auto", "1")])
+def test_a_state_continues_in_the_other_kind_of_steps(steps: Sequence[str], tmp_path: Path) -> None:
     first = SavingGroup(tmp_path)
-    first.settings = load_script_config([f"mode={modes[0]}"], {})
+    first.settings = load_script_config([f"train.local_steps={steps[0]}"], {})
     with new_script(first):
         expected = train()
     second = SavingGroup(start=first.saved[4])
-    second.settings = load_script_config([f"mode={modes[1]}"], {})
+    second.settings = load_script_config([f"train.local_steps={steps[1]}"], {})
     with new_script(second):
         assert train().tobytes() == expected.tobytes()
 
@@ -389,7 +389,7 @@ def rows_of_workers(
         return seen
 
     threads = Threads(tmp_path, b=("prepare", 1))
-    threads.take_local_steps()
+    threads.take_local_steps("train.local_steps=auto")
     return [worker.result() for worker in threads.run(script).values()]
 
 
@@ -465,7 +465,7 @@ def test_the_workers_agree_on_an_automatic_cycle_and_begin_anew_after_a_join(
         return cycles
 
     threads = Threads(tmp_path, b=("prepare", 1), c=("step", 3))
-    threads.take_local_steps()
+    threads.take_local_steps("train.local_steps=auto")
     threads.workers["a"].wanted_boundaries = {40}
     with mock.patch.object(steps, "common_timing", common_timing):
         a, b, c = (worker.result() for worker in threads.run(script).values())
