@@ -165,15 +165,16 @@ def load_script_config(
             del stored["cluster"][key]
         if checkpoint.spec.recipe.get("follows_gpus"):
             stored["cluster"].pop("peers", None)
-        if earlier.takes_local_steps and earlier.cluster.min_in_use == 1:
-            del stored["cluster"]["min_in_use"]  # or a new number of workers would raise it
         del stored["project"]  # a checkpoint must not choose which files are sent
         steps = find_override(ScriptConfig, "train.local_steps", sets, flags)
         if steps is not None and (steps != 1) != earlier.takes_local_steps:
             # Local and synchronous steps each have their own defaults.
             del stored["train"]["compression"]
             del stored["train"]["top_k_density"]
+            del stored["cluster"]["min_in_use"]
             stored["scale_learning_rate"] = True
+        elif earlier.takes_local_steps and earlier.cluster.min_in_use == 1:
+            del stored["cluster"]["min_in_use"]  # or a new number of workers would raise it
         loaded = restore_settings(ScriptConfig, checkpoint, stored, sets, flags, peer_file)
     return loaded.config.with_absolute_paths()
 

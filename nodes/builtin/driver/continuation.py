@@ -79,7 +79,7 @@ def continue_state(
 def _checkpoint_of(path: Path, tables: dict[str, RowsSpec]) -> Checkpoint:
     """Return the last checkpoint of the run that wrote a model file, or raise `BadCheckpoint`."""
     if path.name not in (MODEL_FILE, BEST_FILE) or not has_checkpoints(path.parent):
-        raise BadCheckpoint(f"{path} is not the model in a run's directory with checkpoints")
+        raise BadCheckpoint(f"only a run's checkpoints have that state, and {path} has none")
     checkpoint = load_latest(path.parent)
     spec = checkpoint.spec
     if isinstance(spec, TableRunSpec):

@@ -198,7 +198,7 @@ def check_stale_momentum(recipe: Recipe) -> list[str]:
         return []
     remedy = "use --set train.momentum=0"
     if not recipe.model.reads_ids:
-        remedy = "use --consistency asp without a mode, so that they push deltas"
+        remedy += ", or start a run with --consistency asp and no mode, which pushes deltas"
     return [
         f"the workers push stale gradients in {recipe.consistency.upper()}, with which a momentum can "
         f"ruin the model: {remedy}"
@@ -217,7 +217,7 @@ def check_optimizer_resets(recipe: Recipe) -> list[str]:
         return []
     return [
         f"local steps in BSP reset {optimizer} after every push, so its steps stay large and the loss "
-        "can stall: lower train.learning_rate, or use --consistency asp without a mode"
+        "can stall: lower train.learning_rate, or start a run with --consistency asp and no mode"
     ]
 
 

@@ -24,7 +24,7 @@ def environment() -> dict[str, str]:
     return {
         name: value
         for name, value in os.environ.items()
-        if name not in ("PARAMSERVER_MODE", "PARAMSERVER_WARN_ONLY")
+        if name != "PARAMSERVER_WARN_ONLY"
         and not (name.startswith("PARAMSERVER_") and "__" in name)
     }
 

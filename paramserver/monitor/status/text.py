@@ -237,8 +237,8 @@ def _consistency(state: RunDocument) -> str:
     if name == "BSP":
         return name
     staleness = state["staleness"]
-    bound = "" if staleness["bound"] is None else f" (bound {staleness['bound']})"
-    return f"{name}{bound} with a mean staleness of {staleness['mean']:.1f}"
+    bound = "" if staleness["bound"] is None else f" (a lead of at most {staleness['bound']})"
+    return f"{name}{bound} with a mean staleness of {staleness['mean']:.1f} pushes of any worker"
 
 
 def _worker_problems(state: RunDocument) -> list[str]:

@@ -15,7 +15,7 @@ from typing import Annotated, TypeVar
 
 from pydantic import AfterValidator
 
-from paramserver.base import join_first
+from paramserver.base import join_first, pluralize
 from paramserver.config import MAX_METRIC_NAME_CHARS, METRIC_LIMIT, Phase, encoded_size
 from paramserver.scheduler.messages import MAX_NAMED_METRICS, MAX_RECORDS_BYTES, MIN_EVENT_BYTES
 from paramserver.scheduler.run_document import (
@@ -217,9 +217,8 @@ class Journal:
 
     def record_local_steps(self, steps: int, computing: float, now: float) -> None:
         """Record that the run has settled at `steps` local steps, with this share of `computing`."""
-        message = (
-            f"settled at {steps} local steps; workers compute for {computing:.0%} of their time"
-        )
+        cycle = pluralize(steps, "local step")
+        message = f"settled at cycles of {cycle}; workers compute for {computing:.0%} of their time"
         self.notices.append(
             {**self.stamp(now), "kind": "local_steps", "message": message, "local_steps": steps}
         )

@@ -63,6 +63,8 @@ def test_local_steps_keep_workers_in_use_only_if_told_to(monkeypatch: pytest.Mon
     assert load_script_config([*sets, "cluster.min_in_use=2"], {}).cluster.min_in_use == 2
     resumed = load_script_config([], {"cluster.workers": 4}, checkpoint_with(*sets))
     assert resumed.cluster.min_in_use == 1
+    switched = load_script_config(sets[:1], {}, checkpoint_with(*sets[1:]))
+    assert switched.cluster.min_in_use == 1
 
 
 def test_a_resume_can_turn_a_check_into_a_warning() -> None:

@@ -72,7 +72,9 @@ def test_peers_and_progress_are_formatted() -> None:
 
 def test_an_asynchronous_run_shows_its_staleness() -> None:
     run = state(run="r", consistency="ssp", staleness={"mean": 1.26, "bound": 4, "max_lead": 3})
-    assert "SSP (bound 4) with a mean staleness of 1.3" in "".join(lines_of(run=run))
+    assert "SSP (a lead of at most 4) with a mean staleness of 1.3 pushes" in "".join(
+        lines_of(run=run)
+    )
 
 
 def test_a_lone_host_is_shown_with_its_run_and_degrades_nothing() -> None:

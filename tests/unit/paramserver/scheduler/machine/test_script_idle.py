@@ -157,6 +157,6 @@ def test_settled_length_is_announced_once_and_shown() -> None:
         workers.report = sent
         workers.train(3)
     assert [one for one in workers.messages if "settled" in one] == [
-        "settled at 120 local steps; workers compute for 80% of their time"
+        "settled at cycles of 120 local steps; workers compute for 80% of their time"
     ]
     assert describe(workers.run, workers.now)["local_steps"] == 300
