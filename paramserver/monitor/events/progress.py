@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 import time
 from collections.abc import Callable
@@ -187,6 +188,11 @@ def format_epoch_end(end: EpochEnd) -> str:
         return f"{head}  pretraining {end['pretraining']}: {', '.join(metrics)}  {tail}"
     line = "  ".join([head, f"step {end['step']:,}", *metrics, tail])
     return line if len(line) <= LINE_WIDTH else "  ".join([head, *metrics, tail])
+
+
+def is_epoch_end(line: str) -> bool:
+    """Return True if a line has the form that `format_epoch_end` gives it."""
+    return re.match(r"epoch \d+(/\d+)?  ", line) is not None
 
 
 def format_shares(time: TimeDocument) -> list[str]:

@@ -26,6 +26,7 @@ from paramserver.monitor.events.progress import (
     format_metrics,
     format_workers,
     in_foreground,
+    is_epoch_end,
     is_training,
 )
 from paramserver.scheduler import RunDocument
@@ -58,14 +59,18 @@ def can_draw() -> bool:
 
 
 class TerminalProgress(ProgressDisplay):
-    """Draws a run's progress bar, metrics, throughput, staleness and workers on stderr."""
+    """Draws a run's progress bar, metrics, throughput, staleness and workers on stderr.
+
+    The last message of the training, such as a peer's failure, is drawn below the bar once the epoch
+    lines after it fill half of the screen. It is thus still in sight the next morning.
+    """
 
     def __init__(self, clock: Clock = time.monotonic) -> None:
         self._console = _Terminal()
         self._content = _Content()
         self._display = _Display(self._content, self._console)
         self._lines = EventLines(echo, EPOCH_LINE_INTERVAL, clock)
-        self._redirect = redirect_echo(self._display.print)
+        self._redirect = redirect_echo(self._print)
 
     def __enter__(self) -> TerminalProgress:
         with contextlib.suppress(OSError):
@@ -99,6 +104,17 @@ class TerminalProgress(ProgressDisplay):
     def show_page(self, url: str) -> None:
         """Draw ``url`` below the run's metrics, where the epoch lines cannot scroll it away."""
         self._content.page_url = url
+
+    def _print(self, text: str) -> None:
+        """Print text above the bar, and remember it if it is a message of the training."""
+        content = self._content
+        if is_epoch_end(text):
+            content.epoch_lines += 1
+        elif content.run is not None and content.first is not None:
+            first_line, *_ = text.split("\n")
+            content.last_message = f"last message, in {format_epoch(content.run)}: {first_line}"
+            content.epoch_lines = 0
+        self._display.print(text)
 
 
 class _Terminal(Console):
@@ -151,6 +167,8 @@ class _Content:
         self.result: Result | None = None
         self.script_status = ""
         self.page_url: str | None = None
+        self.last_message: str | None = None
+        self.epoch_lines = 0  # those that were printed after the last message
         self._widths: list[int] = []
 
     def rows(self, columns: int | None) -> int:
@@ -166,7 +184,7 @@ class _Content:
         inner = options.update_width(max(options.max_width - RIGHT_MARGIN, 1)).update(height=None)
         lines = [
             line
-            for part in self._renderables(inner.max_width)
+            for part in self._renderables(inner.max_width, console.height)
             for line in console.render_lines(part, inner, pad=False)
         ]
         self._widths = [Segment.get_line_length(line) for line in lines]
@@ -174,12 +192,14 @@ class _Content:
             yield from line
             yield Segment.line()
 
-    def _renderables(self, width: int) -> Iterator[ConsoleRenderable]:
+    def _renderables(self, width: int, height: int) -> Iterator[ConsoleRenderable]:
         for line in self.script_status.splitlines():
             yield Text(line, no_wrap=True, overflow="ellipsis")
         yield self._bar(width)
         if self.run is not None and self.run["steps"]:
             yield from self._metric_lines(self.run, width)
+        if self.last_message is not None and self.epoch_lines >= height // 2:
+            yield Text(INDENT + self.last_message, no_wrap=True, overflow="ellipsis")
         if self.page_url is not None and self.result is None:
             yield Text(f"{INDENT}status page: {self.page_url}", overflow="fold")
 

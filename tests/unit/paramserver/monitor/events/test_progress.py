@@ -121,6 +121,7 @@ def render(content: _Content, width: int) -> list[str]:
     console = Console(
         file=io.StringIO(),
         width=width,
+        height=24,
         force_terminal=True,
         color_system=None,
         legacy_windows=False,
@@ -137,18 +138,30 @@ def test_the_time_left_ignores_the_speed_before_a_resume() -> None:
     assert render(display._content, 80)[0].rstrip().endswith("0:04 left")
 
 
-def test_quick_epochs_leave_the_events_in_sight_of_a_terminal() -> None:
+def test_epoch_lines_leave_the_last_message_in_sight_of_a_terminal(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     clock = FakeClock()
-    lines = list[str]()
-    stream = EventStream(TerminalProgress(clock))
     journal = [notice("evicted", "worker-1 was evicted")]
-    with redirect_echo(lines.append):
-        for epoch in range(1, 121):  # a minute of them
-            clock.now = epoch / 2
-            journal.append(epoch_end(epoch))
-            stream(state(*journal))
-    assert lines[0] == "worker-1 was evicted"
-    assert 10 <= len(lines) <= 15
+    with TerminalProgress(clock) as display:
+        stream = EventStream(display)
+
+        def train(epochs: range) -> str:
+            """Finish two epochs per second, and return what is then drawn at the bottom."""
+            for epoch in epochs:
+                clock.now = epoch / 2
+                journal.append(epoch_end(epoch))
+                stream(state(*journal))
+            return "\n".join(render(display._content, 80))
+
+        stream(state())
+        assert "was evicted" not in train(range(1, 61))
+        lines = capsys.readouterr().err.splitlines()
+        assert lines[0] == "worker-1 was evicted"
+        assert len(lines) == 7
+        assert "last message, in epoch 3/30: worker-1 was evicted" in train(range(61, 301))
+        echo("shard-1 restarted")
+        assert "last message" not in train(range(301, 311))
 
 
 def test_the_status_page_stays_in_view_until_the_run_ends() -> None:
