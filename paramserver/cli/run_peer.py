@@ -190,8 +190,8 @@ async def _serve(
         )
         if embedded:
             echo(
-                f"others join with --join {peer.address}; this peer hosts the coordinator: "
-                "the cluster cannot run without it"
+                f"others join with --join {peer.address}; this peer hosts the coordinator "
+                "in place of ZooKeeper, so the cluster cannot run without it"
             )
         if on_ready is not None:
             on_ready(peer.address)

@@ -135,7 +135,7 @@ class Drain:
         unreplicated = {chain.owner for chain in cluster_map.chains if self._is_last_replica(chain)}
         for name in sorted(name for kind, name in unreplicated if kind == "table"):
             if not (cluster_map.run_of(name) or cluster_map.tables[name].storage):
-                log.warning("table %s will lose this peer's slices: no other replica exists", name)
+                log.warning("table %r will be lost: only this peer has some of its weights", name)
         if needed := [run for run in cluster_map.runs.values() if self._is_needed(run)]:
             for run in needed:
                 await self._stop(run)

@@ -125,10 +125,12 @@ def add_table(
         differences = _describe_differences(entry.spec, spec)
         if exist_ok and not differences:
             return view.map
-        advice = "choose another name" if differences else "create it with exist_ok=True to use it"
-        raise TableExists(
-            f"table {name!r} exists{' with ' if differences else ''}{differences}: {advice}"
-        )
+        if differences:
+            raise TableExists(
+                f"table {name!r} exists with {differences}: choose another name, "
+                "or use the table as it is with open_table"
+            )
+        raise TableExists(f"table {name!r} exists: create it with exist_ok=True to use it")
     shards = available_shards(view)
     if not shards:
         raise NotReady("the cluster has no shard to store a table: run `paramserver start`")

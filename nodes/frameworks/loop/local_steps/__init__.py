@@ -1,4 +1,4 @@
-"""Local steps with a streamed merge, as in Streaming DiLoCo (Douillard et al. 2025).
+"""Local steps whose exchanges overlap with training, as in Streaming DiLoCo (Douillard et al. 2025).
 
 - `steps` decides when the workers exchange a fragment, and when they merge. Start reading there.
 - `stream` has the rule by which an exchange changes the weights.
