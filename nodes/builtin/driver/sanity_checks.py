@@ -191,14 +191,23 @@ def check_schedule(train: TrainConfig, examples: int) -> list[str]:
 
 
 def check_stale_momentum(recipe: Recipe) -> list[str]:
-    """Return a warning if workers push stale gradients to an optimizer with momentum."""
-    train = recipe.train
-    has_momentum = train.optimizer in MOMENTUM_OPTIMIZERS and train.momentum
-    if recipe.consistency == "bsp" or recipe.mode != "gradient" or not has_momentum:
+    """Return a warning if workers push stale gradients to an optimizer with momentum.
+
+    The warning first suggests deltas, with which a recipe keeps its momentum and so its step length.
+    """
+    pushes_stale_gradients = recipe.consistency != "bsp" and recipe.mode == "gradient"
+    if not pushes_stale_gradients or recipe.train.optimizer not in MOMENTUM_OPTIMIZERS:
         return []
-    remedy = "use --set train.momentum=0"
+    in_use = {
+        "train.momentum": bool(recipe.train.momentum),
+        "pretrain.momentum": recipe.pretrain.method is not None and any(recipe.pretrain.momentum),
+    }
+    options = " ".join(f"--set {key}=0" for key, is_used in in_use.items() if is_used)
+    if not options:
+        return []
+    remedy = f"use {options}"
     if not recipe.model.reads_ids:
-        remedy += ", or start a run with --consistency asp and no mode, which pushes deltas"
+        remedy = f"start a run with --consistency asp and no mode, which pushes deltas, or {remedy}"
     return [
         f"the workers push stale gradients in {recipe.consistency.upper()}, with which a momentum can "
         f"ruin the model: {remedy}"

@@ -233,6 +233,14 @@ def test_momentum_is_warned_of_with_stale_gradients_but_not_with_deltas() -> Non
     assert not check_stale_momentum(load("iris-cdbn", sets=["consistency=asp"]))
 
 
+def test_the_warning_about_stale_gradients_names_the_momentum_of_pretraining_too() -> None:
+    sets = ["mode=hogwild", "train.momentum=0"]
+    (warning,) = check_stale_momentum(load("digits-rbm", sets=sets))
+    assert warning.endswith("use --set pretrain.momentum=0")
+    assert not check_stale_momentum(load("digits-rbm", sets=[*sets, "pretrain.momentum=0"]))
+    assert not check_stale_momentum(load("digits", sets=sets))
+
+
 @pytest.mark.parametrize("optimizer", ["adagrad", "rmsprop", "adam"])
 def test_an_optimizer_that_starts_with_large_steps_is_warned_of_if_reset(optimizer: str) -> None:
     warned = [
