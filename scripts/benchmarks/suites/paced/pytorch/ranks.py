@@ -26,6 +26,12 @@ from scripts.benchmarks.suites.slowlink.network import INTERFACE
 
 PLAIN_STEPS = 2
 """The first steps, which PyTorch's PowerSGD cannot compress, and which are therefore not timed."""
+ONE_BUCKET_MB = 25
+"""A bucket of this size holds a whole model. If no size is given, DDP's first bucket has only 1 MB.
+
+PowerSGD starts its later all-reduces in callbacks. With two buckets, the ranks can start them in
+different orders, and Gloo then aborts.
+"""
 
 
 def train_alone(task: Task, steps: int, seed: int) -> dict[str, float]:
@@ -75,7 +81,10 @@ def train_with_ddp(
     # By default, each forward pass would wait for the first rank's running statistics. That rank is
     # scored, so its model is the same without this broadcast.
     task.model = torch.nn.parallel.DistributedDataParallel(
-        task.model, gradient_as_bucket_view=True, forward_sync_buffers=False
+        task.model,
+        gradient_as_bucket_view=True,
+        forward_sync_buffers=False,
+        bucket_cap_mb=None if matrix_rank is None else ONE_BUCKET_MB,
     )
     optimizer = task.optimizer if period is None else _take_local_steps(task, period)
     untimed = 0
