@@ -141,7 +141,7 @@ class StepResult:
     def __add__(self, other: StepResult) -> StepResult:
         """Combine the results of two minibatches.
 
-        Example counts, metric sums and loss weights are added.
+        Example counts, metric sums and loss weights are added, and the step norms are joined.
         """
         sums = dict(self.sums)
         for name, value in other.sums.items():
@@ -150,7 +150,9 @@ class StepResult:
         if self.weight is not None or other.weight is not None:
             weight = sum(r.examples if r.weight is None else r.weight for r in (self, other))
         finite = self.finite and other.finite
-        return StepResult(self.examples + other.examples, sums, finite, weight=weight)
+        examples = self.examples + other.examples
+        step_norms = (*self.step_norms, *other.step_norms)
+        return StepResult(examples, sums, finite, weight=weight, step_norms=step_norms)
 
 
 class Compute(Protocol):

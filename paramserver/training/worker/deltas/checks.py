@@ -83,11 +83,25 @@ class DeltaChecks:
         loss = result.sums.get("loss", 0.0) / result.examples
         is_pretraining = spec.pretraining_layer_at(self._epoch) is not None  # with another loss
         untrained = None if is_pretraining else spec.untrained_loss
-        # A loss that explodes twice is left to the scheduler, which decides if the run has diverged.
-        has_exploded = exploded(loss, untrained) and self._discarded is None
-        if not is_finite or has_exploded or self._is_too_large(size):
-            has_diverged = not loss <= (math.inf if untrained is None else untrained)
+        has_diverged = not loss <= (math.inf if untrained is None else untrained)
+        is_running_away = exploded(loss, untrained) or (has_diverged and self._is_steep(result))
+        # Steps that run away twice are left to the scheduler, which decides if the run has diverged.
+        is_repetition = self._discarded is not None
+        if not is_finite or (is_running_away and not is_repetition) or self._is_too_large(size):
             raise SuspiciousDelta(size, is_finite=is_finite, has_diverged=has_diverged)
+
+    def _is_steep(self, result: StepResult) -> bool:
+        """Return True if one of the steps had a far larger gradient than the initial weights have.
+
+        A divergence must be caught before its loss has exploded. LeNet's deltas with a loss of 4 to 9,
+        against 2.3 without training, already ruin the shards' weights. Such a loss alone is no sign,
+        because a noisy loss starts on both sides of the untrained one. Nor is a large gradient alone,
+        because the gradients of a deep model grow while it learns.
+        """
+        known = self._watch.known
+        if known is None or self._spec.pretraining:  # pretrained weights have other gradients
+            return False
+        return max(result.step_norms, default=0.0) > OUTLIER_FACTOR * known.gradient
 
     def _is_too_large(self, size: float) -> bool:
         """Return True if a delta is over the limit, unless it confirms the one that was discarded."""

@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 
 from paramserver.base.spans import Span
+from paramserver.config.spec.run import PretrainedLayer, TableRunSpec
 from paramserver.config.spec.table import Optimizer
 from paramserver.scheduler.dispatch.outliers import NormLimit
 from paramserver.scheduler.messages import DeltaPlan, KnownAnswer
@@ -21,17 +22,17 @@ RATE = 0.5
 RUN = spec("asp", microbatches=1, local_optimizer=Optimizer(learning_rate=RATE), untrained_loss=2.0)
 
 
-def checks_of(schedule: LocalSchedule, limit: NormLimit) -> DeltaChecks:
+def checks_of(schedule: LocalSchedule, limit: NormLimit, run: TableRunSpec = RUN) -> DeltaChecks:
     watch = mock.AsyncMock(known=KnownAnswer(1.0, 1.0), limit=lambda _: limit)
-    return DeltaChecks(RUN, mock.Mock(), schedule, watch)
+    return DeltaChecks(run, mock.Mock(), schedule, watch)
 
 
 def plan_of(workers: int) -> DeltaPlan:
     return DeltaPlan([], False, 16, workers, 0, 10, 0, 0, None)
 
 
-def step_with(loss: float = 1.0) -> list[Trained]:
-    return [Trained(0, 8, 1, StepResult(8, {"loss": 8 * loss}), RATE)]
+def step_with(loss: float = 1.0, gradient: float = 1.0) -> list[Trained]:
+    return [Trained(0, 8, 1, StepResult(8, {"loss": 8 * loss}, step_norms=[gradient]), RATE)]
 
 
 @pytest.mark.parametrize(
@@ -56,6 +57,33 @@ async def test_only_a_worker_that_diverges_on_a_share_halves_its_rate(
     await checks.discard(raised.value, plan)
     schedule.next_steps(plan, 0, [Span(0, 8)])
     assert schedule.last_rate == rate
+
+
+async def test_steep_steps_that_are_worse_than_untrained_are_discarded_once() -> None:
+    checks = checks_of(LocalSchedule(RUN), NormLimit())
+    cycle = step_with(loss=1.0) + step_with(loss=7.0, gradient=8.0)
+    with pytest.raises(SuspiciousDelta) as raised:
+        checks.check(1.0, cycle)
+    assert raised.value.has_diverged
+    await checks.discard(raised.value, plan_of(2))
+    checks.check(1.0, cycle)
+
+
+@pytest.mark.parametrize(
+    ("loss", "gradient"),
+    [pytest.param(4.0, 2.0, id="noisy loss"), pytest.param(1.0, 8.0, id="growing gradient")],
+)
+def test_a_high_loss_or_a_large_gradient_alone_is_no_divergence(
+    loss: float, gradient: float
+) -> None:
+    checks_of(LocalSchedule(RUN), NormLimit()).check(1.0, step_with(loss, gradient))
+
+
+def test_gradients_after_pretraining_are_not_compared_with_the_initial_one() -> None:
+    run = RUN.model_copy(update={"pretraining": (PretrainedLayer(name="0", epochs=1),)})
+    checks = checks_of(LocalSchedule(run), NormLimit(), run)
+    checks.begin(1)
+    checks.check(1.0, step_with(loss=4.0, gradient=8.0))
 
 
 async def test_a_large_delta_counts_only_if_its_second_try_is_about_as_large() -> None:
