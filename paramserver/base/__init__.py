@@ -49,7 +49,7 @@ if TYPE_CHECKING:
         regular_file_size,
         write_atomic,
     )
-    from paramserver.base.formats import StoredFormat
+    from paramserver.base.formats import StoredFormat, migrated
     from paramserver.base.hosts import (
         connect_to,
         is_own_host,

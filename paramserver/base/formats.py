@@ -10,7 +10,7 @@ If the checksum holds, a newer release has written the file, and the reader rais
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,27 +24,36 @@ class StoredFormat:
 
     Attributes:
         name: The format's name, such as "paramserver-model".
-        version: The version that this release writes. Raise it when the file gains a key or a value.
-        oldest: The version of the first release, which every later release must still read.
+        version: The version that this release writes. Raise it with each change of the layout.
+        oldest: The oldest version that can be read. It never rises.
+        migrate: Converts the document of an older version in place; see `paramserver.migrations`.
     """
 
     name: str
     version: int
     oldest: int
+    migrate: Callable[[dict[str, Any]], None] | None = None
 
     @property
     def tag(self) -> str:
         """The name and the version as a file stores them, such as "paramserver-model/14"."""
         return f"{self.name}/{self.version}"
 
-    def check(self, tag: object, where: object) -> None:
-        """Raise `UnsupportedFormat` unless this release reads ``tag``, the format of file ``where``."""
-        readable = [f"{self.name}/{version}" for version in range(self.oldest, self.version + 1)]
-        if tag not in readable:
-            raise UnsupportedFormat(
-                f"{where}: it has the format {tag!r:.50}, but this version of paramserver writes "
-                f"{self.tag!r}, and cannot read it: use the version that wrote it"
-            )
+    def check(self, tag: object, where: object) -> int:
+        """Return the version in ``tag``, the format of file ``where``, if this release reads it.
+
+        Raises:
+            UnsupportedFormat: It does not.
+        """
+        known = [f"{self.name}/{version}" for version in range(self.version + 1)]
+        if tag in known[self.oldest :]:
+            return known.index(tag)
+        problem = "is too old for this version of paramserver"
+        if tag not in known:
+            problem = f"this version of paramserver, which writes {self.tag!r}, cannot read"
+        raise UnsupportedFormat(
+            f"{where}: it has the format {tag!r:.50}, which {problem}: use the version that wrote it"
+        )
 
     def encode(self, values: Mapping[str, object]) -> bytes:
         """Return ``values`` as a JSON object that also has the keys "format" and "checksum"."""
@@ -52,7 +61,7 @@ class StoredFormat:
         return json.dumps({**document, "checksum": _checksum(document)}).encode()
 
     def decode(self, content: bytes, where: object) -> dict[str, Any]:
-        """Return the values that `encode` was given. They are untrusted, so validate them.
+        """Return the values that `encode` was given, in today's layout. Validate them.
 
         Args:
             content: The content of the file.
@@ -72,8 +81,18 @@ class StoredFormat:
             ) from None
         if not is_intact:
             raise ValueError("checksum mismatch")
-        self.check(tag, where)
+        if self.check(tag, where) < self.version and self.migrate is not None:
+            migrated(document, self.migrate)
         return document
+
+
+def migrated(document: Any, migrate: Callable[[dict[str, Any]], None]) -> Any:
+    """Convert an untrusted document in place, and return it; raise ValueError if it is malformed."""
+    try:
+        migrate(document)
+    except (LookupError, TypeError, AttributeError, ArithmeticError) as error:
+        raise ValueError(f"it has no known layout ({error!r:.100})") from None
+    return document
 
 
 def _checksum(document: Mapping[str, object]) -> str:

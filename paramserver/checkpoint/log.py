@@ -59,6 +59,7 @@ from paramserver.checkpoint.manifest import (
 from paramserver.checkpoint.retention import Summary, independent, retained
 from paramserver.checkpoint.storage.directory import Directory
 from paramserver.errors import BadCheckpoint, Fenced, NotReady, Rejected, StorageFailed
+from paramserver.migrations import OLD_FOLDER_LABEL
 
 MIN_KEPT = 2
 """The fewest intact checkpoints that are kept, so that one is left if the newest is damaged later."""
@@ -67,7 +68,9 @@ READ_BYTES = 16 << 20
 _TOMBSTONE = "log/dropped"
 _POSITION = re.compile(r"(?:log/)?(\d{6,15})-(\d{10,15})(.*)")
 _IN_LOG = re.compile(r"\.(json|ack|damaged|superseded|aside)(\.[0-9a-f]{16}\.part)?")
-_IN_FOLDER = re.compile(r"-(attempt[0-9]+-step[0-9]+-[0-9a-f]+|[0-9a-f]+(-[0-9]+)?)/[^/]+")
+_IN_FOLDER = re.compile(
+    rf"-(attempt[0-9]+-step[0-9]+{OLD_FOLDER_LABEL}-[0-9a-f]+|[0-9a-f]+(-[0-9]+)?)/[^/]+"
+)
 
 
 class LogPosition(NamedTuple):

@@ -23,10 +23,11 @@ from paramserver.checkpoint.messages import FileName, StoredSlice
 from paramserver.cluster.messages import CleanShutdown, Folder
 from paramserver.config import FrozenModel, StoredRunSpec, TableSpec
 from paramserver.errors import BadCheckpoint
+from paramserver.migrations import migrate_manifest
 from paramserver.rpc import Count, Seconds
 from paramserver.scheduler import SavedProgress, StoredProgress, read_progress
 
-FORMAT = StoredFormat("paramserver-checkpoint", version=13, oldest=13)
+FORMAT = StoredFormat("paramserver-checkpoint", version=14, oldest=13, migrate=migrate_manifest)
 """The format of a checkpoint.
 
 Its version covers the manifest and every file that it lists, because the manifest is always read first.
@@ -90,6 +91,7 @@ class Manifest(FrozenModel):
             `paramserver.checkpoint.runs.chains`.
         shutdowns: If a versioned table was saved for a shutdown, its latest clean shutdowns in a row,
             with this one last. They tell its clients that they can go on after the restart.
+        notice: Tells the user which of its state belongs to a removed feature. It is not stored.
     """
 
     table: Annotated[str, Field(min_length=1, max_length=200)]
@@ -103,6 +105,7 @@ class Manifest(FrozenModel):
     run: SavedRun | None = None
     chain: tuple[Folder, ...] = ()
     shutdowns: tuple[CleanShutdown, ...] = ()
+    notice: str | None = Field(default=None, exclude=True)
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -186,7 +189,7 @@ def decode_manifest(content: bytes, where: str = "the manifest") -> Manifest:
 
     Raises:
         BadCheckpoint: It is corrupt.
-        UnsupportedFormat: A newer release has written it. The message names it as ``where``.
+        UnsupportedFormat: It is too new or too old. The message names it as ``where``.
     """
     try:
         document = FORMAT.decode(content, where)

@@ -16,11 +16,12 @@ from paramserver.base import POLL_INTERVAL, StoredFormat
 from paramserver.checkpoint.storage.directory import Directory
 from paramserver.cluster import ClusterMap, MapView, last_change, read_map
 from paramserver.errors import InvalidDocument, ParamserverError
+from paramserver.migrations import migrate_saved_map
 
 log = logging.getLogger(__name__)
 
 FILE = "map.json"
-FORMAT = StoredFormat("paramserver-map", version=4, oldest=3)
+FORMAT = StoredFormat("paramserver-map", version=5, oldest=3, migrate=migrate_saved_map)
 MAX_BYTES = 1 << 20
 
 

@@ -97,7 +97,8 @@ def load_snapshot(
     is_warm_start = not snapshot.updates and len(snapshot.tensors) == 1  # the state starts at zero
     names = _tensor_names(0 if is_warm_start else state_count(table.optimizer.name))
     found = {name: (array.dtype, array.shape) for name, array in snapshot.tensors.items()}
-    if found != dict.fromkeys(names, (np.dtype(np.float32), (slice_.size,))):
+    # Further arrays are the state of an optimizer that a migration has taken out of the table.
+    if any(found.get(name) != (np.dtype(np.float32), (slice_.size,)) for name in names):
         raise BadCheckpoint(f"the stored arrays of slice {slice_.name} do not match its table")
     values = np.stack([snapshot.tensors[name] for name in names])
     slice_.rows = rows

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
-from paramserver.base import encode_json, write_atomic
+from paramserver.base import encode_json, migrated, write_atomic
 from paramserver.checkpoint import ObjectUrl, parse_location
 from paramserver.errors import NotReady, ParamserverError, TryAgain, error_class
+from paramserver.migrations import migrate_result
 from paramserver.scheduler import (
     Gap,
     RunDocument,
@@ -141,6 +143,11 @@ class Result:
     history: dict[str, list[Any]] = field(default_factory=dict)
     settings: dict[str, object] | None = None
     exit_code: int = 1
+
+    @classmethod
+    def from_json(cls, content: bytes) -> Self:
+        """Return the result that `to_json` has written, or raise ValueError or TypeError."""
+        return cls(**migrated(json.loads(content), migrate_result))
 
     @property
     def test_metrics(self) -> dict[str, float]:

@@ -37,8 +37,8 @@ from paramserver.errors import BadCheckpoint, ConfigurationError
 from paramserver.training import Plan
 
 DERIVED_FIELDS = (
-    *("seed", "table", "staleness", "local_steps", "local_optimizer"),
-    *("auto_local_steps", "examples", "test_examples", "validation_examples"),
+    *("seed", "table", "staleness", "local_steps", "auto_local_steps"),
+    *("examples", "test_examples", "validation_examples"),
 )
 """Fields of `TableRunSpec` that follow from the recipe and the data, and are checked against them."""
 

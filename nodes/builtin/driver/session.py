@@ -339,7 +339,9 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             plan = replace(plan, weights=weights, rows=rows, state=state)
         if checkpoint is not None:
             plan = resume_plan(checkpoint, plan)
-            notes += describe_changes(stored_recipe(checkpoint), recipe, local=local)
+            notes += describe_changes(
+                stored_recipe(checkpoint), recipe, local=local, notice=checkpoint.manifest.notice
+            )
         if info is not None:
             result.device = info.label
             echo(f"device: {info}")

@@ -455,8 +455,6 @@ class Recipe(RunSettings, _LeadingKeys):
         if mode == "delta" and self.consistency == "bsp":
             reason = "BSP resets the workers' optimizer after every push"
             yield "train.reset_every", train.reset_every, f"{excludes} local steps: {reason}"
-            text = f"must be more than 1 with {train.optimizer}, because {reason}"
-            yield "train.local_steps", train.local_steps == 1 and train.optimizer != "sgd", text
 
     @property
     def scheduled_train(self) -> TrainConfig:

@@ -91,8 +91,8 @@ def load_recipe(
         model: A model that replaces the recipe's.
         data_only: Infer only the label and the task, which needs no pass over the data. A missing
             model is then a placeholder.
-        resumed: The recipe of the run that this one restarts. A run that pushed gradients goes on doing
-            so, unless the recipe names a mode.
+        resumed: The recipe of the run that this one restarts. That run keeps its mode, local steps and
+            compression unless the recipe names them, since its release may have had other defaults.
 
     Returns:
         The recipe, and the source of each key's value.
@@ -159,6 +159,9 @@ def load_recipe(
             inferred[section] |= document.get(section, {})
         others = {key: document[key] for key in document if key not in inferred}
         document = {**inferred, **others, **model_override}
+    if resumed is not None and resumed.mode == preliminary.config.mode == "delta":
+        kept = resumed.train.model_dump(include={"local_steps", "compression"})
+        document["train"] = kept | document.get("train", {})
     loaded = layers(document={"name": stem, **document}, sets=sets, flags=flags)
     if not isinstance(recipe, Mapping):
         check_protected_keys(loaded, name)
@@ -167,6 +170,8 @@ def load_recipe(
         refuse_unused_keys(
             loaded, name, _written_keys(as_read, loaded, name) if is_own_file else ()
         )
+    if not data_only and resumed is None:
+        _refuse_idle_optimizer(loaded)
     config, provenance = loaded
     if provenance["consistency"] == DEFAULT and config.consistency == "asp":
         cause = "train.local_steps" if provenance["mode"] == DEFAULT else "mode"
@@ -254,13 +259,31 @@ def refuse_unused_keys(
     asks for nothing.
     """
     faults = [
-        f"--set {key}: {reason}" if source == COMMAND_LINE else f"{source}: {key}: {reason}"
+        _fault(source, key, reason)
         for key, reason in loaded.config.unused_keys().items()
         if (source := _source_of(key, loaded.provenance)) not in (name, DEFAULT) or key in written
         if key != "train.momentum" or loaded.config.train.momentum
     ]
     if faults:
         raise ConfigurationError("\n".join(faults), lines=faults)
+
+
+def _refuse_idle_optimizer(loaded: LoadedConfig[Recipe]) -> None:
+    """Raise ConfigurationError if a new run would reset its optimizer after each step."""
+    recipe = loaded.config
+    train = recipe.train
+    is_reset = recipe.mode == "delta" and recipe.consistency == "bsp"
+    if is_reset and train.local_steps == 1 and train.optimizer != "sgd":
+        key = "train.local_steps"
+        reason = (
+            f"must be more than 1 with {train.optimizer}, because BSP resets the workers' optimizer "
+            "after every push"
+        )
+        raise ConfigurationError(_fault(loaded.provenance[key], key, reason))
+
+
+def _fault(source: str, key: str, reason: str) -> str:
+    return f"--set {key}: {reason}" if source == COMMAND_LINE else f"{source}: {key}: {reason}"
 
 
 def _source_of(key: str, provenance: Mapping[str, str]) -> str:

@@ -14,9 +14,10 @@ from pydantic import TypeAdapter
 from nodes.builtin.search.records import Settings, Trial
 from paramserver.base import StoredFormat, open_file
 from paramserver.errors import NotReady, UserError
+from paramserver.migrations import migrate_search_record
 from paramserver.operating_system import sync_to_disk
 
-FORMAT = StoredFormat("paramserver-search", version=3, oldest=3)
+FORMAT = StoredFormat("paramserver-search", version=4, oldest=3, migrate=migrate_search_record)
 JOURNAL_FILE = "search.jsonl"
 _RECORD = TypeAdapter[Settings | Trial](Settings | Trial)
 

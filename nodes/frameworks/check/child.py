@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import signal
 import subprocess
@@ -62,7 +61,7 @@ def execute(
     finally:
         _stop(driver)
     try:
-        result = Result(**json.loads((folder / "result.json").read_bytes()))
+        result = Result.from_json((folder / "result.json").read_bytes())
     except ValueError:
         last_line = "".join((folder / LOG_FILE).read_text(errors="replace").splitlines()[-1:])
         result = Result("", "", error=f"the driver exited without a result: {last_line}")

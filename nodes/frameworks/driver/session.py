@@ -169,7 +169,8 @@ class ScriptSession(Session[ScriptPlan]):
             files |= checkpoint_files(Resume(self._checkpoint).verified().checkpoint)
             stored = stored_script_config(self._checkpoint)
             self.origin.note_resume(load_resume(self._checkpoint, stored, config))
-            for note in describe_changes(stored, config, local=False):
+            notice = self._checkpoint.manifest.notice
+            for note in describe_changes(stored, config, local=False, notice=notice):
                 echo(note)
         inputs = inputs_for_hosts(config, files, DRIVER_MODULE, self.directory)
         yield replace(inputs, templates=plan_templates(config, self._plan_peers, script=True))
@@ -374,7 +375,8 @@ class ScriptSession(Session[ScriptPlan]):
             resume = load_resume(checkpoint, stored, config)
             local = config.launch.on == "local" and not self._joined
             if self._daemons is None:  # otherwise `inputs` has told the user, who may have detached
-                for note in describe_changes(stored, config, local=local):
+                notice = checkpoint.manifest.notice
+                for note in describe_changes(stored, config, local=local, notice=notice):
                     echo(note)
             plan = replace(plan, resume=resume)
         plan = self._commit(plan, config.checkpoint)

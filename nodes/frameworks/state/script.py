@@ -19,6 +19,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -42,13 +43,14 @@ from nodes.frameworks.state.trees import (
     user_packages,
 )
 from nodes.frameworks.state.variables import MAX_ELEMENTS, Attributes, Variables, fingerprint
-from paramserver.base import StoredFormat
+from paramserver.base import StoredFormat, migrated
 from paramserver.checkpoint import TensorFile, TensorInfo, stream_safetensors
 from paramserver.errors import BadCheckpoint, UserError
+from paramserver.migrations import migrate_script_state
 
 log = logging.getLogger(__name__)
 
-FORMAT = StoredFormat("paramserver-script-state", version=8, oldest=8)
+FORMAT = StoredFormat("paramserver-script-state", version=8, oldest=6)
 MAX_LIGHT_BYTES = 4 << 20
 """The size in bytes above which a light file omits a model, an optimizer or a rebound variable."""
 MAX_TREE_BYTES = 4 << 30
@@ -63,7 +65,7 @@ class OpenState:
 
     Raises:
         BadCheckpoint: The file is corrupt, or is not a state file.
-        UnsupportedFormat: A newer release has written it.
+        UnsupportedFormat: It is too new or too old.
     """
 
     def __init__(self, path: Path, framework: Framework) -> None:
@@ -72,12 +74,12 @@ class OpenState:
         tag = self.file.metadata.get("format", "")
         if not tag.startswith(FORMAT.name):
             raise BadCheckpoint(f"{path} is not a script's state")
-        FORMAT.check(tag, path)
+        version = FORMAT.check(tag, path)
         try:
             tree = zlib.decompressobj().decompress(
                 self.file.read_bytes("tree").data, MAX_TREE_BYTES
             )
-            self.tree = msgpack.unpackb(tree)
+            self.tree = migrated(msgpack.unpackb(tree), partial(migrate_script_state, version))
         except (ValueError, zlib.error) as error:
             raise BadCheckpoint(f"{path} is corrupt: {error}") from None
 

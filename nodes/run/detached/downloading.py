@@ -361,7 +361,7 @@ def _localize(state: RunState, content: bytes, directory: Path, marker: Marker) 
     """
     result = Result(state.run, "", epochs=state.epochs, steps=state.steps, loss=state.loss)
     with contextlib.suppress(ValueError, TypeError):
-        result = Result(**json.loads(content))
+        result = Result.from_json(content)
     result.status = state.status
     result.cause = state.cause
     result.exit_code = state.exit_code

@@ -11,10 +11,12 @@ import shlex
 from pathlib import Path
 from typing import Any
 
-from pydantic import BaseModel
+from pydantic import BaseModel, model_validator
 
+from paramserver.base import migrated
 from paramserver.checkpoint import Manifest
 from paramserver.config import RunSpec
+from paramserver.migrations import migrate_origin
 from paramserver.training import Resume
 
 
@@ -40,6 +42,11 @@ class RunOrigin(BaseModel):
     script: tuple[str, ...] = ()
     resumed: dict[str, Any] | None = None
     overrides: tuple[str, ...] = ()
+
+    @model_validator(mode="before")
+    @classmethod
+    def _migrate(cls, values: Any) -> Any:
+        return migrated(values, migrate_origin)
 
     @property
     def manager(self) -> str:

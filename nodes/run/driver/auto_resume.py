@@ -22,7 +22,6 @@ new run, and `nodes.run.driver.resume.check_fixed_keys` compares them with the c
 from __future__ import annotations
 
 import contextlib
-import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -96,7 +95,7 @@ def finished_result(directory: Path, location: Path, settings: RunSettings) -> R
     the result or the model is lost, the run counts as unfinished. Resuming it writes both again.
     """
     try:
-        saved = Result(**json.loads((directory / RESULT_FILE).read_bytes()))
+        saved = Result.from_json((directory / RESULT_FILE).read_bytes())
     except (OSError, ValueError, TypeError):
         return None
     changes = changed_keys(saved.settings or {}, settings)

@@ -276,7 +276,7 @@ class _Upload:
                 last = load_latest(directory)
                 copy = self.log.add_copy(last.manifest, last.directory, on_progress)
                 with contextlib.suppress(OSError, ValueError, TypeError):  # it may have no result
-                    result = Result(**json.loads((directory / RESULT_FILE).read_bytes()))
+                    result = Result.from_json((directory / RESULT_FILE).read_bytes())
                     if result.output == str(url):
                         result.checkpoint = str(url / CHECKPOINTS_DIR / copy.folder)
                         write_atomic(directory / RESULT_FILE, result.to_json().encode() + b"\n")

@@ -181,12 +181,15 @@ def load_resume(checkpoint: Checkpoint, stored: RunSettings, settings: RunSettin
     return Resume(checkpoint, overrides=overrides)
 
 
-def describe_changes(stored: RunSettings, settings: RunSettings, *, local: bool) -> list[str]:
+def describe_changes(
+    stored: RunSettings, settings: RunSettings, *, local: bool, notice: str | None = None
+) -> list[str]:
     """Return notes that tell the user what a resumed run does differently from the stored run.
 
-    ``local`` is True if the resumed run starts its peers on this machine.
+    ``local`` is True if the resumed run starts its peers on this machine. ``notice`` is that of
+    the checkpoint's manifest.
     """
-    notes = []
+    notes = [notice] if notice else []
     manager = stored.launch.on
     if found := changed_keys(stored.dump(), settings):
         notes.append(f"changed in this attempt: {_format_changes(found)}")

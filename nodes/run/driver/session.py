@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import time
 from abc import ABC, abstractmethod
 from collections.abc import (
@@ -486,7 +485,7 @@ def _require_own_result(path: Path) -> None:
     """Raise `UserError` if ``path`` holds anything but a run's result, as it will be overwritten."""
     try:
         if content := path.read_bytes():
-            Result(**json.loads(content))
+            Result.from_json(content)
     except FileNotFoundError:
         pass
     except (OSError, ValueError, TypeError):

@@ -29,6 +29,7 @@ from paramserver.checkpoint.storage.identity import find_storage
 from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
 from paramserver.config import RunSpec
 from paramserver.errors import BadCheckpoint, StorageFailed
+from paramserver.migrations import OLD_FOLDER_LABEL
 from paramserver.scheduler import read_progress
 
 log = logging.getLogger(__name__)
@@ -44,7 +45,9 @@ MODEL_INFO_FILE = "model.json"
 STATE_FILE = "state.safetensors"
 """The opaque file of a script's checkpoint, with the state that its main worker has saved."""
 MAX_NAMED = 3
-_FOLDER = re.compile(r"[0-9]+-[0-9]+-attempt([0-9]{1,10})-step([0-9]{1,18})-[0-9a-f]+")
+_FOLDER = re.compile(
+    r"[0-9]+-[0-9]+-attempt([0-9]{1,10})-step([0-9]{1,18})" + OLD_FOLDER_LABEL + "-[0-9a-f]+"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,7 +244,7 @@ def refuse_remains(run: Path, *, foreign: bool = False) -> None:
         files = checkpoints.foreign_files()
         if files:
             raise BadCheckpoint(
-                f"{where} has {_some(files)}, which may be checkpoints in another format: use the "
+                f"{where} has {_some(files)}, which may be checkpoints that are too old: use the "
                 "version that wrote them, move them away, or choose another --output"
             )
 
@@ -280,7 +283,7 @@ def load_latest(location: Path) -> Checkpoint:
         positions = [one for one in listing.checkpoints if one == parse_position(location.name)[0]]
     checkpoint = newest_valid(checkpoints, positions)
     if checkpoint is None:
-        refuse_remains(run)
+        refuse_remains(run, foreign=True)
     elif not is_named:
         orphans = checkpoints.orphans()
         if orphans:

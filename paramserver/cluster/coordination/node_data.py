@@ -7,18 +7,21 @@ a run configuration with unknown keys.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 from collections.abc import Mapping
 from itertools import islice
 
+from paramserver.base import migrated
 from paramserver.cluster.coordination.store.interface import MAX_ZNODE_BYTES
 from paramserver.config import is_deeper
 from paramserver.errors import InvalidDocument
+from paramserver.migrations import migrate_znode
 
 log = logging.getLogger(__name__)
 
-VERSION = 3
+VERSION = 4
 """Document format version that this release writes. A missing version means 1."""
 
 MAX_DEPTH = 64
@@ -68,6 +71,9 @@ class NodeReader:
         if is_deeper(content, MAX_DEPTH - 1):
             raise InvalidDocument(f"JSON is nested deeper than {MAX_DEPTH} levels")
         version = content.get("version", VERSION)
+        if isinstance(version, int) and version < VERSION:
+            with contextlib.suppress(ValueError):  # validation names the fault
+                migrated(content, migrate_znode)
         if isinstance(version, int) and version > self._newest:
             self._newest = version
             log.warning(

@@ -39,11 +39,11 @@ import re
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
 
-from pydantic import AfterValidator, BaseModel, Field, ValidationError
+from pydantic import AfterValidator, BaseModel, Field, ValidationError, model_validator
 
-from paramserver.base import StoredFormat, content_hash
+from paramserver.base import StoredFormat, content_hash, migrated
 from paramserver.checkpoint import CheckpointLog, Directory, RunLog
 from paramserver.checkpoint.messages import RunName
 from paramserver.config import FrozenModel
@@ -55,6 +55,7 @@ from paramserver.errors import (
     UnsupportedFormat,
     UserError,
 )
+from paramserver.migrations import migrate_settings
 from paramserver.remote.detached.messages import MAX_LISTED_RUNS, FilePart, Tenure
 from paramserver.rpc import Seconds
 
@@ -62,7 +63,7 @@ log = logging.getLogger(__name__)
 
 M = TypeVar("M", bound=BaseModel)
 
-FORMAT = StoredFormat("paramserver-detached", version=8, oldest=8)
+FORMAT = StoredFormat("paramserver-detached", version=9, oldest=8)
 """The format of a detached run in the storage.
 
 Its version covers all of the run's files except its checkpoints, because the run's state is always read
@@ -107,6 +108,12 @@ class Submission(Index):
     """What a driver needs to start a run: its input ``files``, and the ``recipe`` of its task."""
 
     recipe: dict[str, Any]
+
+    @model_validator(mode="after")
+    def _migrate(self) -> Self:
+        """Convert the recipe, which stays as it was submitted when a later release takes over."""
+        migrated(self.recipe, migrate_settings)
+        return self
 
 
 class Claim(FrozenModel):

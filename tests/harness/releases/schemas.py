@@ -203,6 +203,7 @@ def _fields(cls: Any) -> list[tuple[str, Any, Any]]:
                 _MISSING if field.is_required() else field.default,
             )
             for key, field in cls.model_fields.items()
+            if not field.exclude
         ]
     types = get_type_hints(cls)
     if dataclasses.is_dataclass(cls):

@@ -50,6 +50,8 @@ class RecipeSuccessor(Successor[Plan[RecipeTask]], TrainingSession):
         plan = RecipeTask(recipe, _open_dataset(inputs, recipe.name)).plan(run)
         if checkpoint is not None:
             plan = resume_plan(checkpoint, plan)
+            if checkpoint.manifest.notice:
+                echo(checkpoint.manifest.notice)
         elif recipe.model.weights is not None:
             plan = self._warm_start(inputs, plan)
         self.result.recipe = recipe.name

@@ -24,13 +24,14 @@ from paramserver.checkpoint import sync_folder
 from paramserver.config import ClusterConfig, SshConfig
 from paramserver.errors import InvalidDocument, UnsupportedFormat, VersionMismatch
 from paramserver.launch import Packages, PeerTemplates, SurveyedHost
+from paramserver.migrations import migrate_ssh_record
 from paramserver.remote import DaemonSettings
 from paramserver.remote.daemon.messages import Appointment
 from paramserver.rpc import PROTOCOL
 from paramserver_kernels.device.cache import user_directory
 from paramserver_kernels.errors import NoWritableDirectory
 
-FORMAT = StoredFormat("paramserver-ssh-run", version=1, oldest=1)
+FORMAT = StoredFormat("paramserver-ssh-run", version=2, oldest=1, migrate=migrate_ssh_record)
 RECORD_FILE = "run.json"
 
 
@@ -86,8 +87,9 @@ class SshRunInfo(BaseModel):
         """Raise `VersionMismatch` unless this release can talk to the run's daemons."""
         if not self.is_compatible:
             raise VersionMismatch(
-                f"run {self.daemons.run} needs paramserver {self.release}, which has started it: "
-                f"fetch it with that release; this one ({__version__}) can only stop or delete it"
+                f"run {self.daemons.run} needs the paramserver {self.release} that has started it: "
+                f"fetch it with that release; this one ({__version__}, protocol {PROTOCOL}) can "
+                "only stop or delete it"
             )
 
     @property
