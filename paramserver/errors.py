@@ -187,7 +187,7 @@ class AddressInUse(NotReady):
 
 
 class VersionMismatch(NotReady):
-    """The remote peer uses a different protocol version."""
+    """The remote end has another protocol version. A client or a peer needs its cluster's release."""
 
 
 class WrongCluster(NotReady):

@@ -461,7 +461,7 @@ async def connect(
         Unreachable: No peer responds at ``address``.
         NotReady: ZooKeeper is unreachable, or knows no peer of this cluster.
         AuthenticationFailed: The cluster has a different name, secret or certificate authority.
-        VersionMismatch: This client is too new or too old for the cluster.
+        VersionMismatch: The cluster's release has another protocol than this client's.
         PermissionDenied: The cluster does not accept the credential, which may have expired.
 
     Example:

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from paramserver.base import Floats, gather_or_cancel, join_first
 from paramserver.client.retry import Deadline, RetryState
-from paramserver.cluster import ClusterMap, MapPoller, MapSource, Member, PartialMap, TableEntry
+from paramserver.cluster import ClusterMap, MapPoller, MapSource, Member, TableEntry
 from paramserver.errors import (
     DeadlineExceeded,
     Moved,
@@ -23,7 +23,6 @@ from paramserver.errors import (
     RequestFailed,
     RolledBack,
     UnknownTable,
-    VersionMismatch,
     WrongAttempt,
 )
 from paramserver.rpc import ConnectionPool, RequestMessage
@@ -86,15 +85,9 @@ def find_table(cluster_map: ClusterMap, name: str) -> TableEntry:
 
     Raises:
         UnknownTable: There is no such table; the message lists the existing ones.
-        VersionMismatch: The table uses a feature of a newer release.
     """
     entry = cluster_map.tables.get(name)
     if entry is None:
-        if isinstance(cluster_map, PartialMap) and name in cluster_map.unreadable:
-            raise VersionMismatch(
-                f"table {name!r:.80} uses a feature of a newer release "
-                f"({cluster_map.unreadable[name]}): upgrade paramserver on this client"
-            )
         names = join_first(sorted(cluster_map.tables), MAX_LISTED) or "none"
         raise UnknownTable(f"no table {name!r:.80} in the cluster; existing tables: {names}")
     return entry

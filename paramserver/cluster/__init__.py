@@ -8,7 +8,6 @@ assigns no examples (see `paramserver.scheduler`).
     map_entries         its members, chains, tables and runs
     member_info         what a peer tells the cluster about itself
     map_view            a process's cached map, and how a client refreshes it
-    client_map          how a client reads the map of a newer release
     history             the cluster's ID, which maps descend from which, and how diverged maps merge
     stored_map          compares the coordinator's map with the cached one
     coordination/       membership, leader election and records in ZooKeeper or the embedded store
@@ -34,7 +33,6 @@ if TYPE_CHECKING:
         Replica,
         ReplicaRole,
     )
-    from paramserver.cluster.client_map import PartialMap
     from paramserver.cluster.coordination.connecting import connect_observer, open_store
     from paramserver.cluster.coordination.coordinator import Coordinator
     from paramserver.cluster.coordination.documents import Document

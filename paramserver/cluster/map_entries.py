@@ -196,8 +196,7 @@ class TableEntry(FrozenModel):
     def _write_spec(self, spec: TableSpec) -> dict[str, object]:
         """Omit default values, to keep the map small.
 
-        The defaults therefore never change. Older clients rely on this too: they do not see a new key
-        unless a table uses it; see `paramserver.cluster.client_map`.
+        Maps are stored, so the defaults never change.
         """
         return spec.model_dump(mode="json", exclude_defaults=True)
 

@@ -21,9 +21,8 @@ from paramserver.base import (
     cancel_and_wait,
     hedged_request,
 )
-from paramserver.cluster.client_map import parse_client_map
 from paramserver.cluster.history import is_foreign
-from paramserver.cluster.map import ClusterMap, removed_members
+from paramserver.cluster.map import ClusterMap, parse_map, removed_members
 from paramserver.cluster.map_entries import Member
 from paramserver.cluster.messages import GetMap
 from paramserver.errors import (
@@ -219,7 +218,7 @@ class RemoteMap:
         """
         reply = await self.request(GetMap(after=self._view.map.version, wait=0.0), timeout)
         if reply.document is not None:
-            await self._accept(parse_client_map(reply.document))
+            await self._accept(parse_map(reply.document))
 
     async def _accept(self, offered: ClusterMap) -> bool:
         """Cache a map that a peer has sent, unless it is outdated; return True if the cache changed.
@@ -248,7 +247,7 @@ class RemoteMap:
             if (channel.remote.name, channel.remote.incarnation) != member.id:
                 raise NotReady(f"{member.name} has restarted")
             reply = await channel.request(GetMap(known.version, 0.0), timeout=PROBE_TIMEOUT)
-            return parse_client_map(reply.document) if reply.document is not None else known
+            return parse_map(reply.document) if reply.document is not None else known
 
         replicas = dict.fromkeys(member for chain in known.chains for member in chain.members)
         with contextlib.suppress(RequestFailed, NotReady):
@@ -319,7 +318,7 @@ class RemoteMap:
         timeout = MAX_RETRY_DELAY + MAP_REPLY_TIMEOUT
         reply = await self._pool.request(address, request, timeout=timeout)
         known = self._view.map
-        if reply.document is not None and await self._accept(parse_client_map(reply.document)):
+        if reply.document is not None and await self._accept(parse_map(reply.document)):
             gone = [member.address for member in removed_members(known, self._view.map)]
             await asyncio.gather(*map(self._pool.drop, gone))
         return self._view.map.version != request.after

@@ -217,16 +217,13 @@ def to_failure(error: ParamserverError) -> Failure:
     """Convert an error to a `Failure` message, keeping only small scalars of its ``detail``."""
     detail = {key: value for key, value in error.detail.items() if _is_small_scalar(value)}
     text = str(error)[:MAX_ERROR_TEXT_LENGTH].encode(errors="backslashreplace").decode()
-    code, *ancestors = (cls.__name__ for cls in type(error).__mro__)
-    bases = tuple(name for name in ancestors if name in ParamserverError.kinds)
-    return Failure(code=code, text=text, detail=detail, bases=bases)
+    return Failure(code=type(error).__name__, text=text, detail=detail)
 
 
 def from_failure(failure: Failure) -> ParamserverError:
     """Convert a `Failure` message back to an error."""
     detail = {key: value for key, value in failure.detail.items() if key not in ("self", "text")}
-    known = (name for name in (failure.code, *failure.bases) if name in ParamserverError.kinds)
-    return from_wire(next(known, failure.code), failure.text, detail)
+    return from_wire(failure.code, failure.text, detail)
 
 
 def handshake_error(failure: Failure) -> ParamserverError:
@@ -235,7 +232,7 @@ def handshake_error(failure: Failure) -> ParamserverError:
     Unexpected error classes become `Unreachable`, and the text is reduced to one printable line.
     """
     text = "".join(char if char.isprintable() else " " for char in failure.text)
-    error = from_failure(Failure(failure.code, text, failure.detail, failure.bases))
+    error = from_failure(Failure(failure.code, text, failure.detail))
     if isinstance(error, NotReady | ProtocolError | Unreachable):
         return error
     return Unreachable(f"handshake rejected: {error}")

@@ -26,7 +26,7 @@ from paramserver.rpc.requests import Request
 from paramserver.rpc.tcp.connection import Connection
 from paramserver.rpc.tcp.dial import connect
 from paramserver.rpc.tcp.server import Server
-from paramserver.rpc.wire.frames import FRAME_VERSION, PROTOCOL, Flags, Header, compute_checksum
+from paramserver.rpc.wire.frames import PROTOCOL, Flags, Header
 from paramserver.rpc.wire.handshake import ClientHandshake, Identity
 from paramserver.rpc.wire.messages import Failure, Hello, Pong, Progress, Proof, Welcome
 from paramserver.rpc.wire.registry import encode
@@ -92,8 +92,8 @@ INVALID_HANDSHAKES = {
     "no map": framed(1, b"\xc0"),
     "no msgpack": framed(1, b"\xc1"),
     "bomb": framed(1, b"\xdd\0\0\x0f\xff" * 819 + b"\xc0"),
-    "newlines": frame(Hello("north", "a\nb", 1, "peer", bytes(16), (PROTOCOL, PROTOCOL))),
-    "no nonce": frame(Hello("north", "a", 1, "peer", b"", (PROTOCOL, PROTOCOL))),
+    "newlines": frame(Hello("north", "a\nb", 1, "peer", bytes(16))),
+    "no nonce": frame(Hello("north", "a", 1, "peer", b"")),
     "another version": of_version(HELLO, 2),
 }
 
@@ -175,6 +175,7 @@ PROTOCOL_VIOLATIONS = {
         Header(60000, 128, 1, 0, 10, 0, 0).serialize()[:36]
     ),
     "hello again": HELLO,
+    "an unknown kind": framed(15, b"\x90"),
     "no request": frame(Query("x")),
     "no request, a body": frame(Query("x"), body=bytes(100_000)),
 }
@@ -192,13 +193,6 @@ async def test_protocol_violation_is_reported_and_closes_connection(name: str) -
             assert isinstance(message, Failure)
             assert await raw.rest() == b""
         assert (await other.request(Query("x"), timeout=5)) == Reply("x")
-
-
-async def test_transport_message_of_a_newer_release_is_ignored() -> None:
-    unknown = Header(15, 0, 0, 0, 1, 0, compute_checksum(b"\x90")).serialize() + b"\x90"
-    async with serving(reply_with_size) as server, raw_client(server.address) as raw:
-        raw.send(unknown + frame(Query("after"), 1))
-        assert (await raw.read())[1] == Reply("after")
 
 
 @both_loops
@@ -278,19 +272,13 @@ async def test_cluster_mismatch_is_reported() -> None:
 
 
 @both_loops
-async def test_version_mismatch_is_reported_by_both_ends() -> None:
-    newer = of_version(frame(Welcome(5.0)), FRAME_VERSION + 1)
-    async with raw_server(replies(lambda _: newer), handshake_first=False) as address:
+@pytest.mark.parametrize("version", [PROTOCOL - 1, PROTOCOL + 1])
+async def test_a_server_of_another_protocol_is_named(version: int) -> None:
+    other = of_version(frame(Welcome(5.0)), version)
+    async with raw_server(replies(lambda _: other), handshake_first=False) as address:
         with pytest.raises(
-            VersionMismatch, match=f"{address}: .* frame version {FRAME_VERSION + 1}"
+            VersionMismatch, match=f"{address}: .* protocol {version}, .* its cluster's release"
         ):
-            await connect(address, YOU, SECRET, timeout=5)
-
-    theirs = f"this is {PROTOCOL - 1}"
-    text = f"the remote peer speaks protocol {PROTOCOL}, {theirs}: install the same release on both"
-    older = frame(Failure("VersionMismatch", text, {}))
-    async with raw_server(replies(lambda _: older), handshake_first=False) as address:
-        with pytest.raises(VersionMismatch, match=f"incompatible peer at {address}: .* {theirs}"):
             await connect(address, YOU, SECRET, timeout=5)
 
 

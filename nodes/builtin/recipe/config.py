@@ -62,12 +62,6 @@ MODE_ALIASES: dict[str, tuple[Mode, Consistency]] = {
     "sandblaster": ("gradient", "bsp"),
 }
 MODES = tuple(dict.fromkeys((*get_args(Mode), *MODE_ALIASES)))
-REMOVED_MODES = {
-    "average": "use --local-steps N in BSP, which averages the workers' weights too",
-    "downpour": "use --consistency asp, whose workers take local steps and push deltas",
-    "diloco": "use --consistency asp, whose workers exchange compressed deltas while they train",
-}
-"""Methods from the literature that a user may look for, with what to use instead."""
 OPTIMIZERS_OF_KEY = {
     "momentum": MOMENTUM_OPTIMIZERS,
     "beta1": ("adam", "adamw"),
@@ -220,13 +214,6 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
     clip_norm: Limit | None = None
     row_slices: Annotated[int, Field(gt=0, le=MAX_SLICES)] = DEFAULT_ROW_SLICES
 
-    @model_validator(mode="before")
-    @classmethod
-    def _refuse_downpour(cls, values: object) -> object:
-        if isinstance(values, dict) and "pull_every" in values:
-            raise field_error("pull_every", f"there is no such key: {REMOVED_MODES['downpour']}")
-        return values
-
     @model_validator(mode="after")
     def _check(self) -> TrainConfig:
         if self.solver is not None:
@@ -260,8 +247,6 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
 
 
 def _check_mode(value: object) -> object:
-    if isinstance(value, str) and value in REMOVED_MODES:
-        raise ValueError(f'there is no mode "{value}": {REMOVED_MODES[value]}')
     if value not in MODES:
         raise ValueError(f"must be one of {', '.join(MODES)}, not {value!r}")
     return value

@@ -82,7 +82,7 @@ from paramserver.rpc.wire.messages import (
     Reauthenticate,
 )
 from paramserver.rpc.wire.receiver import BodySink, Frame
-from paramserver.rpc.wire.registry import TRANSPORT_KINDS, RequestMessage, decode, is_known_kind
+from paramserver.rpc.wire.registry import TRANSPORT_KINDS, RequestMessage, decode
 
 A = TypeVar("A")
 
@@ -442,11 +442,7 @@ class Connection(FrameStream):
         elif header.flags & _REPLY:
             self._pending.receive(frame, self.remote.name)
         elif header.request == 0:
-            is_from_newer_release = header.kind in TRANSPORT_KINDS and not is_known_kind(
-                header.kind
-            )
-            if not is_from_newer_release or header.body:
-                self._handle_transport_message(_decode_transport_message(frame))
+            self._handle_transport_message(_decode_transport_message(frame))
         elif self._incoming is None:
             raise BadMessage(f"unexpected request on a client connection: {header}")
         else:

@@ -1,10 +1,10 @@
 """Frame layout: a fixed header, small msgpack metadata (``meta``), then a raw body.
 
-The header is 40 bytes, little-endian: magic ``PS``, frame version u8, two zero bytes, kind u16,
+The header is 40 bytes, little-endian: magic ``PS``, `PROTOCOL` u8, two zero bytes, kind u16,
 flags u8, request u32, attempt u32, metadata length u32, body length u64, checksum u64, and the
 CRC-32 of the preceding 36 bytes. The checksum is the xxh3-64 of the metadata, followed by the body
-if the flag ``CHECKED_BODY`` is set. The first three bytes have the same layout in every frame
-version, so a version mismatch is always reported as such.
+if the flag ``CHECKED_BODY`` is set. The first three bytes have the same layout in every
+protocol, so a version mismatch is always reported as such.
 
 The checksum detects corruption only. Against tampering, frames travel inside TLS.
 """
@@ -22,18 +22,14 @@ import xxhash
 
 from paramserver.errors import BadFrame, TooLarge, VersionMismatch
 
-PROTOCOL = 43
-"""The version of the messages and their meanings. The handshake negotiates it."""
-OLDEST_CLIENT_PROTOCOL = 35
-"""The oldest protocol in which a peer serves clients: that of the first release."""
-FRAME_VERSION = 31
-"""The version of the header's layout. Changing it would lock out every older client."""
+PROTOCOL = 44
+"""The version of the frames, the messages and their meanings. Both ends must have the same."""
 MAGIC = b"PS"
 _WITHOUT_CRC = struct.Struct("<5sHBIIIQQ")
 _HEADER = struct.Struct("<5sHBIIIQQI")
 _CRC = struct.Struct("<I")
 HEADER_SIZE = _HEADER.size
-_PREFIX = MAGIC + bytes([FRAME_VERSION, 0, 0])
+_PREFIX = MAGIC + bytes([PROTOCOL, 0, 0])
 
 
 class Flags(IntFlag):
@@ -98,7 +94,7 @@ def parse_header(data: bytes | bytearray | memoryview, limits: Limits) -> Header
 
     Raises:
         BadFrame: The bytes are not a valid header.
-        VersionMismatch: The header belongs to another frame version.
+        VersionMismatch: The header belongs to another protocol version.
         TooLarge: The declared sizes exceed the limits.
     """
     fields = _HEADER.unpack(data)
@@ -115,10 +111,10 @@ def _header_error(data: bytes, crc_ok: bool) -> BadFrame | VersionMismatch:
     """Return the error for an invalid header; a version mismatch takes precedence."""
     if data[:2] != MAGIC:
         return BadFrame(f"invalid frame: {data[:16]!r}")
-    if data[2] != FRAME_VERSION and (crc_ok or not _only_version_is_corrupt(data)):
+    if data[2] != PROTOCOL and (crc_ok or not _only_version_is_corrupt(data)):
         return VersionMismatch(
-            f"the remote peer uses frame version {data[2]}, this is {FRAME_VERSION}: "
-            "install the same release on both"
+            f"the remote end speaks protocol {data[2]}, and this one protocol {PROTOCOL}: a client "
+            "or a peer needs its cluster's release of paramserver"
         )
     if not crc_ok:
         return BadFrame("frame header checksum mismatch")
@@ -126,8 +122,8 @@ def _header_error(data: bytes, crc_ok: bool) -> BadFrame | VersionMismatch:
 
 
 def _only_version_is_corrupt(data: bytes) -> bool:
-    """Return True if the header's CRC would match with our frame version in its place."""
-    plain = MAGIC + bytes([FRAME_VERSION]) + data[3:-4]
+    """Return True if the header's CRC would match with our protocol version in its place."""
+    plain = MAGIC + bytes([PROTOCOL]) + data[3:-4]
     return data[-4:] == _CRC.pack(zlib.crc32(plain))
 
 

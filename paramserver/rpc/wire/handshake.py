@@ -1,18 +1,14 @@
 """The handshake: mutual challenge-response authentication with the cluster secret.
 
-    client                                    server
-    Hello(identity, nonce, protocols)  →
-                                       ←      Challenge(identity, nonce, proof, protocol)
-    Proof(proof, idle_timeout)          →
-                                       ←      Welcome(idle_timeout)
+    client                         server
+    Hello(identity, nonce)      →
+                                ←  Challenge(identity, nonce, proof)
+    Proof(proof, idle_timeout)  →
+                                ←  Welcome(idle_timeout)
 
-A proof is the HMAC-SHA-256, under the secret, of the direction, the protocol versions, and both
+A proof is the HMAC-SHA-256, under the secret, of the direction, the protocol version, and both
 identities and nonces, so handshake messages can be neither replayed nor reflected. Both state
 machines consume a message and return the reply to send. Both ends use the shorter idle timeout.
-
-The client offers a range of protocol versions, and the server chooses the newest that it speaks too.
-It speaks older versions only with clients: peers replicate state machines, which must be equal. The
-proofs cover the offer and the choice, so nobody in between can force an older version.
 
 Between machines, the handshake and all later frames travel inside TLS. The proofs then also cover
 the server's certificate (`channel_binding`), so they cannot be relayed from one TLS session into
@@ -36,9 +32,9 @@ from dataclasses import dataclass
 
 from paramserver.base import MIN_IDLE_TIMEOUT, secret_file_name
 from paramserver.config import ClientCredential, ClusterSecret, Grant, accepted_secrets, fingerprint
-from paramserver.errors import AuthenticationFailed, BadMessage, VersionMismatch
+from paramserver.errors import AuthenticationFailed, BadMessage
 from paramserver.rpc.wire.codec import pack
-from paramserver.rpc.wire.frames import OLDEST_CLIENT_PROTOCOL, PROTOCOL
+from paramserver.rpc.wire.frames import PROTOCOL
 from paramserver.rpc.wire.messages import Challenge, Hello, Proof, Reauthenticate, Welcome
 
 NONCE_SIZE = 16
@@ -77,13 +73,7 @@ def channel_binding(server_certificate: bytes, *, unix: bool) -> bytes:
 
 
 def _derive(
-    secret: bytes,
-    binding: bytes,
-    purpose: str,
-    client: Hello,
-    server: Identity,
-    nonce: bytes,
-    protocol: int,
+    secret: bytes, binding: bytes, purpose: str, client: Hello, server: Identity, nonce: bytes
 ) -> bytes:
     """Return an HMAC of the handshake messages, which proves knowledge of the cluster secret.
 
@@ -93,7 +83,7 @@ def _derive(
     transcript = pack(
         [
             purpose,
-            [*client.protocols, protocol],
+            PROTOCOL,
             binding,
             [client.cluster, client.name, client.incarnation, client.kind, client.nonce],
             [server.cluster, server.name, server.incarnation, server.kind, nonce],
@@ -124,7 +114,7 @@ class _Handshake:
         self.done = False
         self._remote_grant: Grant | None = None
         self._remote_fingerprints: list[str] = []
-        self._transcript: tuple[Hello, Identity, bytes, int] | None = None
+        self._transcript: tuple[Hello, Identity, bytes] | None = None
         self._announced: tuple[bytes, ...] = ()
         self._remote_proof = b""
         self._remote_secret: bytes | None = None
@@ -213,20 +203,13 @@ class ClientHandshake(_Handshake):
 
     _purpose = "client"
     _remote_purpose = "server"
-    protocols = (PROTOCOL, PROTOCOL)
-    """The range of protocol versions that this client offers to the server.
-
-    It includes no older version, because an older server would silently ignore new fields of a request.
-    """
 
     @property
     def hello(self) -> Hello:
         """The first message of the handshake."""
         me = self.me
         grant = self._secret.grant if isinstance(self._secret, ClientCredential) else None
-        return Hello(
-            me.cluster, me.name, me.incarnation, me.kind, self._nonce, self.protocols, grant
-        )
+        return Hello(me.cluster, me.name, me.incarnation, me.kind, self._nonce, grant)
 
     def receive(self, message: object) -> Proof | None:
         """Process the server's next message; return the reply to send, if any.
@@ -238,12 +221,7 @@ class ClientHandshake(_Handshake):
         if isinstance(message, Challenge) and self._transcript is None:
             _check_greeting(message)
             server = Identity(message.cluster, message.name, message.incarnation, message.kind)
-            self._transcript = self.hello, server, message.nonce, message.protocol
-            oldest, newest = self.protocols
-            if not oldest <= message.protocol <= newest:
-                raise BadMessage(
-                    f"{server} chose protocol {message.protocol}, which was not offered"
-                )
+            self._transcript = self.hello, server, message.nonce
             if server.cluster != self.hello.cluster:
                 raise _cluster_mismatch(self.hello.cluster, server.cluster)
             if not self._verify_first_proof(message.proof):
@@ -271,7 +249,6 @@ class ServerHandshake(_Handshake):
 
         Raises:
             AuthenticationFailed: The client belongs to another cluster or has another secret.
-            VersionMismatch: The two ends have no protocol version in common.
             BadMessage: The message is invalid or out of order.
         """
         if isinstance(message, Hello) and self._transcript is None:
@@ -279,13 +256,10 @@ class ServerHandshake(_Handshake):
             if message.cluster != self.me.cluster:
                 raise _cluster_mismatch(message.cluster, self.me.cluster)
             me = self.me
-            protocol = _negotiate_protocol(message, me)
-            self._transcript = message, me, self._nonce, protocol
+            self._transcript = message, me, self._nonce
             self._remote_grant = message.grant
             proof = self._first_proof()
-            return Challenge(
-                me.cluster, me.name, me.incarnation, me.kind, self._nonce, proof, protocol
-            )
+            return Challenge(me.cluster, me.name, me.incarnation, me.kind, self._nonce, proof)
         if isinstance(message, Proof) and self._transcript is not None and not self.done:
             hello = self._transcript[0]
             if not self._verify_first_proof(message.proof):
@@ -301,25 +275,6 @@ class ServerHandshake(_Handshake):
             self.idle_timeout = _negotiate_idle_timeout(mine, message.idle_timeout)
             return Welcome(mine)
         raise BadMessage(f"{type(message).__name__} in the middle of a handshake")
-
-
-def _negotiate_protocol(hello: Hello, server: Identity) -> int:
-    """Return the newest protocol version that both ends speak, or raise `VersionMismatch`."""
-    oldest, newest = hello.protocols
-    is_client = hello.kind == "client"
-    oldest_served = OLDEST_CLIENT_PROTOCOL if is_client else PROTOCOL
-    chosen = min(newest, PROTOCOL)
-    if chosen >= max(oldest, oldest_served):
-        return chosen
-    if not is_client:
-        advice = "all peers need the same release, so stop the whole cluster to upgrade it"
-    elif newest > PROTOCOL:
-        advice = "upgrade the cluster first, or use its release for the client"
-    else:
-        advice = "upgrade paramserver on the client"
-    raise VersionMismatch(
-        f"{hello.name} speaks protocol {newest}, and {server} speaks protocol {PROTOCOL}: {advice}"
-    )
 
 
 def _negotiate_idle_timeout(mine: float, theirs: float) -> float:

@@ -18,26 +18,19 @@ Fingerprints = Annotated[
 
 @message(1)
 class Hello:
-    """The client's first message: its identity, its nonce, and the grant of its credential, if any.
-
-    ``protocols`` has the oldest and the newest protocol version that the client speaks.
-    """
+    """The client's first message: its identity, its nonce, and the grant of its credential, if any."""
 
     cluster: str
     name: str
     incarnation: int
     kind: str
     nonce: bytes
-    protocols: tuple[int, int]
     grant: Grant | None = None
 
 
 @message(2)
 class Challenge:
-    """The server's reply to `Hello`: its identity, its nonce, and its proof of the secret.
-
-    ``protocol`` is the version that the server has chosen for this connection.
-    """
+    """The server's reply to `Hello`: its identity, its nonce, and its proof of the secret."""
 
     cluster: str
     name: str
@@ -45,7 +38,6 @@ class Challenge:
     kind: str
     nonce: bytes
     proof: bytes
-    protocol: int
 
 
 @message(3)
@@ -95,14 +87,12 @@ class Failure:
     """An error reply to a request or to a handshake message.
 
     If it answers no request, it explains why the sender is closing the connection. ``code`` is the
-    name of the error's class. ``bases`` names its base classes, the nearest first, for an older client
-    that lacks that class.
+    name of the error's class.
     """
 
     code: str
     text: str
     detail: dict[str, object]
-    bases: tuple[str, ...] = ()
 
 
 @message(13)

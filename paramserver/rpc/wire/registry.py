@@ -82,22 +82,6 @@ class _MessageKind:
         adapter: TypeAdapter[tuple[object, ...]] = TypeAdapter(whole, config=STRICT)
         return adapter.validator.validate_python
 
-    def fit(self, values: list[object]) -> list[object]:
-        """Adapt the values of another release's message, which may have more or fewer fields.
-
-        A release adds fields only at the end, each with a default that keeps the old meaning. So extra
-        values are dropped, and missing ones get their defaults.
-        """
-        fitted = values[: self.length]
-        for field in dataclasses.fields(self.cls)[len(values) :]:
-            if field.default_factory is not dataclasses.MISSING:
-                fitted.append(field.default_factory())
-            elif field.default is not dataclasses.MISSING:
-                fitted.append(field.default)
-            else:
-                break
-        return fitted
-
 
 STRICT = ConfigDict(strict=True, arbitrary_types_allowed=True)
 
@@ -228,11 +212,6 @@ def encode(value: object) -> tuple[int, bytes]:
     return _NUMBERS[type(value)], pack([*value.__dict__.values()])
 
 
-def is_known_kind(kind: int) -> bool:
-    """Return True if a message with this number is registered."""
-    return kind in _KINDS
-
-
 def reply_kinds(cls: type) -> tuple[int, ...]:
     """Return the valid reply kinds of a request class.
 
@@ -250,13 +229,13 @@ def decode(kind: int, meta: bytes | memoryview, *, max_size: int = MAX_MESSAGE_S
     """
     known = _KINDS.get(kind)
     if known is None:
-        raise BadMessage(f"unknown message kind {kind}: install the same release on every peer")
+        raise BadMessage(f"unknown message kind {kind}")
     values = unpack(meta, max_size=max_size)
     cls = known.cls
     if not isinstance(values, list):
         raise BadMessage(f"the metadata of {cls.__name__} (kind {kind}) is not a list")
     if len(values) != known.length:
-        values = known.fit(values)
+        raise BadMessage(f"{cls.__name__} has {known.length} fields, not {len(values)}")
     try:
         return cls(*known.validate(values))
     except ValidationError as error:

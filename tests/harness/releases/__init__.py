@@ -1,12 +1,11 @@
 """Records what a release promises, in ``tests/releases/VERSION/``, so that later code is held to it.
 
 lists        the text form of a list, and the rules by which it may change
-schemas      lists the fields of the messages and of the stored formats
+schemas      lists the fields of the stored formats
 api          lists the stable API
 runs         writes the files of models and runs, and uses them again
 storage      does the same for a cluster's storage
 cases        names all cases and lists
-old_client   a user's program, which the tests run with an earlier release
 __main__     the command that records a release
 """
 

@@ -40,6 +40,5 @@ CASES = {
 }
 LISTS = {
     "formats.txt": schemas.list_formats,
-    "messages.txt": schemas.list_messages,
     "api.txt": api.list_api,
 }

@@ -1,4 +1,4 @@
-"""Lists every field of the messages and of the stored formats, by its path from the top.
+"""Lists every field of the stored formats, by its path from the top.
 
 A stored class may be renamed or moved without changing its list. Bounds and validators are not listed.
 """
@@ -29,12 +29,8 @@ from paramserver.checkpoint.tables import holders
 from paramserver.cluster.coordination import node_data
 from paramserver.cluster.map import ClusterMap
 from paramserver.config import CREDENTIAL_FORMAT, ClientCredential, ScriptRunSpec, TableRunSpec
-from paramserver.errors import ParamserverError
 from paramserver.remote.detached import stored
-from paramserver.rpc.wire import registry
-from paramserver.rpc.wire.frames import FRAME_VERSION, OLDEST_CLIENT_PROTOCOL, PROTOCOL
 from paramserver.training import Result, SolverOutcome
-from tests.harness.messages import message_classes
 from tests.harness.releases.lists import ANY_DEFAULT, Entries, Sections
 
 _RUN_INPUTS = {"recipe": Recipe, "dataset": DatasetManifest, "pipeline": FittedPipeline}
@@ -76,25 +72,6 @@ def list_formats() -> Sections:
             # A run stores all of its settings, so their defaults may change.
             sections[tag] |= list_fields(name, cls, with_defaults=cls not in (Recipe, ScriptConfig))
     return sections
-
-
-def list_messages() -> Sections:
-    entries: Entries = {
-        "frame": f"version {FRAME_VERSION}",
-        "oldest client": f"protocol {OLDEST_CLIENT_PROTOCOL}",
-    }
-    for cls in message_classes():
-        name = f"{registry._NUMBERS[cls]} {cls.__name__}"
-        replies = [
-            f"reply {kind}" for kind in registry.reply_kinds(cls) if kind != registry.FAILURE
-        ]
-        entries[name] = " | ".join(["message", *replies])
-        for index, (key, annotation, default) in enumerate(_fields(cls)):
-            entries.update(_walk(f"{name}.{index} {key}", annotation, _default_text(default)))
-    for code, error in sorted(ParamserverError.kinds.items()):
-        if error.__module__ == ParamserverError.__module__:
-            entries[f"error {code}"] = " | ".join(base.__name__ for base in error.__mro__[1:-3])
-    return {f"protocol/{PROTOCOL}": entries | list_fields("map", ClusterMap)}
 
 
 def list_fields(name: str, cls: type, *, with_defaults: bool = True) -> Entries:
@@ -153,7 +130,6 @@ def _name(option: Any) -> str:
     if origin is Literal:
         return json.dumps(arguments[0])
     if _is_record(option):
-        # Only a message itself may grow at its end, and not a tuple inside it.
         return f"tuple of {len(option._fields)}" if issubclass(option, tuple) else "record"
     if option is ...:
         return "..."

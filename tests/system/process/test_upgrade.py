@@ -1,4 +1,4 @@
-"""Runs, tables and clients of an earlier version go on with this one.
+"""Runs and tables of an earlier version go on with this one.
 
 The long tests run that version's code. ``UPGRADE_FROM`` names it, as a Git revision or as a checkout
 with its own ``.venv``. The default is the last commit that has changed ``tests/releases``.
@@ -22,7 +22,7 @@ from paramserver.checkpoint.storage.identity import init_storage
 from paramserver.rpc.wire.frames import PROTOCOL
 from tests.harness.durable import TIMEOUT, Shards
 from tests.harness.process import ROOT, THROTTLE_PATH, Hold, Running
-from tests.harness.releases import RELEASES, assert_expected, copy_case, old_client
+from tests.harness.releases import RELEASES, assert_expected, copy_case
 from tests.harness.releases.cases import CASES
 from tests.harness.releases.runs import NUMPY, write_inputs
 
@@ -73,11 +73,6 @@ def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 LATER_CHANGES = [
     ("paramserver/rpc/wire/frames.py", f"\nPROTOCOL = {PROTOCOL}", " + 1"),
-    (
-        "paramserver/rpc/wire/registry.py",
-        "    def register(cls: type[T]) -> type[T]:\n",
-        "        cls.added, cls.__annotations__['added'] = 7, int\n",
-    ),
     ("paramserver/cluster/map.py", "    founded: bool = False\n", "    added: int = 7\n"),
     ("paramserver/cluster/map_entries.py", "    spec: TableSpec\n", "    added: int = 7\n"),
     ("paramserver/config/spec/table.py", "    shapes: Any = None\n", "    added: int = 7\n"),
@@ -88,7 +83,7 @@ LATER_CHANGES = [
 
 @pytest.fixture(scope="module")
 def new(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """This code as a later release, in which every message, the map and a table have a new field."""
+    """This code as a later release, with another protocol, and new fields in the map and a table."""
     code = tmp_path_factory.mktemp("new")
     for package in PACKAGES:
         shutil.copytree(ROOT / package, code / package)
@@ -98,12 +93,23 @@ def new(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return code
 
 
+CLIENT = """
+import sys, numpy as np, paramserver
+
+with paramserver.connect_sync(sys.argv[1], timeout=60) as client:
+    sgd = paramserver.Optimizer(learning_rate=1.0)
+    table = client.create_table("dense", np.zeros(1 << 19), optimizer=sgd, exist_ok=True)
+    table.push(-np.ones(1 << 19))
+    assert (table.pull() == int(sys.argv[2])).all()
+"""
+
+
 @pytest.mark.long
-def test_tables_and_an_old_client_outlive_an_upgrade(
+def test_tables_outlive_an_upgrade_and_another_release_is_refused(
     tmp_path: Path, old: Path, new: Path, zookeeper: str
 ) -> None:
     init_storage(tmp_path / "storage")
-    shutil.copy(old_client.__file__, tmp_path)
+    (tmp_path / "client.py").write_text(CLIENT)
     shard = (
         "paramserver",
         "start",
@@ -118,13 +124,15 @@ def test_tables_and_an_old_client_outlive_an_upgrade(
             yield running.address
             running.stop(signal.SIGTERM)
 
-    for before, (code, other) in enumerate([(old, new), (new, old)]):
+    for pushes, (code, other) in enumerate([(old, new), (new, old)], 1):
         with cluster(code) as address:
-            with start(old, tmp_path, "old_client", address, str(before)) as client:
+            with start(code, tmp_path, "client", address, str(pushes)) as client:
                 assert client.process.wait(2 * TIMEOUT) == 0, client.stderr
-            with start(other, tmp_path, *shard) as refused:
-                assert refused.process.wait(TIMEOUT) == 3, refused.stderr
-                assert f"protocol {PROTOCOL + 1}" in refused.stderr
+            for command, exit_code in [(("client", address), 1), (shard, 3)]:
+                with start(other, tmp_path, *command) as refused:
+                    assert refused.process.wait(TIMEOUT) == exit_code, refused.stderr
+                    assert f" {PROTOCOL + 1}" in refused.stderr
+                    assert "release" in refused.stderr
 
 
 @pytest.mark.long

@@ -317,11 +317,6 @@ def test_solver_deerrors_to_full_batch() -> None:
             "--set train.l2: requires train.solver: for an optimizer, use train.weight_decay",
         ),
         (
-            ["mode=average"],
-            '--set mode: there is no mode "average": use --local-steps N in BSP, which averages the '
-            "workers' weights too",
-        ),
-        (
             ["mode=iterative_reduce", "consistency=asp"],
             '--set consistency: mode "iterative_reduce" requires "bsp", not "asp"',
         ),
@@ -350,18 +345,8 @@ def test_solver_deerrors_to_full_batch() -> None:
             "--set train.beta1: momentum does not use it: set train.optimizer to adam or adamw",
         ),
         (
-            ["mode=diloco"],
-            '--set mode: there is no mode "diloco": use --consistency asp, whose workers exchange '
-            "compressed deltas while they train",
-        ),
-        (
             ["train.top_k_density=0.1"],
             '--set train.top_k_density: requires train.compression = "top_k"',
-        ),
-        (
-            ["mode=downpour"],
-            '--set mode: there is no mode "downpour": use --consistency asp, whose workers take local '
-            "steps and push deltas",
         ),
         (
             ["mode=delta", "train.local_steps=0"],

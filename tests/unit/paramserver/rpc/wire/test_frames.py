@@ -7,8 +7,8 @@ import pytest
 
 from paramserver.errors import BadFrame, TooLarge, VersionMismatch
 from paramserver.rpc.wire.frames import (
-    FRAME_VERSION,
     HEADER_SIZE,
+    PROTOCOL,
     Flags,
     Header,
     Limits,
@@ -50,14 +50,14 @@ def test_invalid_frame_error_shows_the_bytes() -> None:
 
 
 def test_version_mismatch_is_reported_for_any_layout() -> None:
-    with pytest.raises(VersionMismatch, match=f"frame version 99, .* {FRAME_VERSION}"):
+    with pytest.raises(VersionMismatch, match=f"protocol 99, .* {PROTOCOL}: .*cluster's release"):
         parse_header(b"PS\x63" + b"\xff" * 37, LIMITS)
 
 
 @pytest.mark.parametrize("version", [1, 2, 3])
 def test_older_protocol_is_reported(version: int) -> None:
     plain = struct.pack("<2sBHBBBIIIQQ", b"PS", version, 0, 0, 1, 0, 0, 0, 57, 0, 0)
-    with pytest.raises(VersionMismatch, match=f"frame version {version}, .* {FRAME_VERSION}"):
+    with pytest.raises(VersionMismatch, match=f"protocol {version}, .* {PROTOCOL}"):
         parse_header(plain + struct.pack("<I", zlib.crc32(plain)), LIMITS)
 
 

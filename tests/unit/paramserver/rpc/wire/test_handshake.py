@@ -5,8 +5,7 @@ import re
 
 import pytest
 
-from paramserver.errors import AuthenticationFailed, BadMessage, VersionMismatch
-from paramserver.rpc.wire import handshake
+from paramserver.errors import AuthenticationFailed, BadMessage
 from paramserver.rpc.wire.handshake import (
     NONCE_SIZE,
     ClientHandshake,
@@ -145,7 +144,7 @@ def test_reflected_proof_is_rejected() -> None:
 def test_a_server_cannot_be_made_to_prove_for_a_client() -> None:
     # The attacker connects to a server under its victim's name, and replays the proof.
     victim = server(identity=SHARD, nonce=7)
-    as_client = Hello("north", "shard-2", 18, "peer", bytes([7]) * NONCE_SIZE, client().protocols)
+    as_client = Hello("north", "shard-2", 18, "peer", bytes([7]) * NONCE_SIZE)
     reflected = server(identity=WORKER, nonce=1).receive(as_client)
     assert isinstance(reflected, Challenge)
     victim.receive(client(WORKER, nonce=1).hello)
@@ -244,54 +243,3 @@ def test_messages_after_handshake_are_rejected() -> None:
     for message in (proof, one.hello):
         with pytest.raises(BadMessage):
             other.receive(message)
-
-
-def offering(kind: str, protocols: tuple[int, int]) -> ClientHandshake:
-    one = client(Identity("north", "actor", 1, kind))
-    one.protocols = protocols
-    return one
-
-
-def test_a_client_of_the_first_release_gets_the_proof_that_it_expects() -> None:
-    challenge = server().receive(offering("client", (35, 35)).hello)
-    assert challenge.proof.hex().startswith("c5dde6dc4152a42c")
-
-
-@pytest.fixture
-def later_server(monkeypatch: pytest.MonkeyPatch) -> ServerHandshake:
-    """A server that speaks the protocols 40 to 42."""
-    monkeypatch.setattr(handshake, "OLDEST_CLIENT_PROTOCOL", 40)
-    monkeypatch.setattr(handshake, "PROTOCOL", 42)
-    return server()
-
-
-@pytest.mark.parametrize(("offered", "chosen"), [((40, 40), 40), ((30, 41), 41), ((41, 50), 42)])
-def test_the_newest_common_protocol_is_chosen(
-    later_server: ServerHandshake, offered: tuple[int, int], chosen: int
-) -> None:
-    one = offering("client", offered)
-    challenge = later_server.receive(one.hello)
-    one.receive(later_server.receive(one.receive(challenge)))
-    assert (one.done, challenge.protocol) == (True, chosen)
-
-
-@pytest.mark.parametrize(
-    ("kind", "version", "advice"),
-    [
-        ("client", 39, "on the client"),
-        ("client", 43, "cluster first"),
-        ("peer", 41, "same release"),
-    ],
-)
-def test_without_a_common_protocol_both_are_named(
-    later_server: ServerHandshake, kind: str, version: int, advice: str
-) -> None:
-    with pytest.raises(VersionMismatch, match=f"protocol {version}, .* protocol 42: .*{advice}"):
-        later_server.receive(offering(kind, (version, version)).hello)
-
-
-def test_nobody_in_between_can_force_an_older_protocol(later_server: ServerHandshake) -> None:
-    one = offering("client", (40, 42))
-    challenge = later_server.receive(dataclasses.replace(one.hello, protocols=(40, 40)))
-    with pytest.raises(AuthenticationFailed):
-        one.receive(challenge)

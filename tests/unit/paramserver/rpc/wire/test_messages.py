@@ -2,16 +2,14 @@
 
 import importlib
 import itertools
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
 
 from paramserver.base.package_names import INSTALL_ROOT
-from paramserver.errors import BadMessage, RolledBack, UnknownTable
+from paramserver.errors import BadMessage
 from paramserver.rpc import Done
-from paramserver.rpc.requests import from_failure, to_failure
 from paramserver.rpc.wire import registry
 from paramserver.rpc.wire.codec import pack
 from paramserver.rpc.wire.messages import Failure, Hello, Welcome
@@ -57,19 +55,6 @@ def test_array_field_round_trips() -> None:
     assert np.array_equal(decode(kind, meta).array, [0, 1, 2])
 
 
-@pytest.mark.parametrize(
-    "last_fields", [[], [None], [None, [], "added", {"by": "a newer release"}]]
-)
-def test_another_release_may_have_more_or_fewer_fields(last_fields: list[object]) -> None:
-    assert decode(65535, pack(["a", [], 2.5, *last_fields])) == Sample("a", [], 2.5)
-
-
-def test_an_unknown_error_becomes_its_nearest_known_base() -> None:
-    failure = replace(to_failure(RolledBack("gone", step=3)), code="NewerError")
-    error = from_failure(decode(*encode(failure)))
-    assert (type(error), error.text, error.detail) == (UnknownTable, "gone", {"step": 3})
-
-
 def test_a_default_is_not_shared() -> None:
     first = Sample("a", [], None)
     second = Sample("a", [], None)
@@ -80,8 +65,9 @@ def test_a_default_is_not_shared() -> None:
 @pytest.mark.parametrize(
     ("values", "text"),
     [
-        ([], r"Sample\.name: Field required"),
-        (["a", []], r"Sample\.maybe: Field required"),
+        ([], "Sample has 5 fields, not 0"),
+        (["a", [], None, None], "Sample has 5 fields, not 4"),
+        (["a", [], None, None, [], 1], "Sample has 5 fields, not 6"),
         ([5, [], None, None, []], r"Sample\.name: Input should be a valid string"),
         ([b"a", [], None, None, []], r"Sample\.name"),
         (["a", [[1, 2, 3]], None, None, []], r"Sample\.pairs\.0"),
@@ -156,7 +142,7 @@ def test_each_package_has_its_own_range_of_kinds() -> None:
 
 def test_wire_format_is_fields_in_order() -> None:
     # Whatever changes these bytes needs another `paramserver.rpc.wire.frames.PROTOCOL`.
-    assert encode(Hello("c", "n", 1, "peer", b"\0" * 16, (2, 3))) == (
+    assert encode(Hello("c", "n", 1, "peer", b"\0" * 16)) == (
         1,
-        b"\x97\xa1c\xa1n\x01\xa4peer\xc4\x10" + b"\0" * 16 + b"\x92\x02\x03\xc0",
+        b"\x96\xa1c\xa1n\x01\xa4peer\xc4\x10" + b"\0" * 16 + b"\xc0",
     )

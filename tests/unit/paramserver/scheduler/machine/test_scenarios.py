@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 43, "f55e1b94b5552836aceb78e42a89aa2216a92fe98526b8cede26cd15765acd93"
+STATES = 44, "f55e1b94b5552836aceb78e42a89aa2216a92fe98526b8cede26cd15765acd93"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
