@@ -161,7 +161,7 @@ class Client:
             microbatches: If None, each push is applied as it arrives (ASP). Otherwise the table is
                 synchronous (BSP): each update uses the mean gradient of this many
                 `TableClient.push_microbatch` calls.
-            versioned: Experimental. If True, the table takes no gradients. A writer sets its weights
+            versioned: If True, the table takes no gradients. A writer sets its weights
                 with `TableClient.publish`, and ``initial`` is version 0, which fixes the dtypes.
             min_slice_bytes: The minimum size of a slice, by default 500 kB or more. Smaller slices
                 spread a small table over more shards.

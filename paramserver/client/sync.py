@@ -530,7 +530,7 @@ class SyncClient:
             optimizer: Applies pushed gradients. Defaults to plain SGD with learning rate 0.1.
             microbatches: The number of microbatches per BSP step; if None, pushes are applied as they
                 arrive.
-            versioned: Experimental. If True, a writer sets the weights with `SyncTable.publish`.
+            versioned: If True, a writer sets the weights with `SyncTable.publish`.
             min_slice_bytes: The minimum size of a slice, by default 500 kB or more.
             exist_ok: Open the table if it exists with the same shapes and settings.
 

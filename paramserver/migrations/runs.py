@@ -53,11 +53,14 @@ def _migrate_progress(progress: Document, spec: Document) -> None:
         progress["epoch"] = progress["epochs_done"]
     progress.pop("local_steps", None)
     minibatches = progress.pop("minibatches", None)
-    if spec["table"]["consistency"] == "bsp" or not spec["local_optimizer"] or spec["diloco"]:
+    has_deltas = spec["local_optimizer"] or spec.get("pull_every")
+    if spec["table"]["consistency"] == "bsp" or not has_deltas or spec["diloco"]:
         return
-    if minibatches is None and spec["task"] == "recipe":  # the schedule has counted pushes
-        count_minibatches(spec["recipe"]["train"])
-    elif minibatches and not spec["pretraining"]:  # whose phases must begin with their epochs
+    if minibatches is None or spec.get("pull_every"):  # the schedule has counted pushes
+        minibatches = progress["steps"] * spec["local_steps"]
+        if spec["task"] == "recipe" and spec["recipe"]["mode"] == "delta":
+            count_minibatches(spec["recipe"]["train"])
+    if minibatches and not spec["pretraining"]:  # whose phases must begin with their epochs
         epoch, position = divmod(progress["examples"], spec["examples"])
         size = progress["batch_size"]
         expected = epoch * -(-spec["examples"] // size) + position // size
@@ -97,15 +100,21 @@ def _migrate_table(table: Document) -> None:
 
 def migrate_znode(document: Document) -> None:
     """Convert a cluster map or a run's specification, which ZooKeeper keeps through an upgrade."""
-    if "recipe" in document:
-        _migrate_spec(document)
-    for entry in document.get("tables", {}).values():
-        _migrate_table(entry["spec"])
+    match document.get("value"):
+        case {"recipe": _} as spec:
+            _migrate_spec(spec)
+        case {"tables": _} as cluster_map:
+            _migrate_map(cluster_map)
 
 
 def migrate_saved_map(document: Document) -> None:
     """Convert the file with a copy of the cluster map."""
-    migrate_znode(document["map"])
+    _migrate_map(document["map"])
+
+
+def _migrate_map(cluster_map: Document) -> None:
+    for entry in cluster_map.get("tables", {}).values():
+        _migrate_table(entry["spec"])
 
 
 def migrate_search_record(record: Document) -> None:
@@ -138,5 +147,5 @@ def migrate_ssh_record(record: Document) -> None:
         del record["daemons"]["cache_size"]
         record |= {"release": "0.1.0", "protocol": 32}
     appointment = record.get("appointment")
-    if appointment and len(appointment) == 10:
+    if appointment and len(appointment) in (8, 10):
         appointment.insert(7, [])  # its proposers

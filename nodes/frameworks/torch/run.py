@@ -45,7 +45,7 @@ def prepare(
             fixed number makes the result bit-identical for any number of workers.
         max_microbatch_size: The most examples that this worker computes at a time. Workers may pass
             different limits, and the result is then not bit-identical.
-        row_slices: Experimental. The most shards that share the rows of an `Embedding`.
+        row_slices: The most shards that share the rows of an `Embedding`.
 
     Returns:
         The run.

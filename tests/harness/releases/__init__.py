@@ -1,12 +1,13 @@
-"""Records what a release promises, in ``tests/releases/VERSION/``, so that later code is held to it.
+"""Records what the code has stored, in ``tests/releases/``, so that later code is held to it.
 
-lists        the text form of a list, and the rules by which it may change
+lists        the text form of a list, and the rules by which the API's may change
 schemas      lists the fields of the stored formats
 api          lists the stable API
 runs         writes the files of models and runs, and uses them again
+stopped      does the same for a script that was stopped
 storage      does the same for a cluster's storage
-cases        names all cases and lists
-__main__     the command that records a release
+cases        names all cases
+__main__     the command that records a commit
 """
 
 import json
@@ -19,7 +20,8 @@ import numpy as np
 from tests.harness.process import ROOT
 
 DIRECTORY = ROOT / "tests/releases"
-RELEASES = sorted(path.name for path in DIRECTORY.glob("[0-9]*"))
+FIXTURES = sorted((path.parents[1].name, path.name) for path in DIRECTORY.glob("*/files/*"))
+"""The release and the case of each folder of files."""
 EXPECTED_FILE = "expected.json"
 Results = dict[str, Any]
 

@@ -1,7 +1,7 @@
-"""Records the lists and the files of this version in ``tests/releases/VERSION/``.
+"""Records the formats and the files of the current commit in ``tests/releases/COMMIT/``.
 
-Run it just before a release, with PyTorch installed. It writes only what that folder lacks, so it never
-replaces what a release has promised.
+Its arguments are the names of cases; by default it writes all, which needs PyTorch. It writes only what
+that folder lacks, so it never replaces a fixture. It also adds the new names to ``api.txt``.
 """
 
 from __future__ import annotations
@@ -9,13 +9,16 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
-from paramserver import __version__
 from tests.harness.releases import DIRECTORY, EXPECTED_FILE
-from tests.harness.releases.cases import CASES, LISTS, Case
-from tests.harness.releases.lists import to_text
+from tests.harness.releases.api import list_api
+from tests.harness.releases.cases import CASES, Case
+from tests.harness.releases.lists import from_text, to_text, violations
+from tests.harness.releases.schemas import list_formats
 
 _NOT_KEPT = shutil.ignore_patterns("stderr-*", "*.log", "*.png", ".*", "__pycache__", "runs")
 
@@ -38,16 +41,20 @@ def record_case(case: Case, target: Path) -> None:
 def main() -> None:
     for name in [name for name in os.environ if name.startswith("PARAMSERVER_")]:
         del os.environ[name]  # the runs would store these settings of one machine
-    release = DIRECTORY / __version__
-    release.mkdir(parents=True, exist_ok=True)
-    for name, generate in LISTS.items():
-        if not (path := release / name).exists():
+    head = subprocess.check_output(
+        ["git", "rev-parse", "--short=9", "HEAD"], cwd=DIRECTORY, text=True
+    )
+    release = DIRECTORY / head.strip()
+    release.mkdir(exist_ok=True)
+    if not (path := release / "formats.txt").exists():
+        path.write_text(to_text(list_formats()))
+    api = DIRECTORY / "api.txt"
+    if not list(violations(from_text(api.read_text()), list_api())):
+        api.write_text(to_text(list_api()))
+    for name in sys.argv[1:] or CASES:
+        if CASES[name].write and not (path := release / "files" / name).exists():
             print(f"writing {path}", flush=True)
-            path.write_text(to_text(generate()))
-    for name, case in CASES.items():
-        if not (path := release / "files" / name).exists():
-            print(f"writing {path}", flush=True)
-            record_case(case, path)
+            record_case(CASES[name], path)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,5 @@
-"""Lists the stable API: Python's names and arguments, the commands' options, and a peer's settings.
+"""Lists what the reference describes: Python's names and arguments, options, and a peer's settings.
 
-The stable names and commands are those that the reference describes above its heading "Experimental",
-except for the arguments, options and attributes whose description begins with that word.
 The Python API is read from the source, because importing it would need every optional dependency.
 """
 
@@ -21,7 +19,6 @@ from tests.harness.releases.schemas import list_fields
 
 API_PAGES = ("training-api.md", "client-api.md", "script-api.md")
 ERROR_MODULES = ("paramserver.errors", "nodes.errors")
-EXPERIMENTAL = "Experimental"
 _OPTIONAL = f" = {ANY_DEFAULT}"
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 Definition = tuple[str, Any]
@@ -29,7 +26,7 @@ Definition = tuple[str, Any]
 
 
 def list_api() -> Sections:
-    """Return the stable names of Python, of the command line and of a peer's configuration."""
+    """Return the names of Python, of the command line and of a peer's configuration."""
     return {
         "python": dict(_python()) | dict(_errors()),
         "commands": dict(_commands()),
@@ -37,55 +34,45 @@ def list_api() -> Sections:
     }
 
 
-def _stable_text(page: str) -> str:
-    """Return a page of the reference, up to its experimental part."""
-    text = (ROOT / "docs/reference" / page).read_text()
-    stable, heading, _ = text.partition(f"\n## {EXPERIMENTAL}\n")
-    assert heading, f"{page} has no heading {EXPERIMENTAL}"
-    return stable
+def _text(page: str) -> str:
+    return (ROOT / "docs/reference" / page).read_text()
 
 
-def _stable_entries(page: str, kind: str) -> list[str]:
-    """Return the entries of those generated blocks of one kind that are in a page's stable part."""
-    blocks = re.findall(rf"<!-- generated {kind}\s(.*?)-->", _stable_text(page), re.DOTALL)
+def _entries(page: str, kind: str) -> list[str]:
+    """Return the entries of a page's generated blocks of one kind."""
+    blocks = re.findall(rf"<!-- generated {kind}\s(.*?)-->", _text(page), re.DOTALL)
     return [entry for block in blocks for entry in block.strip().splitlines()]
 
 
-def _is_experimental(name: str, node: Any) -> bool:
-    """Return True if the docstring of a definition marks this argument or attribute."""
-    return f" {name}: {EXPERIMENTAL}." in (ast.get_docstring(node) or "")
-
-
 def _commands() -> Iterator[tuple[str, str]]:
-    """Yield the stable commands and their options."""
-    for name in _stable_entries("options.md", "commands"):
+    """Yield the commands and their options."""
+    for name in _entries("options.md", "commands"):
         path = f"paramserver {name}"
         yield path, "command"
         command: Any = PARAMSERVER
         for word in name.split():
             command = command.commands[word]
         for parameter in command.load(path).params:
-            is_shown = parameter.param_type_name == "option" and not parameter.hidden
-            if is_shown and not parameter.help.startswith(EXPERIMENTAL):
+            if parameter.param_type_name == "option" and not parameter.hidden:
                 for option in (*parameter.opts, *parameter.secondary_opts):
                     yield f"{path}.{option}", "option" + ("" if parameter.required else _OPTIONAL)
 
 
 def _python() -> Iterator[tuple[str, str]]:
-    """Yield the stable functions and classes, under the names by which users import them."""
-    stable = dict(_stable_definitions())
+    """Yield the functions and classes, under the names by which users import them."""
+    listed = dict(_definitions())
     for path in sorted((ROOT / "paramserver").glob("*.py")):
         module = f"paramserver.{path.stem}".removesuffix(".__init__")
         for name in _exported(module):
-            if (found := _find(module, name)) in stable:
-                yield from _describe(f"{module}.{name}", found, stable.pop(found))
-    for found, members in stable.items():  # the classes of the objects that those return
+            if (found := _find(module, name)) in listed:
+                yield from _describe(f"{module}.{name}", found, listed.pop(found))
+    for found, members in listed.items():  # the classes of the objects that those return
         yield from _describe(found[1].name, found, members)
 
 
 def _errors() -> Iterator[tuple[str, str]]:
-    """Yield the errors that the stable part of the API names, and their bases."""
-    named = set(re.findall(r"`(\w+)`", "".join(map(_stable_text, API_PAGES))))
+    """Yield the errors that the reference names, and their bases."""
+    named = set(re.findall(r"`(\w+)`", "".join(map(_text, API_PAGES))))
     for module in reversed(ERROR_MODULES):
         for node in reversed(
             _parse(module).body
@@ -95,11 +82,11 @@ def _errors() -> Iterator[tuple[str, str]]:
                 yield f"{module}.{node.name}", "error"
 
 
-def _stable_definitions() -> Iterator[tuple[Definition, list[str] | None]]:
-    """Yield each stable class and function, with the methods that its page shows; None for all."""
+def _definitions() -> Iterator[tuple[Definition, list[str] | None]]:
+    """Yield each class and function, with the methods that its page shows; None for all."""
     for page in API_PAGES:
-        models = [f"{entry.replace(':', '.')}:" for entry in _stable_entries(page, "keys")]
-        for entry in _stable_entries(page, "api") + models:
+        models = [f"{entry.replace(':', '.')}:" for entry in _entries(page, "keys")]
+        for entry in _entries(page, "api") + models:
             path, colon, members = entry.partition(":")
             module, _, name = path.rpartition(".")
             found = _find(module, name)
@@ -156,14 +143,11 @@ def _members(found: Definition) -> Iterator[tuple[str, Any]]:
             yield from _members(parent)
     attributes = (ast.get_docstring(cls) or "").partition("Attributes:\n")[2].partition("\n\n")[0]
     for name in re.findall(r"^    (\w+):", attributes, re.MULTILINE):
-        if not _is_experimental(name, cls):
-            yield name, None
+        yield name, None
     for node in cls.body:
         if isinstance(node, _FUNCTIONS):
             yield node.name, node
-        elif isinstance(node, ast.AnnAssign) and not _is_experimental(
-            ast.unparse(node.target), cls
-        ):
+        elif isinstance(node, ast.AnnAssign):
             yield ast.unparse(node.target), None
 
 
@@ -182,8 +166,7 @@ def _signature(path: str, function: Any) -> Iterator[tuple[str, str]]:
         default = "" if index < required else _OPTIONAL
         yield f"{path}.{argument.arg}", f"position {index}{keyword}{default}"
     for argument, value in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True):
-        if not _is_experimental(argument.arg, function):
-            yield f"{path}.{argument.arg}", "keyword" + ("" if value is None else _OPTIONAL)
+        yield f"{path}.{argument.arg}", "keyword" + ("" if value is None else _OPTIONAL)
     for stars, argument in {"*": arguments.vararg, "**": arguments.kwarg}.items():
         if argument is not None:
             yield f"{path}.{stars}", "further arguments" + _OPTIONAL

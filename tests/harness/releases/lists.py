@@ -30,18 +30,12 @@ def from_text(text: str) -> Sections:
 
 
 def violations(released: Sections, current: Sections) -> Iterator[str]:
-    """Yield a line for each change that would break a user of the release."""
-    titles = {title.partition("/")[0]: title for title in current}
-    for old_title, old in released.items():
-        name, _, version = old_title.partition("/")
-        if name not in titles:
-            yield f"{name} was removed"
-            continue
-        new = current[titles[name]]
-        yield from (f"{name}: {problem}" for problem in _incompatible_changes(old, new))
-        changed = [path for path in new if new[path] != old.get(path)]
-        if version and changed and int(titles[name].partition("/")[2]) <= int(version):
-            yield f"{name}: {changed[0]} is new or has changed, so the version must be raised"
+    """Yield a line for each change that would break a program of the release."""
+    for title, old in released.items():
+        if title in current:
+            yield from (f"{title}: {one}" for one in _incompatible_changes(old, current[title]))
+        else:
+            yield f"{title} was removed"
 
 
 def _incompatible_changes(old: Entries, new: Entries) -> Iterator[str]:

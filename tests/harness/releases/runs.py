@@ -30,6 +30,8 @@ RECIPES = {
     "dense": _TABLE
     + 'train = { optimizer = "adam", learning_rate = 0.05, batch_size = 32, microbatches = 2 }',
     "asp": _TABLE + 'consistency = "asp"',
+    "hogwild": _TABLE
+    + 'mode = "hogwild"\ntrain = { optimizer = "adam", learning_rate = 0.05, batch_size = 32 }',
     "solver": _TABLE + 'train.solver = "lbfgs"',
     "pipeline": _TABLE,
     "convolution": """
@@ -157,6 +159,15 @@ def resume_run(home: Path, *, is_deterministic: bool = True) -> Results:
     )
     counts = {key: result[key] for key in ("status", "epochs", "examples")}
     return counts | {"resumed": predict(home)} if is_deterministic else counts
+
+
+def resume_without_learning(home: Path) -> Results:
+    """Train on at a rate of zero, which must end with the stored weights."""
+    before = load_file(home / "out/model.safetensors")
+    options = ("--data=data.csv", "--epochs=6", "--set=train.learning_rate=0", "--json")
+    assert json.loads(command(home, "train", "--resume=out", *options))["epochs"] == 6
+    np.testing.assert_equal(load_file(home / "out/model.safetensors"), before)
+    return {}
 
 
 def _last_increment(home: Path) -> Checkpoint:

@@ -7,17 +7,26 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import signal
 from contextlib import AbstractContextManager
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 
-from paramserver import Optimizer, SyncClient, connect_sync
+from nodes.builtin.recipe.loading import load_recipe
+from nodes.run.detached.origin import RunOrigin
+from nodes.run.detached.ssh.record import RunRecord, SshRunInfo
+from paramserver import Optimizer, SyncClient, __version__, connect_sync
 from paramserver.checkpoint import open_directory
 from paramserver.client.run_config import observe
-from paramserver.config import ClusterConfig
+from paramserver.config import ClusterConfig, SshConfig
+from paramserver.launch import Packages, PeerTemplates, SurveyedHost
+from paramserver.remote import DaemonSettings
+from paramserver.remote.daemon.messages import Appointment
 from paramserver.remote.detached.stored import recent_states
+from paramserver.rpc import PROTOCOL
 from tests.harness.durable import TIMEOUT, Shards, shards
 from tests.harness.process import THROTTLED_ENV, Hold, Running, children_of, wait_for_exit
 from tests.harness.releases import Results
@@ -108,6 +117,37 @@ def restore_tables(home: Path) -> Results:
         results = _read(client, "restored")
         _update(client, 4)
         return results | _read(client, "updated")
+
+
+def write_ssh_record(home: Path) -> None:
+    """Leave the record of a run on two SSH hosts, in the state directory ``state``."""
+    settings = load_recipe("digits").config.dump()
+    with mock.patch.dict(os.environ, XDG_STATE_HOME=str(home / "state")):
+        record = RunRecord.create("night")
+    daemons = DaemonSettings(
+        run="night",
+        submission=record.folder.name,
+        cluster=ClusterConfig(),
+        secret="a-public-secret-that-only-tests-use",
+        module="nodes.builtin.driver.detached.successor",
+        templates=PeerTemplates(shard="{}", worker="{}", is_script=False, chosen_gpus={}),
+        variables={"KEY": "value"},
+        port=7000,
+    )
+    hosts = ("box1", "box2")
+    info = SshRunInfo(
+        directory=Path("/home/user/night"),
+        daemons=daemons,
+        config=SshConfig(hosts=list(hosts)),
+        packages=Packages((), {}),
+        status_port=0,
+        hosts={name: SurveyedHost(name, is_ready=True, cores=2) for name in hosts},
+        origin=RunOrigin(name="digits", settings=settings, recipe=settings),
+        release=__version__,
+        protocol=PROTOCOL,
+        appointment=Appointment(1, 1, "box1", "box1:7000", hosts, earlier=("box2",)),
+    )
+    record.write(info)
 
 
 async def _copy_znodes(address: str, run: str, home: Path) -> None:

@@ -22,22 +22,29 @@ from paramserver.checkpoint.storage.identity import init_storage
 from paramserver.rpc.wire.frames import PROTOCOL
 from tests.harness.durable import TIMEOUT, Shards
 from tests.harness.process import ROOT, THROTTLE_PATH, Hold, Running
-from tests.harness.releases import RELEASES, assert_expected, copy_case
-from tests.harness.releases.cases import CASES
+from tests.harness.releases import FIXTURES, assert_expected, copy_case
+from tests.harness.releases.cases import CASES, NEED_TORCH
 from tests.harness.releases.runs import NUMPY, write_inputs
 
 PACKAGES = ("paramserver", "nodes", "kernels")
 # tests/unit/test_releases.py reads the files of the other cases too.
-IN_CI = ("dense", "sparse", "script", "tables")
+IN_CI = {
+    "0.1.0": ("dense", "sparse", "script", "tables"),
+    "19f275f4c": ("dense", "diloco", "tables", "detached"),
+    "b9668e58": ("hogwild", "search"),
+}
 
 
-@pytest.mark.parametrize("release", RELEASES)
+def marks(release: str, name: str) -> list[pytest.MarkDecorator]:
+    return [] if name in IN_CI.get(release, ()) else [pytest.mark.long]
+
+
 @pytest.mark.parametrize(
-    "name",
+    ("release", "name"),
     [
-        pytest.param(name, marks=() if name in IN_CI else pytest.mark.long)
-        for name, case in CASES.items()
-        if case.resume
+        pytest.param(release, name, marks=marks(release, name))
+        for release, name in FIXTURES
+        if CASES[name].resume and name not in NEED_TORCH
     ],
 )
 def test_files_of_a_release_continue_as_they_did(tmp_path: Path, release: str, name: str) -> None:
