@@ -21,6 +21,7 @@ compute gradients are in `nodes`. Each subpackage below may import only those th
 - `cluster`: membership, the leader, and the map of which peers hold which slices.
 - `rpc`: requests and replies between processes.
 - `config`: a peer's configuration, and the specifications of tables and runs.
+- `migrations`: converts what earlier releases have stored.
 - `base`: helpers that know nothing of a parameter server.
 """
 

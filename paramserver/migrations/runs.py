@@ -100,11 +100,11 @@ def _migrate_table(table: Document) -> None:
 
 def migrate_znode(document: Document) -> None:
     """Convert a cluster map or a run's specification, which ZooKeeper keeps through an upgrade."""
-    match document.get("value"):
-        case {"recipe": _} as spec:
-            _migrate_spec(spec)
-        case {"tables": _} as cluster_map:
-            _migrate_map(cluster_map)
+    value = document.get("value", {})
+    if "recipe" in value:
+        _migrate_spec(value)
+    else:
+        _migrate_map(value)
 
 
 def migrate_saved_map(document: Document) -> None:

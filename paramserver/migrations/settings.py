@@ -51,6 +51,6 @@ def count_minibatches(train: Document) -> None:
         match train.get(key):
             case list(pairs):
                 train[key] = [[first * steps, value] for first, value in pairs]
-            case {"kind": kind} as decay:
-                length = "steps" if kind == "cosine" else "every"
+            case dict(decay):
+                length = "steps" if decay["kind"] == "cosine" else "every"
                 decay[length] = decay.get(length, 1) * steps

@@ -67,7 +67,14 @@ from tests.harness.releases.lists import from_text, violations
 from tests.harness.releases.runs import predict
 from tests.harness.releases.schemas import list_fields, list_formats
 
-DIGESTS = {}
+DIGESTS = {
+    "b9668e58": "f890819b4b5218f8",
+    "6f349f886": "84c5b93eebcbeffa",
+    "abb0d7924": "8731aa07d08b9d80",
+    "19f275f4c": "a054f84b4435d1f2",
+    "0.1.0": "4dd6e5e215e01004",
+    "449bb60f6": "36d1672a07565bc6",
+}
 """A hash of each release's files. Add a line for a new release, and never change one."""
 
 

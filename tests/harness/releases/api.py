@@ -60,7 +60,9 @@ def _commands() -> Iterator[tuple[str, str]]:
 
 def _python() -> Iterator[tuple[str, str]]:
     """Yield the functions and classes, under the names by which users import them."""
-    listed = dict(_definitions())
+    listed = {}
+    for found, members in _definitions():
+        listed[found] = members and members + (listed.get(found) or [])
     for path in sorted((ROOT / "paramserver").glob("*.py")):
         module = f"paramserver.{path.stem}".removesuffix(".__init__")
         for name in _exported(module):
@@ -89,6 +91,9 @@ def _definitions() -> Iterator[tuple[Definition, list[str] | None]]:
         for entry in _entries(page, "api") + models:
             path, colon, members = entry.partition(":")
             module, _, name = path.rpartition(".")
+            if module.rpartition(".")[2][0].isupper():  # one method of a class
+                colon, members = ":", name
+                module, _, name = module.rpartition(".")
             found = _find(module, name)
             assert found is not None, f"{module} has no {name}"
             yield found, members.split() if colon else None
