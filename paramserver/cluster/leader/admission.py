@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 from paramserver.base import ChainOwner, describe_shortfall
@@ -83,6 +84,17 @@ def schedule_runs(view: LeaderView) -> ClusterMap:
     if updated.runs == view.map.runs and tuple(queue) == view.map.queue:
         return view.map
     return updated.revised(queue=tuple(queue))
+
+
+def separate_workers(view: LeaderView) -> ClusterMap:
+    """Return the recovered ``view.map``, with the same revision, and no worker allotted to two runs.
+
+    Runs that come from diverged maps may claim the same workers. Their configurations are in doubt, so
+    each asks for the workers that it has. Those that name their workers choose first.
+    """
+    runs = sorted(view.map.runs.values(), key=lambda run: run.workers is None)
+    demands = {run.name: _current_demand(view, run) for run in runs}
+    return _with_shares(replace(view, runs={}), view.map, demands, allocate(demands))
 
 
 def table_bytes(spec: TableSpec, replicas: int) -> int:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from paramserver.base import join_first
-from paramserver.cluster.leader.admission import place_table, schedule_runs
+from paramserver.cluster.leader.admission import place_table, schedule_runs, separate_workers
 from paramserver.cluster.leader.failover import lost_chains, repair_chains
 from paramserver.cluster.leader.moves import rebalance
 from paramserver.cluster.leader.reducers import place_reducers
@@ -44,7 +44,7 @@ def decide(view: LeaderView) -> Decision:
     invalid configuration fails, even if it is already active.
     """
     if view.map_lost:
-        decision = Decision(map=_flag_lost_runs(view))
+        decision = Decision(map=_flag_lost_runs(replace(view, map=separate_workers(view))))
     else:
         decision = _end_run(view)
         steps = [

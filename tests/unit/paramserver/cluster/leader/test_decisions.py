@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from paramserver.cluster.history import initial_map, merged, new_id, stamped
 from paramserver.cluster.leader.decisions import add_table, decide, drop_table
 from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import ClusterMap
@@ -216,6 +217,29 @@ def test_lost_map_is_restored() -> None:
     cluster_map = tables.with_run(RUN, [member("a")])
     assert decide(LeaderView(here, cluster_map, {"r": RUN}, map_lost=True)).map == cluster_map
     assert decide(LeaderView(here, tables, {}, map_lost=True)).map == tables
+
+
+@pytest.mark.parametrize(
+    ("claimed", "separated"),
+    [
+        ({"r": None, "s": ("a",)}, {"r": ("b",), "s": ("a",)}),
+        ({"r": None, "s": None}, {"r": ("a",), "s": ("b",)}),
+        ({"r": ("a",), "s": ("a",)}, {"r": ("a",), "s": ("b",)}),
+        ({"r": ("b",), "s": ("a",)}, {"r": ("b",), "s": ("a",)}),
+    ],
+)
+def test_runs_of_diverged_maps_share_no_worker_in_the_recovered_one(
+    claimed: dict[str, Any], separated: dict[str, Any]
+) -> None:
+    sides = []
+    for name, workers in claimed.items():
+        side = initial_map().with_run(RUN.model_copy(update={"name": name}), [member("a")])
+        run = side.runs[name].model_copy(update={"workers": workers})
+        sides.append(stamped(ClusterMap(), side.revised(runs={name: run}), new_id()))
+    here = present(a="shard worker", b="worker")
+    recovered = decide(LeaderView(here, merged(*reversed(sides)), {}, map_lost=True)).map
+    assert recovered is not None
+    assert {name: run.workers for name, run in recovered.runs.items()} == separated
 
 
 def test_lost_run_is_flagged_until_it_is_resubmitted_withdrawn_or_abandoned() -> None:
