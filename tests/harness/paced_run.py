@@ -163,6 +163,9 @@ class Device:
     def swap(self, step: int) -> None:
         self.iteration = step
 
+    def invalidate(self) -> None:
+        self.iteration = None
+
     async def pull_latest(self, *, exact: bool) -> None:
         self.iteration = None
 

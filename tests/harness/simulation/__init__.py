@@ -17,6 +17,7 @@ delta_ledger  follows each local step through the deltas into the weights
 delta_cycles  checks the length of a worker's cycles, and its lead in SSP
 invariants    properties that must hold under any fault
 publishing    checks that a client's pull of a synchronous table returns one version
+rejections    checks that a worker does not repeat a rejected push forever
 replicas      compares the rows of a slice's replicas
 replays       compares the weights that backups store and serve with their primary's
 staging       checks the sums that workers send ahead of their pushes

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 
 import numpy as np
 
@@ -13,8 +12,6 @@ from paramserver.cluster.coordination.store.messages import Transact, TransactRe
 from paramserver.cluster.messages import GetMap, GetMapReply
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import RUN_TABLE_SUFFIX
-from paramserver.errors import StepNotOpen
-from paramserver.rpc.wire.messages import Failure
 from paramserver.scheduler.messages import PullPermit, RequestPull
 from paramserver.shard.messages import Pull, PullReply, PushSums, PushSumsReply
 from paramserver.shard.replication.messages import ReplicateSlices
@@ -29,8 +26,6 @@ from tests.harness.simulation.training import RunOutcome
 REPAIR_TIMEOUT = 2.0
 """Seconds for which the scheduler's chain may lack a replica without a replacement joining."""
 REPAIR_CHECK_INTERVAL = 0.25
-MAX_REJECTED_PUSHES = 1000
-"""How often a worker may push the same step to slices that have not reached it."""
 
 
 class InvariantChecker:
@@ -51,7 +46,6 @@ class InvariantChecker:
         self._next_repair_check = 0.0 if expects_repair else math.inf
         self._repair_deadline = math.inf
         self._pushed_step = 0
-        self._rejected_pushes = Counter[tuple[Process, int]]()
         cluster.fabric.request_hooks.append(self._on_request)
 
     def __repr__(self) -> str:
@@ -84,8 +78,6 @@ class InvariantChecker:
             self._check_versions(process, request, reply)
         elif isinstance(reply, PushSumsReply) and isinstance(request, PushSums) and reply.closed:
             self._check_recomputable(process, request)
-        elif isinstance(reply, Failure) and isinstance(request, PushSums):
-            self._check_goes_back(client, request, reply)
         elif isinstance(reply, PullPermit) and isinstance(request, RequestPull) and reply.ready:
             if reply.min_step < request.step - self._spec.staleness:
                 self._violations.append(
@@ -177,13 +169,6 @@ class InvariantChecker:
             self._violations.append(
                 f"a push of the last step, {request.step}, asks for an early reply"
             )
-
-    def _check_goes_back(self, client: Process, request: PushSums, reply: Failure) -> None:
-        """Check that a worker recomputes an undone step, instead of repeating the next one forever."""
-        if reply.code == StepNotOpen.__name__:
-            self._rejected_pushes[client, request.step] += 1
-            if self._rejected_pushes[client, request.step] > MAX_REJECTED_PUSHES:
-                self._violations.append(f"{client.name} does not go back: {reply.text}")
 
     def _check_fencing(self, client: Process, request: Transact) -> None:
         """Check that only the leader, the oldest election candidate, writes the cluster map."""

@@ -44,6 +44,7 @@ from tests.harness.simulation.moves import Library
 from tests.harness.simulation.neighbors import allotment_errors, train_neighbor
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.publishing import Publisher
+from tests.harness.simulation.rejections import checked_rejections
 from tests.harness.simulation.replays import ReplayChecker, check_deltas_stayed_compressed
 from tests.harness.simulation.replicas import ReplicaChecker
 from tests.harness.simulation.row_edits import RowEditScenario, run_row_edit_scenario
@@ -185,6 +186,7 @@ def simulate_scenario(
         small_limits(getattr(scenario, "limits", ())),
         jumping_clocks(loop, seed),
         checked_takeovers(loop.violations.append),
+        checked_rejections(loop.violations.append),
         checked_bursts(loop.violations.append, events),
         ExitStack() as observers,
     ):

@@ -184,6 +184,9 @@ class BspTrainer(Trainer):
                 return StepEvent.PUSHED
         except StepNotOpen as error:
             log.debug("recomputing from step %s: %s", self._machine.floor, error)
+            # A worker without a part in the undone step stays at this one. Pulling its weights again
+            # waits for the others to repeat that step, whereas another push would be rejected at once.
+            self.prefetcher.invalidate()
             return StepEvent.PUSH_REJECTED
         except StepPassed:  # pulling the step again tells how far the shards are
             self.prefetcher.invalidate()

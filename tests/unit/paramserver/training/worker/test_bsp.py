@@ -59,6 +59,21 @@ def test_workers_recompute_a_step_that_a_failover_has_undone() -> None:
     assert paced.run.statistics.last_epoch.examples == 100, "its metrics count once"
 
 
+def test_newcomer_waits_while_the_others_recompute_an_undone_step() -> None:
+    def pushes(undo: int | None) -> Counter[int]:
+        async def join(paced: PacedRun) -> None:
+            paced.shards.undo = undo
+            await asyncio.sleep(2.0)
+            paced.add_worker(0.01)
+
+        paced = PacedRun.play(spec(microbatches=2, examples=480, test_examples=0), [0.01], join)
+        return Counter(push.step for push in paced.shards.pushes)
+
+    joined = min(step for step, count in pushes(None).items() if count == 2)
+    steps = pushes(undo=joined - 1)
+    assert (steps[joined - 1], steps[joined]) == (2, 4), "each push is repeated once"
+
+
 def test_speed_stays_current_if_a_step_covers_more_than_an_epoch() -> None:
     async def slow_down(paced: PacedRun) -> None:
         await asyncio.sleep(1.5)
