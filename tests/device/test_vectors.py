@@ -5,7 +5,7 @@ import pyopencl as cl
 import pytest
 
 from paramserver_kernels.device.discovery import numpy_device
-from paramserver_kernels.engine.interface import Engine
+from paramserver_kernels.engine.interface import GATE_SLOTS, Engine
 from paramserver_kernels.engine.optimizer import OPTIMIZERS, OptimizerSpec, Update, state_count
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.opencl.engine import OpenCLEngine
@@ -133,6 +133,27 @@ def test_device_optimizer_matches_reference(opencl: OpenCLEngine, name: str) -> 
     assert_equal_bits(opencl, get(opencl, device), weights)
     for array, expected in zip(state, host_state, strict=True):
         assert_equal_bits(opencl, get(opencl, array), expected)
+
+
+def test_optimizer_writes_nothing_if_any_value_of_its_gate_exceeds_the_limit(
+    engine: Engine,
+) -> None:
+    momentum = engine.optimizer(OptimizerSpec("momentum"))
+    ones = np.ones(37, np.float32)
+
+    def step(slot: int, value: float) -> list[list[float]]:
+        gate = np.zeros(GATE_SLOTS + 1, np.float32)
+        gate[-1] = 2.0
+        gate[slot] = value
+        weights, gradient, state = (put(engine, ones * start) for start in (3, 1, 0))
+        settings = {"gate": put(engine, gate), "scale": 1.0, "rate": 0.5, "step": 1}
+        momentum(weights, weights, gradient, [state], **settings)
+        return [np.unique(get(engine, array)).tolist() for array in (weights, state)]
+
+    assert step(0, 2.0) == [[2.5], [1.0]]
+    for slot in range(GATE_SLOTS):
+        assert step(slot, 2.5) == [[3.0], [0.0]], slot
+    assert step(GATE_SLOTS - 1, np.nan) == [[3.0], [0.0]]
 
 
 def test_invalid_arguments_are_rejected(engine: Engine) -> None:

@@ -105,7 +105,8 @@ static inline void transpose16(float16 *r)
 
 /* PoCL picks its built-in function library by the host CPU, not by the compiler's target. A vector
  * wider than the target's registers is then passed in different registers than the library
- * expects, and LLVM aborts. So vectors are split into pieces of the target's register width. */
+ * expects, and LLVM aborts, or allocates memory without end. So no built-in may take or return a
+ * vector except through these macros, which split it into pieces of the target's register width. */
 #define TANH_1(x) tanh(x)
 #define EXP_1(x) exp(x)
 #define LOG_1(x) log(x)

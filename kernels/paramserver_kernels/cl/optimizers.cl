@@ -61,7 +61,12 @@ void apply_optimizer(
   const __global float *addend, const __global float *old_one, const __global float *old_two,
   const __global float *gate, ulong8 scalars, float16 constants)
 {
-  if (gate && !all(vload16(0, gate) <= gate[16])) return;
+  if (gate) {
+    /* Not vload16 and all: see APPLY_16 in common.cl for built-ins that take wide vectors. */
+    int is_open = 1;
+    for (int slot = 0; slot < 16; slot++) is_open &= gate[slot] <= gate[16];
+    if (!is_open) return;
+  }
   /* In the order of opencl/optimizer.py and of `Coefficients` in engine/optimizer.py. */
   weights += scalars.s0;
   out += scalars.s1;

@@ -46,7 +46,7 @@ ProgressCallback = Callable[[str], None]
 """Called with a one-line message for the user about each slow step, such as a kernel build."""
 
 GATE_SLOTS = 16
-"""The number of values in the gate of a `DeviceOptimizer`, which its kernel loads as one vector."""
+"""The number of values in the gate of a `DeviceOptimizer`. Its kernel has the same number."""
 
 
 @dataclass(frozen=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -106,6 +107,41 @@ def test_kernel_cache_is_separate_for_each_isa_level(tmp_path: Path) -> None:
             assert done.stdout.split() == [level, widths[level]], done.stderr
         elif done.returncode != 0:  # a CPU that the compiler does not know
             assert "unknown target CPU" in done.stderr
+
+
+OPTIMIZER_SCRIPT = """
+import resource, sys
+from paramserver_kernels import verify
+from paramserver_kernels.device.discovery import devices
+from paramserver_kernels.opencl.engine import OpenCLEngine
+resource.setrlimit(resource.RLIMIT_DATA, (4 << 30, 4 << 30))  # the compiler may allocate without end
+info = next(one for one in devices(sys.argv[1]) if "PoCL 3.0-rc2" in one.software)
+print(info.target, verify.check(OpenCLEngine(info), "optimizer adam"))
+"""
+
+
+@needs_pip_pocl
+@pytest.mark.parametrize(("level", "width"), [("x86-64-v2", 4), ("x86-64-v3", 8)])
+def test_optimizer_runs_for_an_older_cpu(tmp_path: Path, level: str, width: int) -> None:
+    if HOST_LEVEL is None or level > HOST_LEVEL:
+        pytest.skip(f"this CPU is below {level}")
+    done = subprocess.run(
+        [sys.executable, "-c", OPTIMIZER_SCRIPT, level],
+        env={
+            **{name: of for name, of in os.environ.items() if not name.startswith("POCL_")},
+            "POCL_MAX_PTHREAD_COUNT": "2",
+            "OPENBLAS_NUM_THREADS": "1",
+            "XDG_CACHE_HOME": str(tmp_path),
+        },
+        timeout=120,
+        check=False,
+        capture_output=True,
+        text=True,
+    )
+    assert done.stdout.split() == [level, "0.0"], done.stderr
+    # A built-in with a wider vector hangs only on a host with AVX-512, but its symbol shows on any.
+    bitcode = b"".join(path.read_bytes() for path in tmp_path.rglob("program.bc"))
+    assert max(map(int, re.findall(rb"_cl_[a-z0-9_]+Dv([0-9]+)_", bitcode))) == width
 
 
 LINKER = """#!/bin/sh

@@ -1,4 +1,5 @@
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -130,3 +131,12 @@ def test_configured_target_overrides_environment() -> None:
     assert run_in_subprocess(code.format(""), POCL_LLVM_CPU_NAME="haswell") == "haswell haswell"
     output = run_in_subprocess(code.format("'native'"), POCL_LLVM_CPU_NAME="haswell")
     assert output == "native None"
+
+
+def test_no_kernel_calls_a_built_in_for_vectors() -> None:
+    """With a target below the host's CPU, PoCL's compiler may never return from such a call."""
+    call = re.compile(r"\b(?:all|any|select|(?:vload|vstore|shuffle|convert_)\w*) ?\(")
+    sources = [*(Path(target_cpu.__file__).parents[1] / "cl").glob("*.cl")]
+    assert sources
+    for path in sources:
+        assert not call.findall(re.sub(r"(?s)/\*.*?\*/", "", path.read_text())), path.name
