@@ -111,12 +111,18 @@ def test_kernel_cache_is_separate_for_each_isa_level(tmp_path: Path) -> None:
 
 OPTIMIZER_SCRIPT = """
 import resource, sys
-from paramserver_kernels import verify
+import numpy as np
+from paramserver_kernels.device.device import DeviceContext
 from paramserver_kernels.device.discovery import devices
-from paramserver_kernels.opencl.engine import OpenCLEngine
+from paramserver_kernels.engine.optimizer import OptimizerSpec, Update
+from paramserver_kernels.opencl.optimizer import OptimizerKernel
 resource.setrlimit(resource.RLIMIT_DATA, (4 << 30, 4 << 30))  # the compiler may allocate without end
 info = next(one for one in devices(sys.argv[1]) if "PoCL 3.0-rc2" in one.software)
-print(info.target, verify.check(OpenCLEngine(info), "optimizer adam"))
+device = DeviceContext(info)
+weights, gradient, state = (np.full(37, value, np.float32) for value in (3, 4, 0))
+update = Update(weights, weights, (state,), gradient, 1.0, 0.5, 1)
+OptimizerKernel(device, OptimizerSpec("adagrad")).apply([update], device.finish)
+print(info.target, *np.unique(weights))
 """
 
 
@@ -138,7 +144,7 @@ def test_optimizer_runs_for_an_older_cpu(tmp_path: Path, level: str, width: int)
         capture_output=True,
         text=True,
     )
-    assert done.stdout.split() == [level, "0.0"], done.stderr
+    assert done.stdout.split() == [level, "2.5"], done.stderr
     # A built-in with a wider vector hangs only on a host with AVX-512, but its symbol shows on any.
     bitcode = b"".join(path.read_bytes() for path in tmp_path.rglob("program.bc"))
     assert max(map(int, re.findall(rb"_cl_[a-z0-9_]+Dv([0-9]+)_", bitcode))) == width
