@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -50,6 +50,10 @@ Label = Annotated[
 Header = Annotated[
     bool | None, typer.Option(help="Whether the CSV has a header row. Default: as in the recipe.")
 ]
+Decimal = Annotated[
+    Literal[".", ","] | None,
+    typer.Option(help="Decimal separator of a CSV whose numbers, such as 7.922, do not show it."),
+]
 Sql = Annotated[
     str | None, typer.Option(help="Query that derives the model's columns from `data`.")
 ]
@@ -71,6 +75,7 @@ def evaluate(
     json_: Json = False,
     label: Label = None,
     header: Header = None,
+    decimal: Decimal = None,
     sql: Sql = None,
     device: Device = "auto",
     data_root: Annotated[
@@ -89,6 +94,7 @@ def evaluate(
         data,
         label=label,
         header=header,
+        decimal=decimal,
         sql=sql,
         device=device,
         data_root=data_root,
@@ -111,6 +117,7 @@ def predict(
     ] = None,
     label: Label = None,
     header: Header = None,
+    decimal: Decimal = None,
     sql: Sql = None,
     device: HostOrDevice = "numpy",
     keep: Annotated[
@@ -137,7 +144,7 @@ def predict(
         raise UserError(f"--output {output}: would overwrite the data: choose another name")
     trained = _load("predict", model, data)
     trained.require_one_prediction_per_row()
-    options = trained.input_options(label, header, sql)
+    options = replace(trained.input_options(label, header, sql), decimal=decimal)
     if keep:
         options = replace(options, keep=parse_labels(keep))
     with (

@@ -7,18 +7,22 @@ environment and not in it: ``--env TMPDIR=/scratch`` is meant for the hosts, not
 
 from __future__ import annotations
 
+import io
 import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from paramserver.base import echo, join_first
+from paramserver.base import decode_text, echo, join_first
 from paramserver.config import LaunchConfig
 from paramserver.errors import UserError
 from paramserver.launch import LaunchJob
 
 _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
+_QUOTED = re.compile(r"""[^=]*=\s*(['"])((?:\\.|[^\\])*?)\1""", re.DOTALL)
+_ESCAPED = {"'": re.compile(r"\\(')"), '"': re.compile(r'\\(["\\$`])')}
+"""The only characters that a backslash escapes within each kind of quotes."""
 _given: dict[str, str] = {}
 """The values from this process's command line, and from the files that it names."""
 
@@ -50,20 +54,31 @@ def read_variables(assignments: Sequence[str], files: Sequence[Path]) -> dict[st
 
 
 def _read_file(file: Path) -> dict[str, str | None]:
-    from dotenv.main import resolve_variables  # few commands need it
-    from dotenv.parser import parse_stream
+    """Return the variables of a .env file. Only a value without quotes has its ``${NAME}`` replaced."""
+    from dotenv.parser import parse_stream  # few commands need it
+    from dotenv.variables import parse_variables
 
     try:
-        with file.open(encoding="utf-8-sig") as stream:
-            lines = list(parse_stream(stream))
+        lines = list(parse_stream(io.StringIO(decode_text(file.read_bytes()), newline=None)))
     except OSError as error:
         raise UserError(f"--env-file {file}: {error.strerror}") from None
     except ValueError:
-        raise UserError(f"--env-file {file}: it is not UTF-8 text") from None
+        raise UserError(f"--env-file {file}: it is not text: save it as UTF-8") from None
+    values: dict[str, str | None] = {}
     for line in lines:  # python-dotenv would skip a malformed line
         if line.error or "\0" in line.original.string or not _NAME.fullmatch(line.key or "_"):
             raise UserError(f"--env-file {file}: line {line.original.line} is not NAME=VALUE")
-    return dict(resolve_variables([(one.key, one.value) for one in lines if one.key], True))
+        if line.key is None:
+            continue
+        if line.value is None:
+            values[line.key] = None
+        elif quoted := _QUOTED.match(line.original.string):
+            # `line.value` has the backslashes of "C:\new" and of '\\server' interpreted.
+            values[line.key] = _ESCAPED[quoted[1]].sub(r"\1", quoted[2])
+        else:
+            known = {**os.environ, **values}
+            values[line.key] = "".join(one.resolve(known) for one in parse_variables(line.value))
+    return values
 
 
 def sent_variables(launch: LaunchConfig) -> dict[str, str]:

@@ -11,6 +11,7 @@ contain no protocol and no configuration key. Each stands alone; `timing` is the
     identity          the names and incarnations of peers
     hosts             DNS lookups and TCP connections
     files             atomic writes, and reads that cannot hang on special files
+    text_encodings    the encoding of a user's text file
     formats           the versions of stored formats, and the refusal of newer ones
     lakehouse         recognizes Delta, Hudi and Iceberg tables, and reads the log of a Spark stream
     arrays, spans     aligned float32 arrays; half-open ranges of indices
@@ -86,6 +87,7 @@ if TYPE_CHECKING:
     from paramserver.base.serial_executor import SerialExecutor
     from paramserver.base.spans import Span
     from paramserver.base.spark_errors import describe_failure, translate_spark_errors
+    from paramserver.base.text_encodings import decode_text, find_encoding
     from paramserver.base.threads import call_in_daemon_thread
     from paramserver.base.timing import (
         DIAL_BACK_TIMEOUT,

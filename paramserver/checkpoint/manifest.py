@@ -26,7 +26,7 @@ from paramserver.errors import BadCheckpoint
 from paramserver.rpc import Count, Seconds
 from paramserver.scheduler import SavedProgress, StoredProgress, read_progress
 
-FORMAT = StoredFormat("paramserver-checkpoint", version=13, oldest=13)
+FORMAT = StoredFormat("paramserver-checkpoint", version=14, oldest=13)
 """The format of a checkpoint.
 
 Its version covers the manifest and every file that it lists, because the manifest is always read first.

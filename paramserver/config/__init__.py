@@ -48,6 +48,7 @@ if TYPE_CHECKING:
         is_deeper,
         leaves,
         parse_document,
+        parse_toml,
         read_document,
         split_key,
         to_toml,

@@ -12,13 +12,19 @@ from typing import Any
 
 import tomli_w
 
-from paramserver.base import open_file
+from paramserver.base import decode_text, open_file
 from paramserver.errors import ConfigurationError
 
 MAX_DOCUMENT_BYTES = 4 << 20
 MAX_DEPTH = 64
 BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
 """Matches the keys that TOML allows without quotes."""
+_STRING_OR_COMMENT = re.compile(
+    r"""#.*|'''(?s:.*?)(?:'{3,5}|\Z)|'[^'\n]*'?"""
+    r'''|"""(?s:\\.|[^"\\]|"(?!""))*+"{,5}|"(?:\\.|[^"\\\n])*+"?'''
+)
+"""Matches a string or a comment of TOML. Unclosed strings match too, so that a search is linear."""
+_DEEP_KEY = re.compile(rf"(?:\.[ \t]*+[\w-]++[ \t]*+){{{MAX_DEPTH}}}")
 
 Key = tuple[str | int, ...]
 """The path of a value in a nested document; integers are list indices."""
@@ -52,10 +58,10 @@ def parse_document(data: bytes, name: str, *, json_text: bool = False) -> dict[s
     """
     kind = "JSON" if json_text else "TOML"
     try:
-        text = data.decode()
-        document = json.loads(text, object_pairs_hook=_unique) if json_text else tomllib.loads(text)
+        text = decode_text(data)
+        document = json.loads(text, object_pairs_hook=_unique) if json_text else parse_toml(text)
     except UnicodeDecodeError as error:
-        raise ConfigurationError(f"{name}: not UTF-8 text: {error.reason}") from None
+        raise ConfigurationError(f"{name}: not text: {error}: save it as UTF-8") from None
     except RecursionError:
         raise ConfigurationError(f"{name}: nested too deeply") from None
     except ValueError as error:  # both parsers' own errors are ValueErrors
@@ -65,6 +71,18 @@ def parse_document(data: bytes, name: str, *, json_text: bool = False) -> dict[s
     if is_deeper(document, MAX_DEPTH):
         raise ConfigurationError(f"{name}: nested too deeply")
     return document
+
+
+def parse_toml(text: str) -> dict[str, Any]:
+    """Parse TOML like `tomllib.loads`, whose memory grows with the square of a key's dots.
+
+    Raises:
+        RecursionError: A key has over `MAX_DEPTH` parts, or a value is nested too deeply to parse.
+        ValueError: The text is malformed.
+    """
+    if _DEEP_KEY.search(_STRING_OR_COMMENT.sub("s", text)):
+        raise RecursionError("nested too deeply")
+    return tomllib.loads(text)
 
 
 def _unique(pairs: list[tuple[str, object]]) -> dict[str, object]:

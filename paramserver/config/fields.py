@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import difflib
-import tomllib
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Literal, Union, get_args, get_origin
 
 from pydantic import BaseModel
 
-from paramserver.config.documents import Key
+from paramserver.config.documents import Key, parse_toml
 
 
 def _alternatives(annotation: object) -> list[object]:
@@ -108,7 +107,7 @@ def parse_text(text: str, annotation: object = None) -> object:
     if annotation is not None and _accepts_only_text(annotation):
         return text
     try:
-        return tomllib.loads(f"value = {text}")["value"]
+        return parse_toml(f"value = {text}")["value"]
     except (ValueError, KeyError, RecursionError):
         pass
     try:

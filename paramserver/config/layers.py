@@ -10,7 +10,15 @@ from typing import Any, NamedTuple
 from pydantic import BaseModel
 
 from paramserver.base import to_builtin
-from paramserver.config.documents import Key, dotted, leaves, read_document, split_key, toml_value
+from paramserver.config.documents import (
+    MAX_DEPTH,
+    Key,
+    dotted,
+    leaves,
+    read_document,
+    split_key,
+    toml_value,
+)
 from paramserver.config.fields import annotation_at, parse_text, resembles_field
 from paramserver.config.sections import PeerConfig
 from paramserver.errors import ConfigurationError
@@ -96,6 +104,9 @@ class ConfigLayers:
 
     def put(self, key: Key, value: object, source: ValueSource) -> None:
         """Set one value, creating its parent sections as needed. List elements must already exist."""
+        if len(key) > MAX_DEPTH:
+            self.errors.append(f"{source.error_prefix:.60}…: nested too deeply")
+            return
         value = to_builtin(value)
         if source.origin == COMMAND_LINE:
             self._options += leaves(to_builtin(value), key)  # a copy: later keys change `value`

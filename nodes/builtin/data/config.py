@@ -255,9 +255,9 @@ class DataConfig(Section):
             rejects the data and lists the bad files; `"skip"` leaves them out and says how many.
             It also skips absurd regression labels.
         delimiter: The CSV field delimiter. By default it is detected.
-        decimal: The CSV decimal separator, `"."` or `","`. By default it is detected.
-        encoding: The encoding of a CSV or text file; by default UTF-8. A byte order mark takes
-            precedence.
+        decimal: The CSV decimal separator, `"."` or `","`. By default the file's numbers must show it.
+        encoding: The encoding of a text file that has no byte order mark. By default it is UTF-8, or
+            Windows-1252 if the first line that is not ASCII is not valid UTF-8.
         standardize_target: Train on regression targets scaled to mean 0 and variance 1. Predictions
             are always in the original units.
         context_length: For text, the number of characters per example; by default 64.

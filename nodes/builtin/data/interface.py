@@ -15,7 +15,7 @@ from nodes.builtin.data.dataset import Dataset
 from nodes.builtin.data.encoded import Encoded, KnownIds, Labels
 from nodes.builtin.data.preparation.caching import identify_files
 from nodes.builtin.data.pretrained import Pretrained
-from nodes.builtin.data.schema import Schema
+from nodes.builtin.data.schema import LATEST_READING, Reading, Schema
 from paramserver.base import Floats
 
 if TYPE_CHECKING:  # it imports Arrow
@@ -41,6 +41,7 @@ class InputOptions:
         counts: Receives the counts of the unusual values in tabular data.
         named_inputs: The `model.inputs` of a model without a pipeline, to be found among the columns.
         keep: The columns of unlabeled tabular data to provide as `ModelInputs.kept`.
+        decimal: The data's decimal separator, if the user has given it.
     """
 
     config: DataConfig = DataConfig(source="digits")  # noqa: RUF009 (immutable)
@@ -52,6 +53,7 @@ class InputOptions:
     counts: ValueCounts | None = None
     named_inputs: Mapping[str, Sequence[int]] | None = None
     keep: LabelColumns = ()
+    decimal: str | None = None
 
 
 @dataclass(frozen=True)
@@ -116,8 +118,10 @@ class Preparation(NamedTuple):
         choose_sparse: True to ignore `data.sparse`, and decide from the data whether the model is
             sparse.
         directories: Receives the directories of the image files that the data refers to.
+        reading: The version of the rules for tabular data, unless ``base`` has its own.
     """
 
     base: Pretrained | None
     choose_sparse: bool
     directories: set[str]
+    reading: Reading = LATEST_READING

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import unicodedata
 from collections.abc import Collection, Sequence
 
 from nodes.errors import DataError
@@ -39,6 +40,7 @@ class LabelEncoder:
         self._codes: dict[LabelKey, int] = {
             label_key(name): code for code, name in enumerate(names)
         }
+        self._composed = {unicodedata.normalize("NFC", name): i for i, name in enumerate(names)}
         # A stored boolean is "True", and a CSV file has its own.
         for code, name in enumerate(names):
             if name.lower() in ("false", "true"):
@@ -55,8 +57,11 @@ class LabelEncoder:
         return ", ".join(names) if len(names) <= 5 else f"{names[0]} to {names[-1]}"
 
     def find(self, key: LabelKey) -> int | None:
-        """Return the class index of a label, or None if the label is unknown."""
-        return self._codes.get(key)
+        """Return the class index of a label in any Unicode form, or None if the label is unknown."""
+        code = self._codes.get(key)
+        if code is None and isinstance(key, str):
+            return self._composed.get(unicodedata.normalize("NFC", key))
+        return code
 
 
 def fit_label_encoder(

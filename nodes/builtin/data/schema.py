@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
+from typing import Annotated, Literal
+
+from pydantic import Field
 
 from nodes.builtin.data.config import Task
 from nodes.builtin.data.images.format import ImageFormat
@@ -17,6 +20,14 @@ RARE_CLASS_ADVICE = (
     "its share of the training rows"
 )
 """Class weights would find the same rows, but they distort the probabilities."""
+
+Reading = Literal[1, 2]
+"""The version of the rules by which tabular data is read. A model and a run keep theirs.
+
+1. Strings are compared as they are, the last row is always data, and `DecimalCommas` reads numbers.
+2. Strings are compared in NFC, a last row of sums is left out, and `Separators` reads numbers.
+"""
+LATEST_READING: Reading = 2
 
 
 @dataclass(frozen=True)
@@ -37,6 +48,8 @@ class TabularSchema:
         date_zones: The time zones of the raw columns of dates that only the query reads.
         sample_weight: The column of sample weights, if there was one.
         images: For each column of images, the index of its first feature and the shape of one image.
+        reading: The version of the rules by which the data was read.
+        delimiter: The delimiter of a CSV file whose decimal separator was known.
     """
 
     pipeline: str = field(repr=False)
@@ -52,6 +65,9 @@ class TabularSchema:
     date_zones: tuple[tuple[str, tuple[str, ...]], ...] = ()
     sample_weight: str | None = None
     images: tuple[tuple[int, tuple[int, ...]], ...] = ()
+    # The defaults are not written, so that a dataset of reading 1 keeps its stored fingerprint.
+    reading: Annotated[Reading, Field(exclude_if=lambda reading: reading == 1)] = 1
+    delimiter: Annotated[str, Field(exclude_if=lambda delimiter: not delimiter)] = ""
 
     def __post_init__(self) -> None:
         features = set(self.names) - set(self.labels)
@@ -127,6 +143,11 @@ class Schema:
     def features(self) -> int:
         """The number of features per example."""
         return math.prod(self.shape)
+
+    @property
+    def reading(self) -> Reading:
+        """The version of the rules by which the model's tabular data is read."""
+        return self.tabular.reading if self.tabular is not None else LATEST_READING
 
     @property
     def image_spans(self) -> tuple[tuple[int, tuple[int, ...]], ...]:

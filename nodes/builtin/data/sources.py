@@ -40,7 +40,7 @@ from nodes.builtin.data.readers.in_memory import (
     to_array,
 )
 from nodes.builtin.data.remote.mirror import Mirror, local_path, local_sources
-from nodes.builtin.data.schema import Schema
+from nodes.builtin.data.schema import LATEST_READING, Reading, Schema
 from nodes.builtin.data.text.source import TextSource
 from nodes.errors import DataError
 from nodes.run import ARRAYS_FILE, FRAME_FILES
@@ -155,7 +155,11 @@ def save_in_memory(data: Any, directory: Path, sample_weight: object = None) -> 
 
 
 def load_dataset(
-    config: DataConfig, base: Pretrained | None = None, *, choose_sparse: bool = False
+    config: DataConfig,
+    base: Pretrained | None = None,
+    *,
+    choose_sparse: bool = False,
+    reading: Reading = LATEST_READING,
 ) -> Dataset:
     """Return a dataset from the cache, or else read, validate, split and preprocess it.
 
@@ -164,6 +168,7 @@ def load_dataset(
         base: The model to fine-tune, whose preprocessing, classes and target scale the data inherits.
         choose_sparse: True to ignore `data.sparse`, and decide from the data whether the model is
             sparse. `Schema.ids` is set if it is.
+        reading: The version of the rules for tabular data. A stored run passes its own.
 
     Returns:
         The dataset. Its rows are read from the cache on demand.
@@ -177,11 +182,11 @@ def load_dataset(
     inherited = None
     if base is not None:
         inherited = [TypeAdapter(Schema).dump_json(base.schema).decode(), base.keys, base.inputs]
-    preparation = Preparation(base, choose_sparse, set())
+    preparation = Preparation(base, choose_sparse, set(), reading)
 
     def identify() -> object:
         files = _identify(config)
-        return None if files is None else [files, inherited]
+        return None if files is None else [files, inherited, reading]
 
     def prepare() -> Dataset:
         with local_sources(config) as local:

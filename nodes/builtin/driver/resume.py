@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from nodes.builtin.data import Dataset
+from nodes.builtin.data import Dataset, load_dataset
 from nodes.builtin.data.blocks.manifest import DatasetManifest
 from nodes.builtin.data.config import SOURCE_KEYS
 from nodes.builtin.data.pretrained import Pretrained
@@ -126,6 +126,8 @@ def check_same_data(checkpoint: Checkpoint, recipe: Recipe, dataset: Dataset) ->
 def _comparable(manifest: DatasetManifest) -> bytes:
     """Return a dataset's manifest as this release would write it, without the notes for the user.
 
+    How the rows were read does not count either, if they are the same.
+
     A fingerprint is the hash of a manifest's text. The same rows therefore get another fingerprint from
     a release that has added a key or reworded a note, which must not keep a run from resuming.
     """
@@ -135,7 +137,9 @@ def _comparable(manifest: DatasetManifest) -> bytes:
     if schema.tabular is not None:
         pipeline = FittedPipeline.from_json(schema.tabular.pipeline)
         text = pipeline.model_copy(update={"notes": ()}).to_json()
-        schema = replace(schema, tabular=replace(schema.tabular, pipeline=text))
+        schema = replace(
+            schema, tabular=replace(schema.tabular, pipeline=text, reading=1, delimiter="")
+        )
     return manifest.model_copy(update={"data_schema": schema}).to_bytes()
 
 
@@ -143,13 +147,11 @@ def _schema(checkpoint: Checkpoint) -> Schema:
     return DatasetManifest.from_bytes(checkpoint.read(MODEL_INFO_FILE)).data_schema
 
 
-def inherited_schema(checkpoint: Checkpoint) -> Pretrained | None:
-    """Return the preprocessing that a warm start has inherited, or None for any other run.
-
-    Pass it to `load_dataset` when resuming from ``checkpoint``, to get the same data as before.
-    """
+def load_run_data(checkpoint: Checkpoint, recipe: Recipe) -> Dataset:
+    """Load a resumed run's data with the rules and any inherited preprocessing that it had."""
     schema = _schema(checkpoint)
-    return Pretrained(schema) if schema.inherited else None
+    base = Pretrained(schema) if schema.inherited else None
+    return load_dataset(recipe.data, base, reading=schema.reading)
 
 
 def recipe_of(

@@ -15,7 +15,7 @@ from nodes.builtin.data.schema import Schema
 from nodes.builtin.driver.peer_count import choose_peers
 from nodes.builtin.driver.resume import (
     check_same_data,
-    inherited_schema,
+    load_run_data,
     resume_plan,
     stored_recipe,
 )
@@ -186,7 +186,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             UserError: The data is invalid, or is not that of the checkpoint.
         """
         assert self._checkpoint is not None
-        dataset = load_dataset(recipe.data, inherited_schema(self._checkpoint))
+        dataset = load_run_data(self._checkpoint, recipe)
         check_same_data(self._checkpoint, recipe, dataset)
         return dataset
 
@@ -284,7 +284,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
     ) -> RecipeTask:
         """Load the data unless ``dataset`` is given, and build the model for it."""
         if dataset is None and self._checkpoint is not None:  # `model.weights` may be gone
-            dataset = load_dataset(recipe.data, inherited_schema(self._checkpoint))
+            dataset = load_run_data(self._checkpoint, recipe)
         elif dataset is None:  # data that comes with its ``schema`` is already preprocessed
             base = read_pretrained(recipe.model.weights) if schema is None else None
             dataset = load_dataset(recipe.data, base)

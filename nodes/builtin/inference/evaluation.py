@@ -50,6 +50,7 @@ def evaluate_model(
     label: str | Sequence[str] | None = None,
     sample_weight: object = None,
     header: bool | None = None,
+    decimal: str | None = None,
     sql: str | None = None,
     device: str = "auto",
     data_root: Path | None = None,
@@ -63,6 +64,7 @@ def evaluate_model(
         label: Label column of tabular data, or several; by default those used in training.
         sample_weight: An array with each row's weight, in place of any weights in the data.
         header: Whether a CSV file has a header row; by default as in training.
+        decimal: The decimal separator of a CSV file whose numbers do not show it.
         sql: A query over tabular data. The query in the model's recipe is never run.
         device: Device selector, as for ``--device``.
         data_root: Overrides the recipe's ``data.root`` when `data` is None.
@@ -79,7 +81,9 @@ def evaluate_model(
     schema = trained.schema
     with _with_evaluation_advice(), contextlib.ExitStack() as stack:
         if data is not None:
-            options = trained.input_options(label, header, sql, labeled=True)
+            options = replace(
+                trained.input_options(label, header, sql, labeled=True), decimal=decimal
+            )
             inputs = stack.enter_context(open_inputs(data, schema, options))
             in_memory = "a data frame" if is_frame(data) else "arrays"
             description = str(data) if isinstance(data, str | Path) else in_memory
@@ -221,7 +225,9 @@ def _load_recipe_dataset(
             f"pass DATA, or --sql {shlex.quote(' '.join(config.sql.split()))}"
         )
     base = Pretrained(trained.schema) if trained.schema.inherited else None
-    dataset = load_dataset(config.model_copy(update={"sql": sql}), base)
+    dataset = load_dataset(
+        config.model_copy(update={"sql": sql}), base, reading=trained.schema.reading
+    )
     schema = dataset.schema
     if _in_run_directory(config.path, trained.path) and schema.features == trained.schema.features:
         schema = trained.schema  # an in-memory `Dataset` was saved already preprocessed

@@ -81,7 +81,7 @@ from paramserver.checkpoint import (
 from paramserver.config import PositiveInt, Section, field_error
 from paramserver.errors import BadCheckpoint, UnsupportedFormat
 
-FORMAT = StoredFormat("paramserver-model", version=15, oldest=14)
+FORMAT = StoredFormat("paramserver-model", version=16, oldest=14)
 FORMAT_PREFIX = f"{FORMAT.name}/"
 MEAN = "input.mean"
 FACTOR = "input.factor"

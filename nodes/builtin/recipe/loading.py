@@ -32,7 +32,7 @@ from nodes.run import (
     parse_path,
     sanitize_name,
 )
-from paramserver.base import did_you_mean, open_file
+from paramserver.base import decode_text, did_you_mean, open_file
 from paramserver.checkpoint import ObjectUrl
 from paramserver.config import (
     COMMAND_LINE,
@@ -390,7 +390,7 @@ def _has_json_rows(path: Path) -> bool:
             start = file.read(1 << 16)
     except (OSError, ValueError):
         return False
-    return re.match(rb"(\xef\xbb\xbf)?\s*(\[\s*\{|\{.*\}\s*\n\{)", start) is not None
+    return re.match(r"\s*(\[\s*\{|\{.*\}\s*\n\{)", decode_text(start, "replace")) is not None
 
 
 def with_absolute_paths(recipe: Recipe) -> Recipe:

@@ -16,7 +16,7 @@ from paramserver.base import StoredFormat, open_file
 from paramserver.errors import NotReady, UserError
 from paramserver.operating_system import sync_to_disk
 
-FORMAT = StoredFormat("paramserver-search", version=3, oldest=3)
+FORMAT = StoredFormat("paramserver-search", version=4, oldest=3)
 JOURNAL_FILE = "search.jsonl"
 _RECORD = TypeAdapter[Settings | Trial](Settings | Trial)
 

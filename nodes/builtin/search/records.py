@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal, get_args
 
 from pydantic import Field
 
+from nodes.builtin.data.schema import Reading
 from nodes.builtin.search.space import Point, Range, Space, count_points
 from paramserver.errors import UserError
 
@@ -29,6 +30,7 @@ class Settings:
         workers: The number of workers that determines the default of ``train.microbatches``.
         data: The fingerprint of the recipe's dataset.
         metric: The validation metric that ranks the trials.
+        reading: The version of the rules by which the data is read.
     """
 
     recipe: dict[str, Any]
@@ -39,6 +41,7 @@ class Settings:
     workers: Annotated[int, Field(gt=0)]
     data: str
     metric: str = "loss"
+    reading: Reading = 1
 
 
 @dataclass(frozen=True, slots=True)

@@ -142,7 +142,15 @@ class SearchSession:
             variants.build(point)
         data = variants.dataset.fingerprint()
         settings = Settings(
-            recipe.dump_explicit(), space, chosen, count, prune, workers, data, variants.metric
+            recipe.dump_explicit(),
+            space,
+            chosen,
+            count,
+            prune,
+            workers,
+            data,
+            variants.metric,
+            variants.dataset.schema.reading,
         )
         self.lock.track(self._journal.path)
         self._journal.append(settings)
@@ -174,7 +182,7 @@ class SearchSession:
         _, count = choose_sampler(settings.space, settings.sampler, wanted)
         if count < len(self._journal.trials):
             raise UserError(f"--trials {trials}: {len(self._journal.trials)} have already started")
-        variants = TrialRecipes(recipe, settings.workers, settings.metric)
+        variants = TrialRecipes(recipe, settings.workers, settings.metric, settings.reading)
         if variants.dataset.fingerprint() != settings.data:
             raise UserError(
                 f"{variants.dataset.name}: the data has changed since the search began, so the "

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from nodes.builtin.data import Dataset, load_dataset
+from nodes.builtin.data.schema import LATEST_READING, Reading
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import read_pretrained
 from nodes.builtin.recipe.config import OPERATIONAL_SECTIONS, Recipe
@@ -133,8 +134,8 @@ def _is_within(key: str, sections: Iterable[str]) -> bool:
     return any(f"{key}.".startswith(f"{section}.") for section in sections)
 
 
-def _load(recipe: Recipe) -> Dataset:
-    return load_dataset(recipe.data, read_pretrained(recipe.model.weights))
+def _load(recipe: Recipe, reading: Reading = LATEST_READING) -> Dataset:
+    return load_dataset(recipe.data, read_pretrained(recipe.model.weights), reading=reading)
 
 
 class TrialRecipes:
@@ -144,6 +145,7 @@ class TrialRecipes:
         recipe: The recipe to vary, which must have validation data.
         workers: See `nodes.builtin.search.records.Settings`.
         metric: The metric that ranks the trials; by default the recipe's `early_stopping.metric`.
+        reading: The version of the rules by which the data is read.
 
     Attributes:
         recipe: The recipe that the trials vary.
@@ -156,7 +158,13 @@ class TrialRecipes:
         UserError: The data is invalid, or does not define the metric.
     """
 
-    def __init__(self, recipe: Recipe, workers: int, metric: str | None = None) -> None:
+    def __init__(
+        self,
+        recipe: Recipe,
+        workers: int,
+        metric: str | None = None,
+        reading: Reading = LATEST_READING,
+    ) -> None:
         self.recipe = recipe
         self._workers = workers
         stopping = recipe.early_stopping
@@ -165,7 +173,7 @@ class TrialRecipes:
         self.maximize = (
             self.curves_rise if self.metric == stopping.metric else is_maximized(self.metric)
         )
-        self.dataset = _load(recipe)
+        self.dataset = _load(recipe, reading)
         self._latest = _data_key(recipe), self.dataset
         if stopping.metric not in EPOCH_METRICS:
             raise UserError(
@@ -204,7 +212,7 @@ class TrialRecipes:
             return self.dataset
         if key != self._latest[0]:
             with mute_notes():
-                dataset = _load(recipe)
+                dataset = _load(recipe, self.dataset.schema.reading)
             if not np.array_equal(dataset.validation.labels(), self.dataset.validation.labels()):
                 raise UserError(
                     "the validation rows are not those of the recipe, so the scores could not be "

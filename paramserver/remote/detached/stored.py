@@ -62,7 +62,7 @@ log = logging.getLogger(__name__)
 
 M = TypeVar("M", bound=BaseModel)
 
-FORMAT = StoredFormat("paramserver-detached", version=8, oldest=8)
+FORMAT = StoredFormat("paramserver-detached", version=9, oldest=8)
 """The format of a detached run in the storage.
 
 Its version covers all of the run's files except its checkpoints, because the run's state is always read

@@ -24,7 +24,7 @@ from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.tabular.image_paths import ImagePaths
 from nodes.builtin.data.tabular.labels import count_labels, only_numbers
 from nodes.builtin.data.tabular.opening import open_split
-from nodes.builtin.data.tabular.selection import choose_features, find_labels
+from nodes.builtin.data.tabular.selection import choose_features, find_labels, with_step_columns
 from nodes.builtin.data.tabular.training import verbatim_columns
 from nodes.errors import DataError
 from nodes.run import ProgressMeter
@@ -55,6 +55,7 @@ def analyze_tabular(config: DataConfig, *, choose_sparse: bool = False) -> Analy
     ):
         options = ReadOptions(config, scratch=scratch, progress=progress.update)
         source = open_split(config, config.path, options)
+        config = with_step_columns(source, config)
         label, *others = labels = find_labels(source, config.label)
         classes = config.task == "classification" and not others
         features = choose_features(source, labels, config)

@@ -55,6 +55,8 @@ from paramserver.base import Floats, did_you_mean, join_first
 
 ID_SAMPLE_ROWS = 1000
 """The number of rows from which a sparse model's default steps for a column of strings are chosen."""
+LEFT_OUT = "left out"
+"""The start of the note that names the columns of which a model sees nothing, which is a warning."""
 MAX_REPEATED_ROWS = 200_000
 """The largest sum of integer sample weights that `_count_repeats` uses as exact repeat counts."""
 
@@ -301,7 +303,7 @@ class _Fitter:
                 self.left_out.append(f"column {name!r} {inferred.remark}")
         if self.left_out:
             basis = f", judging by {self._rows:,} rows" if rows > self._rows else ""
-            self.notes.insert(0, f"left out{basis}: {join_first(self.left_out)}")
+            self.notes.insert(0, f"{LEFT_OUT}{basis}: {join_first(self.left_out)}")
         if self._repeats is not None:
             rows = rows * int(self._repeats.sum()) // self._rows
         while kinds := [c.kind for c in self.schema.values() if c.kind not in FEATURE_KINDS]:

@@ -16,6 +16,7 @@ from nodes.builtin.data.dataset import PIXEL_SCALE
 from nodes.builtin.data.pipeline.config import Step, first_step
 from nodes.builtin.data.pipeline.defaults import MAX_CATEGORIES, MAX_TOKENS
 from nodes.builtin.data.pipeline.fitted import FittedPipeline, FittedStep, advance, apply_operation
+from nodes.builtin.data.pipeline.fitting import LEFT_OUT
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.operations.categories import OneHot
 from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
@@ -160,7 +161,7 @@ def inherit_pipeline(
             name for name in names if name in own and name in old
         ],
         "new columns": [name for name in names if name not in old],
-        "columns left out": [
+        f"{LEFT_OUT} columns": [
             name for name in dict.fromkeys([*old, *columns]) if name not in chains
         ],
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import unicodedata
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -79,8 +80,10 @@ class ImagePaths:
         """Return the path of ``name`` in ``directory``, unless only the current directory has it."""
         beside = os.path.join(directory, name)
         self.directories.add(os.path.dirname(beside))
-        if os.path.exists(beside):
-            return beside
+        # A cell is in NFC, but a file that comes from macOS may have its name in NFD.
+        for path in (beside, os.path.join(directory, unicodedata.normalize("NFD", name))):
+            if os.path.exists(path):
+                return path
         # This one stays relative, because a later run may have another current directory.
         self.directories.add(os.path.dirname(name) or os.curdir)
         return os.path.abspath(name) if os.path.exists(name) else beside

@@ -11,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nodes.builtin.data.column_names import fold, match_name
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.encoded import Encoded, KnownIds, Labels
 from nodes.builtin.data.interface import InputOptions, ModelInputs
@@ -67,14 +68,24 @@ def reading_as_trained(known: TabularSchema | None, config: DataConfig) -> ReadO
     """Return the options with which other data is parsed like a model's training data, ``known``."""
     if known is None:
         return ReadOptions(config)
-    if config.decimal is None and known.decimal_comma:  # a short file may not show it
+    is_assumed = config.decimal is None
+    if is_assumed and known.decimal_comma:  # a short file may not show it
         config = config.model_copy(update={"decimal": ","})
-    decimals = dict.fromkeys(known.point_columns, ".")
-    decimals |= {one.name: "," for one in load_pipeline(known).inputs if one.decimal == ","}
-    expected = known.columns if known.named else ()
-    days = dict(known.date_formats)
-    zones = dict(known.date_zones)
-    return ReadOptions(config, expected, decimals=decimals, date_formats=days, date_zones=zones)
+    inputs = load_pipeline(known).inputs
+    decimals = dict.fromkeys(map(fold, known.point_columns), ".")
+    decimals |= {fold(one.name): "," for one in inputs if one.decimal == ","}
+    numbers = {fold(one.name) for one in inputs if one.kind == "number" or one.numeric}
+    return ReadOptions(
+        config,
+        known.columns if known.named else (),
+        decimals=decimals,
+        is_decimal_assumed=is_assumed,
+        delimiter=known.delimiter,
+        numbers=numbers if known.reading > 1 else (),
+        reading=known.reading,
+        date_formats=dict(known.date_formats),
+        date_zones=dict(known.date_zones),
+    )
 
 
 @contextlib.contextmanager
@@ -101,7 +112,7 @@ def read_as_trained(
     known = schema.tabular or _array_columns(source, list(widths), schema.features)
     names, found = match_columns(source, known, options.label)
     if options.labeled and not found:
-        absent = [name for name in known.labels if name not in source.names]
+        absent = [name for name in known.labels if not match_name(name, source.names)]
         name = f" {absent[0]!r}" if any(absent) and known.named and options.label is None else ""
         raise DataError(f"{source.name}: has no label column{name}, which evaluation requires")
     labels = order_labels(source, found, schema.output_names) if options.labeled else ()

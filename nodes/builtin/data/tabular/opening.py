@@ -54,13 +54,17 @@ def _query(rows: TabularData, sql: str, directory: Path, options: ReadOptions) -
     # The format keys describe the main data; they are only a fallback for the others.
     keys = options.config.model_dump(include={"delimiter", "encoding", "on_error"})
     config = DataConfig(source="digits").model_copy(update=keys)
-    others = ReadOptions(config, inference=True, scratch=options.scratch, flatten=False)
+    others = ReadOptions(
+        config, inference=True, scratch=options.scratch, flatten=False, reading=options.reading
+    )
 
     def open_file(name: str) -> TabularData:
         beside = directory / name
         return open_files(beside if exists(beside) else Path(name), others)
 
-    converted = replace(options, config=options.config.model_copy(update={"decimal": None}))
+    converted = replace(
+        options, config=options.config.model_copy(update={"decimal": None}), numbers=()
+    )
     return TabularData(Query(sql, rows, open_file, options), converted)
 
 

@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 
+from nodes.builtin.data.column_names import fold, match_name, match_names
 from nodes.builtin.data.config import DataConfig, LabelColumns
 from nodes.builtin.data.readers.tabular.parsing import ParsedRows
 from nodes.builtin.data.readers.tabular.source import TabularData
@@ -20,14 +21,15 @@ def find_column(data: TabularData, column: str | int, key: str) -> str:
 
     Args:
         data: The rows and their column names.
-        column: A name or index. A numeric name, such as a year, takes precedence over an index.
+        column: A name or index. A numeric name, such as a year, takes precedence over an index. A
+            name may differ in case, if only one column then matches.
         key: The configuration key that selected the column, for error messages.
 
     Raises:
         DataError: There is no such column.
     """
-    if data.named and str(column) in data.names:
-        return str(column)
+    if data.named and (found := match_name(str(column), data.names)) is not None:
+        return found
     if isinstance(column, int):
         names = [name for name in data.names if name != WEIGHTS_COLUMN]
         if not -len(names) <= column < len(names):
@@ -40,6 +42,10 @@ def find_column(data: TabularData, column: str | int, key: str) -> str:
         raise DataError(
             f"{data.name}: {key} refers to column {column!r}, but the file has no header: use a "
             "zero-based column index"
+        )
+    if alike := [name for name in data.names if fold(name) == fold(column)]:
+        raise DataError(
+            f"{data.name}: {column!r} in {key} may be {list_names(alike)}: name one exactly"
         )
     close = difflib.get_close_matches(column, data.names, n=1)
     hint = f" (did you mean {close[0]!r}?)" if close else f": it has {list_names(data.names)}"
@@ -72,9 +78,28 @@ def _find_columns(data: TabularData, columns: Sequence[str | int], key: str) -> 
     present = set(data.names)
     for column in columns:
         is_object = isinstance(column, str) and column not in present
-        fields = [name for name in data.names if name.startswith(f"{column}.")] if is_object else []
+        fields = _fields_of(str(column), data.names) if is_object else []
         found += fields or [find_column(data, column, key)]
     return found
+
+
+def _fields_of(column: str, names: Sequence[str]) -> list[str]:
+    """Return the columns that are fields of the nested object ``column``."""
+    objects = {name[:end] for name in names for end, letter in enumerate(name) if letter == "."}
+    found = match_name(column, objects)
+    return [name for name in names if name.startswith(f"{found}.")] if found is not None else []
+
+
+def with_step_columns(data: TabularData, config: DataConfig) -> DataConfig:
+    """Return ``config`` with the columns in `data.pipeline` spelled as in the data."""
+    names = {*data.names, *(step.output for step in config.pipeline if step.output)}
+    steps = [
+        step.model_copy(update={"columns": tuple(match_name(n, names) or n for n in step.columns)})
+        if step.columns
+        else step
+        for step in config.pipeline
+    ]
+    return config.model_copy(update={"pipeline": tuple(steps)})
 
 
 def find_split_column(data: TabularData, labels: Sequence[str], config: DataConfig) -> str | None:
@@ -113,7 +138,7 @@ def match_weights(data: TabularData, known: TabularSchema) -> str | None:
     """Return the column of new data that holds the sample weights, as in training, or None."""
     name = known.sample_weight
     if name is None or (known.named and has_names(data)):
-        return name if name in data.names else None
+        return None if name is None else match_name(name, data.names)
     return data.names[known.names.index(name)] if len(data.names) == len(known.names) else None
 
 
@@ -174,8 +199,8 @@ def match_columns(
     expected = list(known.columns)
     if not (data.named and known.named):
         return _match_positions(data, known, label)
-    present = set(data.names)
-    if missing := [name for name in expected if name not in present]:
+    matched = match_names([*expected, *known.names], data.names)
+    if missing := [name for name in expected if name not in matched]:
         if not has_names(data):
             return _match_positions(data, known, label)
         advice = (
@@ -187,11 +212,13 @@ def match_columns(
             f"{data.name}: missing columns that the model was trained on: {list_names(missing)} "
             f"(found {list_names(data.names)}){advice}"
         )
-    found = known.labels if label is None else find_labels(data, label, "--label")
-    familiar = {*known.names, *found}
+    found = tuple(matched.get(name, name) for name in known.labels)
+    found = found if label is None else find_labels(data, label, "--label")
+    familiar = {*matched.values(), *found}
     if others := [name for name in data.names if name not in familiar]:
         echo(f"{data.name}: ignoring columns not used in training: {list_names(others)}")
-    return expected, found if present.difference(expected).issuperset(found) else ()
+    names = [matched[name] for name in expected]
+    return names, found if set(data.names).difference(names).issuperset(found) else ()
 
 
 def order_labels(
@@ -203,8 +230,9 @@ def order_labels(
     """
     if not data.named or len(labels) != len(outputs):
         return tuple(labels)
-    others = (name for name in labels if name not in outputs)
-    return tuple(name if name in labels else next(others) for name in outputs)
+    matched = match_names(outputs, labels)
+    others = iter([name for name in labels if name not in matched.values()])
+    return tuple(matched.get(name) or next(others) for name in outputs)
 
 
 def has_names(data: TabularData) -> bool:
@@ -232,14 +260,15 @@ def find_inputs(
         DataError: The columns of an input are missing.
     """
     widths = {}
+    matched = match_names(inputs, names)
     for name, shape in inputs.items():
         size = math.prod(shape)
         pattern = re.compile(rf"{re.escape(name)}(?:[\W_]?(\d+)]?|[\W_].*)")
         parts = {
             n: int(m[1] or 0) for n in names if n not in inputs and (m := pattern.fullmatch(n))
         }
-        if name in names:
-            widths[name] = size
+        if name in matched and (name in names or len(parts) != size):
+            widths[matched[name]] = size
         elif len(parts) == size and widths.keys().isdisjoint(parts):
             widths |= dict.fromkeys(sorted(parts, key=parts.__getitem__), 1)
         else:
@@ -252,7 +281,7 @@ def find_inputs(
 
 
 def _suggest_renaming(missing: Sequence[str], names: Sequence[str]) -> str:
-    """Suggest renaming the columns that differ from ``missing`` ones only in case or punctuation.
+    """Suggest renaming the columns that differ from ``missing`` ones only in punctuation.
 
     The result is a suffix for an error message, or "" unless every missing column has such a match.
     """

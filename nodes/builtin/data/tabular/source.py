@@ -72,8 +72,13 @@ class TabularSource(Source):
         if not labeled:
             config = options.config.model_copy(update={"on_error": "error"})
             options = replace(options, config=config)
-        reading = reading_as_trained(known, options.config)
-        reading = replace(reading, inference=True, keep_empty_rows=not labeled)
+        decimal = options.decimal or options.config.decimal
+        reading = replace(
+            reading_as_trained(known, options.config.model_copy(update={"decimal": decimal})),
+            inference=True,
+            keep_empty_rows=not labeled,
+            is_decimal_assumed=options.decimal is None,
+        )
         path = data if isinstance(data, Path) else None
         weights = None
         with contextlib.ExitStack() as stack:

@@ -16,6 +16,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from nodes.builtin.data.blocks.manifest import SplitName
+from nodes.builtin.data.column_names import match_name
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.pipeline.hashing import MISSING_ID, mix
 from nodes.builtin.data.pipeline.inference import InferredType, infer_formats
@@ -214,13 +215,14 @@ class ColumnSplitter:
         name = self.column.input.name
         own = self._keys[split]
         key = f"data.split_by_{column.unit}"
-        if name not in source.names:
+        found = match_name(name, source.names)
+        if found is None:
             echo(f"{source.name}: has no column {name!r}, so it is not checked against {key}")
             return
         # The pass that encodes the file reports its bad rows.
-        with suppress_echo(), source.parse([name]) as data:
+        with suppress_echo(), source.parse([found]) as data:
             for batch in data.batches():
-                keys = column.read(batch, strict=False)
+                keys = column.read(batch.rename_columns([name]), strict=False)
                 own.add(keys[~np.isnan(keys)])
         for other, theirs in self._keys.items():
             if other == split or not (len(own.lowest) and len(theirs.lowest)):

@@ -26,7 +26,7 @@ from nodes.builtin.data.interface import InputOptions, Preparation
 from nodes.builtin.data.label_encoding import LabelEncoder, label_key
 from nodes.builtin.data.paths import find_files
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
-from nodes.builtin.data.pipeline.fitting import fit_pipeline, id_columns, text_columns
+from nodes.builtin.data.pipeline.fitting import LEFT_OUT, fit_pipeline, id_columns, text_columns
 from nodes.builtin.data.pipeline.inference import InferredType, infer_formats
 from nodes.builtin.data.pipeline.inputs import Input, is_string, plain_array
 from nodes.builtin.data.pipeline.values import Ints
@@ -36,7 +36,7 @@ from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.readers.tabular.cells import is_missing_token
 from nodes.builtin.data.readers.tabular.parsing import ParsedRows, sample_size
 from nodes.builtin.data.readers.tabular.source import TabularData
-from nodes.builtin.data.schema import Schema, TabularSchema
+from nodes.builtin.data.schema import Reading, Schema, TabularSchema
 from nodes.builtin.data.tabular import labels
 from nodes.builtin.data.tabular.fine_tuning import inherit_columns, inherit_pipeline
 from nodes.builtin.data.tabular.image_paths import ImagePaths
@@ -54,6 +54,7 @@ from nodes.builtin.data.tabular.selection import (
     find_labels,
     find_split_column,
     find_weights,
+    with_step_columns,
 )
 from nodes.builtin.data.tabular.split_column import ColumnSplitter, SplitColumn
 from nodes.errors import DataError
@@ -74,16 +75,20 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
     """
     assert config.path is not None
     name = dataset_name(config.path)
-    base, choose_sparse, directories = preparation
+    base, choose_sparse, directories, reading = preparation
     _check_held_out_files(config, config.path)
     with contextlib.ExitStack() as stack:
         scratch = stack.enter_context(Cache.default().scratch())
         with ProgressMeter(f"reading {name}") as progress:
             known = base.schema.tabular if base else None
             options = replace(
-                reading_as_trained(known, config), scratch=scratch, progress=progress.update
+                reading_as_trained(known, config),
+                reading=known.reading if known else reading,
+                scratch=scratch,
+                progress=progress.update,
             )
             source = open_split(config, config.path, options)
+            config = with_step_columns(source, config)
             selected = inherit_columns(source, config, base) if base else config
             label_columns = find_labels(source, selected.label)
             weights = find_weights(source, label_columns, selected)
@@ -106,7 +111,7 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
                 echo(f"{data.name}: {line}")
         paths = ImagePaths(config.path, directories)
         pipeline = rows.fit(paths, None if choose_sparse else config.sparse)
-        schema = rows.describe(source, pipeline)
+        schema = rows.describe(source, pipeline, options.reading)
         writer = stack.enter_context(BlockWriter(name, config, schema))
         rows.write(writer, pipeline, paths)
         data.close()
@@ -290,12 +295,12 @@ class _TrainingRows:
         if config.example_shape and not config.pipeline:
             _require_numbers(self.data.name, pipeline)
         for note in notes:
-            echo(f"{self.data.name}: {note}")
+            echo(f"{'warning: ' if note.startswith(LEFT_OUT) else ''}{self.data.name}: {note}")
         return pipeline.model_copy(
             update={"dense_scale": PIXEL_SCALE if config.rescale_pixels else 1.0}
         )
 
-    def describe(self, source: TabularData, pipeline: FittedPipeline) -> Schema:
+    def describe(self, source: TabularData, pipeline: FittedPipeline, reading: Reading) -> Schema:
         """Return the schema that is stored with the model: its features, labels and preprocessing.
 
         The schema also records the names of the columns that training does not use. They are taken from
@@ -325,6 +330,8 @@ class _TrainingRows:
             ),
             sample_weight=target.weights,
             images=pipeline.image_spans,
+            reading=reading,
+            delimiter=source.delimiter,
         )
         names = target.encoder.names if target.encoder is not None else ()
         if config.task == "multilabel" and source.named and len(target.names) > 1:

@@ -56,9 +56,7 @@ class TextSource(Source):
                 f"{self.data}: a language model cannot predict on a file: "
                 "use `paramserver generate` or `paramserver evaluate`"
             )
-        _, text = read_text(
-            self.data, options.config.encoding or "utf-8", "".join(schema.class_names)
-        )
+        _, text = read_text(self.data, options.config.encoding, "".join(schema.class_names))
         _check_length(text, schema.positions, f"{self.data}:")
         x, y = disjoint_windows(text, schema.positions)
         yield ModelInputs(len(x), scaled_chunks(x, y, schema))
@@ -75,7 +73,7 @@ def load_text(config: DataConfig, base: Pretrained | None = None) -> Dataset:
         DataError: The text is unreadable or too short, or a separate test or validation file has a
             character that is not in the vocabulary.
     """
-    encoding = config.encoding or "utf-8"
+    encoding = config.encoding
     path = config.path if config.path is not None else find_shakespeare(config.root)
     known = "".join(base.schema.class_names) if base and base.schema.positions > 1 else ""
     vocabulary, text = read_text(path, encoding, include=known)
@@ -127,13 +125,13 @@ def _check_length(text: Codes, context: int, location: str) -> None:
 
 
 def read_text(
-    path: Path, encoding: str, vocabulary: str | None = None, include: str = ""
+    path: Path, encoding: str | None, vocabulary: str | None = None, include: str = ""
 ) -> tuple[str, Codes]:
     """Read a text file or directory and encode it.
 
     Args:
         path: A file, or a directory of ``.txt`` files.
-        encoding: The text encoding.
+        encoding: The value of `data.encoding`.
         vocabulary: The allowed characters; by default those that occur in the text.
         include: Further characters for that default.
 
@@ -175,7 +173,9 @@ def read_text(
         return vocabulary, np.asarray(np.memmap(spool, dtype, "r"))  # outlives the file's name
 
 
-def _code_points(path: Path, encoding: str) -> Iterator[tuple[Path, int, npt.NDArray[np.uint32]]]:
+def _code_points(
+    path: Path, encoding: str | None
+) -> Iterator[tuple[Path, int, npt.NDArray[np.uint32]]]:
     """Yield a text in chunks, each as its file, the number of its first line, and its code points."""
     with ProgressMeter(f"reading {path.name}", unit="characters") as progress:
         for file in _files(path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import math
+import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -88,6 +89,7 @@ class Predictor:
         self._pipeline = load_pipeline(schema.tabular) if schema.tabular is not None else None
         self._cell_costs = CellCosts(trained.model, self._pipeline)
         self._plain_types: dict[str, tuple[type, ...]] = {}
+        self._texts: list[str] = []
         self._has_commas = (
             reading_as_trained(self._tabular, self._options.config).config.decimal == ","
         )
@@ -103,6 +105,7 @@ class Predictor:
             numbers = {"number": _NUMBERS, "id": _INTEGERS}.get(kind, ())
             is_text = source.kind in ("category", "id", "text") and not source.numeric
             self._plain_types[source.name] = _TEXT if is_text else numbers
+            self._texts += [source.name] if is_text else []
 
     def describe(self) -> dict[str, Any]:
         """Return what a request's rows must contain, and what the predictions mean."""
@@ -187,6 +190,10 @@ class Predictor:
             for name, kinds in self._plain_types.items():
                 if type(row.get(name, ...)) not in kinds and type(_field(row, name)) not in kinds:
                     return False
+            if self._tabular.reading > 1 and any(
+                _is_decomposed(_field(row, n)) for n in self._texts
+            ):
+                return False
             if self._has_commas and any(_may_be_number(_field(row, n)) for n in self._plain_types):
                 return False
         return True
@@ -272,6 +279,11 @@ def _field(row: dict[str, Any], name: str) -> Any:
         if inner is None or value is not ...:
             return None if inner is None else value
     return ...
+
+
+def _is_decomposed(value: object) -> bool:
+    """Return True for a string that the reader would convert to NFC."""
+    return isinstance(value, str) and not unicodedata.is_normalized("NFC", value)
 
 
 def _may_be_number(value: object) -> bool:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from paramserver.base import import_optional, local_address, open_file, pluralize
+from paramserver.base import decode_text, import_optional, local_address, open_file, pluralize
 from paramserver.errors import ConfigurationError, NotReady, ParamserverError, UserError
 from paramserver.launch.bootstrap import BootstrapInfo
 from paramserver.launch.launcher import MAX_LOG_BYTES, LaunchJob, PeerStatus
@@ -254,10 +254,10 @@ def _read_template(path: Path) -> Manifest:
     where = f"launch.kubernetes.pod_template: {path}"
     try:
         with open_file(path) as file:
-            pod = yaml.safe_load(file)
+            pod = yaml.safe_load(decode_text(file.read()))
     except OSError as error:
         raise UserError(f"{where}: {error.strerror}") from error
-    except yaml.YAMLError as error:
+    except (yaml.YAMLError, UnicodeError) as error:
         raise UserError(f"{where}: {' '.join(str(error).split())}") from error
     if not isinstance(pod, dict) or pod.keys() - {"apiVersion", "kind", "metadata", "spec"}:
         raise UserError(f"{where}: expected a pod, with the keys metadata and spec")

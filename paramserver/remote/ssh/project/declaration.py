@@ -55,7 +55,7 @@ def reading(file: Path) -> Iterator[None]:
     """Turn the errors of an unreadable or malformed file into a `UserError` that names it."""
     try:
         yield
-    except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+    except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
         reason = str(error).partition("\n")[0]  # the next line may quote a URL with a password
         raise UserError(f"cannot read the dependencies in {file}: {reason}") from None
 

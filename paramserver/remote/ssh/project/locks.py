@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from collections import defaultdict
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,6 +14,8 @@ from packaging.requirements import Requirement
 from packaging.utils import NormalizedName, canonicalize_name
 from packaging.version import Version
 
+from paramserver.base import decode_text
+from paramserver.config import parse_toml
 from paramserver.remote.ssh.project.declaration import git_url, reading
 
 LOCK_FILES = ("uv.lock", "pylock.toml", "poetry.lock")
@@ -46,7 +47,7 @@ def read_lock(file: Path) -> Lock:
     lock = Lock(file)
     entries: dict[NormalizedName, list[tuple[Version, str]]] = defaultdict(list)
     with reading(file):
-        document = tomllib.loads(file.read_text("utf-8"))
+        document = parse_toml(decode_text(file.read_bytes()))
         for package in document.get("package") or document.get("packages", ()):
             name = canonicalize_name(package["name"])
             commit = _commit(package)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import re
-import tomllib
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,8 @@ from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
+from paramserver.base import decode_text
+from paramserver.config import parse_toml
 from paramserver.remote.ssh.project.declaration import (
     Declaration,
     Dependency,
@@ -44,13 +45,14 @@ class Pyproject:
     def __init__(self, file: Path) -> None:
         self.file = file
         with reading(file):
-            text = file.read_text("utf-8-sig", "replace") if file.exists() else ""
+            text = decode_text(file.read_bytes(), "replace") if file.exists() else ""
+            text = text.replace("\r\n", "\n")
             if file.name == PYPROJECT:
-                self._document = tomllib.loads(text)
+                self._document = parse_toml(text)
                 self._project = self._table("project")
             else:
                 block = _INLINE.search(text)
-                self._document = tomllib.loads(re.sub(r"(?m)^# ?", "", block[1]) if block else "")
+                self._document = parse_toml(re.sub(r"(?m)^# ?", "", block[1]) if block else "")
                 self._project = self._document
             self._uv = self._table("tool.uv")
             self._poetry = self._table("tool.poetry")

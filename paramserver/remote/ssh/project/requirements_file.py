@@ -6,12 +6,12 @@ and to paramserver, which a host must never take from an index.
 
 from __future__ import annotations
 
-import codecs
 import re
 from pathlib import Path
 
 from packaging.requirements import Requirement
 
+from paramserver.base import decode_text
 from paramserver.remote.ssh.project.declaration import (
     UNNAMED,
     Declaration,
@@ -55,10 +55,7 @@ def read_requirements(file: Path, parents: tuple[Path, ...] = ()) -> Declaration
 
 
 def _lines(file: Path) -> list[str]:
-    content = file.read_bytes()
-    is_wide = content.startswith(codecs.BOM_UTF16)  # as `pip freeze` leaves it in PowerShell
-    text = content.decode("utf-16" if is_wide else "utf-8-sig")
-    text = re.sub(r"(?m)(^|[ \t])#.*", "", text)
+    text = re.sub(r"(?m)(^|[ \t])#.*", "", decode_text(file.read_bytes()))
     lines = re.sub(r"\\\r?\n", "", text).splitlines()
     return [line.strip() for line in lines if line.strip()]
 

@@ -8,7 +8,7 @@ import pytest
 from nodes.cli.options import LaunchOptions
 from nodes.frameworks import ScriptSession, load_script_config
 from nodes.run import describe_changes, resume_options
-from nodes.run.variables import with_variables
+from nodes.run.variables import read_variables, sent_variables, with_variables
 from paramserver.config import LaunchConfig
 from paramserver.errors import UserError
 from paramserver.launch import LaunchJob, PeerCommand
@@ -83,3 +83,21 @@ def test_variable_cannot_put_all_workers_on_one_gpu() -> None:
     job = LaunchJob("a", commands, 1, LaunchConfig(env=["CUDA_VISIBLE_DEVICES"]), Path())
     with pytest.raises(UserError, match="CUDA_VISIBLE_DEVICES"):
         with_variables(job, {"CUDA_VISIBLE_DEVICES": "2,3"})
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+def test_quoted_values_are_unchanged(tmp_path: Path, encoding: str) -> None:
+    lines = [
+        *("A='ab${x}cd'", 'export B = "${A}§" # "c"', r"C='\\server\new'", r'D="C:\new \"a\""'),
+        *("E=${A}/bin", "F='two", "lines'"),
+    ]
+    (file := tmp_path / ".env").write_bytes("\r\n".join(lines).encode(encoding))
+    names = read_variables([], [file])["launch.env_from_files"]
+    assert sent_variables(LaunchConfig(env_from_files=names)) == {
+        "A": "ab${x}cd",
+        "B": "${A}§",
+        "C": r"\\server\new",
+        "D": r'C:\new "a"',
+        "E": "ab${x}cd/bin",
+        "F": "two\nlines",
+    }

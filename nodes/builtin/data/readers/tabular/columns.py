@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import unicodedata
 from collections.abc import Callable
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nodes.builtin.data.images.file_types import is_image, is_video
 from nodes.builtin.data.readers.tabular import cells
 from nodes.builtin.data.readers.tabular.nested import IMAGE_FIELDS, is_list
 
@@ -16,6 +18,8 @@ DAY_OF_TIMES = int(np.datetime64("1900-01-01", "us").astype(np.int64))
 _SCALARS = {pa.int64(), pa.float64(), pa.bool_(), cells.TIMESTAMP, cells.INSTANT, pa.string()}
 _INTEGER_LIST = pa.list_(pa.int64())
 _WIDER_LISTS = [{_INTEGER_LIST, pa.list_(item)} for item in (pa.float64(), pa.string())]
+_MAY_COMPOSE = r"[^\x00-\x{2ff}]"
+"""Matches the characters that NFC may change."""
 
 
 class UnsupportedType(Exception):
@@ -44,6 +48,28 @@ def normalize(values: pa.Array, *, text: bool, any_type: bool) -> pa.Array:
     if pa.types.is_floating(kind):
         return cells.null_where(pc.is_nan(values), values)
     return cells.strip(values) if pa.types.is_string(kind) else values
+
+
+def compose(values: pa.Array) -> pa.Array:
+    """Convert strings, also in lists, to Unicode's form NFC, in which é is always one character."""
+    if values.type == pa.list_(pa.string()):
+        if not cells.any_match(values.flatten(), _MAY_COMPOSE):
+            return values
+        rows = values.to_pylist()
+        return pa.array(
+            [row and [one and _compose(one) for one in row] for row in rows], values.type
+        )
+    if not pa.types.is_string(values.type) or pc.all(pc.string_is_ascii(values)).as_py():
+        return values
+    found = pc.match_substring_regex(values, _MAY_COMPOSE).fill_null(False)
+    composed = pa.array(map(_compose, values.filter(found).to_pylist()), pa.string())
+    return pc.replace_with_mask(values, found, composed)
+
+
+def _compose(text: str) -> str:
+    composed = unicodedata.normalize("NFC", text)
+    # A file is found only by its exact name.
+    return text if composed == text or is_image(text) or is_video(text) else composed
 
 
 def spell(values: pa.Array) -> pa.Array:

@@ -1,10 +1,14 @@
-"""Rewrites numbers with a decimal comma, such as 1.200,50, as plain numbers."""
+"""Rewrites numbers with a decimal comma, such as 1.200,50, as plain numbers.
+
+This is how models and runs with `Reading` 1 read their data. Others use `separators`.
+"""
 
 from __future__ import annotations
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nodes.builtin.data.column_names import fold
 from nodes.builtin.data.readers.tabular import cells
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from paramserver.base import echo
@@ -29,12 +33,15 @@ class DecimalCommas:
         self._name = name
         self._decimals = options.decimals
         self._grouping = grouping
-        self.has_thousands = {name: False for name, one in self._decimals.items() if one == "."}
+        self.has_thousands: dict[str, bool] = {}
 
     def convert(self, column: str, strings: pa.Array) -> pa.Array:
         """Rewrite the numbers in a batch of a column with decimal points, and keep other strings."""
-        if self._decimals.get(column) == ",":
+        trained = self._decimals.get(fold(column))
+        if trained == ",":
             return strings
+        if trained == ".":
+            self.has_thousands[column] = False
         if self._grouping and cells.contains(strings, "."):
             strings = self._ungroup(column, strings)
         if not cells.contains(strings, ","):

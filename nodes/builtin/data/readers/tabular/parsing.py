@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Self
@@ -11,10 +11,12 @@ from typing import Self
 import numpy as np
 import pyarrow as pa
 
+from nodes.builtin.data.column_names import fold
 from nodes.builtin.data.config import drop_columns_option
 from nodes.builtin.data.readers.tabular.columns import (
     UnsupportedType,
     common_type,
+    compose,
     normalize,
     simplify,
     spell,
@@ -22,6 +24,7 @@ from nodes.builtin.data.readers.tabular.columns import (
 from nodes.builtin.data.readers.tabular.database import FETCH_ROWS
 from nodes.builtin.data.readers.tabular.decimal_commas import DecimalCommas
 from nodes.builtin.data.readers.tabular.parts import PartReader, ReadOptions
+from nodes.builtin.data.readers.tabular.separators import Separators, ungroup
 from nodes.builtin.data.readers.tabular.spool import Spool
 from nodes.errors import DataError, InvalidRow
 from paramserver.base import echo, join_first, pluralize
@@ -188,17 +191,15 @@ class ParsedRows:
         exact = {*self._selection.text, *self._selection.exact, *keep}
         needed = [name for name in dict.fromkeys([*self._types, *keep]) if name in present]
         batches = part.scan(needed, self._reject, exact)
-        # The reader of a CSV file has converted them already.
-        has_commas = self._options.config.decimal == "," and not hasattr(part, "commas")
-        commas = DecimalCommas(part.name, self._options) if has_commas else None
+        convert = self._converter(part, exact)
         for batch in islice(batches, 1 if self._selection.head else None):
             columns = {}
             unsupported = {}
             for name in self._types:
                 raw = batch.column(name) if name in present else pa.nulls(batch.num_rows)
                 try:
-                    if commas is not None and pa.types.is_string((raw := simplify(raw)).type):
-                        raw = commas.convert(name, raw)
+                    if convert is not None and pa.types.is_string((raw := simplify(raw)).type):
+                        raw = convert(name, raw)
                     columns[name] = self._normalize(name, raw, exact=name in exact)
                 except UnsupportedType as error:
                     unsupported[name] = str(error)
@@ -224,6 +225,27 @@ class ParsedRows:
         if self._selection.head and (self.rows >= FETCH_ROWS or next(batches, None) is not None):
             self.is_complete = False
 
+    def _converter(
+        self, part: PartReader, exact: Collection[str]
+    ) -> Callable[[str, pa.Array], pa.Array] | None:
+        """Return what rewrites a part's strings as a CSV file's reader rewrites its own, if needed."""
+        options = self._options
+        has_commas = options.config.decimal == ","
+        if hasattr(part, "commas") or not (has_commas or options.numbers):
+            return None
+        if options.reading == 1:
+            return DecimalCommas(part.name, options).convert
+        separators = Separators(part.name, options)
+
+        def convert(name: str, strings: pa.Array) -> pa.Array:
+            if not has_commas:  # a pipeline that expects commas reads them itself
+                is_plain = fold(name) not in options.decimals
+                return ungroup(name, strings, options, exact=True) if is_plain else strings
+            separators.observe(name, strings, exact=name in exact)
+            return separators.convert(name, strings, exact=name in exact)
+
+        return convert
+
     def _normalize(self, name: str, raw: pa.Array, *, exact: bool) -> pa.Array:
         values = normalize(
             raw, text=name in self._selection.text, any_type=self._selection.any_type
@@ -231,7 +253,7 @@ class ParsedRows:
         if not exact and {self._types[name], values.type} == {pa.float64(), pa.string()}:
             raise MixedTypes
         self._types[name] = common_type(self._types[name], values.type)
-        return values
+        return values if self._options.reading == 1 else compose(values)
 
 
 SAMPLE_BYTES = 32 << 20

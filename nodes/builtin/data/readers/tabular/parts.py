@@ -9,7 +9,9 @@ from typing import Protocol
 
 import pyarrow as pa
 
+from nodes.builtin.data.column_names import fold
 from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.schema import LATEST_READING, Reading
 
 UNNAMED_PREFIX = "Unnamed: "
 
@@ -33,8 +35,13 @@ class ReadOptions:
         progress: Called with the number of rows parsed so far.
         flatten: True to turn each field of a nested object into a column of its own. It is False for a
             query, which reads whole objects.
-        decimals: A model's exceptions to `config.decimal`, by column. "." means that a point is a
+        decimals: A model's exceptions to `config.decimal`, by folded name. "." means that a point is a
             decimal point there too, and "," that the pipeline itself parses the decimal commas.
+        is_decimal_assumed: True if `config.decimal` is that of a model's training data, so that a
+            file may show another.
+        delimiter: See `TabularSchema.delimiter`.
+        numbers: The folded names of the columns that a model reads as numbers.
+        reading: The version of the rules.
         date_formats: The formats in which a query read columns of dates in training.
         date_zones: The time zones that such columns had in training.
     """
@@ -47,6 +54,10 @@ class ReadOptions:
     progress: Callable[[int], None] | None = None
     flatten: bool = True
     decimals: Mapping[str, str] = field(default_factory=dict)
+    is_decimal_assumed: bool = False
+    delimiter: str = ""
+    numbers: Collection[str] = ()
+    reading: Reading = LATEST_READING
     date_formats: Mapping[str, str] = field(default_factory=dict)
     date_zones: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
@@ -55,7 +66,7 @@ class ReadOptions:
 
         The number 8.125 would otherwise be taken for the text "8.125", which means 8125.
         """
-        return self.decimals.get(column, self.config.decimal) == ","
+        return self.decimals.get(fold(column), self.config.decimal) == ","
 
 
 class PartReader(Protocol):

@@ -16,6 +16,7 @@ from nodes.builtin.data.readers.tabular.parsing import (
     Selection,
 )
 from nodes.builtin.data.readers.tabular.parts import PartReader, ReadOptions
+from nodes.builtin.data.readers.tabular.separators import Separators
 from nodes.errors import DataError
 
 HEAD_PARTS = 4
@@ -112,8 +113,16 @@ class TabularData:
     def point_columns(self) -> set[str]:
         """The columns that turned out to have decimal points in a file with decimal commas."""
         parts = self._raw._readable
+        if any(one.has_commas for one in self._raw._separators):
+            marks = self._raw._separators
+            return {n for n in self._raw.names if all(one.mark(n) != "," for one in marks)}
         found = (part.commas.has_thousands for part in parts if hasattr(part, "commas"))
         return {name for one in found for name, thousands in one.items() if not thousands}
+
+    @property
+    def delimiter(self) -> str:
+        """The delimiter of a CSV file whose decimal separator is known after parsing, or else ""."""
+        return next((one.typical_delimiter for one in self._raw._separators), "")
 
     @property
     def categorical(self) -> set[str]:
@@ -169,7 +178,14 @@ class TabularData:
                 continue
             for files in self.files:
                 files.check_unchanged()
-            if commas == self._decimal_commas:
+            # The first rows alone may not show what the others do.
+            read = selection.columns if parsed.is_complete else ()
+            try:
+                settled = [one.settle(read) for one in self._separators]
+            except DataError:
+                parsed.close()
+                raise
+            if all(settled) and (settled or commas == self._decimal_commas):
                 break
             parsed.close()
         pa.default_memory_pool().release_unused()
@@ -184,6 +200,10 @@ class TabularData:
     @property
     def _decimal_commas(self) -> list[bool]:
         return [getattr(part, "decimal_comma", False) for part in self._readable]
+
+    @property
+    def _separators(self) -> list[Separators]:
+        return [one for part in self._readable if (one := getattr(part, "separators", None))]
 
     @property
     def _readable(self) -> list[PartReader]:

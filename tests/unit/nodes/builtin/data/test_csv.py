@@ -134,7 +134,7 @@ def test_separate_test_file(tmp_path: Path) -> None:
         ("".join(f"{n},{n}\n" for n in range(1500)), {}, None),
         (PLAIN + "1,2,x\n", {"task": "regression"}, None),
         (PLAIN + "1,2,nan\n", {"task": "regression"}, None),
-        (b"1,2,0\n\xff,1,1\n", {}, None),
+        (b"1,2,0\n\x81,1,1\n", {}, None),
         ('1,"2,0\n', {}, None),
         (PLAIN, {"label": "kind", "header": False}, None),
     ],
@@ -150,6 +150,7 @@ def test_line_length_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(text, "MAX_LINE_CHARS", 1000)
     assert len(load(tmp_path, PLAIN * 10).train.features()) == 240
     with (tmp_path / "mine.csv").open("wb") as file:
+        file.write(b"x" * text.CHUNK_BYTES)
         file.truncate(1 << 40)  # a sparse file of 1 TiB
     with pytest.raises(DataError, match=r"mine\.csv: a line exceeds"):
         load_dataset(DataConfig(path=tmp_path / "mine.csv"))

@@ -150,11 +150,10 @@ def test_multiline_fields_do_not_confuse_detection(tmp_path: Path, lines: int) -
 
 def test_wrong_encoding_error_and_override(tmp_path: Path) -> None:
     text = table(("groß", "klein")).encode("cp1252")
-    with pytest.raises(
-        DataError, match=r'line 2: byte 0xdf is not valid UTF-8: .* data\.encoding, such as "cp'
-    ):
-        load(tmp_path, text)
-    assert load(tmp_path, text, encoding="cp1252").class_names == ("groß", "klein")
+    with pytest.raises(DataError, match=r"line 2: byte 0xdf is not valid UTF-8: .* data\.encoding"):
+        load(tmp_path, text, encoding="utf-8")
+    assert load(tmp_path, text).class_names == ("groß", "klein")
+    assert load(tmp_path, text, encoding="cp1251").class_names == ("groЯ", "klein")
     with pytest.raises(DataError, match="utf-16-le"):
         load(tmp_path, table().encode("utf-16-le"))
     with pytest.raises(DataError, match="Excel workbook"):

@@ -165,7 +165,7 @@ def test_invalid_config_is_rejected(keys: dict[str, object], message: str) -> No
 def test_a_long_line_is_read_in_bounded_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nodes.builtin.data.readers.text_files.CHUNK_CHARS", 1 << 14)
+    monkeypatch.setattr("nodes.builtin.data.readers.text_files.CHUNK_BYTES", 1 << 14)
     path = write_text(tmp_path, "abc" * 3_000_000)
     tracemalloc.start()
     try:

@@ -7,6 +7,7 @@ import glob
 import re
 import tempfile
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -31,9 +32,11 @@ from nodes.builtin.data.readers.tabular.formats.records import (
     read_records,
     split_lines,
 )
+from nodes.builtin.data.readers.tabular.formats.sums import without_sums
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique_names
+from nodes.builtin.data.readers.tabular.separators import Separators, shows_point
 from nodes.builtin.data.readers.tabular.spool import no_space_error
-from nodes.builtin.data.readers.text_files import is_plain_utf8, open_text
+from nodes.builtin.data.readers.text_files import open_text, starts_as_utf8
 from nodes.errors import DataError
 from paramserver.base import echo, pluralize
 
@@ -65,22 +68,24 @@ class CsvFile:
         delimiters = [config.delimiter] if config.delimiter else []
         if options.inference or not delimiters:  # a trained model's input may be in another dialect
             delimiters += DELIMITERS
-        self._encoding = config.encoding or "utf-8"
-        if options.inference and config.encoding and _is_utf8(path):
-            self._encoding = "utf-8"
-        with open_text(self._path, self._encoding) as chunks:
+        self._encoding = config.encoding
+        self._open = partial(open_text, path, config.encoding, prefer_utf8=options.inference)
+        with self._open() as chunks:
             lines = _read_sample(split_lines(chunks))
             dialect = sniff_dialect(lines, config, delimiters, options.expected)
         if dialect is None:
             raise DataError(f"{path}: contains no rows")
         self._dialect = dialect
-        self.decimal_comma = dialect.decimal == ","
+        has_delimiter = dialect.delimiter != "," or dialect.columns > 1
+        separators = Separators(self.name, options, dialect.delimiter if has_delimiter else "")
+        self.separators = separators if options.reading > 1 else None
+        self._has_commas = self.separators is None and dialect.decimal == ","
         self._may_use_decimal_comma = config.decimal is None and dialect.delimiter != ","
         skipped = "".join(lines[: dialect.skip_lines])
         self._regular = (
             dialect.delimiter != " " and dialect.skip_lines <= 1 and not skipped.count('"') % 2
         )
-        self._reported = False
+        self._reported: set[str] = set()
         grouping = dialect.delimiter != "," or dialect.columns == 1
         self.commas = DecimalCommas(self.name, options, grouping=grouping)
         self.named = dialect.header is not None
@@ -93,16 +98,33 @@ class CsvFile:
                 f"{role}; if that is wrong, set data.header = {override}"
             )
 
+    @property
+    def decimal_comma(self) -> bool:
+        """True if the rows so far have numbers such as 1,5."""
+        return self.separators.has_commas if self.separators else self._has_commas
+
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
     ) -> Iterator[pa.RecordBatch]:
         """Yield the CSV file's rows as Arrow batches, and call ``reject`` for each malformed row.
 
-        Rows whose fields are all empty are ignored by default. `PartReader.scan` describes the
-        arguments.
+        A last row of sums is left out, and by default so are rows whose fields are all empty.
+        `PartReader.scan` describes the arguments.
         """
+        if self.separators is None:
+            return self._rows(columns, reject, exact)
+        rows = partial(self._rows, self.names, exact=exact)
+        report = partial(
+            self._say, f"warning: {self.name}: left out the last row, which has the sums"
+        )
+        batches = without_sums(rows(reject), partial(rows, lambda _: None), report)
+        return (batch.select(columns) for batch in batches)
+
+    def _rows(
+        self, columns: Sequence[str], reject: Reject, exact: Collection[str]
+    ) -> Iterator[pa.RecordBatch]:
         empty = 0
-        floats = () if self.decimal_comma else self._floats.difference(exact)
+        floats = () if self._has_commas else self._floats.difference(exact)
         for batch in self._all_rows(reject, floats):
             filled = _without_empty_rows(batch, only_last=self._keep_empty)
             if self._keep_empty and empty and filled.num_rows:  # they were not the last after all
@@ -110,14 +132,19 @@ class CsvFile:
                 empty = 0
             empty += batch.num_rows - filled.num_rows
             if filled.num_rows:
-                yield pa.record_batch({name: self._clean(name, filled[name]) for name in columns})
-        if empty and not self._reported:
-            self._reported = True
-            echo(f"{self.name}: ignored {pluralize(empty, 'empty row')}")
+                yield self._clean(filled, columns, exact)
+        if empty:
+            self._say(f"{self.name}: ignored {pluralize(empty, 'empty row')}")
+
+    def _say(self, note: str) -> None:
+        """Print a note once, however often the file is read."""
+        if note not in self._reported:
+            self._reported.add(note)
+            echo(note)
 
     def locate(self, row: int) -> str:
         """Return the line on which a row begins."""
-        with open_text(self._path, self._encoding) as chunks:
+        with self._open() as chunks:
             records = read_records(chunks, self._dialect)
             rows = (r for r in records if r.text or (self._keep_empty and not r.problem))
             record = next(islice(rows, row, None), None)
@@ -146,7 +173,7 @@ class CsvFile:
                             return
                     self._floats = set()
             self._regular = False
-        with open_text(self._path, self._encoding) as chunks:
+        with self._open() as chunks:
             rows = self._rewrite(read_records(chunks, self._dialect), reject)
             if is_wide:
                 yield from self._parse_wide(rows, floats)
@@ -223,7 +250,9 @@ class CsvFile:
         return {
             name
             for name, column in zip(self.names, columns, strict=False)
-            if "." in (text := "\n".join(column)) and _DECIMALS.fullmatch(text)
+            if "." in (text := "\n".join(column))
+            and _DECIMALS.fullmatch(text)
+            and (self.separators is None or shows_point(text))
         }
 
     def _is_suspect(self, strings: pa.Array) -> bool:
@@ -238,22 +267,32 @@ class CsvFile:
         stray = r"\t.*\n|\n.*\t" if self._dialect.delimiter == "\t" else rf"^({delimiter}.*|\r)?\n"
         return cells.any_match(strings, rf"\x00|{stray}")
 
-    def _clean(self, name: str, strings: pa.Array) -> pa.Array:
-        """Normalize the newlines, thousands separators and decimal commas of a column."""
+    def _clean(
+        self, batch: pa.RecordBatch, columns: Sequence[str], exact: Collection[str]
+    ) -> pa.RecordBatch:
+        """Normalize the newlines, thousands separators and decimal commas of some columns."""
+        values = {name: _with_newlines(batch[name]) for name in columns}
+        if self.separators is None:
+            return pa.record_batch({n: self._convert_commas(n, one) for n, one in values.items()})
+        for name, one in values.items():
+            self.separators.observe(name, one, exact=name in exact)
+        convert = self.separators.convert
+        return pa.record_batch({n: convert(n, one, exact=n in exact) for n, one in values.items()})
+
+    def _convert_commas(self, name: str, strings: pa.Array) -> pa.Array:
         if not pa.types.is_string(strings.type):
             return strings
-        if cells.contains(strings, "\r"):
-            strings = pc.replace_substring_regex(strings, r"\r\n?", "\n")
-        if not self.decimal_comma and self._may_use_decimal_comma and cells.contains(strings, ","):
-            self.decimal_comma = _has_decimal_commas(strings)
-        return self.commas.convert(name, strings) if self.decimal_comma else strings
+        if not self._has_commas and self._may_use_decimal_comma and cells.contains(strings, ","):
+            self._has_commas = _has_decimal_commas(strings)
+        return self.commas.convert(name, strings) if self._has_commas else strings
 
     @contextlib.contextmanager
     def _as_utf8(self) -> Iterator[Path]:
-        if is_plain_utf8(self._path, self._encoding):
+        # DuckDB fails at a later byte that is not UTF-8, and `_all_rows` goes on with a copy.
+        if starts_as_utf8(self._path, self._encoding):
             yield self._path
         else:
-            with open_text(self._path, self._encoding) as chunks, self._copy(chunks) as path:
+            with self._open() as chunks, self._copy(chunks) as path:
                 yield path
 
     @contextlib.contextmanager
@@ -272,11 +311,10 @@ class CsvFile:
             yield Path(file.name)
 
 
-def _is_utf8(path: Path) -> bool:
-    """Return True if a whole file can be read as UTF-8."""
-    with contextlib.suppress(DataError), open_text(path, "utf-8") as chunks:
-        return all(chunks)  # no chunk is empty
-    return False
+def _with_newlines(values: pa.Array) -> pa.Array:
+    if pa.types.is_string(values.type) and cells.contains(values, "\r"):
+        return pc.replace_substring_regex(values, r"\r\n?", "\n")
+    return values
 
 
 def _read_sample(lines: Iterator[str]) -> list[str]:

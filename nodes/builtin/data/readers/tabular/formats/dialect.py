@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
+from nodes.builtin.data.column_names import fold, match_names
 from nodes.builtin.data.config import DataConfig
 from nodes.builtin.data.readers.tabular.cells import is_missing_token, parse_number
 
@@ -85,7 +86,9 @@ def sniff_dialect(
     first = next(filter(has_content, reader), None)
     if first is None:
         return None
-    is_one_column = len(first) == 1 < width and (config.decimal == "," or first == list(names))
+    is_one_column = len(first) == 1 < width and (
+        config.decimal == "," or [*map(fold, first)] == [*map(fold, names)]
+    )
     if is_one_column and delimiter == "," and not skip_lines:
         # The commas belong to values such as 1,5; they do not follow unnamed row names.
         return sniff_dialect(lines, config, (";",), names)
@@ -183,7 +186,7 @@ def detect_header(
     Returns:
         Whether the row is a header, and whether that guess is uncertain.
     """
-    if known and set(known) <= set(first):
+    if known and len(match_names(known, first)) == len(set(known)):
         return True, False
     columns = list(zip(*(row for row in below if len(row) == len(first)), strict=True))
     words = [index for index, cell in enumerate(first) if parse_number(cell) is None]

@@ -38,7 +38,8 @@ class JsonLinesFile:
         self._path = path
         self._options = options
         structure: dict[str, Any] = {}
-        if _is_array(path):
+        encoding = options.config.encoding
+        if _is_array(path, encoding):
             raise DataError(
                 f"{path}: a JSON array: write one object per line, as `jq -c '.[]'` or pandas' "
                 'to_json(orient="records", lines=True) does'
@@ -57,7 +58,7 @@ class JsonLinesFile:
         )
         self.names = tuple(self._leaves)
         if not self.names:
-            first = next((numbers[0] for numbers, _ in read_lines(path, "utf-8")), None)
+            first = next((numbers[0] for numbers, _ in read_lines(path, encoding)), None)
             problem = f"line {first}: {_MALFORMED}" if first is not None else "contains no rows"
             raise DataError(f"{path}: {problem}")
 
@@ -95,7 +96,7 @@ class JsonLinesFile:
         """
         check = "SELECT starts_with(line, '{') AND json_valid(line) FROM objects"
         with database.connect() as connection:
-            for numbers, lines in read_lines(self._path, "utf-8"):
+            for numbers, lines in read_lines(self._path, self._options.config.encoding):
                 try:
                     connection.register("objects", pa.table({"line": lines}))
                     valid = connection.sql(check).to_arrow_table()[0].to_numpy()
@@ -110,9 +111,9 @@ class JsonLinesFile:
                     ) from None
 
 
-def _is_array(path: Path) -> bool:
+def _is_array(path: Path, encoding: str | None) -> bool:
     """Return True if a file starts with an array of objects."""
-    first: list[str] = next((lines[:2].to_pylist() for _, lines in read_lines(path, "utf-8")), [])
+    first: list[str] = next((lines[:2].to_pylist() for _, lines in read_lines(path, encoding)), [])
     return re.match(r"\[\s*\{", "".join(first)) is not None
 
 

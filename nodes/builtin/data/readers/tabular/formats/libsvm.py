@@ -45,7 +45,8 @@ class LibsvmFile:
         return find_line((numbers for numbers, _ in self._batches(lambda _: None)), row)
 
     def _batches(self, reject: Reject) -> Iterator[tuple[LineNumbers, pa.RecordBatch]]:
-        for numbers, lines in read_lines(self._path, "latin-1", "#"):  # comments in any encoding
+        # Comments may be in any encoding.
+        for numbers, lines in read_lines(self._path, "latin-1", "#", prefer_utf8=False):
             if cells.contains(lines, "q"):
                 lines = pc.replace_substring_regex(lines, r"^(\S+)\s+qid:\S*", r"\1")
             batch = _parse(lines)

@@ -16,20 +16,21 @@ LineNumbers = npt.NDArray[np.int64]
 
 
 def read_lines(
-    path: Path, encoding: str, comment: str = ""
+    path: Path, encoding: str | None, comment: str = "", *, prefer_utf8: bool = True
 ) -> Iterator[tuple[LineNumbers, pa.Array]]:
     """Yield one-based line numbers and stripped lines, about a megabyte at a time.
 
     Args:
         path: The file, optionally compressed.
-        encoding: Its encoding.
+        encoding: See `open_text`.
         comment: The character that starts a comment, if any.
+        prefer_utf8: See `open_text`.
 
     Raises:
         DataError: The file is missing, corrupt or not text.
     """
     first = 1
-    with open_text(path, encoding) as chunks:
+    with open_text(path, encoding, prefer_utf8=prefer_utf8) as chunks:
         for chunk in chunks:
             lines = pc.split_pattern(pa.array([chunk.removesuffix("\n")]), "\n").flatten()
             if comment and comment in chunk:

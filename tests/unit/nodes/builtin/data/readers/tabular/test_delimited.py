@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from nodes.builtin.data import DataConfig, load_dataset
+from nodes.builtin.data.readers import text_files
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.tabular.opening import open_files
 from tests.unit.nodes.builtin.data.readers.tabular.reading import (
@@ -43,7 +44,10 @@ LONG = (TEXT + f"1,2,{'x' * 2000}\n" * 1200).encode()  # more than is read for t
         ("t.csv", TEXT.replace("\n", "\r\n").encode("utf-16"), {}),
         ("t.csv", TEXT.replace("\n", "\r").encode("utf-8-sig"), {}),
         ("t.csv", TEXT.replace("\n", "\r\n", 7), {}),
-        ("t.csv", TEXT.encode("cp1252"), {"encoding": "cp1252"}),
+        ("t.csv", TEXT.encode("cp1252"), {}),
+        ("t.csv", gzip.compress(TEXT.encode("cp1252")), {}),
+        ("t.csv", TEXT.encode("utf-32"), {}),
+        ("t.csv", TEXT.encode("cp850"), {"encoding": "cp850"}),
         ("t.csv", TEXT + ",,\n\n , ,\n \n", {}),
     ],
     ids=lambda value: value if isinstance(value, str) and len(value) < 12 else "",
@@ -105,7 +109,7 @@ def test_quoted_fields(tmp_path: Path, delimiter: str, newline: str) -> None:
         (TEXT + '1,2,"cut of', "line 32: unclosed quote"),
         (TEXT + "1,x,red\n", "line 32: column 'b' is 'x', not a number"),
         (TEXT + "1e39,1,red\n", "line 32: column 'a' is 1e+39, not a finite float32"),
-        (TEXT.encode("cp1252"), "line 3: byte 0xfc is not valid UTF-8"),
+        (TEXT.encode() + b"1,2,gr\xfcn\n", "line 32: byte 0xfc is not valid UTF-8"),
         (LONG + b"1,2,\xff\n", "line 1232: byte 0xff is not valid UTF-8"),
         (LONG + b"1,2,\0\n", "not valid UTF-8"),
         (gzip.compress(LONG)[:-20], "truncated"),
@@ -148,17 +152,16 @@ def test_decimal_commas_after_the_first_batch(tmp_path: Path) -> None:
     assert read(write(tmp_path / "t.csv", text))["rain"][-2:] == [0, 3.2]
 
 
-def test_thousands_separators_beside_decimal_commas(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
+@pytest.mark.parametrize("shift", range(3))
+def test_the_first_accent_may_come_late(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str, shift: int
 ) -> None:
-    text = "price;km;latitude\n1.234,5;120.000;48.137\n12,25;950;9.5\n2.000;1.500;7.25\n"
-    assert read(write(tmp_path / "a.csv", text)) == {
-        "price": [1234.5, 12.25, 2000],
-        "km": [120_000, 950, 1500],
-        "latitude": [48.137, 9.5, 7.25],
-    }
-    [note] = capsys.readouterr().err.splitlines()
-    assert "reading 120.000 in column 'km' as 120000" in note
+    text = "n,y\n" + "1,a\n" * 300
+    monkeypatch.setattr(text_files, "CHUNK_BYTES", len(text) + 2 + shift)  # this cuts the €
+    path = write(tmp_path / "t.csv", (text + "2,€\n3,é\n").encode(encoding))
+    assert read(path)["y"] == ["a"] * 300 + ["€", "é"]
+    assert read(write(path, gzip.compress(path.read_bytes())))["y"][-2:] == ["€", "é"]
 
 
 @pytest.mark.usefixtures("small_batches")
