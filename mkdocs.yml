@@ -88,6 +88,7 @@ nav:
           - reference/task-api.md
           - reference/errors.md
       - reference/files.md
+      - reference/input-limits.md
       - reference/serving.md
       - reference/client-memory.md
       - reference/pipeline-steps.md

@@ -24,10 +24,12 @@ def find_encoding(start: bytes) -> str:
     from charset_normalizer import from_bytes  # slow to import
 
     sample = start[max(found.start() - 1, 0) : found.end()]  # only the first bytes can be a mark
+    if found.end() < len(start):
+        sample += bytes(-len(sample) % 4)  # whole code units of UTF-16 and UTF-32
     # The library also judges how plausible a text looks, and would take the UTF-8 of the password
     # "§$%&€" for Windows-1252. With one character to judge and no threshold, only validity counts.
     best = from_bytes(
-        sample + bytes(-len(sample) % 4),  # whole code units of UTF-16 and UTF-32
+        sample,
         cp_isolation=list(_ENCODINGS),
         steps=1,
         chunk_size=1,

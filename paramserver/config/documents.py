@@ -61,7 +61,7 @@ def parse_document(data: bytes, name: str, *, json_text: bool = False) -> dict[s
         text = decode_text(data)
         document = json.loads(text, object_pairs_hook=_unique) if json_text else parse_toml(text)
     except UnicodeDecodeError as error:
-        raise ConfigurationError(f"{name}: not text: {error}: save it as UTF-8") from None
+        raise ConfigurationError(f"{name}: not UTF-8 text: {error.reason}") from None
     except RecursionError:
         raise ConfigurationError(f"{name}: nested too deeply") from None
     except ValueError as error:  # both parsers' own errors are ValueErrors

@@ -49,7 +49,8 @@ class TabularSchema:
         sample_weight: The column of sample weights, if there was one.
         images: For each column of images, the index of its first feature and the shape of one image.
         reading: The version of the rules by which the data was read.
-        delimiter: The delimiter of a CSV file whose decimal separator was known.
+        delimiter: The delimiter of a CSV file whose decimal separator was known, unless it was a plain
+            one with commas and points. Other files with this delimiter are expected to be alike.
     """
 
     pipeline: str = field(repr=False)

@@ -26,7 +26,7 @@ In a classification, apply softmax to get probabilities, or the sigmoid if it is
 
 Metadata (all values are strings):
 
-    format      paramserver-model/15
+    format      paramserver-model/16
     model       JSON with these keys:
         task         classification, regression or multilabel
         shape        shape of one example; its product is the number of features

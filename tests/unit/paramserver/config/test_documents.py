@@ -28,7 +28,7 @@ def test_files_are_toml_or_json(tmp_path: Path) -> None:
         ("a.json", b'{"a": ' * 900 + b"1" + b"}" * 900, "nested too deeply"),
         ("a.toml", b"a" + b".a" * 900 + b" = 1", "nested too deeply"),
         ("a.json", b'{"a": ' + b"9" * 5000 + b"}", "not valid JSON: "),
-        ("a.toml", b"\xff\xfe", "not UTF-8"),
+        ("a.toml", b"\x81", "not UTF-8"),
         ("a.toml", b"#" * (5 << 20), "over 4 MiB"),
     ],
 )

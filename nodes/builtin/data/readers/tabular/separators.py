@@ -152,8 +152,9 @@ class Separators:
 
     @property
     def typical_delimiter(self) -> str:
-        """The delimiter if the decimal mark is known, so that other files with it can be read alike."""
-        return self._delimiter if self._in_file or self._options.config.decimal else ""
+        """The delimiter, if it is known to go with a decimal mark that it does not imply."""
+        is_known = self._in_file or self._options.config.decimal
+        return self._delimiter if is_known and (self.has_commas or not self._implies_point) else ""
 
     @property
     def has_commas(self) -> bool:

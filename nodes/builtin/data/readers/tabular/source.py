@@ -121,7 +121,7 @@ class TabularData:
 
     @property
     def delimiter(self) -> str:
-        """The delimiter of a CSV file whose decimal separator is known after parsing, or else ""."""
+        """The value of `TabularSchema.delimiter`, which is known after parsing."""
         return next((one.typical_delimiter for one in self._raw._separators), "")
 
     @property

@@ -87,7 +87,7 @@ def test_predict_asks_for_the_separator(tmp_path: Path) -> None:
 
 
 def test_a_model_reads_thousands_in_every_format(tmp_path: Path) -> None:
-    text = "a,y\n" + "".join(f'"{n},200.5",{"xy"[n % 2]}\n' for n in range(1, 9))
+    text = "a,z\n" + "".join(f'"{n},200.5",{"xy"[n % 2]}\n' for n in range(1, 9))
     schema = load_text(tmp_path / "t.csv", text, **RAW).schema
     for data in ({"a": "7,922"}, write(tmp_path / "new.csv", "a;b\n7.922,0;x\n")):
         assert read_inputs(data, schema)[0].tolist() == [[7922]]
@@ -109,7 +109,15 @@ def test_a_last_row_of_sums_is_left_out(
     text = f"name;y;n;x\na;x;5;1,11\nb;y;7;1,11\nc;x;9;1,12\n{last}\n"
     with only_warnings():
         assert len(read(write(tmp_path / "t.csv", text))["n"]) == (3 if is_sums else 4)
-    assert ("left out the last row" in capsys.readouterr().err) is is_sums
+    assert ("the last row has the sums" in capsys.readouterr().err) is is_sums
+
+
+def test_a_row_of_sums_gets_a_prediction(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = write(tmp_path / "new.csv", "amount,city\n5,Bonn\n7,Bonn\n9,Bonn\n21,Total\n")
+    assert len(build_model(tmp_path, ORDERS).predict(path)) == 4
+    assert "the last row has the sums" in capsys.readouterr().err
 
 
 def test_counting_rows_are_no_sums(tmp_path: Path) -> None:

@@ -120,7 +120,7 @@ def test_evaluation_uses_the_training_vocabulary(tmp_path: Path) -> None:
     ("text", "message"),
     [
         (b"", r"a\.txt: is empty$"),
-        (b"one\ntwo \xe9", r"a\.txt: line 2: byte 0xe9 is not valid UTF-8: .* data\.encoding"),
+        (b"\xc3\xa9\ntwo \xe9", r"a\.txt: line 2: byte 0xe9 is not valid UTF-8: .* data\.encoding"),
         (
             b"too short",
             r"training text has 8 characters, but a context length of 64 .* data\.context",

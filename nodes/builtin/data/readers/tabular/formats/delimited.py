@@ -108,17 +108,20 @@ class CsvFile:
     ) -> Iterator[pa.RecordBatch]:
         """Yield the CSV file's rows as Arrow batches, and call ``reject`` for each malformed row.
 
-        A last row of sums is left out, and by default so are rows whose fields are all empty.
+        By default, a last row of sums and rows whose fields are all empty are left out.
         `PartReader.scan` describes the arguments.
         """
         if self.separators is None:
             return self._rows(columns, reject, exact)
         rows = partial(self._rows, self.names, exact=exact)
-        report = partial(
-            self._say, f"warning: {self.name}: left out the last row, which has the sums"
-        )
-        batches = without_sums(rows(reject), partial(rows, lambda _: None), report)
+        batches = without_sums(rows(reject), partial(rows, lambda _: None), self._drops_sums)
         return (batch.select(columns) for batch in batches)
+
+    def _drops_sums(self) -> bool:
+        """Say that the last row has sums. Return False if it stays, as every row to predict does."""
+        fate = "gets a prediction too" if self._keep_empty else "is left out"
+        self._say(f"warning: {self.name}: the last row has the sums of its columns, and {fate}")
+        return not self._keep_empty
 
     def _rows(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]

@@ -21,9 +21,9 @@ Batches = Iterable[pa.RecordBatch]
 
 
 def without_sums(
-    batches: Batches, again: Callable[[], Batches], report: Callable[[], None]
+    batches: Batches, again: Callable[[], Batches], confirm: Callable[[], bool]
 ) -> Iterator[pa.RecordBatch]:
-    """Yield nonempty ``batches``, but call ``report`` instead of yielding a last row of sums.
+    """Yield nonempty ``batches``, except for a last row of sums.
 
     In such a row, each number is the sum of its column, and one is larger than all its terms. The other
     cells are empty, except for a caption that its column does not have above.
@@ -31,7 +31,7 @@ def without_sums(
     Args:
         batches: All rows.
         again: Returns them once more. It is called only if the last batch suggests sums.
-        report: Tells the user.
+        confirm: Called if there is such a row. It returns False to keep it.
     """
     held = None
     try:
@@ -42,8 +42,7 @@ def without_sums(
     except DataError:  # `data.on_error` may keep the rows before the damage
         yield from [held] if held is not None else []
         raise
-    if held is not None and _ends_in_sums(held, again):
-        report()
+    if held is not None and _ends_in_sums(held, again) and confirm():
         held = held[:-1]
     if held is not None and len(held):
         yield held
