@@ -43,7 +43,7 @@ def _load(recipe: str | None, config: Path | None, sets: list[str] | None) -> Lo
     if recipe is None:
         return load_peer(config, sets, {})
     path = Path(recipe)
-    if config is None and path.suffix in (".toml", ".json") and path.is_file():
+    if config is None and path.suffix.lower() in (".toml", ".json") and path.is_file():
         sections = read_document(path).keys()
         if sections and sections <= PeerConfig.model_fields.keys():
             return load_peer(path, sets, {})

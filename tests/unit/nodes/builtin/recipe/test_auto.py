@@ -73,9 +73,9 @@ def test_task_of_a_table_that_is_sorted_by_its_label(
     assert infer(tmp_path, f"size,count\n{rows}").data.task == task
 
 
-@pytest.mark.parametrize(("label", "odd"), [("{}", "90+"), ('"${},500"', "$0,500")])
+@pytest.mark.parametrize(("label", "odd"), [("{}", "90+"), ('"${},500"', "$1,500")])
 def test_malformed_numeric_label_is_rejected(tmp_path: Path, label: str, odd: str) -> None:
-    rows = "".join(f"{i / 7:.2f},{label.format(i % 80)}\n" for i in range(200))
+    rows = "".join(f"{i / 7:.2f},{label.format(i % 80 + 1)}\n" for i in range(200))
     text = f"size,age\n{rows}1,90+\n"
     with pytest.raises(DataError) as caught:
         infer(tmp_path, text)
