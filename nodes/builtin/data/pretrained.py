@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from nodes.builtin.data.column_names import match_name
 from nodes.builtin.data.config import TABULAR_FORMATS, DataConfig
 from nodes.builtin.data.label_encoding import LabelEncoder, LabelKey, fit_label_encoder
 from nodes.builtin.data.pipeline.scaling import TargetScale, Transform
@@ -171,9 +172,11 @@ class Pretrained:
 
 
 def _by_name(columns: Any, names: tuple[str, ...]) -> Any:
-    """Replace the indices in a key that selects one or several columns by their ``names``."""
+    """Spell the columns that a key selects, by index or in any case, as in ``names``."""
     if isinstance(columns, list):
         return [_by_name(column, names) for column in columns]
+    if isinstance(columns, str):
+        return match_name(columns, names) or columns
     names = tuple(name for name in names if name != WEIGHTS_COLUMN)
     if not isinstance(columns, int) or not -len(names) <= columns < len(names):
         return columns

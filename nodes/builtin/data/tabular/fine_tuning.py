@@ -11,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 from pydantic import ValidationError
 
+from nodes.builtin.data.column_names import fold, match_name, match_names
 from nodes.builtin.data.config import DataConfig, drop_columns_option
 from nodes.builtin.data.dataset import PIXEL_SCALE
 from nodes.builtin.data.pipeline.config import Step, first_step
@@ -71,7 +72,8 @@ def inherit_columns(source: TabularData, config: DataConfig, base: Pretrained) -
             f"{source.name}: lacks columns that model.weights reads: {list_names(absent)}: add them, "
             f"or train without them: {drop_columns_option([*config.drop, *absent[:10]])}"
         )
-    optional = {*known.names, *(base.keys["drop"] if base.keys else config.drop)} - present
+    optional = {*known.names, *(base.keys["drop"] if base.keys else config.drop)}
+    optional -= match_names(map(str, config.drop), present).keys()
     drop = tuple(name for name in config.drop if isinstance(name, int) or name not in optional)
     reordered = known.named and set(find_labels(source, config.label)) == set(known.labels)
     label = known.labels if reordered and len(known.labels) > 1 else config.label
@@ -85,7 +87,11 @@ def inherit_columns(source: TabularData, config: DataConfig, base: Pretrained) -
     keys: dict[str, object] = {"drop": drop, "label": label, "sample_weight": weights}
     for key in COLUMN_KEYS:  # the command line cannot unset an inherited key
         name = getattr(config, key)
-        if isinstance(name, str) and name not in present and not base.changed(config, key):
+        if (
+            isinstance(name, str)
+            and not match_name(name, present)
+            and not base.changed(config, key)
+        ):
             echo(
                 f"warning: {source.name}: has no column {name!r}, so data.{key} of model.weights is "
                 "ignored"
@@ -198,7 +204,9 @@ def _steps(steps: Iterable[Mapping[str, Any]], names: Sequence[str]) -> list[dic
     applicable = []
     for step in steps:
         patterns = step.get("columns") or ["*"]
-        if any(name == one or fnmatchcase(name, one) for one in patterns for name in names):
+        if any(
+            fold(name) == fold(one) or fnmatchcase(name, one) for one in patterns for name in names
+        ):
             applicable.append({**step, "columns": None})
     return applicable
 

@@ -74,9 +74,9 @@ class Separators:
         # After 1.5, only a comma can be news. This spares most files the search below.
         if unseen and not any(cells.contains(values, mark) for mark in unseen):
             return
-        marked = values.filter(pc.match_substring_regex(values, r"\d[.,]|[.,]\d"))
-        for some in (marked[: cells.PROBED_CELLS], marked):
-            point, comma = (cells.matches(some, _NUMBER[mark]) for mark in ".,")
+        for some in (values[: cells.PROBED_CELLS], values):
+            marked = some.filter(pc.match_substring_regex(some, r"\d[.,]|[.,]\d"))
+            point, comma = (cells.matches(marked, _NUMBER[mark]) for mark in ".,")
             if not (point | comma).all():  # dates, versions, lists or prose
                 return
         for mark, only in ((".", point & ~comma), (",", comma & ~point)):
