@@ -85,7 +85,8 @@ def train_in_process(data: InMemoryData, **overrides: Any) -> TrainedModel:
             trained = runner.train().model  # it outlives its file
     notices = [line.removeprefix("warning: ") for line in lines if line.startswith("warning: ")]
     if trained.schema.tabular is not None:
-        notices += load_pipeline(trained.schema.tabular).notes
+        notes = load_pipeline(trained.schema.tabular).notes
+        notices = [*(one for one in notices if not one.endswith(notes)), *notes]
     notices += find_dense_only_keys(trained.model.config, overrides)
     for notice in dict.fromkeys(notices):
         warnings.warn(notice, stacklevel=4)  # at the call of an estimator's `fit`

@@ -85,7 +85,7 @@ def _ends_in_sums(last: pa.RecordBatch, again: Callable[[], Batches]) -> bool:
 
 def _count(batch: pa.RecordBatch, index: int, caption: pa.Scalar) -> int:
     column = batch[index]
-    return pc.equal(column, caption).true_count if column.type == caption.type else 0  # type: ignore[no-any-return]
+    return pc.equal(column, caption).true_count if column.type == caption.type else 0
 
 
 def _numbers(column: pa.Array) -> Doubles:
