@@ -1,4 +1,4 @@
-"""Finds the column that a name means, in the form in which a user or a model has it."""
+"""Compares text in one form, and finds the column that a user's or a model's name means."""
 
 from __future__ import annotations
 
@@ -7,9 +7,14 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 
 
+def normal_form(text: str) -> str:
+    """Return ``text`` in NFC, in which é is one character, and with spaces for no-break spaces."""
+    return unicodedata.normalize("NFC", text).replace("\xa0", " ")
+
+
 def fold(name: str) -> str:
     """Return a form of ``name`` that is the same in any case and in any Unicode form."""
-    return unicodedata.normalize("NFC", name).casefold()
+    return normal_form(name).casefold()
 
 
 def match_names(wanted: Iterable[str], names: Collection[str]) -> dict[str, str]:

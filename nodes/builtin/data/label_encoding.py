@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-import unicodedata
 from collections.abc import Collection, Sequence
 
+from nodes.builtin.data.column_names import normal_form
 from nodes.errors import DataError
 
 MAX_INFERRED_CLASSES = 1000
@@ -40,7 +40,7 @@ class LabelEncoder:
         self._codes: dict[LabelKey, int] = {
             label_key(name): code for code, name in enumerate(names)
         }
-        self._composed = {unicodedata.normalize("NFC", name): i for i, name in enumerate(names)}
+        self._composed = {normal_form(name): i for i, name in enumerate(names)}
         # A stored boolean is "True", and a CSV file has its own.
         for code, name in enumerate(names):
             if name.lower() in ("false", "true"):
@@ -60,7 +60,7 @@ class LabelEncoder:
         """Return the class index of a label in any Unicode form, or None if the label is unknown."""
         code = self._codes.get(key)
         if code is None and isinstance(key, str):
-            return self._composed.get(unicodedata.normalize("NFC", key))
+            return self._composed.get(normal_form(key))
         return code
 
 

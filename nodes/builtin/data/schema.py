@@ -25,7 +25,7 @@ Reading = Literal[1, 2]
 """The version of the rules by which tabular data is read. A model and a run keep theirs.
 
 1. Strings are compared as they are, the last row is always data, and `DecimalCommas` reads numbers.
-2. Strings are compared in NFC, a last row of sums is left out, and `Separators` reads numbers.
+2. Strings are in `normal_form`, a last row of sums is left out, and `Separators` reads numbers.
 """
 LATEST_READING: Reading = 2
 

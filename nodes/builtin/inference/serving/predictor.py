@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -13,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from nodes.builtin.data.arrays.source import scale_rows
+from nodes.builtin.data.column_names import normal_form
 from nodes.builtin.data.encoded import IdBatch
 from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.data.readers.tabular.nested import MAX_FIELDS, MAX_JSON_DEPTH
@@ -191,7 +191,7 @@ class Predictor:
                 if type(row.get(name, ...)) not in kinds and type(_field(row, name)) not in kinds:
                     return False
             if self._tabular.reading > 1 and any(
-                _is_decomposed(_field(row, n)) for n in self._texts
+                _has_other_form(_field(row, n)) for n in self._texts
             ):
                 return False
             if self._has_commas and any(_may_be_number(_field(row, n)) for n in self._plain_types):
@@ -281,9 +281,9 @@ def _field(row: dict[str, Any], name: str) -> Any:
     return ...
 
 
-def _is_decomposed(value: object) -> bool:
-    """Return True for a string that the reader would convert to NFC."""
-    return isinstance(value, str) and not unicodedata.is_normalized("NFC", value)
+def _has_other_form(value: object) -> bool:
+    """Return True for a string that the reader would convert to its `normal_form`."""
+    return isinstance(value, str) and normal_form(value) != value
 
 
 def _may_be_number(value: object) -> bool:

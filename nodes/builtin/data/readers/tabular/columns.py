@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import unicodedata
 from collections.abc import Callable
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nodes.builtin.data.column_names import normal_form
 from nodes.builtin.data.images.file_types import is_image, is_video
 from nodes.builtin.data.readers.tabular import cells
 from nodes.builtin.data.readers.tabular.nested import IMAGE_FIELDS, is_list
@@ -18,8 +18,8 @@ DAY_OF_TIMES = int(np.datetime64("1900-01-01", "us").astype(np.int64))
 _SCALARS = {pa.int64(), pa.float64(), pa.bool_(), cells.TIMESTAMP, cells.INSTANT, pa.string()}
 _INTEGER_LIST = pa.list_(pa.int64())
 _WIDER_LISTS = [{_INTEGER_LIST, pa.list_(item)} for item in (pa.float64(), pa.string())]
-_MAY_COMPOSE = r"[^\x00-\x{2ff}]"
-"""Matches the characters that NFC may change."""
+_MAY_COMPOSE = r"\x{a0}|[^\x00-\x{2ff}]"
+"""Matches the characters that `normal_form` may change."""
 
 
 class UnsupportedType(Exception):
@@ -51,7 +51,7 @@ def normalize(values: pa.Array, *, text: bool, any_type: bool) -> pa.Array:
 
 
 def compose(values: pa.Array) -> pa.Array:
-    """Convert strings, also in lists, to Unicode's form NFC, in which é is always one character."""
+    """Convert strings, also in lists, to their `normal_form`."""
     if values.type == pa.list_(pa.string()):
         if not cells.any_match(values.flatten(), _MAY_COMPOSE):
             return values
@@ -67,7 +67,7 @@ def compose(values: pa.Array) -> pa.Array:
 
 
 def _compose(text: str) -> str:
-    composed = unicodedata.normalize("NFC", text)
+    composed = normal_form(text)
     # A file is found only by its exact name.
     return text if composed == text or is_image(text) or is_video(text) else composed
 

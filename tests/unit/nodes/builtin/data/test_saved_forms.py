@@ -150,6 +150,10 @@ def test_text_is_compared_in_one_form(tmp_path: Path) -> None:
     assert [*served.values()] == pytest.approx(composed)
 
 
+def test_a_no_break_space_is_a_space(tmp_path: Path) -> None:
+    assert read(write(tmp_path / "t.csv", "n,city\n1,New\xa0York\n"))["city"] == ["New York"]
+
+
 def test_a_stored_run_keeps_its_reading(tmp_path: Path) -> None:
     text = f"a;y\n1.000;é\n2.000;{decomposed('é')}\n4.500;é\n7.500;sum\n"
     config = DataConfig(path=write(tmp_path / "t.csv", text), **RAW)
