@@ -120,7 +120,7 @@ def test_evaluation_uses_the_training_vocabulary(tmp_path: Path) -> None:
     ("text", "message"),
     [
         (b"", r"a\.txt: is empty$"),
-        (b"one\ntwo \xe9", r"a\.txt: line 2: byte 0xe9 is not valid UTF-8: .* data\.encoding"),
+        (b"\xc3\xa9\ntwo \xe9", r"a\.txt: line 2: byte 0xe9 is not valid UTF-8: .* data\.encoding"),
         (
             b"too short",
             r"training text has 8 characters, but a context length of 64 .* data\.context",
@@ -165,7 +165,7 @@ def test_invalid_config_is_rejected(keys: dict[str, object], message: str) -> No
 def test_a_long_line_is_read_in_bounded_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nodes.builtin.data.readers.text_files.CHUNK_CHARS", 1 << 14)
+    monkeypatch.setattr("nodes.builtin.data.readers.text_files.CHUNK_BYTES", 1 << 14)
     path = write_text(tmp_path, "abc" * 3_000_000)
     tracemalloc.start()
     try:
