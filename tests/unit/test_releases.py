@@ -18,6 +18,7 @@ import paramserver
 from nodes.builtin.data import load_dataset
 from nodes.builtin.driver.resume import (
     check_same_data,
+    load_run_data,
     match_recipe,
     recipe_of,
     resume_plan,
@@ -166,7 +167,7 @@ def test_a_recipe_can_resume(tmp_path: Path, release: str, name: str) -> None:
     home = copy_case(release, name, tmp_path)
     checkpoint = load_latest(home / "out")
     recipe = recipe_of(checkpoint, [], {"data.path": str(home / "data.csv")})
-    plan = RecipeTask(recipe, load_dataset(recipe.data)).plan("run")
+    plan = RecipeTask(recipe, load_run_data(checkpoint, recipe)).plan("run")
     assert resume_plan(checkpoint, plan).resume.overrides == ()
     assert bool(checkpoint.manifest.notice) == (name in ("downpour", "diloco"))
     result = Result.from_json((home / "out/result.json").read_bytes())

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from nodes.builtin.driver.resume import check_same_data
 from nodes.builtin.driver.sanity_checks import find_dense_only_keys
 from nodes.builtin.models.file import MODEL_FILE
 from nodes.builtin.recipe.config import Recipe
@@ -31,10 +32,10 @@ from nodes.builtin.search.variants import (
 )
 from nodes.run import count_options, parse_path, resume_options, with_peer_per_gpu
 from paramserver.base import echo, import_optional, pluralize, write_atomic
-from paramserver.checkpoint import BEST_FILE, ObjectUrl
+from paramserver.checkpoint import BEST_FILE, ObjectUrl, load_latest
 from paramserver.cli import Interrupted
-from paramserver.config import to_toml
-from paramserver.errors import NotReady, ParamserverError, UserError
+from paramserver.config import TableRunSpec, to_toml
+from paramserver.errors import BadCheckpoint, NotReady, ParamserverError, UserError
 from paramserver.training import RESULT_FILE, RUNS, RunDirectory, link, new_run_name
 from paramserver_kernels.errors import KernelError
 
@@ -183,7 +184,7 @@ class SearchSession:
         if count < len(self._journal.trials):
             raise UserError(f"--trials {trials}: {len(self._journal.trials)} have already started")
         variants = TrialRecipes(recipe, settings.workers, settings.metric, settings.reading)
-        if variants.dataset.fingerprint() != settings.data:
+        if not self._has_same_data(settings, variants):
             raise UserError(
                 f"{variants.dataset.name}: the data has changed since the search began, so the "
                 "scores could not be compared: restore it, or start a new search"
@@ -193,6 +194,21 @@ class SearchSession:
             self._journal.append(settings)
         self._keep()
         self._prepared = settings, variants
+
+    def _has_same_data(self, settings: Settings, variants: TrialRecipes) -> bool:
+        """Return True if the data is that with which the search began.
+
+        Another release may give it another fingerprint, but a trial's checkpoint describes it in full.
+        """
+        if variants.dataset.fingerprint() == settings.data:
+            return True
+        for number in self._journal.trials:
+            with contextlib.suppress(BadCheckpoint):
+                checkpoint = load_latest(trial_directory(self.directory, number))
+                if checkpoint.spec_as(TableRunSpec).data_fingerprint == settings.data:
+                    check_same_data(checkpoint, variants.recipe, variants.dataset)
+                    return True
+        return False
 
     def run(self, *, live: bool) -> None:
         """Run the remaining trials, and write the results, also after a signal or an error.
