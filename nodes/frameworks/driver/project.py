@@ -11,6 +11,8 @@ from nodes.frameworks.project.snapshot import take_snapshot
 from nodes.frameworks.settings import ScriptConfig
 from paramserver.base import echo, format_bytes, join_first, pluralize
 
+MAX_LISTED = 50
+
 
 class DriverProject:
     """Takes the snapshot of the current directory, and tells the user what is sent. This blocks.
@@ -57,5 +59,9 @@ class DriverProject:
         echo(
             f"the workers get {pluralize(len(manifest.files), 'file')} ({size}) of {manifest.root}"
         )
-        if omitted := [manifest.label(path) for path in manifest.omitted]:
+        held = self.snapshot.private
+        if held:
+            names = join_first(sorted(map(manifest.label, held)), MAX_LISTED)
+            echo(f"more private than the script, so not sent without --include: {names}")
+        if omitted := [manifest.label(path) for path in manifest.omitted if path not in held]:
             echo(f"not sent without --include: {join_first(omitted, 5)}")

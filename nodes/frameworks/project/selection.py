@@ -69,15 +69,25 @@ class TrackedFiles:
 
     def __contains__(self, path: str) -> bool:
         """Return True if the innermost repository tracks ``path``; raise `UserError` if git fails."""
+        name, tracked = self._look_up(path)
+        # A tracked parent is a submodule that is not checked out.
+        return any(str(one) in tracked for one in (name, *name.parents))
+
+    def has_any_in(self, directory: str) -> bool:
+        """Return True if the repository around a directory tracks a file in it."""
+        name, tracked = self._look_up(directory)
+        prefix = f"{name}/"
+        return any(one.startswith(prefix) for one in tracked)
+
+    def _look_up(self, path: str) -> tuple[Path, set[str]]:
+        """Return a path within its innermost repository, and the files that this tracks."""
         parents = Path(path).parents
         root = next((parent for parent in parents if os.path.exists(parent / ".git")), None)
         if root is None:
-            return False
+            return Path(), set()
         if root not in self._tracked:
             self._tracked[root] = set(fold_path(_git(str(root), "ls-files", "-z")).split("\0"))
-        name = Path(fold_path(os.path.relpath(path, root)))
-        # A tracked parent is a submodule that is not checked out.
-        return any(str(one) in self._tracked[root] for one in (name, *name.parents))
+        return Path(fold_path(os.path.relpath(path, root))), self._tracked[root]
 
 
 def is_environment(directory: str | Path) -> bool:
@@ -97,10 +107,26 @@ def holds_private_key(path: str, size: int) -> bool:
     return size <= MAX_KEY_BYTES and _PRIVATE_KEY.search(Path(path).read_bytes()) is not None
 
 
+def _readers(path: str) -> int:
+    """Return the bits of a mode that let the group and others read a path. No link is followed."""
+    try:
+        mode = os.lstat(path).st_mode
+    except OSError:  # it is left out for that reason
+        mode = 0o777
+    if stat.S_ISDIR(mode):
+        mode &= mode << 2  # its files are readable only with the right to enter it
+    return mode & (stat.S_IRGRP | stat.S_IROTH)
+
+
 class FileSelection:
     """Collects the files of a snapshot. All paths are absolute and normalized.
 
+    No list can have every name of a secret, but tools and users make such files private. So an
+    untracked file stays back if its mode, or that of a directory above it, keeps out a group or others
+    who may read the script. The directories that contain the script or all of the project do not count.
+
     Args:
+        script: The script's real path.
         excluded: The paths to leave out without notice.
         secrets: The real paths of the run's own credentials.
         suffix: Only files whose names end in this are collected.
@@ -109,9 +135,17 @@ class FileSelection:
         files: The status of each file.
         directories: The directories.
         omitted: What git ignores, secrets, unreadable files, and links that leave the project.
+        private: What was left out because it is more private than the script.
     """
 
-    def __init__(self, excluded: Collection[str], secrets: Collection[str], suffix: str) -> None:
+    def __init__(
+        self, script: str, excluded: Collection[str], secrets: Collection[str], suffix: str
+    ) -> None:
+        self._script = script
+        self._tracked = TrackedFiles()
+        self._top = script  # what is being added
+        self._readers = 0  # the bits of a mode that a file must have
+        self._is_closed: dict[str, bool] = {}  # by directory
         self._excluded = excluded
         self._secrets = secrets
         self._suffix = suffix
@@ -121,6 +155,7 @@ class FileSelection:
         self.files: dict[str, os.stat_result] = {}
         self.directories: set[str] = set()
         self.omitted: set[str] = set()
+        self.private: set[str] = set()
 
     def add_project(self, directory: str) -> None:
         """Add the files in a directory that git does not ignore.
@@ -130,11 +165,19 @@ class FileSelection:
         """
         if str(find_root(Path(directory))) != directory:
             self._ask_git(directory)
+        self._begin(directory, _readers(self._script))
         self._add(directory, directory, ())
 
     def add_named(self, path: str) -> None:
         """Add a file, or all of a directory except for its secrets. Links are followed."""
+        # Whoever names a private directory means its files, which are as private.
+        self._begin(path, _readers(self._script) & _readers(os.path.realpath(path)))
         self._add(path, None, ())
+
+    def _begin(self, top: str, readers: int) -> None:
+        self._top = os.path.realpath(top)
+        self._readers = readers
+        self._is_closed.clear()
 
     def _ask_git(self, directory: str) -> None:
         options = ("-z", "--others", "--ignored", "--exclude-standard", "--directory")
@@ -175,6 +218,8 @@ class FileSelection:
                     self._add(entry.path, project, parents)
                 elif entry.path not in self.files:
                     self.omitted.add(entry.path)
+                    if self._is_private(os.path.realpath(entry.path)):
+                        self.private.add(entry.path)
                     if os.path.isdir(entry):  # the script may expect to write there
                         self.directories.add(entry.path)
 
@@ -192,7 +237,20 @@ class FileSelection:
             return False
         if project is not None and directory == self._home and name.startswith("."):
             return False  # any program may keep its credentials there
-        return project is None or real not in self._ignored
+        if project is not None and real in self._ignored:
+            return False
+        if not self._is_private(real) or real in self._tracked:
+            return True
+        return os.path.isdir(real) and self._tracked.has_any_in(real)
+
+    def _is_private(self, real: str) -> bool:
+        """Return True if a path is more private than the script, or is in such a directory."""
+        if is_within(self._script, real) or is_within(self._top, real):
+            return False
+        directory = os.path.dirname(real)
+        if directory not in self._is_closed:
+            self._is_closed[directory] = self._is_private(directory)
+        return self._is_closed[directory] or bool(self._readers & ~_readers(real))
 
     def _may_follow(self, link: str, project: str | None) -> bool:
         """Return False if a link would bring in a file that is otherwise left out."""

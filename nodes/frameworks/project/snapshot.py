@@ -81,6 +81,7 @@ class ProjectSnapshot:
         digest: The hash of the encoded manifest.
         entry: Its entry of the cache.
         store: Its blobs. On a worker, some may still be missing.
+        private: Where it was taken, what it lacks because that is more private than the script.
     """
 
     def __init__(self, manifest: ProjectManifest, cache: Cache, name: str | None = None) -> None:
@@ -88,6 +89,7 @@ class ProjectSnapshot:
         self.digest = content_hash(manifest.encode())
         self.entry = CachedBlobs(cache, name or self.digest)
         self.store = PackedStore(self.entry.directory, manifest.packs)
+        self.private: set[str] = set()
 
     def worker_options(self, *, in_place: bool) -> list[str]:
         """Return the options that make workers execute this snapshot, in place or in new copies."""
@@ -133,7 +135,7 @@ def take_snapshot(
         if not os.path.lexists(path) and not config.works_in_place:
             echo(f"warning: --exclude {path} leaves nothing out: no such file or directory")
     selection = FileSelection(
-        excluded, _credentials(config), ".py" if config.works_in_place else ""
+        str(file), excluded, _credentials(config), ".py" if config.works_in_place else ""
     )
     root = os.getcwd()
     code = _code_directory(command, file)
@@ -190,6 +192,7 @@ def take_snapshot(
         )
         snapshot = ProjectSnapshot(manifest, cache)
         snapshot.store.adopt(BlobStore(scratch), blob_sizes(files.values()))
+    snapshot.private = selection.private & selection.omitted - {_normalize(RUNS)}
     # A key that was named this time must be searched for, and found, the next time.
     known = {
         path: (selection.files[path].st_ctime_ns, version)
