@@ -9,5 +9,6 @@ These modules parse options and print results. The work is done in `nodes.run`, 
 - `worker` starts a worker, and `check` rehearses failures with a script.
 - `runs` lists, controls, copies and deletes runs.
 - `model` evaluates, predicts, generates and serves, and `convert` imports and exports models.
+  `prediction_file` decides what ``predict`` may replace.
 - `describe` and `config` inspect data, models and settings before a run, and `doctor` checks machines.
 """

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import io
 import json
 import os
@@ -11,6 +10,7 @@ import shlex
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -31,8 +31,17 @@ from nodes.builtin import (
     parse_labels,
 )
 from nodes.builtin import generate as generate_text
+from nodes.cli.prediction_file import require_replaceable, write_predictions
 from nodes.run import parse_path
-from paramserver.base import echo, escape_controls, open_atomic, pluralize, run_loop
+from paramserver.base import (
+    PRIVATE,
+    echo,
+    escape_controls,
+    escape_formula,
+    format_csv_row,
+    pluralize,
+    run_loop,
+)
 from paramserver.checkpoint import ObjectUrl
 from paramserver.cli import Json, Signals, importing
 from paramserver.config import is_loopback, split_address
@@ -119,6 +128,9 @@ def predict(
             metavar="COLUMN", help="Copy a column, such as a key, to the CSV. Repeatable."
         ),
     ] = None,
+    force: Annotated[
+        bool, typer.Option("--force", help="Replace an output file that holds no predictions.")
+    ] = False,
 ) -> None:
     """Predict classes with their probabilities, or regression targets.
 
@@ -137,6 +149,9 @@ def predict(
         raise UserError(f"--output {output}: would overwrite the data: choose another name")
     trained = _load("predict", model, data)
     trained.require_one_prediction_per_row()
+    if output is not None and not force:
+        is_telling = trained.class_names and not trained.schema.target_names
+        require_replaceable(output, _format_header(_columns(trained)) if is_telling else None)
     options = trained.input_options(label, header, sql)
     if keep:
         options = replace(options, keep=parse_labels(keep))
@@ -159,14 +174,16 @@ def predict(
                 print(escape_controls(text) if at_terminal else text, end="")
             print(end="", flush=True)
         elif output.suffix.lower() == ".csv":
-            with open_atomic(output) as file:
-                file.writelines(text.encode() for text in lines)
+            # Kept columns are a copy of the data, so they get no further readers, as with `cp`.
+            mode = PRIVATE | (local.stat().st_mode if keep and local.exists() else 0o666) & 0o666
+            write_predictions(output, map(str.encode, lines), mode)
         else:
-            with open_atomic(output) as file:
-                shape = (inputs.rows, trained.schema.outputs)
-                layout = {"descr": trained.dtype.str, "fortran_order": False, "shape": shape}
-                np.lib.format.write_array_header_1_0(file, layout)
-                file.writelines(batch.tobytes() for batch in batches)
+            shape = (inputs.rows, trained.schema.outputs)
+            layout = {"descr": trained.dtype.str, "fortran_order": False, "shape": shape}
+            head = io.BytesIO()
+            np.lib.format.write_array_header_1_0(head, layout)
+            pieces = chain([head.getvalue()], (batch.tobytes() for batch in batches))
+            write_predictions(output, pieces, 0o666)
 
 
 def _load(command: str, model: Path, data: Path | None) -> TrainedModel:
@@ -226,21 +243,11 @@ def _lines(
     The numbers are exact: nine significant digits round-trip any float32. The classes of a multi-label
     prediction are a JSON list.
     """
-    buffer = io.StringIO()
-    writer = csv.writer(buffer, lineterminator="\n")
-    names = trained.class_names
-    multilabel = trained.schema.task == "multilabel"
-    if trained.schema.target_names:
-        head = list(trained.schema.target_names)
-    elif names:
-        head = ["classes" if multilabel else "class", *(f"p_{name}" for name in names)]
-    elif trained.schema.outputs == 1:
-        head = ["y"]
-    else:
-        head = [f"y_{target}" for target in range(trained.schema.outputs)]
+    head = _columns(trained)
     if taken := set(columns).intersection(head):
         raise UserError(f"--keep {min(taken)}: the output has such a column: rename it with --sql")
-    writer.writerow([*columns, *head])
+    lines = [_format_header([*columns, *head])]
+    names = trained.class_names
     digits = ".9g" if trained.dtype == np.float32 else ""
     for batch in batches:
         for row in batch.tolist():
@@ -250,10 +257,25 @@ def _lines(
                 cells.append(
                     found if isinstance(found, str) else json.dumps(found, ensure_ascii=False)
                 )
-            writer.writerow([*cells, *(f"{value:{digits}}" for value in row)])
-        yield buffer.getvalue()
-        buffer.seek(0)
-        buffer.truncate()
+            numbers = (f"{value:{digits}}" for value in row)
+            lines.append(format_csv_row([*map(escape_formula, cells), *numbers]))
+        yield "".join(lines)
+        lines.clear()
+
+
+def _columns(trained: TrainedModel) -> list[str]:
+    """Return the names of the columns of a model's predictions."""
+    schema = trained.schema
+    if schema.target_names:
+        return list(schema.target_names)
+    if trained.class_names:
+        first = "classes" if schema.task == "multilabel" else "class"
+        return [first, *(f"p_{name}" for name in trained.class_names)]
+    return ["y"] if schema.outputs == 1 else [f"y_{target}" for target in range(schema.outputs)]
+
+
+def _format_header(columns: Iterable[str]) -> str:
+    return format_csv_row(map(escape_formula, columns))
 
 
 def generate(

@@ -10,7 +10,7 @@ contain no protocol and no configuration key. Each stands alone; `timing` is the
     threads           a thread for one call that may hang
     identity          the names and incarnations of peers
     hosts             DNS lookups and TCP connections
-    files             atomic writes, and reads that cannot hang on special files
+    files             atomic writes, file modes, and reads that cannot hang on special files
     formats           the versions of stored formats, and the refusal of newer ones
     lakehouse         recognizes Delta, Hudi and Iceberg tables, and reads the log of a Spark stream
     arrays, spans     aligned float32 arrays; half-open ranges of indices
@@ -19,6 +19,7 @@ contain no protocol and no configuration key. Each stands alone; `timing` is the
     wording           formatting of text for users, and output to stderr
     line_writer       console output that never blocks
     json_documents    JSON encoding of status documents
+    csv_rows          CSV whose text stays text in a spreadsheet
     extras            imports of optional dependencies
     package_names     checks that ``import nodes`` finds this project's package
     spark_errors      shortens Spark's stack traces to one line
@@ -40,14 +41,19 @@ if TYPE_CHECKING:
     )
     from paramserver.base.clock import Clock, PauseAwareClock
     from paramserver.base.counts import Count, MeanAndMax
+    from paramserver.base.csv_rows import escape_formula, format_csv_row
     from paramserver.base.extras import import_optional
     from paramserver.base.files import (
+        PRIVATE,
         content_hash,
+        keep_access,
         open_atomic,
         open_file,
         pipe_with,
+        private_opener,
         regular_file_size,
         write_atomic,
+        writers_mode,
     )
     from paramserver.base.formats import StoredFormat
     from paramserver.base.hosts import (

@@ -1,4 +1,4 @@
-"""File I/O that cannot hang on special files, atomic writes, and content hashes."""
+"""File I/O that cannot hang on special files, atomic writes, file modes, and content hashes."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import errno
 import os
 import stat
 from collections.abc import Iterator
+from functools import partial
 from io import BufferedReader, BufferedWriter, BytesIO
 from pathlib import Path
 
@@ -15,6 +16,8 @@ from blake3 import blake3
 from paramserver.errors import storage_error
 from paramserver.operating_system import sync_to_disk
 
+PRIVATE = 0o600
+"""The mode of a new file that may hold a user's data, or a script's arguments or output."""
 _SPECIAL_FILES = {
     stat.S_IFIFO: "a pipe",
     stat.S_IFSOCK: "a socket",
@@ -66,21 +69,53 @@ def open_file(path: Path) -> BufferedReader | BytesIO:
     return BytesIO()
 
 
-def write_atomic(path: Path, data: bytes) -> None:
-    """Write ``data`` to ``path`` atomically: on failure the file is unchanged.
+def private_opener(path: str, flags: int) -> int:
+    """Open a file, which is `PRIVATE` if it is new. Pass this function to ``open`` as ``opener``."""
+    return os.open(path, flags, PRIVATE)
+
+
+def writers_mode(directory: Path) -> int:
+    """Return the mode for a folder in a shared ``directory``: only those who may write there get in.
+
+    A team's processes may run as several users, and each of them needs the right to write. That right
+    means nothing in a public directory such as /tmp.
+    """
+    mode = directory.stat().st_mode
+    if mode & stat.S_IWOTH:
+        return 0o700 if mode & stat.S_ISVTX else 0o777
+    return 0o770 if mode & stat.S_IWGRP else 0o700
+
+
+def keep_access(new: int | Path, replaced: str | Path) -> None:
+    """Give a ``new`` file or folder the mode and the group of the one that it replaces, if any."""
+    with contextlib.suppress(OSError):  # some file systems have no modes
+        old = os.stat(replaced)
+        mode = old.st_mode & (0o7777 if stat.S_ISDIR(old.st_mode) else 0o666)
+        try:
+            if os.stat(new).st_gid != old.st_gid:
+                os.chown(new, -1, old.st_gid)
+        except OSError:  # the group's rights must not pass to another group
+            mode &= ~stat.S_IRWXG | (mode & stat.S_IRWXO) << 3
+        os.chmod(new, mode)
+
+
+def write_atomic(path: Path, data: bytes, *, mode: int = 0o666) -> None:
+    """Write ``data`` to ``path`` like `open_atomic`: on failure the file is unchanged.
 
     Raises:
         NotReady: The disk is full, or the directory is not writable.
     """
-    with open_atomic(path) as file:
+    with open_atomic(path, mode=mode) as file:
         file.write(data)
 
 
 @contextlib.contextmanager
 def open_atomic(
-    path: Path, *, concurrent: bool = False, durable: bool = True
+    path: Path, *, mode: int = 0o666, concurrent: bool = False, durable: bool = True
 ) -> Iterator[BufferedWriter]:
     """Open a file that replaces ``path`` at the end of the block, unless the block raises.
+
+    A file that is replaced keeps its mode. A new one gets ``mode``, less the umask.
 
     Set ``concurrent`` if several writers may write ``path`` at once. Each then gets a temporary file
     with a hidden, random name, so that they cannot mix their data. The drawback is that a killed
@@ -95,7 +130,11 @@ def open_atomic(
     name = f".{path.name}.{os.urandom(8).hex()}" if concurrent else path.name
     part = path.with_name(f"{name}.part")
     try:
-        with part.open("wb") as file:
+        part.unlink(missing_ok=True)  # a killed writer's file may have another mode
+        # Whoever has opened the file before `keep_access` could read all that follows.
+        first_mode = PRIVATE if path.exists() else mode
+        with open(part, "wb", opener=partial(os.open, mode=first_mode)) as file:
+            keep_access(file.fileno(), path)
             yield file
             file.flush()
             if durable:

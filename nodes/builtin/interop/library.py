@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Sequence
 from pathlib import Path
@@ -13,7 +14,7 @@ from nodes.builtin.interop.keras.importer import from_keras
 from nodes.builtin.models.file import MODEL_FILE, write_model
 from nodes.errors import ModelError
 from nodes.run import RECIPE_FILE, parse_path, sanitize_name
-from paramserver.base import echo, escape_controls, import_optional, write_atomic
+from paramserver.base import echo, escape_controls, import_optional, open_file, write_atomic
 from paramserver.config import to_toml
 from paramserver.errors import NotReady, UserError
 
@@ -123,7 +124,7 @@ def export_onnx(
         ModelError: ONNX cannot express some preprocessing steps, which the message names; the sparse
             tables have more than 2 million rows; or ``data`` lacks some of their ids.
         NotReady: The extra ``onnx`` is not installed, or the file cannot be written.
-        UserError: ``path`` is invalid.
+        UserError: ``path`` is invalid, or holds something else than an earlier export.
     """
     path = Path(path)
     if path.suffix.lower() != ".onnx":
@@ -133,6 +134,10 @@ def export_onnx(
     onnx = import_optional("onnx", "exporting a model", "onnx")
     from nodes.builtin.interop.onnx.export import to_onnx
 
+    if path.exists() and not _is_export(onnx, path):
+        raise UserError(
+            f"{path} exists, and is no earlier export: delete it, or choose another name"
+        )
     trained = model if isinstance(model, TrainedModel) else load(model)
     if isinstance(data, list):
         sources = data
@@ -151,3 +156,13 @@ def export_onnx(
             text = f"{'string' if dtype == 'object' else dtype}[{shape}]"
             signature.append(TensorSignature(role, value.name, text, value.doc_string))
     return signature
+
+
+def _is_export(onnx: Any, path: Path) -> bool:
+    """Return True if a file is empty, or `export_onnx` has written it."""
+    from google.protobuf.message import DecodeError  # comes with the extra
+
+    with contextlib.suppress(OSError, DecodeError), open_file(path) as file:
+        content = file.read()
+        return not content or onnx.load_from_string(content).producer_name == "paramserver"
+    return False

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import csv
-import io
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from typing import Any
@@ -11,7 +9,7 @@ from typing import Any
 from nodes.builtin.inference.trained import TrainedModel, load
 from nodes.builtin.search.records import Trial
 from nodes.builtin.search.space import format_value
-from paramserver.base import encode_json, format_columns
+from paramserver.base import encode_json, escape_formula, format_columns, format_csv_row
 from paramserver.errors import NotReady
 
 MAX_TABLE_ROWS = 30
@@ -113,9 +111,8 @@ def format_table(result: SearchResult) -> list[str]:
 
 def format_csv(result: SearchResult) -> str:
     """Return all trials as CSV, with exact scores."""
-    text = io.StringIO()
-    writer = csv.writer(text, lineterminator="\n")
-    writer.writerow(result.trials[0])
-    for row in result.trials:
-        writer.writerow("" if value is None else format_value(value) for value in row.values())
-    return text.getvalue()
+    values = (
+        ["" if value is None else format_value(value) for value in row.values()]
+        for row in result.trials
+    )
+    return "".join(format_csv_row(map(escape_formula, row)) for row in (result.trials[0], *values))
