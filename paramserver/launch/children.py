@@ -12,6 +12,7 @@ import time
 from collections.abc import Collection
 from pathlib import Path
 
+from paramserver.base import private_opener
 from paramserver.launch.bootstrap import BootstrapInfo
 from paramserver.launch.launcher import MAX_LOG_BYTES, PeerCommand
 from paramserver.operating_system import allowed_cores, kill_group, pin
@@ -48,7 +49,7 @@ class Child:
         self._log = log
         read, self._lifeline = os.pipe()
         try:
-            with log.open("ab") as output:
+            with open(log, "ab", opener=private_opener) as output:
                 self._log_offset = output.tell()
                 self.process = subprocess.Popen(
                     command.argv("--lifeline", str(read)),

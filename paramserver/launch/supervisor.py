@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from typing import Literal
 
-from paramserver.base import TERMINATION_SIGNALS, echo, in_background, pluralize
+from paramserver.base import TERMINATION_SIGNALS, echo, in_background, pluralize, private_opener
 from paramserver.errors import NotReady, ParamserverError, TryAgain
 from paramserver.launch.bootstrap import BootstrapInfo
 from paramserver.launch.launcher import Launcher, LaunchJob, PeerStatus
@@ -324,7 +324,8 @@ class Supervisor:
         output = self._launcher.logs(name)
         if output and self._bootstrap.remote:
             try:
-                with (self._job.directory / f"{name}.log").open("a", encoding="utf-8") as file:
+                path = self._job.directory / f"{name}.log"
+                with open(path, "a", encoding="utf-8", opener=private_opener) as file:
                     file.write(output)
             except OSError as error:
                 log.warning("cannot save the log of %s: %s", name, error.strerror)

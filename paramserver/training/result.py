@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from paramserver.base import encode_json, write_atomic
+from paramserver.base import PRIVATE, encode_json, write_atomic
 from paramserver.checkpoint import ObjectUrl, parse_location
 from paramserver.errors import NotReady, ParamserverError, TryAgain, error_class
 from paramserver.scheduler import (
@@ -229,4 +229,4 @@ class Result:
         if directory is None or isinstance(directory, ObjectUrl):
             return
         if not (directory / RESULT_FILE).exists():
-            write_atomic(directory / RESULT_FILE, self.to_json().encode() + b"\n")
+            write_atomic(directory / RESULT_FILE, self.to_json().encode() + b"\n", mode=PRIVATE)

@@ -219,6 +219,8 @@ def _outcome(path: Path, running: bool) -> Outcome:
         try:
             with open_file(path / RESULT_FILE) as file:
                 return Outcome.model_validate_json(file.read(MAX_DOCUMENT_BYTES))
+        except PermissionError:
+            return Outcome(status="ended")  # only the run's owner can read how
         except (OSError, ValueError):
             return Outcome(status=f"{RESULT_FILE} is corrupt")
     idle = "detached" if is_detached else "interrupted"

@@ -15,6 +15,7 @@ from pathlib import Path
 import xxhash
 
 from nodes.frameworks.loop.script import Script
+from paramserver.base import keep_access
 from paramserver.errors import NotReady
 
 log = logging.getLogger(__name__)
@@ -95,6 +96,7 @@ def copy_to_all_hosts(script: Script, path: Path) -> None:
                 piece = file.read(PIECE_BYTES) if source == token else b""
                 copy.write(b"".join(script.exchange(label, piece).values()))
     if own != wanted and partial.stat().st_size == wanted[1]:
+        keep_access(partial, path)
         partial.replace(path)
     partial.unlink(missing_ok=True)
 
@@ -118,7 +120,7 @@ def staged(directory: str | os.PathLike[str], *, updated: Iterable[str] = ()) ->
     for left in target.glob(_PREFIX + 16 * "[0-9a-f]"):
         shutil.rmtree(left, ignore_errors=True)
     work = target / f"{_PREFIX}{os.urandom(8).hex()}"
-    work.mkdir()
+    work.mkdir(mode=0o700)
     try:
         new = work / "new"
         old = work / "old"
@@ -132,6 +134,7 @@ def staged(directory: str | os.PathLike[str], *, updated: Iterable[str] = ()) ->
             raise NotReady(f"another worker has taken over the writing of {target}")
         for entry in sorted(new.iterdir()):
             path = target / entry.name
+            keep_access(entry, path)
             if path.is_dir():
                 path.rename(old / entry.name)
             entry.replace(path)

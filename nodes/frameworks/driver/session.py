@@ -186,8 +186,9 @@ class ScriptSession(Session[ScriptPlan]):
             "script_hash": script_hash(script),
             **config.dump(),
         }
-        parameters = {"script": shlex.join(script), **config.train.model_dump()}
-        self._track(config.tracking, parameters)
+        # Other users read a tracker, and the script's arguments may hold a secret.
+        target = ScriptCommand.parse(script).target
+        self._track(config.tracking, {"script": target, **config.train.model_dump()})
 
     def _take_project(self) -> DriverProject | None:
         """Take the project's snapshot, or return None if the script is only in a Kubernetes image."""

@@ -193,6 +193,7 @@ class Destination:
                 self.written[path] = Stamp.of(os.lstat(path))
                 self._delete_diverted(path)
                 return
+        self._create_private(DIVERTED)
         self._update(str(self._aside(DIVERTED, path)), version, store, lambda: None)
         if path not in self.diverted:
             self.diverted.add(path)
@@ -248,6 +249,7 @@ class Destination:
         if path not in self.written or path in self._originals:
             # The worker may never have seen this file, to which its script meant to append.
             backup = self._aside(REPLACED, path)
+            self._create_private(REPLACED)
             backup.parent.mkdir(parents=True, exist_ok=True)
             while os.path.lexists(backup):  # from before the run was resumed
                 backup = backup.with_name(f"{backup.name}~")
@@ -283,6 +285,10 @@ class Destination:
         if path in self.diverted:
             self._aside(DIVERTED, path).unlink(missing_ok=True)
             self.diverted.remove(path)
+
+    def _create_private(self, folder: str) -> None:
+        """Create a folder for versions of the user's files, which may come from a private place."""
+        (self._output / folder).mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def _aside(self, folder: str, path: str) -> Path:
         """Return the path under ``folder`` in the run's directory for a diverted or replaced file.

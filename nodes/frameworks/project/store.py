@@ -11,7 +11,7 @@ from itertools import takewhile
 from typing import BinaryIO
 
 from nodes.frameworks.project.manifest import BLOB_BYTES, FileVersion, Stamp, blob_spans
-from paramserver.base import content_hash
+from paramserver.base import PRIVATE, content_hash, keep_access
 from paramserver.files import BlobDirectory, replacing
 from paramserver.operating_system import sync_to_disk
 
@@ -108,9 +108,8 @@ class BlobStore(BlobDirectory):
         The file is never executable. ``before_rename`` is called just before the file replaces
         ``path``, and may raise an error to prevent that.
         """
-        with self._extracting(version, path, 0o666) as file:
-            with contextlib.suppress(OSError):  # a private file that is replaced stays private
-                os.fchmod(file.fileno(), os.stat(path).st_mode & 0o666)
+        with self._extracting(version, path, PRIVATE if os.path.exists(path) else 0o666) as file:
+            keep_access(file.fileno(), path)
             sync_to_disk(file.fileno())
             before_rename()
 

@@ -19,7 +19,15 @@ from nodes.run.detached.origin import RunOrigin
 from nodes.run.detached.output import quote_remote
 from nodes.run.driver.session import create_writers
 from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER
-from paramserver.base import content_hash, echo, gather_or_cancel, open_atomic, write_atomic
+from paramserver.base import (
+    PRIVATE,
+    content_hash,
+    echo,
+    gather_or_cancel,
+    open_atomic,
+    private_opener,
+    write_atomic,
+)
 from paramserver.checkpoint import (
     BEST_FILE,
     CHECKPOINTS_DIR,
@@ -176,7 +184,8 @@ class Download:
         """
         parts = view.files[name]
         copied = self._copied.pop(name, ())
-        with self._claim(name).open("a+b") as file:
+        opener = None if name == EVENTS_FILE else private_opener
+        with open(self._claim(name), "a+b", opener=opener) as file:  # noqa: ASYNC230
 
             def cut(size: int) -> None:
                 file.truncate(size)
@@ -327,7 +336,7 @@ class Download:
                     sync_to_disk(file.fileno())
             elif path.name in marker.created or path.name in logs:  # of an abandoned driver
                 path.unlink()
-        write_atomic(self.directory / RESULT_FILE, result.to_json().encode() + b"\n")
+        write_atomic(self.directory / RESULT_FILE, result.to_json().encode() + b"\n", mode=PRIVATE)
         sync_folder(self.directory)
         marker.final = state
         marker.write(self.directory)

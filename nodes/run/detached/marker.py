@@ -15,7 +15,7 @@ from pydantic import BaseModel, Field
 
 from nodes.run.detached.origin import RunOrigin
 from nodes.run.settings import CheckpointConfig, TrackingConfig
-from paramserver.base import open_file, write_atomic
+from paramserver.base import PRIVATE, open_file, write_atomic
 from paramserver.remote import RunState
 
 MARKER_FILE = ".detached.json"
@@ -52,7 +52,7 @@ class Marker(BaseModel):
 
     def write(self, directory: Path) -> None:
         """Store the marker. The caller must hold the directory's lock."""
-        write_atomic(directory / MARKER_FILE, self.model_dump_json().encode())
+        write_atomic(directory / MARKER_FILE, self.model_dump_json().encode(), mode=PRIVATE)
 
 
 def read_marker(directory: Path) -> Marker | None:

@@ -21,7 +21,14 @@ from typing import Any
 from nodes.run.driver.resume import latest
 from nodes.run.locations import RECIPE_FILE, SAVED_DATA_FILES, parse_path
 from nodes.run.progress_bar import show_transfer
-from paramserver.base import POLL_INTERVAL, call_in_daemon_thread, echo, open_atomic, write_atomic
+from paramserver.base import (
+    POLL_INTERVAL,
+    PRIVATE,
+    call_in_daemon_thread,
+    echo,
+    open_atomic,
+    write_atomic,
+)
 from paramserver.checkpoint import (
     BEST_FILE,
     CHECKPOINTS_DIR,
@@ -279,7 +286,9 @@ class _Upload:
                     result = Result(**json.loads((directory / RESULT_FILE).read_bytes()))
                     if result.output == str(url):
                         result.checkpoint = str(url / CHECKPOINTS_DIR / copy.folder)
-                        write_atomic(directory / RESULT_FILE, result.to_json().encode() + b"\n")
+                        write_atomic(
+                            directory / RESULT_FILE, result.to_json().encode() + b"\n", mode=PRIVATE
+                        )
             self.sync(FINAL_FILES, on_progress)
 
         with show_transfer(f"uploading to {url}") as on_progress:
@@ -402,7 +411,8 @@ def _download(source: ObjectUrl, directory: Path, names: Sequence[str]) -> Check
         # The checkpoint's fingerprint verifies the data. A user's own files are not overwritten.
         for name in names:
             if not (directory / name).exists() and store.read(name, 1) is not None:
-                with open_atomic(directory / name) as file:
+                mode = PRIVATE if name in (*SAVED_DATA_FILES, RESULT_FILE) else 0o666
+                with open_atomic(directory / name, mode=mode) as file:
                     while piece := store.read(name, READ_BYTES, file.tell()):
                         on_progress(file.write(piece))
     return replace(checkpoint, home=directory)

@@ -14,7 +14,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import BinaryIO
 
-from paramserver.base import StoredFormat, content_hash, open_file
+from paramserver.base import StoredFormat, content_hash, open_file, writers_mode
 from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.errors import ParamserverError, StorageFailed, storage_error
@@ -223,7 +223,8 @@ class LocalDirectory(Directory):
     """A folder of a file system.
 
     It never creates ``root``, which may be on a file system that is not mounted. While ``root`` is
-    missing, every method raises `StorageFailed`.
+    missing, every method raises `StorageFailed`. An initialized storage holds users' data and tables,
+    so its folders admit only those who may write to ``root``.
 
     Args:
         root: The folder.
@@ -324,7 +325,8 @@ class LocalDirectory(Directory):
         def stage() -> None:
             for folder in [self._root / up for up in reversed(Path(key).parents[:-1])]:
                 if not folder.is_dir():
-                    folder.mkdir(exist_ok=True)
+                    is_storage = (self._root / MARKER).exists()
+                    folder.mkdir(writers_mode(self._root) if is_storage else 0o777, exist_ok=True)
                     sync_folder(folder.parent)
             write(staged)
 

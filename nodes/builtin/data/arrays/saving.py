@@ -25,7 +25,7 @@ from nodes.builtin.data.readers.in_memory import (
     writing,
 )
 from nodes.errors import DataError
-from paramserver.base import Floats
+from paramserver.base import Floats, private_opener
 
 ARRAY_NAMES = ("x", "y", "x_test", "y_test")
 
@@ -70,7 +70,7 @@ def write_arrays(
         if names := _column_names(cast(Sequence[object], data)[1]):
             arrays[Y_NAMES] = np.array(names)
     require_absent(path)
-    with writing(path), path.open("xb") as file:
+    with writing(path), open(path, "xb", opener=private_opener) as file:
         np.savez(file, **arrays)  # type: ignore[arg-type]
     return keys
 
@@ -161,7 +161,11 @@ def write_minibatches(batches: Iterable[Any], path: Path) -> dict[str, object]:
                     y.append(labels, where)
         if not x.rows:
             raise DataError("data: the minibatches have no rows")
-        with writing(path), zipfile.ZipFile(path, "x") as archive:
+        with (
+            writing(path),
+            open(path, "xb", opener=private_opener) as file,
+            zipfile.ZipFile(file, "w") as archive,
+        ):
             x.copy_to(archive)
             y.copy_to(archive)
             if names:

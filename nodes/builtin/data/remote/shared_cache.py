@@ -21,7 +21,7 @@ from pathlib import Path
 from nodes.builtin.data.blocks.store import BlockStore
 from nodes.errors import DataError
 from nodes.run import ProgressMeter
-from paramserver.base import content_hash, write_atomic
+from paramserver.base import content_hash, write_atomic, writers_mode
 from paramserver.checkpoint import STREAM_BYTES, Bucket, ObjectUrl, parse_location
 from paramserver.errors import NotReady, ParamserverError
 from paramserver.training.blobs.messages import MAX_BLOB_SIZE
@@ -113,7 +113,8 @@ class SharedCache:
         directory = self._directory
         if isinstance(directory, ObjectUrl):
             return {Path(item.key).name: item.size for item in self._bucket.list(directory.key)}
-        directory.mkdir(parents=True, exist_ok=True)
+        directory.parent.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(writers_mode(directory.parent), exist_ok=True)
         sizes = {}
         for path in directory.iterdir():
             with contextlib.suppress(FileNotFoundError):  # another driver's temporary file

@@ -28,7 +28,7 @@ from nodes.builtin.data.readers.tabular.streams import unify_stream
 from nodes.builtin.data.schema import WEIGHTS_COLUMN, TabularSchema
 from nodes.builtin.data.tabular.selection import list_names
 from nodes.errors import DataError
-from paramserver.base import Floats, pluralize, unused_name
+from paramserver.base import Floats, pluralize, private_opener, unused_name
 
 SPARSE_CHUNK_ROWS = 1 << 16
 """The rows per chunk of a converted sparse matrix.
@@ -217,7 +217,11 @@ def write_frames(
         first = next(rest)  # this reads a whole stream, whose own errors must pass unchanged
         try:
             schema = first.schema.remove_metadata()
-            with writing(path), path.open("xb") as file, pq.ParquetWriter(file, schema) as out:
+            with (
+                writing(path),
+                open(path, "xb", opener=private_opener) as file,
+                pq.ParquetWriter(file, schema) as out,
+            ):
                 for frame in chain([first], rest):
                     out.write_table(frame)
         except pa.ArrowException as error:

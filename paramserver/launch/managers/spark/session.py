@@ -12,7 +12,13 @@ from pathlib import Path
 from typing import Any, ClassVar
 from urllib.parse import urlsplit
 
-from paramserver.base import call_in_daemon_thread, describe_failure, echo, translate_spark_errors
+from paramserver.base import (
+    call_in_daemon_thread,
+    describe_failure,
+    echo,
+    private_opener,
+    translate_spark_errors,
+)
 from paramserver.config import SparkConfig
 from paramserver.errors import NotReady, UserError
 from paramserver.launch.children import read_tail
@@ -119,7 +125,7 @@ def _create(settings: dict[str, str], log: Path) -> Any:
     warnings.filterwarnings("ignore", "PySpark does not yet fully support pandas")  # we use none
     if SparkContext._gateway is None:
         conf = SparkConf().setAll(settings.items())
-        with log.open("ab") as output:
+        with open(log, "ab", opener=private_opener) as output:
             # In its own session, the terminal's signals reach neither the JVM nor its children.
             # It exits when this process closes its stdin.
             options = {"stdout": output, "stderr": output, "start_new_session": True}
