@@ -63,8 +63,9 @@ class Result:
         main_gaps: The steps in which a script's code under ``is_main`` may not have completed,
             because the main worker was lost. Each entry has the first and the last step of a range.
             Steps count from 0, and code between two steps belongs to the later one.
-        interrupted_files: The files that a lost main worker had open in its working copy, or had not
-            finished returning. A log may lack its last seconds, and another file all that it wrote.
+        interrupted_files: The files that a lost main worker was saving, had open in its working copy,
+            or had not finished returning. A log may lack its last seconds, and another file all
+            that it wrote.
         not_bit_identical: What has happened in a script's run that makes it differ from other runs
             even with fixed microbatches, such as a resynchronization of its workers.
         warnings: The first of each kind of warning about a script, such as why its result may differ

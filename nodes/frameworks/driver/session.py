@@ -25,6 +25,7 @@ from nodes.frameworks.driver.service import CHECK_INTERVAL, ScriptService
 from nodes.frameworks.driver.stalls import StallMonitor
 from nodes.frameworks.driver.states import StateService
 from nodes.frameworks.messages import Line, ScriptEnd, ScriptSetup
+from nodes.frameworks.project.lost_saves import LossRecord
 from nodes.frameworks.project.messages import PROJECT_STORE
 from nodes.frameworks.project.service import ProjectService
 from nodes.frameworks.settings import (
@@ -51,12 +52,13 @@ from nodes.run import (
     resume_options,
     with_peers,
 )
-from paramserver.base import cancel_and_wait, echo, pluralize
+from paramserver.base import cancel_and_wait, echo, join_first, pluralize
 from paramserver.checkpoint import STATE_FILE
 from paramserver.config import ScriptRunSpec, TlsConfig, is_loopback, split_address, to_options
 from paramserver.errors import (
     BadCheckpoint,
     ParamserverError,
+    ScriptFailed,
     SlicesLost,
     TryAgain,
     UserError,
@@ -208,9 +210,12 @@ class ScriptSession(Session[ScriptPlan]):
         result = self.result
         launch = self._launched
         assert launch is not None
+        page.shows_error = False
         states = StateService(self.directory)
         settings = config.model_dump_json()
         setup = ScriptSetup(result.run, settings, self._hash_seed, str(states.folder))
+
+        gaps: object = []
 
         def note_workers() -> None:
             result.turned_away |= peers.supervisor.crashed | roster.turned_away
@@ -218,9 +223,17 @@ class ScriptSession(Session[ScriptPlan]):
             result.missed_steps = dict(roster.missed_steps)
 
         def on_state(state: RunDocument) -> None:
+            nonlocal gaps
+            if state["main_gaps"] != gaps:
+                gaps = state["main_gaps"]
+                losses.note_loss()
             roster.observe(state)
             note_workers()
             stream(state)
+
+        def on_attempt(driver: paramserver.training.ScriptDriver) -> None:
+            losses.note_loss()  # that is one reason for a further attempt
+            states.begin_attempt(driver)
 
         def review(name: str) -> Verdict | None:
             return roster.review(name)
@@ -246,7 +259,11 @@ class ScriptSession(Session[ScriptPlan]):
             )
             page.waits_for = lambda: peers.supervisor.waits_for or RunState.SCRIPT_START
             files = self._serve_project(peer, states)
-            async with peers.running(result), self._awaiting_files(files, peers.supervisor):
+            async with (
+                self._requiring_whole_files(files) as losses,
+                peers.running(result),
+                self._awaiting_files(files, peers.supervisor),
+            ):
                 end = ScriptEnd(TryAgain.exit_code, f"run {result.run} has stopped")
                 try:
                     description = await service.wait_for_description(lambda: peers.min_workers)
@@ -259,7 +276,7 @@ class ScriptSession(Session[ScriptPlan]):
                             peer,
                             on_state,
                             peers,
-                            states.begin_attempt,
+                            on_attempt,
                         )
                     if result.status == "done":
                         end = ScriptEnd(0)
@@ -290,6 +307,37 @@ class ScriptSession(Session[ScriptPlan]):
         peer.requests.add(service.handlers)
         peer.files.stores[PROJECT_STORE] = service
         return service
+
+    @contextlib.asynccontextmanager
+    async def _requiring_whole_files(
+        self, files: ProjectService | None
+    ) -> AsyncIterator[LossRecord]:
+        """After the block, name the files that a lost main worker may have left cut off.
+
+        Raises:
+            ScriptFailed: There are such files, although the script has completed.
+        """
+        losses = LossRecord(self.directory)
+        label: Callable[[str], str] = str
+        roots = [str(self.directory)]
+        if self._project is not None:
+            manifest = self._project.snapshot.manifest
+            label = manifest.label
+            roots += [manifest.directory, manifest.root, *manifest.outside]
+        try:
+            yield losses
+        finally:
+            has_gaps = bool(self.result.main_gaps or self.result.restarts)
+            paths = await asyncio.to_thread(losses.close, roots, has_gaps=has_gaps)
+            paths |= files.unsaved if files is not None else set()
+            names = sorted(map(label, paths))
+            self.result.interrupted_files = sorted({*self.result.interrupted_files, *names})
+        if names and self.result.status == "done":
+            raise ScriptFailed(
+                f"{join_first(names)}: may be cut off or out of date, as the main worker was lost "
+                "while it saved; the training itself is complete. Call run.barrier() after saving, "
+                "so that a run saves again"
+            )
 
     @contextlib.asynccontextmanager
     async def _awaiting_files(

@@ -20,6 +20,7 @@ from nodes.frameworks.loop import (
 )
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import contents
+from nodes.frameworks.worker.torchrun import refuse_ranks
 from paramserver.errors import UserError
 
 _OPTIONS = AdapterOptions(
@@ -60,7 +61,8 @@ def prepare(
         The run.
 
     Raises:
-        UserError: An argument cannot be saved.
+        UserError: An argument cannot be saved. Or the process is one of several ranks, as with
+            ``jax.distributed``.
 
     Example:
         ```python
@@ -73,6 +75,7 @@ def prepare(
         ```
     """
     check_sizes(microbatches, max_microbatch_size)
+    refuse_ranks(jax.process_count(), "jax.distributed")
     for one in objects:
         if not _changes_in_place(one):
             raise UserError(

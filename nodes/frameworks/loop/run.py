@@ -32,6 +32,7 @@ from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.loop.step.splitting import StepSplitter
 from nodes.frameworks.loop.step.sums import add_metrics, means_of
 from nodes.frameworks.state import Placement
+from nodes.frameworks.worker.torchrun import launched_ranks, refuse_ranks
 from paramserver.base import to_scalar
 from paramserver.config import MAX_MICROBATCHES
 from paramserver.errors import UserError
@@ -122,6 +123,8 @@ class Run:
         max_microbatch_size: int | None = None,
     ) -> None:
         script = script_of(backend.framework)
+        if script.is_local:  # a worker may have inherited the variables from a cluster manager
+            refuse_ranks(launched_ranks(), "torchrun (WORLD_SIZE)")
         if script.takes_local_steps:
             backend.tensors()  # which refuses what local steps cannot train
         script.scaling = backend.scaling

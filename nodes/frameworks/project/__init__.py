@@ -3,6 +3,8 @@
     manifest     describes files by their blobs. Start reading there.
     store        converts between files and blobs
     messages     the requests of workers to the driver
+    lost_saves   finds the files that a main worker was saving when it was lost
+    cut_off      tells whether such a file is complete
 
 On the driver:
 

@@ -9,6 +9,7 @@ from typing import Protocol, TypeVar
 
 from nodes.frameworks.project.manifest import FileChanges, FileVersion, ProjectManifest, blob_sizes
 from nodes.frameworks.project.messages import (
+    CUT_OFF,
     PROJECT_STORE,
     FileList,
     ListProject,
@@ -100,6 +101,11 @@ class ProjectClient:
                 break
             missing = whole_blobs({digest: sizes[digest] for digest in reply.missing})
             await files.upload(missing, lambda blob: store.read(blob.digest))
+
+    async def report_cut_off(self, worker: str, paths: list[str]) -> None:
+        """Tell the driver which files a main worker was saving when it failed."""
+        message = ReturnFiles(MainWorkerTerm(worker, 0, 0), CUT_OFF, "exited")
+        await self._driver.request(message, FileChanges(files={}, unfinished=paths).encode())
 
     async def send_heartbeat(self, term: MainWorkerTerm) -> None:
         """Tell the driver that more files are coming."""

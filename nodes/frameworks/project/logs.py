@@ -35,10 +35,15 @@ def has_events(path: str) -> bool:
     return ".tfevents." in os.path.basename(path)
 
 
+def has_log_name(path: str) -> bool:
+    """Return True if a file of this name is a log, provided that it holds text."""
+    return _TEXT_NAMES.fullmatch(os.path.basename(path)) is not None
+
+
 def is_log(path: str) -> bool:
     """Return True for TensorBoard's events, for JSON lines, and for text with the name of a log."""
     is_json = path.endswith(".json")
-    if not (is_json or _TEXT_NAMES.fullmatch(os.path.basename(path))):
+    if not (is_json or has_log_name(path)):
         return has_events(path)
     with open(path, "rb") as file:
         head = file.read(SAMPLE_BYTES)

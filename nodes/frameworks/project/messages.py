@@ -15,6 +15,7 @@ from paramserver.rpc import Count, RequestMessage, message
 PROJECT_STORE = "project"
 """The store of a project in the file service. A writer's path is its `MainWorkerTerm.key`."""
 MAX_MISSING = 10_000
+CUT_OFF = 0
 SETUP_ATTEMPT = 0
 """The attempt in the `MainWorkerTerm` of a worker that has claimed the role before ``prepare``."""
 Stage = Literal["running", "paused", "ended", "exited"]
@@ -87,7 +88,8 @@ class FileReceipt:
 class ReturnFiles(RequestMessage[FileReceipt]):
     """Ask the driver to write the main worker's `FileChanges`, in the body, to the user's project.
 
-    ``sequence`` counts these requests within one process, from 1.
+    ``sequence`` counts these requests within one process, from 1. With `CUT_OFF`, the worker has
+    failed, and its parent only names the ``unfinished`` files, whichever term is the current one.
     """
 
     term: MainWorkerTerm

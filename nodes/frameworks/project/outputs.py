@@ -12,11 +12,11 @@ import contextlib
 import logging
 import threading
 import time
-import zipfile
 from collections.abc import Callable, Container, Mapping
 
 from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.project.copy import WorkingCopy
+from nodes.frameworks.project.cut_off import MODEL_SUFFIXES, is_whole
 from nodes.frameworks.project.logs import FollowedLog, is_log
 from nodes.frameworks.project.manifest import (
     FileChanges,
@@ -368,8 +368,5 @@ class Outputs:
 
 
 def _is_truncated_archive(path: str) -> bool:
-    """Return True for what is left of ``torch.save`` or ``np.savez`` if its process was killed."""
-    if path.endswith((".pt", ".pth", ".ckpt", ".npz", ".keras")):
-        with contextlib.suppress(OSError), open(path, "rb") as file:
-            return file.read(4) == b"PK\x03\x04" and not zipfile.is_zipfile(file)
-    return False
+    """Return True for what is left of a saved model if its process was killed."""
+    return path.endswith(MODEL_SUFFIXES) and is_whole(path) is False

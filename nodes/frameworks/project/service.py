@@ -17,6 +17,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Protocol
 
+from nodes.frameworks.project.cut_off import is_expendable
+from nodes.frameworks.project.logs import has_log_name
 from nodes.frameworks.project.manifest import (
     MAX_DOCUMENT_BYTES,
     FileChanges,
@@ -24,6 +26,7 @@ from nodes.frameworks.project.manifest import (
     blob_sizes,
 )
 from nodes.frameworks.project.messages import (
+    CUT_OFF,
     MAX_MISSING,
     SETUP_ATTEMPT,
     FileList,
@@ -72,6 +75,7 @@ class ProjectService(FileStore):
         handlers: The handlers for the driver's peer.
         has_ended: True if the script of the newest term has reached its end.
         interrupted: The files that a lost main worker had open, or had not finished returning.
+        unsaved: The paths of those that it was saving, and that no other worker has saved since.
     """
 
     def __init__(
@@ -106,6 +110,10 @@ class ProjectService(FileStore):
         self._problem: str | None = None
         self.has_ended = False
         self.interrupted: set[str] = set()
+        self.unsaved: set[str] = set()
+        self._unfinished: list[str] = []  # as the current term has last announced them
+        self._saved: set[str] = set()  # in the current term
+        self._has_failed = False  # the worker of the current term
         with self._storage():
             folder.mkdir()
             self._manifest = self._store.add_bytes(snapshot.manifest.encode())
@@ -173,6 +181,7 @@ class ProjectService(FileStore):
                 self.interrupted.update(map(self._snapshot.manifest.label, self._awaited))
             is_lost = self._stage not in ("paused", "exited")
             if self._term and self._term.attempt != SETUP_ATTEMPT and is_lost:
+                self.unsaved.update(filter(self._is_save, self._unfinished))
                 echo(
                     f"{term.worker} continues with the files that were returned so far: what "
                     f"{self._term.worker} had open, or wrote in its last seconds, is lost"
@@ -181,6 +190,9 @@ class ProjectService(FileStore):
             self._stage = "running"
             self._sequence = 0
             self._awaited = []
+            self._unfinished = []
+            self._saved = set()
+            self._has_failed = False
             self.has_ended = False
             self._note_host(term.worker, request.message.host)
         self._check(term.key)
@@ -190,6 +202,11 @@ class ProjectService(FileStore):
         with self._storage():
             listing = await asyncio.to_thread(lambda: self._store.add_bytes(changes.encode()))
         return Response(FileList(listing.size, listing.blobs))
+
+    def _is_save(self, path: str) -> bool:
+        """Return False if a file that the main worker has open is a log, or is temporary."""
+        version = self._returned.get(path)
+        return not (is_expendable(path) or (version.is_open if version else has_log_name(path)))
 
     def _note_host(self, worker: str, host: str) -> None:
         outside = self._snapshot.manifest.outside
@@ -245,9 +262,15 @@ class ProjectService(FileStore):
     @handles(ReturnFiles)
     async def _return(self, request: Request[ReturnFiles]) -> Response:
         message = request.message
-        self._check(message.term.key)
         if len(request.body) > MAX_DOCUMENT_BYTES:
             raise BadMessage(f"a list of files has over {MAX_DOCUMENT_BYTES >> 20} MiB")
+        if message.sequence == CUT_OFF:
+            paths = set(FileChanges.decode(bytes(request.body)).unfinished)
+            is_current = self._term is not None and self._term.worker == message.term.worker
+            self._has_failed |= is_current
+            self.unsaved |= paths if is_current else paths - self._saved
+            return Response(FileReceipt())
+        self._check(message.term.key)
         # The last request comes from another process, whose numbers start again.
         is_repeated = message.sequence <= self._sequence and message.stage != "exited"
         if is_repeated or self._stage == "exited":
@@ -272,6 +295,10 @@ class ProjectService(FileStore):
             self._stage = message.stage
             self._sequence = message.sequence
             self._awaited = changes.unfinished
+            self._unfinished = changes.unfinished
+            if not self._has_failed:  # an exception closes half of a file, which is then returned
+                self._saved.update(changes.files)
+                self.unsaved.difference_update(changes.files)
             self._problem = None
             self.has_ended |= message.stage == "ended"
         return FileReceipt(missing)

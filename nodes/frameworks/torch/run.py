@@ -22,6 +22,7 @@ from nodes.frameworks.loop.local_steps import LocalSgd
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.torch.backend import TorchBackend
 from nodes.frameworks.torch.learning_rates import restore_rates, scale_step
+from nodes.frameworks.worker.torchrun import refuse_ranks
 from paramserver.errors import UserError
 
 
@@ -67,12 +68,6 @@ def prepare(
         ```
     """
     check_sizes(microbatches, max_microbatch_size)
-    if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
-        # Each rank would be the main worker of a run of its own.
-        raise UserError(
-            f"prepare() was called in one of {dist.get_world_size()} ranks of torch.distributed: "
-            "start the script with `paramserver run`, or keep its old loop for torchrun"
-        )
     return TorchRun(
         TorchBackend(objects, microbatches, row_slices), AdapterOptions(), max_microbatch_size
     )
@@ -84,6 +79,8 @@ class TorchRun(Run):
     def __init__(
         self, backend: TorchBackend, options: AdapterOptions, max_microbatch_size: int | None
     ) -> None:
+        if dist.is_available() and dist.is_initialized():
+            refuse_ranks(dist.get_world_size(), "torch.distributed")
         super().__init__(
             backend, options, seed=torch.initial_seed(), max_microbatch_size=max_microbatch_size
         )

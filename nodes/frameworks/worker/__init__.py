@@ -12,7 +12,7 @@ framework. Adding the workers' gradients is the job of `nodes.frameworks.member`
 - `setup` gives all workers the same seeds, lets one worker per host prepare data first, and notices a
   script that trains without joining.
 - `open_files` and `erasures` tell whether a restart would damage the script's files.
-- `torchrun` explains the failure of a script that was written for that launcher.
+- `torchrun` refuses that launcher's ranks, and explains the failure of a script that expects it.
 - `identity` hashes the user's code and arguments, which must be those of the run.
 - `stalls` recognizes a compilation, and ends a process whose script never releases the GIL.
 - `output` records what the script prints.

@@ -28,6 +28,7 @@ from nodes.frameworks.member.collective import MemberCollective
 from nodes.frameworks.member.interface import StepSummary, Total
 from nodes.frameworks.member.member import ScriptMember
 from nodes.frameworks.messages import SETUP
+from nodes.frameworks.project.lost_saves import SaveMarker
 from nodes.frameworks.project.messages import Stage
 from nodes.frameworks.worker.erasures import Erasures
 from nodes.frameworks.worker.identity import UserCode
@@ -67,6 +68,7 @@ class ClusterGroup:
         is_exiting: True once the script has ended, or was made to exit.
         code: The user's code. It must be set before the script starts.
         erasures: What the script's set-up has erased, if the worker works in place.
+        marker: Shows what the script was saving if this worker is lost; None if nobody would look.
         watchdog: Measures the time since the script has last called this group.
     """
 
@@ -97,6 +99,8 @@ class ClusterGroup:
         self._shares_setup = False
         self._noted: set[bool] = set()  # the calls of `note_main_code` since the last other call
         self.erasures = Erasures()
+        self.marker: SaveMarker | None = None
+        self._was_main = False  # as far as the marker knows
         self._warnings: list[str] = []
         self._has_member = False
         self._starts_late = False  # from a checkpoint or from another worker's state
@@ -268,7 +272,9 @@ class ClusterGroup:
                 stage: Stage = "paused" if obstacle is None else "running"
                 self._call(partial(worker.project.upload, stage))
                 self._call(worker.send_output)
+        self._touch_marker(may_leave=True)
         self._call(partial(self._member.switch, obstacle))
+        self._touch_marker()
         if self.is_main != was_main:  # the driver must know before a new script claims the role
             self._call(worker.send_output)
 
@@ -298,6 +304,7 @@ class ClusterGroup:
     def roll_back(self, reason: str) -> NoReturn:
         """See `Group.roll_back`."""
         self._finish_sum()
+        self._touch_marker(may_leave=True)
         self._call(partial(self._member.roll_back, reason))
         raise AssertionError("the attempt has not ended")
 
@@ -319,6 +326,21 @@ class ClusterGroup:
         if number is not None and place != "prepare":
             file = self._write(save, preview=True)
             self._call(partial(self._member.joins.offer_preview, number, file))
+        self._touch_marker()
+
+    def _touch_marker(self, *, may_leave: bool = False) -> None:
+        """Touch the marker, or remove it where the worker ``may_leave`` in order."""
+        if self.marker is not None and self._has_member:
+            self.marker.touch(is_main=self.is_main and not (may_leave or self.is_exiting))
+
+    def _follow_role(self, marker: SaveMarker) -> None:
+        """Update the marker if this worker has gained or lost the main role."""
+        is_main = self._member.is_main if self._has_member else bool(self._worker.has_claim)
+        if is_main != self._was_main:
+            self._was_main = is_main
+            if is_main:
+                marker.note_takeover()
+            self._touch_marker()
 
     def _may_hang_soon(self) -> bool:
         """Return True if this boundary needs a checkpoint, because a script that hangs cannot save one.
@@ -343,6 +365,7 @@ class ClusterGroup:
             UserError: The script has not reached the place at which it was to join.
         """
         assert self._save is not None
+        self._touch_marker()
         if self._start is not None:
             raise UserError("the script has ended before the loop in which its state was saved")
         self._finish_sum()
@@ -382,6 +405,7 @@ class ClusterGroup:
     ) -> ClusterGroup:
         """See `Group.begin`."""
         self._finish_sum()
+        self._touch_marker()
         if sizes:  # the first gradient
             self._end_setup()
 
@@ -441,6 +465,8 @@ class ClusterGroup:
         """See `Group.report_step`."""
         self._end_setup()  # a worker that is alone sends no gradient
         self._output.step = summary.step + 1
+        if any(summary.local):  # no collective has done it
+            self._touch_marker()
         # After a local step, nothing else may wake the event loop until the next exchange.
         is_due = any(summary.local) and time.monotonic() > self._drained_at + MIN_REPORT_INTERVAL
         self._post(partial(self._member.report_step, summary), wake=is_due)
@@ -544,6 +570,8 @@ class ClusterGroup:
                 error = result.exception(CHECK_INTERVAL)
                 self.watchdog.resume()
                 if not isinstance(error, RunEnded | TryAgain):
+                    if self.marker is not None:
+                        self._follow_role(self.marker)
                     return result.result()
                 worker.on_member_end(error)
                 break
@@ -552,6 +580,7 @@ class ClusterGroup:
     def exit(self) -> SystemExit:
         """Return the exception that ends the script of a dismissed worker."""
         self.is_exiting = True
+        self._touch_marker()
         end = self._worker.dismissal
         # A script that has not joined must not unwind: a `finally` block might save its initial model.
         if end is None or self.step == SETUP:

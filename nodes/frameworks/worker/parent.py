@@ -8,6 +8,7 @@ passes signals on, waits for the child, returns what that has left, and then exi
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import signal
 import threading
@@ -15,6 +16,7 @@ from pathlib import Path
 
 from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.project.copy import WorkingCopy
+from nodes.frameworks.project.lost_saves import find_cut_off
 from nodes.frameworks.project.outputs import Baseline, Outputs
 from nodes.frameworks.worker.link import DriverConnection
 from nodes.frameworks.worker.membership import JoinSettings
@@ -31,6 +33,11 @@ FAILED_PATIENCE = 2.0
 def baseline_file(copy: WorkingCopy, pid: int) -> Path:
     """Return the file in which the main worker ``pid`` passes its `Baseline` to its parent at exit."""
     return copy.folder / f"baseline-{pid}.json"
+
+
+def marker_file(copy: WorkingCopy, pid: int) -> Path:
+    """Return the file of the `SaveMarker` of the worker ``pid``."""
+    return copy.folder / f"{pid}.marker"
 
 
 def fork_worker(copy: WorkingCopy, membership: JoinSettings, restarter: Restarter) -> None:
@@ -56,10 +63,15 @@ def fork_worker(copy: WorkingCopy, membership: JoinSettings, restarter: Restarte
         return
     code = _wait(child)
     is_complete = True
+    cut_off = _find_cut_off(copy, child) if code else []
     # A process that was killed may have been in the middle of a file.
-    if baseline_file(copy, child).exists() and (code >= 0 or -code in TERMINATION_SIGNALS):
+    has_baseline = baseline_file(copy, child).exists() and (
+        code >= 0 or -code in TERMINATION_SIGNALS
+    )
+    if has_baseline or cut_off:
         patience = FAILED_PATIENCE if code else membership.config.cluster.recovery_timeout
-        is_complete = run_loop(_return_last_files(copy, membership, child, patience))
+        baseline = baseline_file(copy, child) if has_baseline else None
+        is_complete = run_loop(_return_last_files(copy, membership, baseline, cut_off, patience))
     entry.release()
     if is_complete:
         copy.cache.discard(copy.name)  # unless another worker still holds it
@@ -85,17 +97,37 @@ def _wait(child: int) -> int:
     return os.waitstatus_to_exitcode(status)
 
 
+def _find_cut_off(copy: WorkingCopy, child: int) -> list[str]:
+    """Return the driver's paths of the files that a worker was saving, if it was the main one."""
+    root = copy.locate("")
+    try:
+        found = find_cut_off(marker_file(copy, child), math.inf, [root])
+    except OSError:
+        return []
+    paths = {path.removeprefix(root) for path in found if path.startswith(f"{root}/")}
+    return sorted(paths - copy.open_files())
+
+
 async def _return_last_files(
-    copy: WorkingCopy, membership: JoinSettings, child: int, patience: float
+    copy: WorkingCopy,
+    membership: JoinSettings,
+    baseline: Path | None,
+    cut_off: list[str],
+    patience: float,
 ) -> bool:
     assert membership.join is not None  # the driver of a run with copies hosts its coordinator
     cluster = membership.config.cluster
     identity = Identity(cluster.name, *membership.me, "client")
     pool = ConnectionPool(TcpNetwork(identity, membership.secret, cluster.tls))
     driver = DriverConnection(pool, cluster, membership.join, membership.run)
+    client = ProjectClient(driver)
     try:
-        baseline = Baseline.decode(baseline_file(copy, child).read_bytes())
-        return await Outputs(copy, ProjectClient(driver), baseline).finish(patience)
+        if cut_off:
+            await client.report_cut_off(membership.me.name, cut_off)
+        if baseline is None:
+            return True
+        outputs = Outputs(copy, client, Baseline.decode(baseline.read_bytes()))  # noqa: ASYNC240
+        return await outputs.finish(patience)
     except Fenced:
         return True
     except ParamserverError as error:

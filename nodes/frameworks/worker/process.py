@@ -7,6 +7,7 @@ import contextlib
 import importlib.util
 import logging
 import os
+import secrets
 import signal
 import socket
 import sys
@@ -23,11 +24,13 @@ from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.description import ADD_PREPARE
 from nodes.frameworks.memory import SAVE_MEMORY, find_memory_error
 from nodes.frameworks.messages import MAX_TRACEBACK_CHARS, SETUP, ScriptEnd
+from nodes.frameworks.project.lost_saves import MARKERS, SaveMarker
 from nodes.frameworks.project.sources import compile_source
 from nodes.frameworks.worker.cluster_group import ClusterGroup
 from nodes.frameworks.worker.identity import UserCode
 from nodes.frameworks.worker.membership import JoinSettings
 from nodes.frameworks.worker.output import OwnLineFormatter
+from nodes.frameworks.worker.parent import marker_file
 from nodes.frameworks.worker.peer import EXIT_TIMEOUT, WorkerPeer, exit_within
 from nodes.frameworks.worker.project import WorkerProject
 from nodes.frameworks.worker.restart import Restarter
@@ -104,6 +107,9 @@ def run_script(
     exit_if_frozen(lambda: worker.settings.max_silence(has_joined=group.step != SETUP))
     if project.copy is None:
         sys.addaudithook(group.erasures.audit)
+    group.marker = _create_marker(worker)
+    if group.marker is not None:
+        sys.addaudithook(group.marker.audit)
     try:
         if command.is_module:
             _import_package(main, command.target)
@@ -111,6 +117,15 @@ def run_script(
     except BaseException as error:
         return process.conclude(error)
     return process.conclude(None)
+
+
+def _create_marker(worker: WorkerPeer) -> SaveMarker | None:
+    """Return a marker where the worker's parent or the driver finds it, if there is such a place."""
+    if worker.project.copy is not None:
+        return SaveMarker(marker_file(worker.project.copy, os.getpid()))
+    if worker.files.run_directory is not None:
+        return SaveMarker(worker.files.run_directory / MARKERS / f"{secrets.token_hex(8)}.marker")
+    return None
 
 
 class _WarningRecorder(logging.Handler):

@@ -62,6 +62,7 @@ class WorkerFiles:
 
     Attributes:
         shared: True if this machine shares the folder with the driver.
+        run_directory: The run's directory in that case, and otherwise None.
         lock: The lock file that the run's workers on this machine share.
         fetched_step: The step of the state that was fetched last.
     """
@@ -69,6 +70,7 @@ class WorkerFiles:
     def __init__(self, setup: ScriptSetup, worker: str) -> None:
         temporary = Path(tempfile.gettempdir())
         self.shared = _is_own(Path(setup.states))
+        self.run_directory = Path(setup.states).parent if self.shared else None
         self.lock = temporary / f"paramserver-{content_hash(setup.states.encode())[:16]}.lock"
         self.fetched_step = 0
         self._prefix = content_hash(f"{setup.states} {worker}".encode())[:16]

@@ -1,4 +1,4 @@
-"""Recognizes the failure of a script that still expects ``torchrun`` to have started it.
+"""Refuses a rank of ``torchrun``, and recognizes the failure of a script that still expects to be one.
 
 Only an exception that has already ended the script is examined. A script may therefore keep code for
 ``torchrun`` that it does not execute.
@@ -10,6 +10,8 @@ import os
 import re
 import traceback
 
+from paramserver.errors import UserError
+
 VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 MODULES = ("torch.distributed.distributed_c10d", "torch.nn.parallel.distributed")
 """The modules of PyTorch that create a process group, or need one."""
@@ -18,6 +20,22 @@ ADVICE = (
     "DistributedSampler; there, add `run = paramserver.torch.prepare(model, optimizer)`, loop over "
     "`run.steps(loader)`, and write `run.is_main` for `rank == 0`"
 )
+
+
+def launched_ranks() -> int:
+    """Return the number of ranks that ``torchrun`` or a launcher like it has started; 1 without one."""
+    size = os.environ.get("WORLD_SIZE", "")
+    is_rank = "RANK" in os.environ or "LOCAL_RANK" in os.environ
+    return int(size) if is_rank and size.isdecimal() else 1
+
+
+def refuse_ranks(ranks: int, origin: str) -> None:
+    """Raise `UserError` for several ranks, of which each would be the main worker of its own run."""
+    if ranks > 1:
+        raise UserError(
+            f"this process is one of {ranks} ranks of {origin}, which would each train a copy: "
+            "start the script with `paramserver run`, or keep its old loop for that launcher"
+        )
 
 
 def explain_torchrun(error: BaseException) -> str | None:

@@ -184,8 +184,7 @@ class Download:
         """
         parts = view.files[name]
         copied = self._copied.pop(name, ())
-        opener = None if name == EVENTS_FILE else private_opener
-        with open(self._claim(name), "a+b", opener=opener) as file:  # noqa: ASYNC230
+        with open(self._claim(name), "a+b", opener=private_opener) as file:  # noqa: ASYNC230
 
             def cut(size: int) -> None:
                 file.truncate(size)

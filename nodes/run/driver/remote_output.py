@@ -411,7 +411,7 @@ def _download(source: ObjectUrl, directory: Path, names: Sequence[str]) -> Check
         # The checkpoint's fingerprint verifies the data. A user's own files are not overwritten.
         for name in names:
             if not (directory / name).exists() and store.read(name, 1) is not None:
-                mode = PRIVATE if name in (*SAVED_DATA_FILES, RESULT_FILE) else 0o666
+                mode = PRIVATE if name in (*SAVED_DATA_FILES, EVENTS_FILE, RESULT_FILE) else 0o666
                 with open_atomic(directory / name, mode=mode) as file:
                     while piece := store.read(name, READ_BYTES, file.tell()):
                         on_progress(file.write(piece))

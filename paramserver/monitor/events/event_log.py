@@ -23,7 +23,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, cast
 
-from paramserver.base import Clock, echo, encode_json
+from paramserver.base import PRIVATE, Clock, echo, encode_json
 from paramserver.scheduler import RunDocument, workers_in_use
 from paramserver.training import Event
 
@@ -139,7 +139,7 @@ class EventLog:
     def _append(self, line: bytes) -> None:
         """Append `line`; on a short write, truncate it away and raise OSError."""
         if self._file is None:
-            self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o666)
+            self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND, PRIVATE)
             line = _missing_newline(self._file) + line
         size = os.fstat(self._file).st_size
         if os.write(self._file, line) < len(line):

@@ -38,6 +38,7 @@ class RunPage:
         waits_for: Returns what the driver is waiting for, or None.
         stalls: Describes the workers that the run is waiting for, and that make no progress.
         target_scale: The factor that turns the root of the loss into an error in the label's unit.
+        shows_error: False if the run's error may quote a script's arguments or output.
     """
 
     def __init__(self, result: Result, on_url: Callable[[str], None] = lambda _: None) -> None:
@@ -51,6 +52,7 @@ class RunPage:
         self.waits_for: Callable[[], str | None] = lambda: "its peers"
         self.stalls: Callable[[], list[str]] = lambda: self._run["stalls"] if self._run else []
         self.target_scale: float | None = None
+        self.shows_error = True
 
     def __call__(self, event: Event) -> None:
         """Store the run's status from a progress event; the status includes the journal."""
@@ -89,6 +91,8 @@ class RunPage:
             **self._outcome,
             "output": self._result.output,
         }
+        if run.get("error") and not self.shows_error:
+            run["error"] = "see the run's output, or its result.json"
         if self.target_scale is not None:
             run["target_scale"] = self.target_scale
         if run.get("phase") != "finished":

@@ -65,3 +65,14 @@ async def test_driver_status_page_follows_the_run(tmp_path: Path) -> None:
             async with page.attach(host):
                 raise TryAgain("the run is unreachable")
         assert (shown()["status"], shown()["error"]) == ("failed", "the run is unreachable")
+
+
+async def test_the_error_of_a_script_is_not_quoted() -> None:
+    page = RunPage(Result(run="run", recipe="test"))
+    page.shows_error = False
+    async with cluster(both=1) as running:
+        with pytest.raises(TryAgain):
+            async with page.attach(running.host):
+                raise TryAgain("--token sesame")
+    assert page.document()["status"] == "failed"
+    assert "sesame" not in str(page.document())

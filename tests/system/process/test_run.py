@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.numpy_scripts import regression, saving, tracking
+from tests.harness.numpy_scripts import cut_off, regression, saving, tracking
 from tests.harness.numpy_scripts.runs import (
     ENV,
     STEPS_PER_EPOCH,
@@ -119,6 +119,42 @@ def test_saves_skipped_without_a_main(home: Path, in_place: str) -> None:
     assert last == tracking.KILLED_IN
     assert first == last or in_place == "false"
     assert result["interrupted_files"] == ([] if in_place == "true" else ["log"])
+
+
+@pytest.mark.parametrize("in_place", ["true", "false"])
+@pytest.mark.parametrize("last_save", [cut_off.KILLED_IN, pytest.param(5, marks=pytest.mark.long)])
+def test_a_save_that_is_cut_off_is_repeated_or_named(
+    home: Path, in_place: str, last_save: int
+) -> None:
+    shutil.copy(cut_off.__file__, home)
+    options = ("--json", "--workers=2", "--output=out", f"--set=project.in_place={in_place}")
+    done = complete(home, *options, "cut_off.py", str(last_save))
+    result = json.loads(done.stdout)
+    assert result["steps"] == cut_off.STEPS
+    if last_save == cut_off.KILLED_IN:
+        assert (done.returncode, result["cause"]) == (1, "ScriptFailed"), done.stderr
+        assert result["error"].startswith("best.bin: ")
+        assert (home / "out/model.safetensors").exists()
+    else:
+        assert done.returncode == 0, done.stderr
+        assert (home / "best.bin").stat().st_size == cut_off.SIZE
+
+
+def test_arguments_reach_only_private_files_and_a_worker_is_no_rank(home: Path) -> None:
+    (home / "leak.py").write_text(
+        "import sys\n"
+        "from tests.harness.numpy_scripts.adapter import Model, NumpyRun\n"
+        "run = NumpyRun(Model(1))\n"
+        "for step in run.steps(2):\n"
+        "    if step: raise ValueError(sys.argv[1])\n"
+    )
+    arguments = ("paramserver", "run", *SMALL, "leak.py", "sesame")
+    done = run(*arguments, cwd=home, seconds=110, RANK="0", WORLD_SIZE="2", **ENV)
+    assert "ValueError: sesame" in done.stderr.splitlines()[-1], done.stderr
+    files = filter(Path.is_file, (home / "out").rglob("*"))
+    modes = {path.name: path.stat().st_mode for path in files if b"sesame" in path.read_bytes()}
+    assert {"result.json", "events.jsonl", "worker-0.log"} <= modes.keys()
+    assert {name for name, mode in modes.items() if mode & 0o077} == set()
 
 
 def test_the_run_stops_with_a_checkpoint_if_no_new_main_worker_is_admitted(home: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import os
 import subprocess
 import sys
@@ -120,3 +121,36 @@ def test_commands_import_only_what_they_use(tmp_path: Path, command: str, unneed
     modules = set(done.stdout.split())
     assert "nodes.cli" in modules
     assert not modules & {*CLUSTER, unneeded}
+
+
+@pytest.mark.parametrize("name", ["out.csv", "out.npy"])
+def test_only_earlier_predictions_are_replaced(tmp_path: Path, name: str) -> None:
+    rows = "x,price\n" + "".join(f"{index},{index}.25\n" for index in range(40))
+    model = build_model(tmp_path, rows).path
+    (data := tmp_path / "new.csv").write_text("x\n1\n")
+    keep = ["x"] if name == "out.csv" else None  # which gives the header of the training data
+    (output := tmp_path / name).write_text(rows)
+    with pytest.raises(UserError, match=f"{name}.*--force"):
+        predict(model, data, output, keep=keep)
+    assert output.read_text() == rows
+    predict(model, data, output, keep=keep, force=True)
+    first = output.read_bytes()
+    data.write_text("x\n1\n2\n")
+    predict(model, data, output, keep=keep)
+    assert len(output.read_bytes()) > len(first)
+    output.write_text(rows)
+    with pytest.raises(UserError, match="--force"):
+        predict(model, data, output, keep=keep)
+
+
+def test_formulas_are_escaped_and_numbers_are_not(tmp_path: Path) -> None:
+    model = build_model(tmp_path, "x,class\n" + "1.5,=a\n2.5,=b\n" * 10).path
+    cells = ["=1+1", "+49 30", "-1+1", "@a", "\t=1", "-5", "+1.5e-3", "-1,5", "a\r=1", "a=b"]
+    pq.write_table(pa.table({"@key": cells, "x": [1.5] * 10}), data := tmp_path / "new.parquet")
+    (output := tmp_path / "out.csv").write_text("class,p_=a,p_=b\n")  # as redirected from stdout
+    predict(model, data, output, keep=["@key"])
+    with output.open(newline="") as file:
+        header, *rows = csv.reader(file)
+    assert header == ["'@key", "class", "p_=a", "p_=b"]
+    assert [row[0] for row in rows] == [*(f"'{cell}" for cell in cells[:5]), *cells[5:]]
+    assert {row[1] for row in rows} <= {"'=a", "'=b"}

@@ -385,3 +385,15 @@ def test_sparse_model_that_cannot_be_exported_exactly(
     monkeypatch.setattr("nodes.builtin.interop.onnx.export.MAX_SPARSE_ROWS", 3)
     with pytest.raises(ModelError, match="4 rows, and ONNX export is limited to 3"):
         export(tmp_path, out)
+
+
+def test_only_an_earlier_export_is_replaced(tmp_path: Path) -> None:
+    trained = build_model(tmp_path, "x,class\n" + "1.5,a\n2.5,b\n" * 10)
+    path = tmp_path / "model.onnx"
+    for _ in range(2):
+        paramserver.export_onnx(trained, path)
+    for content in (b"no model", path.read_bytes().replace(b"paramserver", b"other tools")):
+        path.write_bytes(content)
+        with pytest.raises(UserError, match="model.onnx exists"):
+            paramserver.export_onnx(trained, path)
+        assert path.read_bytes() == content

@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 
+from nodes.frameworks.driver.project import DriverProject
 from nodes.frameworks.project.copy import WorkingCopy, explain_omission
 from nodes.frameworks.project.snapshot import ProjectSnapshot, take_snapshot
 from nodes.frameworks.project.sources import SnapshotSources
@@ -75,6 +76,31 @@ def test_secrets_and_links_that_leave_the_project_are_sent_only_by_name() -> Non
     named = ["a", "account.json"]
     assert names(take(include=[*named, "data"])) == {*plain, *named}
     assert names(take()) == plain
+
+
+@pytest.mark.parametrize("has_git", [True, False])
+def test_an_untracked_file_that_is_more_private_than_the_script_stays_back(
+    has_git: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    modes = {"train.py": 0o644, "plain": 0o644, "mine": 0o600, "team": 0o640, "tracked": 0o600}
+    modes |= {"vault/a": 0o644, "vault/b": 0o600, "mixed/new": 0o644, "mixed/tracked": 0o644}
+    modes |= {"data/rows": 0o644, "data/mine": 0o600}
+    create(*modes)
+    for name, mode in {**modes, "data": 0o755, "vault": 0o700, "mixed": 0o700, ".": 0o700}.items():
+        Path(name).chmod(mode)
+    Path("link").symlink_to("mixed/new")
+    sent = {"train.py", "plain", "data/rows"}
+    if has_git:
+        for command in ("init -q", "add tracked mixed/tracked"):
+            subprocess.run(["git", *command.split()], check=True)
+        sent |= {"tracked", "mixed/tracked"}
+    config = ScriptConfig.model_validate({"project": {"in_place": False}})
+    assert names(DriverProject(config, ["train.py"], Path("out"), None).snapshot) == sent
+    listed = "mine, mixed/new, team, vault" if has_git else "mine, mixed, team, tracked, vault"
+    assert f"--include: data/mine, link, {listed}\n" in capsys.readouterr().err
+    assert names(take(include=["mine", "vault", "data"])) == {*sent, "mine", "vault/a", "vault/b"}
+    Path("train.py").chmod(0o600)
+    assert names(take()) == {*modes, "link"}
 
 
 def test_the_limit_names_the_largest_part_which_may_be_included_or_excluded() -> None:

@@ -7,6 +7,7 @@ import pytest
 
 from nodes.frameworks.worker.process import describe_end
 from paramserver.errors import UserError
+from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 
 
 @pytest.mark.parametrize(
@@ -42,3 +43,10 @@ def test_the_usual_causes_of_a_mistake_keep_their_lines(tmp_path: Path) -> None:
     first, cause = describe_end(caught.value, "train.py", joined=True).error.splitlines()
     assert first.endswith("train.py:1: it differs (at `raise mistake`)")
     assert cause == "- a cause"
+
+
+def test_one_of_several_ranks_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    with pytest.raises(UserError, match="2 ranks of torchrun"):
+        NumpyRun(Model(1))
