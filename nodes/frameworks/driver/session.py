@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import os
 import shlex
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import replace
@@ -26,6 +27,7 @@ from nodes.frameworks.driver.stalls import StallMonitor
 from nodes.frameworks.driver.states import StateService
 from nodes.frameworks.messages import Line, ScriptEnd, ScriptSetup
 from nodes.frameworks.project.lost_saves import LossRecord
+from nodes.frameworks.project.manifest import path_in
 from nodes.frameworks.project.messages import PROJECT_STORE
 from nodes.frameworks.project.service import ProjectService
 from nodes.frameworks.settings import (
@@ -323,7 +325,8 @@ class ScriptSession(Session[ScriptPlan]):
         if self._project is not None:
             manifest = self._project.snapshot.manifest
             label = manifest.label
-            roots += [manifest.directory, manifest.root, *manifest.outside]
+            named = ("", *(path_in(word) or word for word in self._script))
+            roots += [manifest.root, *(os.path.join(manifest.directory, one) for one in named)]
         try:
             yield losses
         finally:

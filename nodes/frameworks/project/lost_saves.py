@@ -37,8 +37,8 @@ MARKERS = ".main-workers"
 class SaveMarker:
     """A worker's marker at ``path``. Errors are ignored, since they must not end a healthy script.
 
-    A journal beside it lists the files that Python has opened for rewriting since the last touch. That
-    tells a table from a log, and finds files outside the project.
+    A journal beside it lists the files that the script is known to have rewritten since the last touch.
+    That tells a table from a log, and finds files outside the project.
     """
 
     def __init__(self, path: Path) -> None:
@@ -66,9 +66,14 @@ class SaveMarker:
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Note a file that is opened for rewriting. Pass this method to `sys.addaudithook`."""
-        if event == "open" and self._is_main and arguments[2] & (os.O_TRUNC | os.O_EXCL):
-            with contextlib.suppress(TypeError, OSError):  # a descriptor has no path
-                path = os.path.realpath(os.fsencode(arguments[0]))
+        if event == "open" and arguments[2] & (os.O_TRUNC | os.O_EXCL):
+            self.note_file(arguments[0])
+
+    def note_file(self, file: Any) -> None:
+        """Put a file that the script is about to rewrite into the journal, if it is given as a path."""
+        if self._is_main:
+            with contextlib.suppress(TypeError, ValueError, OSError):
+                path = os.path.realpath(os.fsencode(file))
                 self._has_entries = True
                 with self._journal.open("ab") as journal:
                     journal.write(path + b"\0")
@@ -155,7 +160,7 @@ class LossRecord:
         Unless the run ``has_gaps``, no code under ``is_main`` was lost, and other programs may have
         written the files.
         """
-        roots = {os.path.realpath(os.path.expanduser(root)) for root in roots}
+        roots = set(map(os.path.realpath, roots))
         found = set[str]()
         with contextlib.suppress(OSError):
             for marker, lost_ns in self._losses().items():

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
 import importlib.util
 import logging
 import os
@@ -93,6 +94,19 @@ class _SetUpTorch:
         self._has_told = True
         log.warning(f"each worker is training alone; unless that is intended, {advice}")
 
+    def _watch_saves(self, torch: Any) -> None:
+        """Tell the marker which file ``torch.save`` writes, since native code opens it."""
+        original = torch.save
+
+        @functools.wraps(original)
+        def save(obj: object, f: object, *arguments: Any, **options: Any) -> Any:
+            if self._group.marker is not None:
+                self._group.marker.note_file(f)
+            return original(obj, f, *arguments, **options)
+
+        torch.save = save
+        torch.serialization.save = save  # where pickle looks the function up
+
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
         if name != "torch" or self._searching:
             return None
@@ -109,6 +123,7 @@ class _SetUpTorch:
                 execute(module)
                 if module.__name__ == name:  # a loader may serve other modules too
                     module.manual_seed(self._group.seed)
+                    self._watch_saves(module)
                     self._group.configure_framework()
                     optimizers = importlib.import_module("torch.optim.optimizer")
                     optimizers.register_optimizer_step_pre_hook(self._before_step)

@@ -73,8 +73,9 @@ def checkpoint_files(checkpoint: Checkpoint) -> InputFiles:
             files[CHECKPOINT_PREFIX + name] = path  # which is streamed
         else:
             files[CHECKPOINT_PREFIX + name] = partial(checkpoint.read, name)
-    if (checkpoint.home / EVENTS_FILE).is_file():
-        files[EVENTS_FILE] = checkpoint.home / EVENTS_FILE
+    events = checkpoint.home / EVENTS_FILE
+    if os.path.isfile(events) and os.access(events, os.R_OK):  # another user's events are private
+        files[EVENTS_FILE] = events
     return files
 
 

@@ -4,6 +4,7 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,8 @@ import torch
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 import paramserver.torch
+from nodes.frameworks.adapters.run import AdapterRun
+from nodes.frameworks.loop import AdapterOptions
 from nodes.frameworks.worker.process import describe_end
 from paramserver.errors import UserError
 from tests.harness.process import ROOT, environment
@@ -42,6 +45,14 @@ def test_a_rank_cannot_be_a_run_of_its_own() -> None:
             paramserver.torch.prepare(torch.nn.Linear(1, 1))
     finally:
         torch.distributed.destroy_process_group()
+
+
+def test_a_rank_without_a_process_group_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RANK", "1")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    for prepare in (paramserver.torch.prepare, partial(AdapterRun, options=AdapterOptions())):
+        with pytest.raises(UserError, match="2 ranks of torchrun"):
+            prepare(torch.nn.Linear(1, 1))
 
 
 @pytest.mark.timeout(2 * PATIENCE)

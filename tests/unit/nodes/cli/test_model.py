@@ -126,7 +126,7 @@ def test_commands_import_only_what_they_use(tmp_path: Path, command: str, unneed
 @pytest.mark.parametrize("name", ["out.csv", "out.npy"])
 def test_only_earlier_predictions_are_replaced(tmp_path: Path, name: str) -> None:
     rows = "x,price\n" + "".join(f"{index},{index}.25\n" for index in range(40))
-    model = build_model(tmp_path, rows).path
+    model = build_model(tmp_path, rows, task="regression").path
     (data := tmp_path / "new.csv").write_text("x\n1\n")
     keep = ["x"] if name == "out.csv" else None  # which gives the header of the training data
     (output := tmp_path / name).write_text(rows)
