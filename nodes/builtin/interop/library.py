@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import json
 from collections.abc import Sequence
 from pathlib import Path
@@ -160,9 +161,8 @@ def export_onnx(
 
 def _is_export(onnx: Any, path: Path) -> bool:
     """Return True if a file is empty, or `export_onnx` has written it."""
-    from google.protobuf.message import DecodeError  # comes with the extra
-
-    with contextlib.suppress(OSError, DecodeError), open_file(path) as file:
+    invalid = importlib.import_module("google.protobuf.message").DecodeError  # comes with the extra
+    with contextlib.suppress(OSError, invalid), open_file(path) as file:
         content = file.read()
         return not content or onnx.load_from_string(content).producer_name == "paramserver"
     return False

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import secrets
 import shutil
 from bisect import bisect_left
 from collections import deque
@@ -81,7 +80,7 @@ class SaveMarker:
 
 def _note_loss(folder: Path) -> None:
     with contextlib.suppress(OSError):
-        (folder / f"{secrets.token_hex(8)}.loss").touch()
+        (folder / f"{os.urandom(8).hex()}.loss").touch()
 
 
 def find_cut_off(

@@ -12,6 +12,7 @@ import math
 import os
 import signal
 import threading
+from collections.abc import Sequence
 from pathlib import Path
 
 from nodes.frameworks.project.client import ProjectClient
@@ -70,8 +71,8 @@ def fork_worker(copy: WorkingCopy, membership: JoinSettings, restarter: Restarte
     )
     if has_baseline or cut_off:
         patience = FAILED_PATIENCE if code else membership.config.cluster.recovery_timeout
-        baseline = baseline_file(copy, child) if has_baseline else None
-        is_complete = run_loop(_return_last_files(copy, membership, baseline, cut_off, patience))
+        source = child if has_baseline else None
+        is_complete = run_loop(_return_last_files(copy, membership, source, patience, cut_off))
     entry.release()
     if is_complete:
         copy.cache.discard(copy.name)  # unless another worker still holds it
@@ -111,10 +112,11 @@ def _find_cut_off(copy: WorkingCopy, child: int) -> list[str]:
 async def _return_last_files(
     copy: WorkingCopy,
     membership: JoinSettings,
-    baseline: Path | None,
-    cut_off: list[str],
+    child: int | None,
     patience: float,
+    cut_off: Sequence[str] = (),
 ) -> bool:
+    """Name the ``cut_off`` files, and return what the worker ``child`` has left, if one is given."""
     assert membership.join is not None  # the driver of a run with copies hosts its coordinator
     cluster = membership.config.cluster
     identity = Identity(cluster.name, *membership.me, "client")
@@ -123,11 +125,11 @@ async def _return_last_files(
     client = ProjectClient(driver)
     try:
         if cut_off:
-            await client.report_cut_off(membership.me.name, cut_off)
-        if baseline is None:
+            await client.report_cut_off(membership.me.name, list(cut_off))
+        if child is None:
             return True
-        outputs = Outputs(copy, client, Baseline.decode(baseline.read_bytes()))  # noqa: ASYNC240
-        return await outputs.finish(patience)
+        baseline = Baseline.decode(baseline_file(copy, child).read_bytes())
+        return await Outputs(copy, client, baseline).finish(patience)
     except Fenced:
         return True
     except ParamserverError as error:
