@@ -452,6 +452,41 @@ def peer_credentials(connected: socket.socket) -> tuple[int, int]:
     return process, user
 
 
+def owns_tcp_socket(local: tuple[str, int], remote: tuple[str, int]) -> bool:
+    """Return True if a process of this user holds the TCP socket from ``local`` to ``remote``.
+
+    Both are an IP address and a port. The socket of an IPv4 connection may be one for IPv6.
+    """
+    ends = [(local, remote)]
+    if ":" not in local[0]:
+        ends.append(((f"::ffff:{local[0]}", local[1]), (f"::ffff:{remote[0]}", remote[1])))
+    if not IS_LINUX:
+        import psutil  # a dependency only on other systems
+
+        # macOS shows the sockets of all processes only to root. A client is mostly a recent process.
+        for process_id in reversed(psutil.pids()):
+            with contextlib.suppress(psutil.Error):
+                process = psutil.Process(process_id)
+                sockets = process.net_connections() if process.uids()[1] == os.geteuid() else ()
+                if any((one.laddr, one.raddr) in ends for one in sockets):
+                    return True
+        return False
+    for pair in ends:
+        table = read_system_file(f"/proc/self/net/{'tcp6' if ':' in pair[0][0] else 'tcp'}")
+        wanted = " ".join(map(_in_socket_table, pair))
+        for row in (line.split() for line in table.splitlines() if wanted in line):
+            if row[9] != "0":  # a closed socket has no inode, and may be listed as root's
+                return int(row[7]) == os.geteuid()
+    return False
+
+
+def _in_socket_table(address: tuple[str, int]) -> str:
+    """Format an IP address and a port as /proc/net/tcp does, such as "0100007F:1B58"."""
+    host, port = address
+    packed = socket.inet_pton(socket.AF_INET6 if ":" in host else socket.AF_INET, host)
+    return "".join(f"{word:08X}" for (word,) in struct.iter_unpack("=I", packed)) + f":{port:04X}"
+
+
 def bindable_interfaces() -> list[str]:
     """Return the names that `bind_to_interface` accepts, which are none except on Linux."""
     with contextlib.suppress(OSError):  # a sandbox may forbid the listing

@@ -24,7 +24,7 @@ from paramserver.errors import (
     ParamserverError,
     Unreachable,
 )
-from paramserver.operating_system import HAS_MEMFD
+from paramserver.operating_system import HAS_MEMFD, owns_tcp_socket
 from paramserver.rpc.incoming import IncomingRequests
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.pending import PendingRequest, PendingRequests, RequesterMemory
@@ -136,6 +136,7 @@ class Connection(FrameStream):
         gateway: Takes over the socket if the client asks to be forwarded to another peer.
         admit: Called when a client has authenticated, with its grant if it has one. It returns the
             client's limits, or raises the error with which the client is refused.
+        owner_only: Whether to refuse a TCP client unless it runs as this user on this machine.
 
     Attributes:
         send_quota: The share of the send budget, if this end serves a client.
@@ -154,11 +155,13 @@ class Connection(FrameStream):
         traffic: Traffic | None = None,
         gateway: Gateway | None = None,
         admit: Callable[[Grant | None], ClientLimits] | None = None,
+        owner_only: bool = False,
     ) -> None:
         super().__init__(limits, checksum, traffic or Traffic())
         self._handshake = handshake
         self._gateway = gateway
         self._admit = admit
+        self._must_check_owner = owner_only
         self._receive_limits = limits
         self._max_in_flight = MAX_IN_FLIGHT
         self.send_quota: SendQuota | None = None
@@ -245,7 +248,20 @@ class Connection(FrameStream):
         with unix_socket(self._transport) as raw:
             return raw is not None and not is_same_user(raw)
 
+    def _check_owner(self) -> None:
+        """Raise `AuthenticationFailed` unless the kernel says that the client belongs to this user."""
+        assert self._transport is not None
+        self._must_check_owner = False
+        client, server = map(self._transport.get_extra_info, ("peername", "sockname"))
+        if not (client and server and owns_tcp_socket(client[:2], server[:2])):
+            raise AuthenticationFailed(
+                f"{self._handshake.me} has no secret, so only the user who started it may connect: "
+                "to admit others, give it and them a secret (--secret-file FILE)"
+            )
+
     def _handle_handshake(self, frame: Frame) -> None:
+        if self._must_check_owner and not self._unix:
+            self._check_owner()
         message = _decode_transport_message(frame)
         if isinstance(message, Failure):
             self._begin_close(handshake_error(message))

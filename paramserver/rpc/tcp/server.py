@@ -56,6 +56,10 @@ STALL_CHECK_INTERVAL = 0.5
 class Server:
     """A `paramserver.rpc.network.Listener` over TCP and Unix sockets.
 
+    On loopback and without a secret or certificates, it serves only the user who runs it. A tunnel
+    counts as the user whose process makes the last connection, which for ``ssh -L`` is the one who has
+    logged in.
+
     Args:
         identity: This process's identity.
         secret: The cluster secret; may be empty.
@@ -108,6 +112,7 @@ class Server:
         self._read_timer: asyncio.TimerHandle | None = None
         self._arriving: dict[Connection, BodyProgress] = {}
         self._path: Path | None = None
+        self._owner_only = False
         self._stop_watching: Callable[[], None] | None = None
         self._connections: dict[Connection, None] = {}
         self.address = ""
@@ -149,7 +154,9 @@ class Server:
                 self._path.chmod(0o600)
                 self.address = host
             else:
-                if self._credentials.requires_tls(unix=False) and not is_loopback(host):
+                authenticates = self._credentials.requires_tls(unix=False)
+                self._owner_only = is_loopback(host) and not authenticates
+                if authenticates and not is_loopback(host):
                     self._credentials.contexts()  # now, rather than while a client waits
                 server = await loop.create_server(self._accept, host, port)
                 self._servers.append(server)
@@ -192,6 +199,7 @@ class Server:
             traffic=self._traffic,
             gateway=self._gateway,
             admit=self._admit,
+            owner_only=self._owner_only,
         )
         if len(self._connections) >= self._max_connections:
             self._shed_connection(connection)
