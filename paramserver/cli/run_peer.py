@@ -237,4 +237,6 @@ async def _serve(
         await stop.wait()
         if signals.received is not None:
             await peer.drain()
+            if host is not None:
+                await host.hand_over()
     return signals

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import paramserver.peer
-from paramserver.base import new_identity
+from paramserver.base import in_background, new_identity
 from paramserver.config import ClusterConfig, ClusterSecret, FrozenModel, PeerConfig
 from paramserver.launch import (
     POLL_INTERVAL,
@@ -110,11 +110,12 @@ async def run_hosted_driver(job: HostedJob, secret: ClusterSecret, daemon: str) 
 
 
 async def run_driver_process(
-    peer: paramserver.peer.Peer, secret: ClusterSecret, state: RunState
+    peer: paramserver.peer.Peer, secret: ClusterSecret, state: RunState, leaving: asyncio.Event
 ) -> str | None:
     """Start a child process that drives the stored run ``state``, and wait until it exits.
 
     The result describes what went wrong, or is None on success. Cancelling the call kills the process.
+    Once ``leaving`` is set, the process gets SIGTERM, on which it saves the run and exits.
     """
     config = peer.config
     name = new_identity(None, "driver").name
@@ -129,9 +130,15 @@ async def run_driver_process(
             with _started(DRIVER_MODULE, job, output) as child:
                 join = peer.join or ("" if uses_zookeeper else peer.address)
                 child.send_bootstrap(BootstrapInfo(secret, join))
-                return await _watch(peer, child, name)
+                async with in_background(_terminate_when(leaving, child)):
+                    return await _watch(peer, child, name)
     except OSError as error:
         return f"cannot start a driver on {peer.me.name}: {error.strerror}"
+
+
+async def _terminate_when(leaving: asyncio.Event, child: Child) -> None:
+    await leaving.wait()
+    child.process.terminate()
 
 
 async def _watch(peer: paramserver.peer.Peer, child: Child, name: str) -> str | None:

@@ -36,8 +36,11 @@ MAX_FAILURES = 5
 SCAN_INTERVAL = 30.0
 """Seconds between two scans of the storage while the cluster's members do not change."""
 
-StartDriver = Callable[[RunState], Coroutine[None, None, str | None]]
-"""A function that runs the driver of a tenure, and returns the reason if the driver crashed."""
+StartDriver = Callable[[RunState, asyncio.Event], Coroutine[None, None, str | None]]
+"""A function that runs the driver of a tenure, and returns the reason if the driver crashed.
+
+Once the event is set, the driver must save its run and exit; see `StoredDriver.hand_over`.
+"""
 
 
 def state_for_driver(state: RunState, host: str, has_failed: bool, crash: str | None) -> RunState:
@@ -80,6 +83,7 @@ class DriverHost:
         self._exits: dict[str, str | None] = {}  # by run: how this shard's last driver ended
         self._ownerless: dict[tuple[str, int], float] = {}  # by run and tenure: since when
         self._errors: set[str] = set()
+        self._leaving = asyncio.Event()
         self._wakeup = Wakeup(is_set=True)
         self._service = StoredRunService(
             storage, peer.config.cluster.recovery_timeout, self._wakeup.set, self._is_live
@@ -102,6 +106,24 @@ class DriverHost:
             unsubscribe()
             self._calls.close()
             self._service.close()
+
+    async def hand_over(self) -> None:
+        """Before this shard exits, have its drivers save their runs, and wait until they have ended.
+
+        Only a driver can write a run's checkpoint, and it dies with its shard. Other shards may still
+        hold the weights, but nothing says that they stay until a successor has started.
+
+        For example, A is drained and drives a run whose slices are on B. Both get SIGTERM. A has
+        nothing to hand off. If it exited at once, B would stop the run, find no driver to save it, and
+        exit too. The run would go back to its last periodic checkpoint.
+        """
+        self._leaving.set()
+        if self._drivers:
+            log.info("waiting for the checkpoints of %s", ", ".join(self._drivers))
+            timeout = self._peer.config.cluster.recovery_timeout
+            await asyncio.wait(self._drivers.values(), timeout=timeout)
+        for name in self._drivers:
+            log.warning("shutting down although run %s may not be saved", name)
 
     async def _scan(self) -> None:
         before = self._ownerless
@@ -160,7 +182,7 @@ class DriverHost:
         able = coordinator.state == "connected" and coordinator.quiesced and own and not own.leaving
         # After a restart of the coordinator, the run may go on with shards that are not back yet.
         is_known = peer.view.map.founded or peer.view.map.restored is not None
-        if able and is_known and len(self._drivers) < MAX_DRIVERS:
+        if able and is_known and len(self._drivers) < MAX_DRIVERS and not self._leaving.is_set():
             await self._take_over(run, tenure + 1)
         return None
 
@@ -180,9 +202,9 @@ class DriverHost:
         self._drivers[run.name] = self._group.create_task(self._drive(state))
 
     async def _drive(self, state: RunState) -> None:
-        crash = await self._start(state)
+        crash = await self._start(state, self._leaving)
         self._exits[state.run] = crash
-        if crash is not None:
+        if crash is not None and not self._leaving.is_set():
             log.warning("the driver of run %s failed: %s", state.run, crash)
         del self._drivers[state.run]
         self._wakeup.set()

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
+from paramserver.base.waiting import in_background
 from paramserver.checkpoint.runs.run_log import RunLog
 from paramserver.checkpoint.runs.saved import MODEL_FILE
 from paramserver.checkpoint.storage.directory import Content
@@ -142,40 +143,85 @@ class DetachedCluster:
         """Each driver so far, with its shard."""
         self.outcome: tuple[TableRunSpec, RunDocument] | None = None
         self.interval = CHECKPOINT_INTERVAL
+        self.latest: RunDocument | None = None
+        """The last state that a driver has received."""
         self._numbers = itertools.count()
+        self._hosts: dict[Member, DriverHost] = {}
 
     async def _host(self, member: Member, peer: Peer) -> None:
         assert self.cluster.storage is not None
-        await DriverHost(peer, self.cluster.storage, partial(self.run_driver, member)).run()
+        host = DriverHost(peer, self.cluster.storage, partial(self.run_driver, member))
+        self._hosts[member] = host
+        await host.run()
 
-    async def run_driver(self, host: Member, state: RunState) -> str | None:
+    async def terminate(self, member: Member) -> None:
+        """Shut a peer down as SIGTERM does, with the drivers that it has started."""
+        assert member.peer is not None
+        context = member.process.context
+        await self._loop.create_task(member.peer.drain(), context=context.copy())
+        if member in self._hosts:
+            await self._loop.create_task(self._hosts[member].hand_over(), context=context.copy())
+        await member.leave()
+
+    async def run_driver(self, host: Member, state: RunState, leaving: asyncio.Event) -> str | None:
         """Run the driver of a tenure; see `StartDriver`."""
         driver = Member(self.cluster, f"driver-{next(self._numbers)}", shard=False, worker=False)
         self.drivers.append((host, driver))
         try:
-            return await driver.run_once(partial(self._drive, state))
+            return await driver.run_once(partial(self._drive, state, leaving))
         finally:
             driver.down = True
 
-    async def _drive(self, state: RunState, peer: Peer) -> None:
+    async def _drive(self, state: RunState, leaving: asyncio.Event, peer: Peer) -> None:
         spec = self._spec
         output = self._directory / peer.me.name
         output.mkdir()
         result = Result(spec.name, "simulation")
         assert self.cluster.storage is not None
         writer = RunWriter(StoredRun(self.cluster.storage, spec.name), state, output)
-        train = partial(self._train, peer, result, output, state.tenure, writer.log)
-        await StoredDriver(peer, writer, result, lambda _: True, lambda: None).run(train)
+        drivers: list[Driver] = []
+        tasks: list[asyncio.Task[None]] = []
+
+        def train() -> asyncio.Task[None]:
+            training = self._train(peer, result, output, state.tenure, writer.log, drivers)
+            tasks.append(asyncio.create_task(training))
+            return tasks[-1]
+
+        def stop(reason: str) -> bool:
+            """Do what `Successor` does."""
+            has_started = bool(drivers) and drivers[-1].started
+            if not tasks or (spec.name in peer.view.map.runs and not has_started):
+                return False
+            if drivers and drivers[-1].may_have_trained:
+                drivers[-1].stop(reason)
+            else:
+                tasks[-1].cancel()
+            return True
+
+        stored = StoredDriver(peer, writer, result, stop, lambda: None)
+
+        async def hand_over() -> None:
+            await leaving.wait()
+            stored.hand_over()
+
+        async with in_background(hand_over()):
+            await stored.run(train)
 
     async def _train(
-        self, peer: Peer, result: Result, output: Path, tenure: int, log: RunLog
+        self,
+        peer: Peer,
+        result: Result,
+        output: Path,
+        tenure: int,
+        log: RunLog,
+        drivers: list[Driver],
     ) -> None:
         plan = Plan(ArithmeticTask(self._spec, output), self._spec.name, self.interval, KEPT)
         plan = replace(plan, log=log, tenure=tenure, pause_timeout=PAUSE_TIMEOUT)
         plan = replace(plan, resume=plan.latest_resume())
-        drivers: list[Driver] = []
 
         def receive(state: RunDocument) -> None:
+            self.latest = state
             if state["phase"] == "finished" and self.stored.latest_tenure()[0] == tenure:
                 self.outcome = drivers[-1]._spec, state
 

@@ -149,6 +149,25 @@ def test_a_detached_run_survives_its_submitter_and_the_peer_that_drives_it(
         cluster.worker.wait_until(lambda: not (stored / "inputs").exists(), PATIENCE)
 
 
+def test_sigterm_to_all_peers_loses_no_step_and_no_rate(tmp_path: Path, zookeeper: str) -> None:
+    hold = Hold(tmp_path, gradients=30)
+    with standing(tmp_path, zookeeper, hold, shards=2) as cluster:
+        name = cluster.command("user", "train", *RECIPE, "--detach").stdout.strip()
+        cluster.worker.wait_until(lambda: cluster.state(name).steps > 0, PATIENCE)
+        cluster.command("user", "drain", str(cluster.state(name).host))
+        cluster.command("user", "runs", "set", name, "train.learning_rate=0.0123")
+        steps = cluster.state(name).steps
+        signal_all([one.process.pid for one in cluster.peers.values()], signal.SIGTERM)
+        for one in cluster.peers.values():
+            assert one.process.wait(PATIENCE) == -signal.SIGTERM, one.stderr
+        state = cluster.state(name)
+        saved = StoredRun(cluster.storage, name).log(state).latest()
+    assert not state.ended
+    assert saved is not None
+    assert saved.run["steps"] >= steps
+    assert saved.run["learning_rate"] == 0.0123
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("detached", [True, False])
 def test_other_shards_load_a_run_after_the_whole_cluster_was_killed(

@@ -83,7 +83,7 @@ def test_a_run_that_crashes_every_driver_fails(tmp_path: Path) -> None:
     tenures = []
 
     class Crashing(DetachedCluster):
-        async def run_driver(self, host: Member | None, state: RunState | None) -> str | None:
+        async def run_driver(self, host: Member, state: RunState, leaving: asyncio.Event) -> str:
             tenures.append(state)
             return "it was killed by signal 9"
 

@@ -5,6 +5,9 @@ It trains only recipes, so a submitter cannot make a shard execute code.
 
 from __future__ import annotations
 
+import asyncio
+import signal
+
 from nodes.builtin.driver.detached.successor import RecipeSuccessor
 from nodes.run import run_driver
 from paramserver.base import echo, new_identity
@@ -26,7 +29,10 @@ async def _drive(document: bytes, info: BootstrapInfo) -> None:
         identity = new_identity(job.name)
         peer = Peer(job.config, identity, info.secret, join=info.join or None, candidate=False)
         async with peer.running():
-            await RecipeSuccessor(writer, peer).drive()
+            session = RecipeSuccessor(writer, peer)
+            # Until here SIGTERM ends the process at once, which has trained nothing yet.
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, session.stored.hand_over)
+            await session.drive()
 
 
 if __name__ == "__main__":
