@@ -71,6 +71,7 @@ if TYPE_CHECKING:
     )
     from paramserver.checkpoint.service import CheckpointService
     from paramserver.checkpoint.storage.bucket import STREAM_BYTES, Bucket, ObjectInfo
+    from paramserver.checkpoint.storage.default import default_storage
     from paramserver.checkpoint.storage.directory import (
         Directory,
         LocalDirectory,
@@ -79,6 +80,7 @@ if TYPE_CHECKING:
         sync_folder,
     )
     from paramserver.checkpoint.storage.identity import (
+        NO_STORAGE,
         find_storage,
         init_storage,
         open_storage,

@@ -49,6 +49,10 @@ class StorageCalls:
             raise StorageFailed("this shard has no cluster.storage: set it on all shards")
         return self._storage
 
+    @storage.setter
+    def storage(self, storage: Directory) -> None:
+        self._storage = storage
+
     def run_log(self, path: StoragePath | None) -> CheckpointLog | None:
         """Return the log of a run's checkpoints, or None if it is not in this shard's storage."""
         if path is None or self._storage is None or path.identity != self._storage.identity:

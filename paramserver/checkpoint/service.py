@@ -84,6 +84,11 @@ class CheckpointService:
         parts = self._writer, self._loader, self._relay, self._checkpointer
         return {kind: handler for part in parts for kind, handler in part.handlers.items()}
 
+    def use_storage(self, storage: Directory) -> None:
+        """Give a storage to a shard that was created without one; call this before `run`."""
+        self._calls.storage = storage
+        self._has_storage = True
+
     def problems(self) -> list[Problem]:
         """Return this shard's storage outage, if any, and its failing checkpoints and restores."""
         restores = [

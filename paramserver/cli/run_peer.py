@@ -10,7 +10,13 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 
 from paramserver.base import PeerId, RootCauseTaskGroup, echo, local_address, run_loop
-from paramserver.checkpoint import Directory, open_directory, open_storage
+from paramserver.checkpoint import (
+    NO_STORAGE,
+    Directory,
+    default_storage,
+    open_directory,
+    open_storage,
+)
 from paramserver.cli.options import PeerOptions, name_listen_in_errors, without_zookeeper
 from paramserver.cli.signals import Signals
 from paramserver.cluster import coordinator_hosts
@@ -83,25 +89,29 @@ def run_in_foreground(
             monitor = watch_driver
         if info.tunneled:
             config = behind_tunnel(config)
-    peer = Peer(
-        without_zookeeper(config) if join is not None or embedded else config,
-        me,
-        secret,
-        shard=shard,
-        role=role,
-        join=join,
-        waits_for_coordinator=info is None,
-        open_optimizer_device=partial(
-            open_optimizer_device, config.device.select, config.device.target_cpu
-        ),
-        # A launcher's cluster ends with its run, and must not take over a standing cluster's state.
-        storage=open_storage(config.cluster) if shard and info is None else None,
-        state=_state_directory() if embedded else None,
-    )
-    peer.requests.add(CopyStore().serve(peer.files))
-    # A token that `paramserver status --token` can print stays out of the log.
-    tokens = None if secret or config.status.token_file else peer.status_tokens
-    with name_listen_in_errors(options.listen):
+    # A launcher's cluster ends with its run, and must not take over a standing cluster's state.
+    is_standing = info is None
+    storing = default_storage(config.cluster) if embedded and is_standing else None
+    with name_listen_in_errors(options.listen), storing or contextlib.nullcontext() as root:
+        peer = Peer(
+            without_zookeeper(config) if join is not None or embedded else config,
+            me,
+            secret,
+            shard=shard,
+            role=role,
+            join=join,
+            waits_for_coordinator=is_standing,
+            open_optimizer_device=partial(
+                open_optimizer_device, config.device.select, config.device.target_cpu
+            ),
+            storage=open_storage(config.cluster, root) if shard and is_standing else None,
+            default_storage=root,
+            adopts_storage=shard and is_standing and config.cluster.storage is None,
+            state=_state_directory() if embedded else None,
+        )
+        peer.requests.add(CopyStore().serve(peer.files))
+        # A token that `paramserver status --token` can print stays out of the log.
+        tokens = None if secret or config.status.token_file else peer.status_tokens
         signals = run_loop(
             _serve(peer, secret, monitor, on_ready, tokens, lifeline=lifeline, embedded=embedded)
         )
@@ -193,6 +203,11 @@ async def _serve(
                 f"others join with --join {peer.address}; this peer hosts the coordinator "
                 "in place of ZooKeeper, so the cluster cannot run without it"
             )
+        if peer.default_storage is not None:
+            echo(
+                f"tables are kept in {peer.default_storage} until they are dropped; "
+                f"--set cluster.storage={NO_STORAGE} turns that off"
+            )
         if on_ready is not None:
             on_ready(peer.address)
         if peer.config.cluster.insecure and not is_loopback(peer.config.cluster.host):
@@ -209,7 +224,7 @@ async def _serve(
             )
 
     host = None
-    if peer.storage is not None and "shard" in peer.roles:
+    if peer.storage is not None and peer.default_storage is None:
         host = DriverHost(peer, peer.storage, partial(run_driver_process, peer, secret))
     async with RootCauseTaskGroup() as group, contextlib.AsyncExitStack() as stack:
 

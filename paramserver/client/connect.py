@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -61,6 +62,8 @@ from paramserver.rpc import (
     TcpNetwork,
     idle_timeout_for,
 )
+
+log = logging.getLogger(__name__)
 
 MAX_TIMEOUT = 86_400
 """The longest allowed client timeout, in seconds."""
@@ -312,6 +315,12 @@ class Client:
         await self._ask_leader(message, deadline)
         entry = find_table(self._maps.view.map, message.name)
         table = self._open(message.name, entry)
+        if entry.creation == message.creation and entry.storage is None:
+            log.warning(
+                "table %r lives only in memory, and is lost when its shards stop: to keep tables, "
+                "start the shards with cluster.storage",
+                message.name,
+            )
         if entry.creation != message.creation and entry.storage is not None:
             table = await self._open_any(message.name)
             stored = find_table(self._maps.view.map, message.name).storage

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
         WILDCARDS,
         advertised_host,
         coordinator_hosts,
+        find_default_storage,
         register,
         verify_membership,
     )

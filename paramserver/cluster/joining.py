@@ -18,7 +18,13 @@ from paramserver.base import (
 from paramserver.cluster.coordination.members import Members
 from paramserver.cluster.member_info import MemberInfo
 from paramserver.config import ClusterConfig, parse_address, split_address
-from paramserver.errors import ConfigurationError, NodeExists, NotReady, RequestFailed
+from paramserver.errors import (
+    ConfigurationError,
+    NodeExists,
+    NotReady,
+    ParamserverError,
+    RequestFailed,
+)
 from paramserver.rpc import ConnectionPool
 
 log = logging.getLogger(__name__)
@@ -113,6 +119,27 @@ async def _verify_coordinator_address(
             )
 
 
+async def find_default_storage(
+    join: str, members: Members, pool: ConnectionPool, timeout: float
+) -> str | None:
+    """Return the path of the default storage that the peer at ``join`` provides, if it has one.
+
+    Raises:
+        NotReady: That peer is unreachable, or has not registered within ``timeout`` seconds.
+    """
+    try:
+        async with asyncio.timeout(timeout):
+            name = (await pool.connection(join, timeout)).remote.name
+            while True:  # it accepts connections a moment before it registers
+                for member in await members.read():
+                    if member.name == name:
+                        return member.default_storage
+                await asyncio.sleep(STORE_RETRY_DELAY)
+    except (TimeoutError, ParamserverError) as error:
+        reason = str(error) or f"the peer at {join} has not registered in {timeout:g} s"
+        raise NotReady(f"cannot join the cluster: {reason}") from error
+
+
 def _collide(one: MemberInfo, other: MemberInfo) -> bool:
     """Return True if two peers have one address, and either is a shard.
 
@@ -132,11 +159,14 @@ async def register(info: MemberInfo, members: Members, *, session_timeout: float
     known = await members.read()
     if "shard" in info.roles:
         for other in known:
-            differs = bool(other.storage) != bool(info.storage)
+            differs = (
+                bool(other.storage) != bool(info.storage)
+                or other.has_cluster_storage != info.has_cluster_storage
+            )
             if "shard" in other.roles and other.name != info.name and differs:
                 raise ConfigurationError(
-                    f"cluster.storage is set on {info.name if info.storage else other.name}, but not "
-                    f"on {other.name if info.storage else info.name}: set it on all shards or on none"
+                    f"cluster.storage differs between {info.name} and {other.name}: set it on all "
+                    "shards or on none"
                 )
     # A peer that has crashed at this address stays a member until its session expires.
     loop = asyncio.get_running_loop()

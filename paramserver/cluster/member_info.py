@@ -42,6 +42,7 @@ class MemberInfo:
         unreachable: The names of the shards that this peer keeps failing to connect to.
         memory: The bytes that a shard offers for slices; None for no limit.
         storage: The ID of a shard's ``cluster.storage``, if it has one.
+        default_storage: The path of the cluster's default storage, if this peer provides or uses it.
         placement_group: A shard's ``cluster.placement_group``.
         refusal: Set in the notice of a peer that is no member, to the reason; see `SessionGate`.
     """
@@ -60,6 +61,7 @@ class MemberInfo:
     unreachable: Annotated[tuple[str, ...], Field(max_length=MAX_UNREACHABLE)] = ()
     memory: Annotated[int, Field(ge=0, lt=1 << 63)] | None = None
     storage: Annotated[str, Field(max_length=64)] | None = None
+    default_storage: Annotated[str, Field(max_length=4096)] | None = None
     placement_group: Annotated[str, Field(max_length=64)] | None = None
     refusal: Annotated[str, Field(max_length=1000)] | None = None
 
@@ -80,6 +82,11 @@ class MemberInfo:
     def host(self) -> str:
         """The host part of the peer's address."""
         return self.address.rpartition(":")[0]
+
+    @property
+    def has_cluster_storage(self) -> bool:
+        """True for a shard whose user has set ``cluster.storage``, which also holds detached runs."""
+        return bool(self.storage) and self.default_storage is None
 
     def serves(self, run: str, task: str) -> bool:
         """Return True if the peer is a worker that is not draining and can compute for this run."""

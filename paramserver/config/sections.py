@@ -219,6 +219,8 @@ class ClusterConfig(Section):
             for the cluster's durable state. Initialize it once with ``paramserver storage init``.
             The cluster writes under ``STORAGE/NAME``. Set it on
             every shard of a standing cluster, or on none; peers that ``train`` starts ignore it.
+            Without it, ``start --embedded`` on a fixed loopback port keeps the cluster's tables in a
+            private folder under ``$XDG_STATE_HOME``. With ":memory:", nothing is stored.
         peers: The number of peers to start, each both a shard and a worker. A script's peer is two
             processes. Unless ``workers`` is given, a local run of a recipe chooses the number that
             suits its model and the machine, and any other run starts 2.

@@ -41,6 +41,7 @@ from paramserver.cluster import (
     MemberInfo,
     StoredMap,
     advertised_host,
+    find_default_storage,
     initial_map,
     open_store,
     register,
@@ -136,6 +137,9 @@ class Peer:
         storage: The cluster's durable storage, from
             `paramserver.checkpoint.storage.identity.open_storage`.
         state: A folder of this machine in which an embedded coordinator saves its cluster's ID and map.
+        default_storage: The root of the default storage that this peer provides to its cluster.
+        adopts_storage: True for a shard without ``storage`` that takes the default storage of the peer
+            at ``join``, if that is on loopback.
 
     Raises:
         ValueError: ``shard`` is set without ``open_optimizer_device``.
@@ -160,7 +164,11 @@ class Peer:
         open_page: StatusServerFactory = StatusServer,
         storage: Directory | None = None,
         state: Directory | None = None,
+        default_storage: str | None = None,
+        adopts_storage: bool = False,
     ) -> None:
+        self.default_storage = default_storage
+        self._adopts_storage = adopts_storage
         self._state = state
         self._own_state: Directory | None = None
         self.storage = storage
@@ -360,6 +368,21 @@ class Peer:
             stack.push_async_callback(embedded.close)
         await self._listen(stack)
         await self._join_coordinator(stack, embedded)
+        if self._adopts_storage and self.join and is_local(self.join):
+            await self._adopt_storage(self.join)
+
+    async def _adopt_storage(self, join: str) -> None:
+        """Make the default storage of the peer at ``join``, if it has one, that of this shard."""
+        root = await find_default_storage(join, self.coordinator.members, self.pool, self._timeout)
+        if root is not None and self._checkpoints is not None:
+            open_storage = paramserver.checkpoint.open_storage
+            storage = await asyncio.to_thread(open_storage, self.config.cluster, root)
+            assert storage is not None
+            await asyncio.to_thread(storage.check)
+            self.storage = storage
+            self.default_storage = root
+            self.requests.has_storage = True
+            self._checkpoints.use_storage(storage)
 
     async def _listen(self, stack: contextlib.AsyncExitStack) -> None:
         """Start the peer listener and the status server."""
@@ -561,6 +584,7 @@ class Peer:
             run=scope.run,
             memory=self._shard_memory if self.shard is not None else None,
             storage=self.storage.identity if self.storage and self._checkpoints else None,
+            default_storage=self.default_storage,
             placement_group=self.config.cluster.placement_group,
         )
         await register(info, members, session_timeout=self.coordinator.session.timeout)

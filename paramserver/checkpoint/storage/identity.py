@@ -32,6 +32,9 @@ from paramserver.errors import (
     UserError,
 )
 
+NO_STORAGE = ":memory:"
+"""The value of ``cluster.storage`` with which a cluster stores nothing, not even by default."""
+
 
 def init_storage(location: str | Path) -> tuple[Directory, bool]:
     """Initialize a folder or a URL as a storage by giving it an ID, unless it already has an ID.
@@ -60,8 +63,8 @@ def init_storage(location: str | Path) -> tuple[Directory, bool]:
     return storage, created
 
 
-def open_storage(cluster: ClusterConfig) -> Directory | None:
-    """Return the cluster's own directory in ``cluster.storage``, or None if that is not set.
+def open_storage(cluster: ClusterConfig, default: str | None = None) -> Directory | None:
+    """Return the cluster's own directory in ``cluster.storage`` or else in ``default``, if any.
 
     Raises:
         ConfigurationError: The location is invalid.
@@ -69,9 +72,10 @@ def open_storage(cluster: ClusterConfig) -> Directory | None:
         UnsupportedFormat: A newer release has initialized it.
         NotReady: It is in an object store, and obstore is not installed.
     """
-    if cluster.storage is None:
+    location = cluster.storage or default
+    if location is None or location == NO_STORAGE:
         return None
-    path = _parse(cluster.storage)
+    path = _parse(location)
     is_missing = not isinstance(path, ObjectUrl) and not os.path.exists(path)
     storage = None if is_missing else _identify(open_directory(path))
     if storage is None:

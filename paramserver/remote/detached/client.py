@@ -392,7 +392,7 @@ class ClusterRuns(StoredRuns):
         return [member.address for member in await self._shards()]
 
     async def _shards(self) -> list[MemberInfo]:
-        return [member for member in await self.coordinator.members.read() if member.storage]
+        return [one for one in await self.coordinator.members.read() if one.has_cluster_storage]
 
     async def _confirm(self, address: str) -> None:
         """Accept any shard's reply, because all shards read the same storage."""

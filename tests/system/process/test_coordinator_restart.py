@@ -1,4 +1,4 @@
-"""Live shards keep their tables when the process of the embedded coordinator restarts."""
+"""Tables survive a restart of the process of the embedded coordinator."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 
 import paramserver
 from paramserver.checkpoint.storage.identity import init_storage
+from tests.harness.command import run_in_process
 from tests.harness.process import Running
 from tests.harness.standalone import members, status
 from tests.harness.zookeeper.server import free_ports
@@ -36,7 +37,10 @@ class Site:
         return self._start("--join", self.address, "--listen", self.shard_address, *options)
 
     def _start(self, *options: str) -> Running:
-        running = Running("paramserver", "start", *options, *self._options, cwd=self._directory)
+        # Each peer has a state directory of its own, and none is that of another test.
+        state = str(self._directory / options[0].lstrip("-"))
+        arguments = "start", *options, *self._options
+        running = Running("paramserver", *arguments, cwd=self._directory, XDG_STATE_HOME=state)
         self._stack.enter_context(running).wait_until(lambda: "listening on" in running.stderr)
         return running
 
@@ -46,10 +50,32 @@ def stop(running: Running, number: signal.Signals) -> None:
     assert running.process.wait(60) == -number, running.stderr
 
 
+def test_shards_on_loopback_keep_their_tables_without_any_setting(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with ExitStack() as stack:
+        site = Site(tmp_path, stack)
+        first = site.coordinator()
+        shard = site.shard()
+        sgd = paramserver.Optimizer(learning_rate=1.0)
+        with paramserver.connect_sync(site.address, timeout=60) as client:
+            client.create_table("t", 0 * ONES, optimizer=sgd).push(-9 * ONES)
+        assert f"tables are kept in {tmp_path}/embedded/paramserver/storage/" in shard.stderr
+        stop(first, signal.SIGTERM)
+        stop(shard, signal.SIGTERM)  # which has the last replica
+        site.coordinator()
+        with paramserver.connect_sync(site.address, timeout=60) as client:
+            assert client.create_table("t", 0 * ONES, optimizer=sgd, exist_ok=True).pull()[0] == 9
+        train = "train", "digits", "--detach", "--join", site.address
+        detaching = run_in_process("paramserver", *train, cwd=tmp_path)
+        assert "has cluster.storage" in detaching.stderr, "the folder takes no detached runs"
+    assert "only in memory" not in caplog.text
+
+
 @pytest.mark.long  # test_late_shards_keep_their_table simulates this
 def test_shard_that_returns_late_keeps_its_table_beside_a_new_one(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        site = Site(tmp_path, stack, "cluster.recovery_timeout=3")
+        site = Site(tmp_path, stack, "cluster.recovery_timeout=3", "cluster.storage=:memory:")
         first = site.coordinator("--roles", "none")
         shard = site.shard()
         with paramserver.connect_sync(site.address, timeout=60) as client:

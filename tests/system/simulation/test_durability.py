@@ -231,7 +231,7 @@ def test_shards_with_different_folders_commit_nothing() -> None:
     play(script)
 
 
-def test_shard_without_storage_is_refused() -> None:
+def test_shard_without_storage_is_refused(caplog: pytest.LogCaptureFixture) -> None:
     async def script(world: DurableCluster) -> None:
         world.cluster.storage = None
         (member,) = world.start_shards(1)
@@ -241,6 +241,7 @@ def test_shard_without_storage_is_refused() -> None:
         await restart(world)
         with pytest.raises(UserError, match=r"on shards with cluster\.storage are durable"):
             await (await create(world)).checkpoint()
+        assert caplog.text.count("table 't' lives only in memory") == 1
 
     play(script)
 
