@@ -149,8 +149,8 @@ def test_operations_guide(tmp_path: Path) -> None:
     *restart_peers, stop_zookeeper, start_zookeeper = restart.splitlines()
     lab = tmp_path / "lab"
 
-    def all_peers_logged(line: str) -> bool:
-        return sum(line in log.read_text() for log in lab.glob("*.log")) == 4
+    def all_peers_logged(pattern: str) -> bool:
+        return sum(bool(re.search(pattern, log.read_text())) for log in lab.glob("*.log")) == 4
 
     hold = Hold(tmp_path, gradients=0)
     hold.release()
@@ -170,7 +170,8 @@ def test_operations_guide(tmp_path: Path) -> None:
         assert re.search(r"4 peers and 1 driver, degraded.*: session suspended", output, re.DOTALL)
         terminal.enter(start_zookeeper)
         terminal.wait_until(lambda: all_peers_logged("is reachable again"))
-        assert all_peers_logged("is in progress")
+        # A peer that has started between two drivers sees the second one resume the run.
+        assert all_peers_logged(r"run \S+ (is in progress|resumed)")
         assert "worker-1 left" not in (lab / "worker-2.log").read_text()
         assert not (lab / "second/model.safetensors").exists()
 
