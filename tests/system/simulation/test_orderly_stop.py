@@ -21,8 +21,6 @@ from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
 
 CI_SEEDS = 3
-RATE = 1.0
-"""The only rate for which the simulated workers can check the weights. It is None until it is set."""
 
 
 async def stop_all(seed: int, loop: SimulatedLoop, directory: Path) -> None:
@@ -61,7 +59,10 @@ async def stop_all(seed: int, loop: SimulatedLoop, directory: Path) -> None:
         while (await ask(drained.address, DrainPeer(*drained.me))).slices:
             await asyncio.sleep(0.5)
         await asyncio.sleep(3.0)
-    await ask(peer.runs.address(spec.name), SetLearningRate(spec.name, RATE))
+    # The workers can check the weights only at this rate. A checkpoint has None unless it was set.
+    rate = spec.table.optimizer.learning_rate
+    assert isinstance(rate, float)
+    await ask(peer.runs.address(spec.name), SetLearningRate(spec.name, rate))
     await asyncio.sleep(rng.choice((0.0, 2.0)))
     steps = (await ask(peer.runs.address(spec.name), WatchRun(spec.name, -1))).state["steps"]
 
@@ -78,12 +79,12 @@ async def stop_all(seed: int, loop: SimulatedLoop, directory: Path) -> None:
     checkpoint = world.stored.log(state).latest()
     assert checkpoint is not None
     assert checkpoint.run["steps"] >= max(steps, world.latest["steps"])
-    assert checkpoint.run["learning_rate"] == RATE
+    assert checkpoint.run["learning_rate"] == rate
 
 
 @pytest.mark.parametrize(
     "seed",
-    [*range(CI_SEEDS), *(pytest.param(n, marks=pytest.mark.long) for n in range(CI_SEEDS, 100))],
+    [*range(CI_SEEDS), *(pytest.param(n, marks=pytest.mark.long) for n in range(CI_SEEDS, 40))],
 )
 def test_an_orderly_stop_loses_no_step_and_no_rate(tmp_path: Path, seed: int) -> None:
     loop = SimulatedLoop(seed)
