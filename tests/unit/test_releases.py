@@ -75,6 +75,7 @@ DIGESTS = {
     "19f275f4c": "a054f84b4435d1f2",
     "0.1.0": "4dd6e5e215e01004",
     "449bb60f6": "36d1672a07565bc6",
+    "b91319049": "8452554b40f3c501",
 }
 """A hash of each release's files. Add a line for a new release, and never change one."""
 
