@@ -52,13 +52,24 @@ def has_key(model: type[BaseModel], key: str) -> bool:
     )
 
 
+def without_removed_uses(text: str) -> str:
+    """Drop the first column of the upgrade steps, which names what is no more."""
+    return re.sub(
+        r"^\| If you use \|.*\n(?:\|.*\n)+",
+        lambda table: re.sub(r"^\|[^|]*", "", table[0], flags=re.MULTILINE),
+        text,
+        flags=re.MULTILINE,
+    )
+
+
 def test_configuration_keys_exist() -> None:
     sections = {*Recipe.model_fields, *PeerConfig.model_fields}
     named = {
         key
         for document in DOCUMENTS
         for key in re.findall(
-            r"`(?:--set )?([a-z_]+(?:\.[a-z_]+)+)(?: = [^`]*|=[^`]*)?`", document.read_text()
+            r"`(?:--set )?([a-z_]+(?:\.[a-z_]+)+)(?: = [^`]*|=[^`]*)?`",
+            without_removed_uses(document.read_text()),
         )
         if key.partition(".")[0] in sections and not key.endswith(FILE_SUFFIXES)
     }

@@ -92,7 +92,8 @@ def _definitions() -> Iterator[tuple[Definition, list[str] | None]]:
             path, colon, members = entry.partition(":")
             module, _, name = path.rpartition(".")
             if module.rpartition(".")[2][0].isupper():  # one method of a class
-                colon, members = ":", name
+                colon = ":"
+                members = name
                 module, _, name = module.rpartition(".")
             found = _find(module, name)
             assert found is not None, f"{module} has no {name}"

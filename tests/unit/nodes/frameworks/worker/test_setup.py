@@ -51,7 +51,10 @@ def test_the_block_is_exclusive_until_one_worker_has_completed_it(
 @pytest.fixture
 def torch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     """A stand-in for PyTorch, which a worker's script has imported."""
-    (tmp_path / "torch.py").write_text("seeds = []\nmanual_seed = seeds.append\n")
+    (tmp_path / "torch.py").write_text(
+        "import types\nseeds = []\nmanual_seed = seeds.append\n"
+        "save = print\nserialization = types.SimpleNamespace()\n"
+    )
     monkeypatch.syspath_prepend(tmp_path)
     group = SimpleNamespace(seed=7, joined=False, configure_framework=lambda: None)
     hooks = []
