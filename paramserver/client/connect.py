@@ -273,7 +273,9 @@ class Client:
         Example:
             ```python
             optimizer = paramserver.SparseOptimizer(name="rowwise_adagrad", learning_rate=0.05)
-            table = await client.create_sparse_table("users", dim=16, optimizer=optimizer)
+            table = await client.create_sparse_table(
+                "users", dim=16, optimizer=optimizer, exist_ok=True
+            )
             ```
         """
         rows = {
@@ -476,7 +478,7 @@ async def connect(
     Example:
         ```python
         async with paramserver.connect("127.0.0.1:7000") as client:
-            table = await client.create_table("weights", numpy.zeros(10))
+            table = await client.create_table("weights", numpy.zeros(10), exist_ok=True)
             weights = await table.pull()
             await table.push(gradient)
         ```

@@ -104,7 +104,9 @@ class SparseTableClient:
 
     Example:
         ```python
-        table = await client.create_sparse_table("users", dim=16, optimizer="rowwise_adagrad")
+        table = await client.create_sparse_table(
+            "users", dim=16, optimizer="rowwise_adagrad", exist_ok=True
+        )
         for ids, y in minibatches:
             rows = await table.pull(ids)
             await table.push(ids, gradient(rows, y))

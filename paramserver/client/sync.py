@@ -658,7 +658,8 @@ def connect_sync(
     Example:
         ```python
         with paramserver.connect_sync("127.0.0.1:7000") as client:
-            table = client.create_table("weights", {"w": numpy.zeros((3, 2)), "b": numpy.zeros(2)})
+            initial = {"w": numpy.zeros((3, 2)), "b": numpy.zeros(2)}
+            table = client.create_table("layer", initial, exist_ok=True)
             weights = table.pull()
             table.push({"w": grad_w, "b": grad_b})
         ```

@@ -11,7 +11,7 @@ _REMOVED_STATE = {
     "downpour": 'the mode "downpour" has been removed: the run goes on with deltas, and its '
     "optimizer starts anew on the workers",
     "follow": "live models have been removed: the run goes on as an ordinary one, without its "
-    "versions and its list of files",
+    "versions, and its data is the first file that it has followed",
 }
 
 

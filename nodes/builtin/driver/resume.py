@@ -116,10 +116,12 @@ def check_same_data(checkpoint: Checkpoint, recipe: Recipe, dataset: Dataset) ->
         return
     stored = DatasetManifest.from_bytes(checkpoint.read(MODEL_INFO_FILE))
     if _comparable(stored) != _comparable(dataset.manifest):
+        notice = checkpoint.manifest.notice
         raise BadCheckpoint(
             f"checkpoint {checkpoint.directory}: {recipe.data.path or dataset.name} has changed, or "
             f"this version prepares it differently (fingerprint {fingerprint:.12}, was "
-            f"{before:.12}): resume with the same data, or start a new run"
+            f"{before:.12}): resume with the same data, or start a new run from its weights with "
+            "--set model.weights=FILE" + (f" ({notice})" if notice else "")
         )
 
 

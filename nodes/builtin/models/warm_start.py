@@ -165,7 +165,8 @@ def warm_start(
 def _open(path: Path) -> TensorFile:
     if os.path.isdir(path):
         raise ModelError(
-            f"model.weights: {path}: is a directory: pass a file, such as {path / MODEL_FILE}"
+            f"model.weights: {path}: is a directory: pass a finished run's {MODEL_FILE}, or the "
+            "file that `paramserver runs export` writes from a checkpoint"
         )
     try:
         return open_model(path)

@@ -128,7 +128,7 @@ def add_table(
         if differences:
             raise TableExists(
                 f"table {name!r} exists with {differences}: choose another name, "
-                "or use the table as it is with open_table"
+                "use the table as it is with open_table, or delete it with `paramserver tables drop`"
             )
         raise TableExists(f"table {name!r} exists: create it with exist_ok=True to use it")
     shards = available_shards(view)
