@@ -7,6 +7,8 @@ import re
 _ENCODINGS = {"utf_8": "utf-8", "utf_16": "utf-16", "utf_32": "utf-32", "cp1252": "cp1252"}
 _DECIDING_TEXT = re.compile(rb"[\0\x80-\xff][^\r\n]{,1000}[\x80-\xbf]{,3}")
 """Matches a line from its first byte that is not ASCII text, without cutting a character of UTF-8."""
+_WIDE_MARK = re.compile(rb"\xff\xfe(\0\0)?|(\0\0)?\xfe\xff")
+"""Matches the mark of UTF-16 or UTF-32, whose lines cannot be found before they are decoded."""
 
 
 def find_encoding(start: bytes) -> str:
@@ -18,14 +20,12 @@ def find_encoding(start: bytes) -> str:
     Returns:
         "utf-8-sig", "utf-16" or "utf-32" for a byte order mark, and otherwise "utf-8" or "cp1252".
     """
-    found = _DECIDING_TEXT.search(start)
+    found = _WIDE_MARK.match(start) or _DECIDING_TEXT.search(start)
     if found is None:
         return "utf-8"
     from charset_normalizer import from_bytes  # slow to import
 
     sample = start[max(found.start() - 1, 0) : found.end()]  # only the first bytes can be a mark
-    if found.end() < len(start):
-        sample += bytes(-len(sample) % 4)  # whole code units of UTF-16 and UTF-32
     # The library also judges how plausible a text looks, and would take the UTF-8 of the password
     # "§$%&€" for Windows-1252. With one character to judge and no threshold, only validity counts.
     best = from_bytes(

@@ -13,6 +13,12 @@ def test_text_is_decoded(text: str, encoding: str) -> None:
     assert decode_text(text.encode(encoding)) == text
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+@pytest.mark.parametrize("text", ["名前\tx\n", "上海\n", "a😊\nb", "\n\n"])
+def test_a_mark_decides_whatever_follows(text: str, encoding: str) -> None:
+    assert decode_text(f"\ufeff{text}".encode(encoding)) == text
+
+
 def test_a_damaged_byte_does_not_garble_a_file() -> None:
     with pytest.raises(UnicodeDecodeError):
         decode_text("grün\n".encode() + b"\xfc")
