@@ -28,7 +28,7 @@ _TRAILERS = {
 }
 """The last bytes of some formats, by their first ones."""
 _EXPENDABLE = re.compile(
-    r"\..*|(.*[._-])?te?mp([._-].*|\d*)|tmp\w{8}|.*\.(part|partial|lock|log|out|err|wandb)",
+    r"\..*|(.*[._-])?tmp([._-].*|\d*)|tmp\w{8}|.*\.(temp|part|partial|lock|log|out|err|wandb)",
     re.IGNORECASE,
 )
 

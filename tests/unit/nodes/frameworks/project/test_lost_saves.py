@@ -59,6 +59,7 @@ def test_a_known_format_shows_whether_it_is_whole(name: str, content: bytes) -> 
         ("scores.csv", b"a\n1\n", False, False),
         ("train.log", b"half a li", True, False),
         ("best.pt.tmp", b"PK\3\4", True, False),
+        ("student_temp_4.pt", b"PK\3\4", True, True),  # a temperature
         ("done", b"", True, False),
     ],
 )
