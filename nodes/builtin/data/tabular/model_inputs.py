@@ -82,6 +82,7 @@ def reading_as_trained(known: TabularSchema | None, config: DataConfig) -> ReadO
         is_decimal_assumed=is_assumed,
         delimiter=known.delimiter,
         numbers=numbers if known.reading > 1 else (),
+        texts={fold(one.name) for one in inputs} - numbers,
         reading=known.reading,
         date_formats=dict(known.date_formats),
         date_zones=dict(known.date_zones),

@@ -242,6 +242,7 @@ class ParsedRows:
                 is_plain = fold(name) not in options.decimals
                 return ungroup(name, strings, options, exact=True) if is_plain else strings
             separators.observe(name, strings, exact=name in exact)
+            separators.settle([name])
             return separators.convert(name, strings, exact=name in exact)
 
         return convert

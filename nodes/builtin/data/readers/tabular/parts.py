@@ -41,6 +41,7 @@ class ReadOptions:
             file may show another.
         delimiter: See `TabularSchema.delimiter`.
         numbers: The folded names of the columns that a model reads as numbers.
+        texts: Those of its other inputs.
         reading: The version of the rules.
         date_formats: The formats in which a query read columns of dates in training.
         date_zones: The time zones that such columns had in training.
@@ -57,6 +58,7 @@ class ReadOptions:
     is_decimal_assumed: bool = False
     delimiter: str = ""
     numbers: Collection[str] = ()
+    texts: Collection[str] = ()
     reading: Reading = LATEST_READING
     date_formats: Mapping[str, str] = field(default_factory=dict)
     date_zones: Mapping[str, tuple[str, ...]] = field(default_factory=dict)

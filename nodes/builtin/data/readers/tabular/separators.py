@@ -2,11 +2,13 @@
 
 1.5 and 1,200.50 show a decimal point, and 1,5 and 1.200.000 show a decimal comma. But 7.922 and 1,039
 show nothing: they are read like the other numbers of their column, or else like those of their file.
+A minority of a column does not decide against the rest of the file, since it may be a typo.
 """
 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection
 
 import pyarrow as pa
@@ -60,6 +62,8 @@ class Separators:
         self._shown: dict[str, set[str]] = {}
         self._in_file: set[str] = set()
         self._doubtful: dict[str, str] = {}
+        self._examples: dict[str, str] = {}
+        self._lead: Counter[str] = Counter()  # the cells that show a mark, less the doubtful ones
         self._used: dict[str, set[str | None]] = {}
         # The delimiters of countries that write 1.5. The others tell nothing.
         self._implies_point = delimiter in (",", " ")
@@ -82,6 +86,8 @@ class Separators:
         for mark, only in ((".", point & ~comma), (",", comma & ~point)):
             if only.any():
                 self._show(column, mark)
+                self._examples.setdefault(column, marked[int(only.argmax())].as_py())
+        self._lead[column] += int((point ^ comma).sum() - (point & comma).sum())
         if (point & comma).any():
             self._doubtful.setdefault(column, marked[int((point & comma).argmax())].as_py())
 
@@ -91,7 +97,9 @@ class Separators:
         shown = self._shown.get(column, set())
         stated = None if options.is_decimal_assumed else options.config.decimal
         if len(shown) == 1 and stated != ".":
-            return min(shown)
+            own = min(shown)
+            is_minority = column in self._doubtful and self._lead[column] <= 0
+            return None if is_minority and not stated and self._is_alone(column, own) else own
         if stated or shown:
             return stated
         trained = self._trained(column)
@@ -141,10 +149,16 @@ class Separators:
         for column in columns:
             if column in self._doubtful and self.mark(column) is None:
                 key = "--decimal " if self._options.inference else "--set data.decimal="
+                advice = f"give the decimal separator (data.decimal) with {key}',' or {key}'.'"
+                if len(self._shown.get(column, ())) == 1 and column in self._examples:
+                    advice = (
+                        f"{self._examples[column].strip():.60} is written unlike the other numbers; "
+                        f"correct it, or read the column in its way with {key}','"
+                    )
                 raise DataError(
                     f"{self._name}: column {column!r} has numbers such as "
                     f"{self._doubtful[column].strip():.60}, whose separator may mark decimals or "
-                    f"thousands: give the decimal separator (data.decimal) with {key}',' or {key}'.'"
+                    f"thousands: {advice}"
                 )
         used = self._used
         self._used = {}
@@ -164,14 +178,26 @@ class Separators:
     def _trained(self, column: str) -> str:
         return "," if self._options.has_decimal_comma(column) else "."
 
+    def _is_alone(self, column: str, mark: str) -> bool:
+        """Return True if no other column has ``mark``, and one of them or the model contradicts it."""
+        if any(mark in marks for name, marks in self._shown.items() if name != column):
+            return False
+        trained = self._trained(column)
+        usual = self._options.delimiter or ","
+        if fold(column) in self._options.numbers and self._delimiter in (usual, ""):
+            return mark != trained
+        return len(self._in_file) > 1
+
     def _show(self, column: str, mark: str) -> None:
         self._shown.setdefault(column, set()).add(mark)
         self._in_file.add(mark)
 
     def _is_verbatim(self, column: str, *, exact: bool) -> bool:
-        """Return True for text such as the codes "1,2", in a file that implies decimal points."""
-        is_text = exact and fold(column) not in self._options.numbers
-        return is_text and self._implies_point and self._trained(column) == "."
+        """Return True for text such as the codes "1,2", where the file or a model implies points."""
+        name = fold(column)
+        is_text = exact and name not in self._options.numbers
+        has_points = self._implies_point or name in self._options.texts
+        return is_text and has_points and self._trained(column) == "."
 
 
 def ungroup(column: str, strings: pa.Array, options: ReadOptions, *, exact: bool) -> pa.Array:

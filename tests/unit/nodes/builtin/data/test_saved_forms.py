@@ -38,7 +38,8 @@ def decomposed(text: str) -> str:
         ("a;b\n1,039;1.200,5 €\n", {}, [1.039]),
         ("a\tb\n1,039\t0.5\n", {}, [1039]),
         ("a;b\n7.922;x\n1.200.000;x\n", {}, [7922, 1_200_000]),
-        ("a;b\n48.137;0,5\n9.5;1\n", {}, [48.137, 9.5]),
+        ("a;b\n48.137;0,5\n9.5;1\n", {"decimal": ","}, [48.137, 9.5]),
+        ("a;b;c\n48.137;0,5;11.58\n9.5;1;7\n", {}, [48.137, 9.5]),
         ("a;b\n7 642,16;x\n7\xa0642;x\n1\u202f000\u202f000,5;x\n", {}, [7642.16, 7642, 1000000.5]),
         ("a;b\n7'642.16;x\n", {}, [7642.16]),
         ("a;b\n7.922;x\n", {"decimal": ","}, [7922]),
@@ -58,6 +59,8 @@ def test_separators(tmp_path: Path, text: str, keys: dict[str, str], expected: l
         "a\tb\n1.200 €\t31.01.2024\n",
         "a;b;c\n120.000;0,5;9.5\n",
         'a,b\n"1,039","0,5"\n',
+        'a,b\n"4,825",0.5\n"1,20",0.25\n',
+        "a;b\n5.257;0,5\n12.50;1\n",
     ],
 )
 def test_ambiguous_separators_are_refused(tmp_path: Path, text: str) -> None:
@@ -93,6 +96,27 @@ def test_a_model_reads_thousands_in_every_format(tmp_path: Path) -> None:
         assert read_inputs(data, schema)[0].tolist() == [[7922]]
 
 
+def test_a_typo_does_not_change_how_a_model_reads_a_column(tmp_path: Path) -> None:
+    text = "a,z\n" + "".join(f'"{n},200",{"xy"[n % 2]}\n' for n in range(1, 9))
+    schema = load_text(tmp_path / "t.csv", text, **RAW).schema
+    with pytest.raises(DataError, match=r"such as 8,500, .* 1,20 is written unlike"):
+        read_inputs(write(tmp_path / "new.csv", 'a,b\n"8,500",x\n"1,20",x\n'), schema)
+
+
+def test_a_typo_does_not_change_how_a_model_reads_records(tmp_path: Path) -> None:
+    text = "a;z\n" + "".join(f"{n}.200,5;{'xy'[n % 2]}\n" for n in range(1, 9))
+    schema = load_text(tmp_path / "t.csv", text, **RAW).schema
+    with pytest.raises(DataError, match=r"such as 8\.500, .* 1\.20 is written unlike"):
+        read_inputs([{"a": "8.500"}, {"a": "1.20"}], schema)
+
+
+def test_a_model_keeps_the_commas_of_its_categories(tmp_path: Path) -> None:
+    text = "tags\tz\n" + "1,2\tx\n2,3\ty\n1,2,3\ty\n" * 9
+    schema = load_text(tmp_path / "t.tsv", text, **RAW).schema
+    alone = read_inputs(write(tmp_path / "new.tsv", "tags\tz\n1,2\tx\n2,3\ty\n"), schema)[0]
+    assert alone.tolist() == read_inputs(tmp_path / "t.tsv", schema)[0][:2].tolist()
+
+
 @pytest.mark.parametrize(
     ("last", "is_sums"),
     [
@@ -122,6 +146,11 @@ def test_a_row_of_sums_gets_a_prediction(
 
 def test_counting_rows_are_no_sums(tmp_path: Path) -> None:
     assert read(write(tmp_path / "t.csv", "n,m\n0,0\n1,2\n2,4\n3,6\n"))["n"] == [0, 1, 2, 3]
+
+
+def test_the_largest_row_of_centred_data_is_no_sums(tmp_path: Path) -> None:
+    text = "n\n" + "1.5\n-1.5\n" * 2000 + "2.5\n"
+    assert read(write(tmp_path / "t.csv", text))["n"][-1] == 2.5
 
 
 def test_an_exact_name_wins_and_then_a_unique_one() -> None:

@@ -248,6 +248,12 @@ class CsvFile:
 
     def _find_floats(self, lines: Sequence[str]) -> set[str]:
         """Return the columns that have only numbers in the first lines, some with a decimal point."""
+        if (
+            self.separators
+            and self._dialect.delimiter != ","
+            and re.search(r"\d,\d", "".join(lines))
+        ):
+            return set()  # beside decimal commas, `Separators` must see each point
         rows = read_rows(lines[self._dialect.skip_lines :], self._dialect.delimiter, strict=False)
         columns = zip(*(row for row in rows if len(row) >= len(self.names)), strict=False)
         return {

@@ -80,7 +80,9 @@ def _ends_in_sums(last: pa.RecordBatch, again: Callable[[], Batches]) -> bool:
         fractions += (values % 1 != 0).any(axis=1)
     tolerance = np.where(fractions, ROUNDING * (sizes - np.abs(total)), 0)
     are_sums = (np.abs(sums - 2 * total) <= tolerance).all()
-    return bool(are_sums and repeats <= 1 and ((terms > MIN_TERMS) & (reached == 1)).any())
+    # A number within the rounding of zero is the "sum" of any centred column.
+    is_telling = (terms > MIN_TERMS) & (reached == 1) & (np.abs(total) > tolerance)
+    return bool(are_sums and repeats <= 1 and is_telling.any())
 
 
 def _count(batch: pa.RecordBatch, index: int, caption: pa.Scalar) -> int:
