@@ -45,12 +45,12 @@ async def test_a_lone_ssp_worker_learns_what_bsp_does(tmp_path: Path, sections: 
 async def test_operators_learning_rate_acts_like_the_recipes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str, consistency: str, shards: int
 ) -> None:
-    async def weights(name: str, **settings: Any) -> bytes:
+    async def weights(name: str, **settings: Any) -> np.ndarray:
         steps = {"epochs": 1, "batch_size": 200, "local_steps": 1 if mode == "gradient" else 2}
         recipe = recipe_of(mode=mode, consistency=consistency, staleness=0, train=steps | settings)
         result, found = await train(recipe, tmp_path / name, shards=shards, workers=1)
         assert result.status == "done"
-        return found.tobytes()
+        return found
 
     def start_at_another_rate(run: TableRun, now: float) -> None:
         run.set_learning_rate(0.03, now)
@@ -59,7 +59,9 @@ async def test_operators_learning_rate_acts_like_the_recipes(
     expected = await weights("recipe", learning_rate=0.03)
     start = TableRun.start_training
     monkeypatch.setattr(TableRun, "start_training", start_at_another_rate)
-    assert await weights("operator", learning_rate=[[0, 0.1], [2, 0.2]], warmup=3) == expected
+    found = await weights("operator", learning_rate=[[0, 0.1], [2, 0.2]], warmup=3)
+    # In ASP, the timing of the exchanges decides which steps are added first, and so the rounding.
+    np.testing.assert_allclose(found, expected, rtol=0, atol=1e-6 if consistency == "asp" else 0)
 
 
 async def test_diverged_local_training_is_reported(tmp_path: Path) -> None:
