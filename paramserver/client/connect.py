@@ -272,10 +272,8 @@ class Client:
 
         Example:
             ```python
-            optimizer = paramserver.SparseOptimizer(name="rowwise_adagrad", learning_rate=0.05)
-            table = await client.create_sparse_table(
-                "users", dim=16, optimizer=optimizer, exist_ok=True
-            )
+            rule = paramserver.SparseOptimizer(name="rowwise_adagrad", learning_rate=0.05)
+            table = await client.create_sparse_table("users", dim=16, optimizer=rule, exist_ok=True)
             ```
         """
         rows = {
