@@ -6,7 +6,6 @@ with its own ``.venv``. The default is the last commit that has changed ``tests/
 
 from __future__ import annotations
 
-import hashlib
 import os
 import shutil
 import signal
@@ -16,7 +15,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from paramserver.checkpoint.storage.identity import init_storage
 from paramserver.rpc.wire.frames import PROTOCOL
@@ -160,10 +161,10 @@ def test_a_stopped_run_resumes_to_the_model_of_an_undisturbed_one(
     for code, arguments in [(new, resume), (old, (*train, "--output=undisturbed"))]:
         with start(code, tmp_path, *arguments) as running:
             assert running.finish()[0] == 0, running.stderr
-    models = [(tmp_path / run / "model.safetensors").read_bytes() for run in ("out", "undisturbed")]
-    digests = [hashlib.sha256(model).hexdigest() for model in models]
-    print(f"stopped after {stopped['steps']} steps; SHA-256: {digests}")
-    assert digests[0] == digests[1]
+    found, expected = (
+        load_file(tmp_path / run / "model.safetensors") for run in ("out", "undisturbed")
+    )
+    np.testing.assert_equal(found, expected)  # the files differ in the version of their format
     with start(old, tmp_path, *resume) as downgraded:
         exit_code, result = downgraded.finish()
     assert (exit_code, "has the format" in result["error"]) == (2, True)
