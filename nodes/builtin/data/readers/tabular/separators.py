@@ -2,7 +2,8 @@
 
 1.5 and 1,200.50 show a decimal point, and 1,5 and 1.200.000 show a decimal comma. But 7.922 and 1,039
 show nothing: they are read like the other numbers of their column, or else like those of their file.
-A minority of a column does not decide against the rest of the file, since it may be a typo.
+A minority of a column does not decide against the rest of the file, since it may be a typo. A number
+with both separators, such as 1.200,50, is no typo, and shows what 7.922 means in its column.
 """
 
 from __future__ import annotations
@@ -64,6 +65,7 @@ class Separators:
         self._doubtful: dict[str, str] = {}
         self._examples: dict[str, str] = {}
         self._lead: Counter[str] = Counter()  # the cells that show a mark, less the doubtful ones
+        self._with_both: set[str] = set()  # the columns in which a number has both separators
         self._used: dict[str, set[str | None]] = {}
         # The delimiters of countries that write 1.5. The others tell nothing.
         self._implies_point = delimiter in (",", " ")
@@ -88,6 +90,8 @@ class Separators:
                 self._show(column, mark)
                 self._examples.setdefault(column, marked[int(only.argmax())].as_py())
         self._lead[column] += int((point ^ comma).sum() - (point & comma).sum())
+        if cells.any_match(marked, r"\d\.\d+,\d|\d,\d+\.\d"):
+            self._with_both.add(column)
         if (point & comma).any():
             self._doubtful.setdefault(column, marked[int((point & comma).argmax())].as_py())
 
@@ -99,7 +103,8 @@ class Separators:
         if len(shown) == 1 and stated != ".":
             own = min(shown)
             is_minority = column in self._doubtful and self._lead[column] <= 0
-            return None if is_minority and not stated and self._is_alone(column, own) else own
+            may_be_typo = is_minority and column not in self._with_both
+            return None if may_be_typo and not stated and self._is_alone(column, own) else own
         if stated or shown:
             return stated
         trained = self._trained(column)

@@ -103,6 +103,12 @@ def test_a_typo_does_not_change_how_a_model_reads_a_column(tmp_path: Path) -> No
         read_inputs(write(tmp_path / "new.csv", 'a,b\n"8,500",x\n"1,20",x\n'), schema)
 
 
+def test_a_number_with_both_separators_is_no_typo(tmp_path: Path) -> None:
+    text = 'a,b,z\n"1.230,5",0.5,x\n8.000,1.5,y\n"125,125",2.5,x\n'
+    schema = load_text(tmp_path / "t.csv", text, **RAW).schema
+    assert read_inputs(tmp_path / "t.csv", schema)[0][:, 0].tolist() == [1230.5, 8000, 125.125]
+
+
 def test_a_typo_does_not_change_how_a_model_reads_records(tmp_path: Path) -> None:
     text = "a;z\n" + "".join(f"{n}.200,5;{'xy'[n % 2]}\n" for n in range(1, 9))
     schema = load_text(tmp_path / "t.csv", text, **RAW).schema
