@@ -272,6 +272,13 @@ def _clip_norm(case: _Case) -> None:
     case.call(vectors.clip_norm, MATRIX, 0.1, reductions.workspace(case.engine, ROWS * COLUMNS))
 
 
+def _clip_step(case: _Case) -> None:
+    gate = np.array([0.25, 4, *[0] * 14, 9], np.float32)
+    square = np.ones(1, np.float32)
+    for slot in range(2):  # below the limit, and above it
+        case.call(vectors.clip_step, MATRIX, MATRIX, square, gate, slot, 3, 1.0, 0.25)
+
+
 def _optimizer(name: str, case: _Case) -> None:
     state = [case.array(PROBABILITIES) for _ in range(state_count(name))]
     weights, out, gradient = case.arrays(MATRIX, MATRIX, MATRIX)
@@ -359,6 +366,7 @@ CHECKS: dict[str, Check] = {
     **_call(vectors.affine, MATRIX, MATRIX, scale=2.0, shift=1.0, accumulate=True),
     **_call(vectors.clip_value, MATRIX, 0.1),
     "clip_norm": _clip_norm,
+    "clip_step": _clip_step,
     **{f"optimizer {name}": partial(_optimizer, name) for name in OPTIMIZERS},
     **{f"codec {name}": partial(_codec, name) for name in get_args(CodecName)},
 }

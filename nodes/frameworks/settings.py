@@ -74,8 +74,8 @@ class ScriptConfig(RunSettings):
             any of `"admission"`, `"repeat"`, `"split"` and `"drift"`. The result names a failed one.
         lossless_compression: Whether gradients are compressed without loss between hosts, which never
             changes the result. By default they are while the link limits the steps and a core is idle.
-        scale_learning_rate: With local steps on N workers, whether PyTorch's Adam and its relatives
-            step with √N times the script's learning rate, to make up for each worker's smaller batch.
+        scale_learning_rate: With local steps, whether the run multiplies the script's learning rate by
+            the factor that keeps the workers near each other, and clips the gradients of SGD.
         train: Microbatches, local steps, compression and restarts.
         cluster: The peers, replication and timeouts. Each worker runs the script.
         launch: The cluster manager that starts the peers, and their resources.

@@ -74,7 +74,7 @@ class StoredFormat:
         try:
             document: dict[str, Any] = json.loads(content)
             is_intact = document.pop("checksum") == _checksum(document)
-            tag = document.pop("format")
+            tag = document["format"]
         except (ValueError, RecursionError, LookupError, TypeError, AttributeError):
             raise ValueError(
                 f"it is not a {self.name} file" if content else "it is empty"
@@ -83,6 +83,7 @@ class StoredFormat:
             raise ValueError("checksum mismatch")
         if self.check(tag, where) < self.version and self.migrate is not None:
             migrated(document, self.migrate)
+        del document["format"]
         return document
 
 

@@ -11,6 +11,7 @@ does, using this package). Start reading at `connect`, and then read `table` and
     routing, retry    send a request to the slices' primaries, and retry it after a failure
     pushes, window    send an SSP or ASP push, and limit those that a handle has in flight
     exchange          exchanges a worker's deltas for the other workers' progress, fragment by fragment
+    drift             chooses the factor on such a worker's learning rate
     stream            runs those exchanges beside a user's training loop
     shadows           pulls compressed weights
     steps             pushes the partial sums of a BSP step, and waits for the step
@@ -31,6 +32,7 @@ from paramserver.base.exports import lazy_exports
 if TYPE_CHECKING:
     from paramserver.client.checkpoints import request_checkpoint
     from paramserver.client.connect import open_client
+    from paramserver.client.drift import Distances, DriftControl, StepClip
     from paramserver.client.exchange import DeltaExchange, Fragment, PreparedDelta
     from paramserver.client.operator import Operator
     from paramserver.client.results import PulledTable, PushResult

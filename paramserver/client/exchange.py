@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from paramserver.base import Floats, Span, aligned
+from paramserver.client.drift import Distances
 from paramserver.client.results import PulledTable, PushResult
 from paramserver.config import TableSpec
 from paramserver.errors import DeadlineExceeded
@@ -106,9 +107,14 @@ class DeltaExchange:
             self._feedback = ErrorFeedback(SliceCodec(spec), runner)
         self._compresses = False  # decided at each pull, because the slices may move
         self._delta = aligned(spec.size)
+        self._prepared: dict[range, tuple[float, float]] = {}  # `Distances.moved` and `weights`
         (self.whole,) = Fragment.split(spec, 1)
         self.base = PulledTable(spec)
         self.sent = aligned(spec.size)
+
+    def is_unmeasured(self, fragment: Fragment) -> bool:
+        """Return True if a fragment's delta was prepared, and `measure` has not been called since."""
+        return fragment.slices in self._prepared
 
     def prepare(self, fragment: Fragment) -> PreparedDelta:
         """Compute and compress a fragment's delta."""
@@ -118,6 +124,9 @@ class DeltaExchange:
         with np.errstate(all="ignore"):
             np.subtract(self.sent[trainable], self.base.weights[trainable], out=delta[trainable])
         norm = euclidean_norm(delta[trainable]) if is_finite(delta[state]) else np.nan
+        # Frozen weights must not count in the norm against which the drift is measured.
+        trained = self.base.weights[trainable] * (delta[trainable] != 0)
+        self._prepared[fragment.slices] = norm, euclidean_norm(trained)
         if self._feedback is None or not self._compresses or np.isnan(norm):
             return PreparedDelta(fragment, delta, norm)
         return PreparedDelta(fragment, self._feedback.encode(delta, fragment.slices), norm)
@@ -153,8 +162,20 @@ class DeltaExchange:
         ):
             raise DeadlineExceeded(f"after {timeout:g} s table {table.name!r} {base.not_ready}")
 
-    def rebase(self, fragment: Fragment, weights: Floats) -> None:
-        """Rebase a fragment of the worker's ``weights``, float32 [size], onto the pulled ones."""
+    def measure(self, fragment: Fragment) -> Distances:
+        """Return how far the worker was from the others, after a fragment's `push` and `pull`."""
+        norms = self._prepared.pop(fragment.slices)
+        span = fragment.trainable
+        with np.errstate(all="ignore"):
+            apart = np.subtract(self.base.weights[span], self.sent[span], out=self._delta[span])
+        part = apart.size / max(self.whole.trainable.stop, 1)
+        return Distances(euclidean_norm(apart), *norms, part)
+
+    def rebase(self, fragment: Fragment, weights: Floats) -> Distances:
+        """Rebase a fragment of the worker's ``weights``, float32 [size], onto the pulled ones.
+
+        The result is that of `measure`.
+        """
         _, span, _, state = fragment
         pulled = self.base.weights
         # The state stays between two valid values, so that a variance cannot become negative.
@@ -164,3 +185,4 @@ class DeltaExchange:
             weights[span] -= self.sent[span]
             weights[span] += pulled[span]
         np.clip(weights[state], low, high, out=weights[state])
+        return self.measure(fragment)

@@ -95,6 +95,7 @@ class DeltaStream:
         if not self._is_open:
             raise UserError(f"call step() within the with block of table {self._table.name!r}")
         self._steps += 1
+        self._table.drift_control.count_steps(1)
         return self._in_flight is None or self._in_flight.done() or self._steps >= self._due_at
 
     def swap(self, *, is_last: bool = False) -> Fragment:
@@ -103,7 +104,7 @@ class DeltaStream:
         if self._in_flight is not None:
             ended = self._in_flight.result()
             self._read(ended)
-            exchange.rebase(ended, self._flat)
+            self._table.drift_control.record(exchange.rebase(ended, self._flat))
             self._write(ended)
             self._in_flight = None
         turn = self._exchanges % len(self._fragments)

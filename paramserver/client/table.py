@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 from paramserver.base import Floats, PeerId, Span
 from paramserver.client.checkpoints import request_checkpoint
+from paramserver.client.drift import Distances, DriftControl
 from paramserver.client.packing import pack
 from paramserver.client.publishing import VersionWriter, after_clean_restart, read_version
 from paramserver.client.pushes import NumberedPush
@@ -29,7 +30,7 @@ from paramserver.client.values import check_integer, check_number, flatten, unfl
 from paramserver.client.vectors import TableVectors
 from paramserver.client.versions import read_one_step
 from paramserver.client.window import PushWindow
-from paramserver.config import MAX_RATE, Keys, Rows, TableSpec
+from paramserver.config import MAX_RATE, MIN_LOCAL_STEPS, Keys, Rows, TableSpec
 from paramserver.errors import (
     DeadlineExceeded,
     NotReady,
@@ -38,13 +39,14 @@ from paramserver.errors import (
     ShardFull,
     UserError,
 )
-from paramserver.shard import EncodedGradient, ErrorFeedback, SliceCodec, rate_factor
+from paramserver.shard import EncodedGradient, ErrorFeedback, SliceCodec
 from paramserver.shard.messages import (
     Initialize,
     Pull,
     PullReply,
 )
 from paramserver_kernels.codec import REFERENCE, CodecRunner
+from paramserver_kernels.engine.magnitude import euclidean_norm
 
 log = logging.getLogger(__name__)
 
@@ -89,6 +91,7 @@ class TableClient:
         self._step: int | None = None
         self._workers = 1.0  # see `_count_workers`
         self._delta_bases: dict[int, int] = {}
+        self.drift_control = DriftControl()
         self._encoding = asyncio.Lock()
         self._last_microbatch: tuple[int, int] | None = None  # with its step
         self._seen = 0  # the newest version that this handle has published or pulled
@@ -124,10 +127,11 @@ class TableClient:
     def rate_factor(self) -> float:
         """The number by which a worker that pushes deltas should multiply the learning rate of Adam.
 
-        It is the square root of the number of workers, at most 4, and follows them as they join and
-        leave. It starts at 1. Do not use it for SGD, which a higher rate destabilizes.
+        It starts at 1, and rises to the square root of the number of workers, as long as that keeps
+        this one near the others. Otherwise it falls, at most to the inverse of that root. It suits any
+        optimizer that normalizes its steps. Do not use it for SGD, which a higher rate destabilizes.
         """
-        return rate_factor("adam", self._workers)
+        return self.drift_control.factor
 
     @property
     def _spec(self) -> TableSpec:
@@ -197,6 +201,8 @@ class TableClient:
         await read_one_step(self.router, partial(self._read, buffer), step)
         self._pulled = buffer.versions.tolist()
         self._step = int(buffer.steps.min())
+        if self._delta_bases:
+            self.drift_control.norm = euclidean_norm(buffer.weights[: spec.size - spec.state])
         return unflatten(spec, buffer.weights)
 
     async def _read(self, buffer: PulledTable, step: int | None) -> list[int]:
@@ -546,7 +552,13 @@ class TableClient:
         if compress and self._spec.compression is not None and self.has_remote_replica:
             async with self._encoding:
                 body = await asyncio.to_thread(self._delta_feedback.encode, values)
-        return await self.push_checked(body, scale=-1.0, learning_rate=1.0, is_delta=True)
+        result = await self.push_checked(body, scale=-1.0, learning_rate=1.0, is_delta=True)
+        if (norm := self.drift_control.norm) is not None:
+            # The call knows neither the news nor the steps. A delta's own length bounds its drift.
+            moved = euclidean_norm(values[: self._spec.size - self._spec.state])
+            self.drift_control.count_steps(MIN_LOCAL_STEPS)
+            self.drift_control.record(Distances(moved, moved, norm, 1.0))
+        return result
 
     @cached_property
     def _delta_feedback(self) -> ErrorFeedback:
@@ -567,6 +579,7 @@ class TableClient:
         pushes = max(base - self._delta_bases.get(index, base), 1)
         self._delta_bases[index] = base
         self._workers += (pushes - self._workers) / SMOOTHED_DELTAS
+        self.drift_control.set_workers(self._workers, normalizes=True)
 
     async def push_checked(
         self,

@@ -202,7 +202,6 @@ if TYPE_CHECKING:
         slice_multiple_for,
     )
     from paramserver.config.spec.table import (
-        ADAM_OPTIMIZERS,
         DEFAULT_DENSITY,
         FOLDER_PATTERN,
         MAX_TABLE_MICROBATCHES,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from paramserver.migrations.settings import Document, count_minibatches, migrate_settings
 
 OLD_FOLDER_LABEL = "(?:-version[0-9]+)?"
@@ -32,6 +34,15 @@ def migrate_manifest(manifest: Document) -> None:
         _migrate_progress(progress, spec)
     _migrate_spec(spec)
     manifest["spec"] = spec["table"]
+    if manifest["format"].endswith(("/13", "/14")):
+        _unscale_rate(progress, spec)
+
+
+def _unscale_rate(progress: Document, spec: Document) -> None:
+    """Divide an operator's learning rate by the factor of Adam's deltas, which it has included."""
+    is_adam = (spec.get("local_optimizer") or {}).get("name") in ("adam", "adamw")
+    if is_adam and spec["table"]["consistency"] != "bsp" and progress["learning_rate"]:
+        progress["learning_rate"] /= min(math.sqrt(spec["workers"]), 4)
 
 
 def _removed_feature(spec: Document) -> str | None:

@@ -41,6 +41,16 @@ def stale_gradient_advice(spec: TableRunSpec) -> str:
     return f"; or avoid stale gradients, in a new run with {remedy}"
 
 
+def surplus_advice(spec: TableRunSpec, batch_size: int, workers: int) -> str:
+    """Return what to change if there are more ``workers`` than can share a batch."""
+    needed = workers * spec.min_examples
+    remedy = f"--set train.batch_size={needed}" if spec.task == RECIPE_TASK else f"one of {needed}"
+    return (
+        f"each worker needs {pluralize(spec.min_examples, 'example')} of a batch, so only "
+        f"{spec.most_shares(batch_size)} of {workers} train at a time"
+    ) + (f": {remedy} would use them all" if needed <= spec.examples else "")
+
+
 def waiting_advice(spec: TableRunSpec, computing: float, steps: int, hosts: int) -> str:
     """Return what to change if workers compute little, although their cycles have ``steps``."""
     remedies = []

@@ -343,6 +343,9 @@ class RunDocument(TypedDict):
         curves: The "training" and "validation" curves.
         events: The most recent events of this attempt, ordered by sequence number.
         local_steps: The steps of a cycle; None if workers push each gradient.
+        drift: How far a worker was from the others in its last cycle, as a part of the norm of the
+            weights. It is None without asynchronous deltas or a script's local steps.
+        rate_factor: The number by which that worker multiplies `learning_rate`, or None likewise.
         crash_risk: What the loss of the only host in use would cost, if the others are spare hosts.
         spares: The workers that are set aside, by name. They may also be among the `workers`.
         stragglers: Why each straggling worker is making no progress, by name.
@@ -396,6 +399,8 @@ class RunDocument(TypedDict):
     batch_size: int
     microbatches: int
     local_steps: int | None
+    drift: float | None
+    rate_factor: float | None
     checkpoint: CheckpointDocument
     crash_risk: str | None
     workers: dict[str, WorkerDocument]

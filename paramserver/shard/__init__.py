@@ -37,7 +37,6 @@ if TYPE_CHECKING:
         fits_event_loop,
     )
     from paramserver.shard.dedup import MAX_UNACKED
-    from paramserver.shard.dense.deltas import RATE_RAMP_STEPS, rate_factor
     from paramserver.shard.dense.transaction import StepTransaction
     from paramserver.shard.loading import load_rows, require_room
     from paramserver.shard.memory import allocate_resident

@@ -266,8 +266,8 @@ class Push(RequestMessage[PushReply]):
             then deletes its key. The table must have no dense weights.
         is_delta: True if the body is the result of a worker's own optimizer steps, which each slice
             divides as `paramserver.shard.dense.deltas` describes. The table must have no rows.
-        workers: For a delta of a run's worker, the number of workers in the run; 0 for a client's.
-        length: For a delta, its local steps as a multiple of the fewest that a delta of its run has.
+        workers: For a run's worker, the number of workers in the run; 0 for a client.
+        length: For a delta, how many pushes of each other worker it may miss without being stale.
     """
 
     table: str

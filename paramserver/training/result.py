@@ -57,6 +57,9 @@ class Result:
         metrics: All test metrics by name, plus the task's details, such as a confusion matrix.
         staleness: The ``mean`` number of pushes between a pull and its push. In SSP, also the
             ``bound`` on a worker's lead over the slowest one, and the ``max_lead`` that was reached.
+        drift: With asynchronous deltas or a script's local steps, how far a worker was from the others
+            in its last cycle, as a part of the norm of the weights; otherwise None.
+        rate_factor: The number by which that worker multiplied its learning rate, or None.
         pushes: Number of pushes that were ``applied``, ``duplicate`` or ``rejected``.
         peers: Number of peers in the cluster.
         replaced_peers: Local peers that died during the run and were restarted.
@@ -119,6 +122,8 @@ class Result:
     staleness: StalenessDocument = field(
         default_factory=lambda: StalenessDocument(mean=0.0, bound=None, max_lead=0)
     )
+    drift: float | None = None
+    rate_factor: float | None = None
     pushes: dict[str, int] = field(
         default_factory=lambda: {"applied": 0, "duplicate": 0, "rejected": 0}
     )
@@ -160,6 +165,7 @@ class Result:
         for key in (
             *("status", "error", "cause", "stopped_because", "epochs", "steps", "examples", "loss"),
             *("repeated_examples", "seconds", "longest_pause", "samples_per_second", "pushes"),
+            *("drift", "rate_factor"),
         ):
             setattr(self, key, run[key])
         self.main_gaps = [(first, last) for first, last in run["main_gaps"]]

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from paramserver.base import Floats, Span
+from paramserver.client import StepClip
 from paramserver.config import Ids, RunSpec, ScriptRunSpec, TableRunSpec
 from paramserver.scheduler import Split
 from paramserver_kernels.codec import CodecRunner
@@ -209,12 +210,14 @@ class OptimizerStep(NamedTuple):
         number: Counts the optimizer's steps, as Adam's bias correction needs. The optimizer's state
             must be zeroed before each step whose number is 1, and is kept otherwise.
         decay_rate: The learning rate for AdamW's weight decay, or None for ``rate``.
+        clip: If given, it keeps the step's mean gradient from carrying the worker far from the others.
     """
 
     rate: float
     momentum: float | None
     number: int
     decay_rate: float | None = None
+    clip: StepClip | None = None
 
 
 class LocalSteps(NamedTuple):

@@ -63,6 +63,41 @@ def test_clip_norm(engine: Engine, size: int, share: float) -> None:
         np.testing.assert_allclose(clipped, values * share, rtol=1e-5)
 
 
+@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize(
+    ("norm", "earlier", "gate_limit", "applied", "left"),
+    [
+        pytest.param(0.5, 0.0, 99, 0.5, 0.0, id="within the limit"),
+        pytest.param(3.0, 2.0, 99, 1.0, 4.0, id="clipped"),
+        pytest.param(8.0, 0.0, 99, 2.0, 6.0, id="clipped to its least part"),
+        pytest.param(3.0, 9.0, 99, 1.0, 6.0, id="no pile"),
+        pytest.param(0.25, 2.0, 99, 1.0, 1.25, id="some room"),
+        pytest.param(0.25, 0.5, 99, 0.75, 0.0, id="room for all"),
+        pytest.param(8.0, 2.0, 63, 8.0, 2.0, id="closed gate"),
+    ],
+)
+def test_clip_step(
+    engine: Engine,
+    size: int,
+    norm: float,
+    earlier: float,
+    gate_limit: int,
+    applied: float,
+    left: float,
+) -> None:
+    unit = normal(5, size)
+    unit /= np.linalg.norm(unit)
+    rows = 3
+    total = put(engine, unit * norm * rows)
+    excess = put(engine, unit * earlier)
+    gate = np.zeros(GATE_SLOTS + 1, np.float32)
+    gate[[2, -1]] = norm**2, gate_limit
+    square = put(engine, np.float32([earlier**2]))
+    vectors.clip_step(engine, total, excess, square, put(engine, gate), 2, rows, 1.0, 0.25)
+    np.testing.assert_allclose(get(engine, total), unit * applied * rows, rtol=1e-5)
+    np.testing.assert_allclose(get(engine, excess), unit * left, rtol=1e-5)
+
+
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
 def test_clipping_does_not_hide_non_finite_values(engine: Engine, bad: float) -> None:
     values = normal(5, 4097)

@@ -127,6 +127,40 @@ async def test_the_rate_factor_follows_the_workers(client: Client) -> None:
         assert tables[0].rate_factor == pytest.approx(factor, abs=0.05)
 
 
+async def stream_toward(
+    client: Client, targets: list[np.ndarray], rates: list[float], ignoring: int = -1
+) -> tuple[list[float], np.ndarray]:
+    """Let clients take turns in steps toward their targets; return their factors and the weights."""
+    async with contextlib.AsyncExitStack() as stack:
+        clients = []
+        for _ in targets:
+            table = await client.create_table("w", np.ones(8), exist_ok=True)
+            weights = await table.pull()
+            stream = await stack.enter_async_context(table.stream_deltas(weights, max_steps=1))
+            clients.append((table, weights, stream))
+        for _ in range(150):
+            for index, (table, weights, stream) in enumerate(clients):
+                factor = 1 if index == ignoring else table.rate_factor
+                weights += rates[index] * factor * np.tanh(targets[index] - weights)
+                await stream.step()
+    return [table.rate_factor for table, _, _ in clients], await table.pull()
+
+
+async def test_clients_with_disjoint_data_stay_at_the_floor_and_still_learn(client: Client) -> None:
+    targets = [2 + 0.5 * row for row in np.tile([[1, 1], [1, -1], [-1, 1], [-1, -1]], 4)]
+    factors, weights = await stream_toward(client, [4 * one - 6 for one in targets], [0.6] * 4)
+    assert factors == pytest.approx([0.5] * 4, abs=0.1)
+    assert weights == pytest.approx(2, abs=0.9)
+
+
+async def test_a_client_that_ignores_the_factor_does_not_lower_that_of_others(
+    client: Client,
+) -> None:
+    targets = [np.full(8, 1000.0)] * 3 + [np.full(8, -1000.0)]
+    factors, _ = await stream_toward(client, targets, [0.001] * 3 + [1.0], ignoring=3)
+    assert factors[:3] == pytest.approx([2] * 3, abs=0.2)
+
+
 @pytest.mark.parametrize(("hosts", "compress"), [(2, True), (2, False), (1, True)])
 async def test_only_deltas_between_hosts_are_compressed(
     hosts: int, compress: bool, rng: np.random.Generator

@@ -32,6 +32,8 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "time_breakdown": {"total": {"compute": 0, "network": 0, "waiting": 0}, "workers": {}},
         "checkpoint": {"requested": 0, "number": 0, "directory": None, "error": None},
         "local_steps": None,
+        "drift": None,
+        "rate_factor": None,
         "crash_risk": None,
         "speed": None,
         "spares": {},

@@ -52,6 +52,7 @@ from paramserver.cluster.map import ClusterMap
 from paramserver.config import TableRunSpec, read_credential
 from paramserver.config.spec.rates import CosineDecay
 from paramserver.errors import BadCheckpoint, InvalidDocument, UserError
+from paramserver.migrations.runs import migrate_manifest
 from paramserver.remote.detached.stored import Claim, StoredRun, open_runs
 from paramserver.scheduler.dispatch.ranges import EpochQueue
 from paramserver.scheduler.machine.saved import SavedTotals
@@ -108,6 +109,16 @@ def test_each_format_is_recorded_as_it_is() -> None:
         assert layouts, f"{tag} has no fixtures; see docs/development/releases.md"
         for layout in layouts:
             assert entries == layout, f"{tag} has changed, so its version must be raised"
+
+
+@pytest.mark.parametrize(("version", "rate"), [(14, 0.25), (15, 0.5)])
+def test_an_operators_rate_has_included_adams_factor(version: int, rate: float) -> None:
+    path = max((DIRECTORY / "b91319049/files/hogwild/out/checkpoints/log").glob("*.json"))
+    manifest = json.loads(path.read_bytes()) | {"format": f"paramserver-checkpoint/{version}"}
+    manifest["run"]["spec"] |= {"workers": 4, "local_optimizer": {"name": "adam"}}
+    manifest["run"]["progress"]["learning_rate"] = 0.5
+    migrate_manifest(manifest)
+    assert manifest["run"]["progress"]["learning_rate"] == rate
 
 
 def test_the_api_has_not_changed_incompatibly() -> None:

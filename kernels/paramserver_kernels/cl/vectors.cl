@@ -66,3 +66,28 @@ __kernel void clip_norm(VIEW float *a, const VIEW float *squares, ulong items, i
   const float factor = 1.0f / sqrt(square);
   for (ulong x = first; x < end; x++) a[x] = a[x] * factor;
 }
+
+/* See `clip_factors` in engine/magnitude.py, and the gate in optimizers.cl. */
+__kernel void clip_step(
+  VIEW float *total, VIEW float *excess, const VIEW float *excess_square, const VIEW float *gate,
+  int slot, float rows, float limit, float least, ulong items, int per_thread)
+{
+  ELEMENT_RANGE
+  for (int earlier = 0; earlier < 16; earlier++)
+    if (!(gate[earlier] <= gate[16])) return;
+  const float norm = sqrt(gate[slot]), excess_norm = sqrt(excess_square[0]);
+  float kept = 1, released = 0, retained = 1;
+  if (norm > limit) {
+    kept = fmax(limit / norm, least);
+    if (least * excess_norm > limit) retained = limit / (least * excess_norm);
+  } else {
+    if (excess_norm == 0) return;
+    released = norm + excess_norm > limit ? (limit - norm) / excess_norm : 1;
+    retained = 1 - released;
+  }
+  for (ulong x = first; x < end; x++) {
+    const float gradient = total[x], earlier = excess[x];
+    total[x] = gradient * kept + earlier * (released * rows);
+    excess[x] = earlier * retained + gradient * ((1 - kept) / rows);
+  }
+}

@@ -1,6 +1,7 @@
 """Fast checks that float32 arrays are finite or far from overflow, and a guard against underflow."""
 
 import math
+from typing import NamedTuple
 
 import numpy as np
 
@@ -71,3 +72,38 @@ def euclidean_norm(values: np.ndarray) -> float:
     if squares < math.inf:
         return math.sqrt(squares)
     return math.inf if np.isfinite(values).all() else math.nan
+
+
+class ClipFactors(NamedTuple):
+    """How a clipped step divides its gradient, and the excess of earlier ones.
+
+    Attributes:
+        kept: The part of the gradient that the step applies. The rest joins the excess.
+        released: The part of the earlier excess that it applies.
+        retained: The part of the earlier excess that remains.
+    """
+
+    kept: float
+    released: float
+    retained: float
+
+
+def clip_factors(norm: float, excess: float, limit: float, least: float) -> ClipFactors:
+    """Clip a gradient to a ``limit``, and defer its excess to later steps.
+
+    Dropping the excess would cost the examples whose gradients are large, such as those of a rare
+    class. But it is stale, so it only fills the room that a later gradient leaves. Nor does it pile up
+    beyond ``limit / least`` while one step after another is clipped, or it would push the weights on
+    long after they have arrived.
+
+    Args:
+        norm: The gradient's norm.
+        excess: The norm of the excess of earlier gradients.
+        limit: The norm to which the gradient is clipped.
+        least: The smallest part of the gradient that is applied, whatever its norm.
+    """
+    if norm > limit:
+        retained = limit / (least * excess) if least * excess > limit else 1.0
+        return ClipFactors(max(limit / norm, least), 0.0, retained)
+    released = (limit - norm) / excess if norm + excess > limit else 1.0
+    return ClipFactors(1.0, released, 1 - released)

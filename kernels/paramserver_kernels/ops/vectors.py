@@ -6,7 +6,8 @@ import numpy as np
 
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import check_same_size, check_shapes
-from paramserver_kernels.engine.interface import Engine
+from paramserver_kernels.engine.interface import GATE_SLOTS, Engine
+from paramserver_kernels.engine.magnitude import clip_factors
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.ops.reductions import square_sum
@@ -80,6 +81,36 @@ def clip_norm(engine: Engine, a: Array, limit: float, sums: Array) -> None:
     engine.run(CLIP_NORM, (a, squares), items=size, grain=GRAIN)
 
 
+def clip_step(
+    engine: Engine,
+    total: Array,
+    excess: Array,
+    excess_square: Array,
+    gate: Array,
+    slot: int,
+    rows: int,
+    limit: float,
+    least: float,
+) -> None:
+    """Clip a step's gradient in place, and update the excess of earlier ones; see `clip_factors`.
+
+    Args:
+        engine: The engine to run on.
+        total: The gradient, as a sum over `rows` examples. The other arguments describe its mean.
+        excess: As many elements.
+        excess_square: One element, the sum of the squares of `excess`.
+        gate: See `DeviceOptimizer`. If it is closed, nothing changes.
+        slot: The element of `gate` that has the gradient's squared norm.
+        rows: The number of examples.
+        limit: See `clip_factors`.
+        least: See `clip_factors`.
+    """
+    size = check_same_size("clip_step", total, excess)
+    check_shapes("clip_step", (excess_square, (1,)), (gate, (GATE_SLOTS + 1,)))
+    arrays = total, excess, excess_square, gate
+    engine.run(CLIP_STEP, arrays, (slot, rows, limit, least), items=size, grain=GRAIN)
+
+
 def _check_limit(op_name: str, limit: float) -> None:
     if not 0 < limit < math.inf:
         raise KernelError(f"{op_name}: the limit must be positive and finite, not {limit}")
@@ -131,9 +162,33 @@ def clip_norm_reference(a: np.ndarray, squares: np.ndarray) -> None:
             a *= a.dtype.type(1) / np.sqrt(square)
 
 
+def clip_step_reference(
+    total: np.ndarray,
+    excess: np.ndarray,
+    excess_square: np.ndarray,
+    gate: np.ndarray,
+    slot: int,
+    rows: float,
+    limit: float,
+    least: float,
+) -> None:
+    """Apply the `clip_factors` to a gradient's `total` and to the `excess`, if the `gate` is open."""
+    if not gate[:-1].max() <= gate[-1]:
+        return
+    norms = math.sqrt(gate[slot]), math.sqrt(excess_square[0])
+    kept, released, retained = clip_factors(*norms, limit, least)
+    if norms[0] > limit or norms[1]:
+        applied = total * kept + excess * (released * rows)
+        excess[...] = excess * retained + total * ((1 - kept) / rows)
+        total[...] = applied
+
+
 FILL = Operation.of(fill_reference, "vectors.cl", np.float32)
 DIFFERENCE = Operation.of(difference_reference, "vectors.cl", np.float32)
 ADD_ROW = Operation.of(add_row_reference, "vectors.cl", np.int32)
 AFFINE = Operation.of(affine_reference, "vectors.cl", np.float32, np.float32, np.int32)
 CLIP_VALUE = Operation.of(clip_value_reference, "vectors.cl", np.float32)
 CLIP_NORM = Operation.of(clip_norm_reference, "vectors.cl")
+CLIP_STEP = Operation.of(
+    clip_step_reference, "vectors.cl", np.int32, np.float32, np.float32, np.float32
+)

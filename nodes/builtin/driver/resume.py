@@ -181,7 +181,6 @@ def recipe_of(
     stored = saved.dump()
     rate = checkpoint.run["learning_rate"]
     if rate is not None:  # from `paramserver runs set`
-        rate = saved.unscaled_rate(rate, checkpoint.spec.workers)
         stored["train"] |= {"learning_rate": rate, "warmup": 0}
     stored["data"] = _with_moved_data(checkpoint, stored["data"])
     loaded = restore_settings(Recipe, checkpoint, stored, sets, flags, peer_file, ENV_ALIASES)

@@ -15,10 +15,10 @@ from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.forward import HostForward
 from nodes.builtin.models.layer_config import SPARSE_TYPES
 from nodes.builtin.models.pretraining.config import PretrainConfig
-from nodes.builtin.recipe.config import Recipe, TrainConfig
+from nodes.builtin.recipe.config import TrainConfig
 from nodes.errors import DataError
 from paramserver.base import Floats, join_first, pluralize
-from paramserver.config import MOMENTUM_OPTIMIZERS, CosineDecay, Ids
+from paramserver.config import CosineDecay, Ids
 from paramserver.scheduler import RunDocument, epoch_ends, exploded, exploded_since_pretraining
 from paramserver.training import MAX_PROBED_PARAMETERS, RowReader
 
@@ -187,46 +187,6 @@ def check_schedule(train: TrainConfig, examples: int) -> list[str]:
     return [
         f"the learning rate stays at {rate.end:g} after {rate.steps:,} of {steps:,} steps: "
         f"--set train.learning_rate.steps={steps} stretches its schedule"
-    ]
-
-
-def check_stale_momentum(recipe: Recipe) -> list[str]:
-    """Return a warning if workers push stale gradients to an optimizer with momentum.
-
-    The warning first suggests deltas, with which a recipe keeps its momentum and so its step length.
-    """
-    pushes_stale_gradients = recipe.consistency != "bsp" and recipe.mode == "gradient"
-    if not pushes_stale_gradients or recipe.train.optimizer not in MOMENTUM_OPTIMIZERS:
-        return []
-    in_use = {
-        "train.momentum": bool(recipe.train.momentum),
-        "pretrain.momentum": recipe.pretrain.method is not None and any(recipe.pretrain.momentum),
-    }
-    options = " ".join(f"--set {key}=0" for key, is_used in in_use.items() if is_used)
-    if not options:
-        return []
-    remedy = f"use {options}"
-    if not recipe.model.reads_ids:
-        remedy = f"start a run with --consistency asp and no mode, which pushes deltas, or {remedy}"
-    return [
-        f"the workers push stale gradients in {recipe.consistency.upper()}, with which a momentum can "
-        f"ruin the model: {remedy}"
-    ]
-
-
-def check_optimizer_resets(recipe: Recipe) -> list[str]:
-    """Return a warning if local steps in BSP keep resetting an optimizer that starts with large steps.
-
-    AdaGrad and RMSprop divide by a sum of squares that starts at zero. Unlike Adam, they do not correct
-    for that, so their first steps are several times as large as their later ones.
-    """
-    optimizer = recipe.train.optimizer
-    is_reset = recipe.consistency == "bsp" and recipe.mode == "delta"
-    if not is_reset or optimizer not in ("adagrad", "rmsprop"):
-        return []
-    return [
-        f"local steps in BSP reset {optimizer} after every push, so its steps stay large and the loss "
-        "can stall: lower train.learning_rate, or start a run with --consistency asp and no mode"
     ]
 
 

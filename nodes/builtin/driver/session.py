@@ -21,9 +21,7 @@ from nodes.builtin.driver.resume import (
 )
 from nodes.builtin.driver.sanity_checks import (
     check_data,
-    check_optimizer_resets,
     check_schedule,
-    check_stale_momentum,
     suggest_learning_rate,
 )
 from nodes.builtin.driver.task import RecipeTask
@@ -366,8 +364,6 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         solves = recipe.train.solver is not None  # a solver's batch size is only an upper bound
         warnings = check_data(dataset, dataset.examples if solves else recipe.train.batch_size)
         warnings += check_schedule(recipe.scheduled_train, dataset.examples)
-        warnings += check_stale_momentum(recipe)
-        warnings += check_optimizer_resets(recipe)
         if solves:
             solver_warnings = check_solver(recipe, task.model, dataset)
             # A stored recipe has every key, even those that a solver ignores.
@@ -429,10 +425,6 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         await self._connect_and_drive(plan, stream, page)
         if result.failed_with(Diverged) and stream.run is not None:
             key, rate = suggest_learning_rate(stream.run, task.untrained_loss, recipe.pretrain)
-            if key == "train.learning_rate" and recipe.has_async_deltas:
-                # The rates of deltas vary with the number of workers, so a lower one may not be safer.
-                workers = max(len(stream.run["time_breakdown"]["workers"]), 1)
-                rate = recipe.unscaled_rate(min(rate, stream.run["learning_rate"] / 10), workers)
             self._remedy = ("--set", f"{key}={rate:.3g}")
             if task.model.sparse_tables and result.error and key == "train.learning_rate":
                 result.error += (

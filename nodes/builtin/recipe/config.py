@@ -35,7 +35,6 @@ from paramserver.config import (
     check_metric_mode,
     field_error,
 )
-from paramserver.shard import rate_factor
 from paramserver_kernels.optimizer import OptimizerName
 
 MAX_BATCH_SIZE = 1 << 20
@@ -133,9 +132,9 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
     whole minibatches, as in BSP.
 
     Attributes:
-        batch_size: The examples in a minibatch, which the workers share. An asynchronous worker's share
-            is at least a quarter of it, or an eighth with Adam, and with batch normalization at least
-            16 examples. Only a worker that pushes gradients in SSP or ASP takes a whole minibatch. With
+        batch_size: The examples in a minibatch, which the workers share. With batch normalization, a
+            share has at least 16 examples, and further workers wait. Only a worker that pushes
+            gradients in SSP or ASP takes a whole minibatch. With
             a `solver` it defaults to the whole training set, up to 2^20 examples.
         microbatches: The number of microbatches that each BSP step is split into. Defaults to one
             per worker, or four per worker with a `solver`. The default adapts to workers that come,
@@ -174,7 +173,8 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
         warmup: The number of updates over which the learning rate ramps up linearly. A worker that
             pushes deltas in SSP or ASP counts them from its own start.
         momentum: For `"momentum"` and `"nesterov"`: a number, or a list of `[update, momentum]`
-            pairs. For a sparse model in SSP and ASP, the default is 0.
+            pairs. If N workers push gradients in SSP or ASP, the shards lower it to
+            `1 - N * (1 - momentum)`, or to 0. For a sparse model in SSP and ASP, the default is 0.
         beta1: Adam's decay rate for the first moment. For a sparse model in SSP and ASP, the default is
             0.5.
         beta2: Adam's decay rate for the second moment.
@@ -392,10 +392,6 @@ class Recipe(RunSettings, _LeadingKeys):
     def has_async_deltas(self) -> bool:
         """True if workers push deltas in SSP or ASP."""
         return self.mode == "delta" and self.consistency != "bsp"
-
-    def unscaled_rate(self, rate: float, workers: int) -> float:
-        """Return the `train.learning_rate` with which equal ``workers`` end up training at ``rate``."""
-        return rate / rate_factor(self.train.optimizer, workers) if self.has_async_deltas else rate
 
     def _rules(self) -> Iterator[tuple[str, object, str]]:
         """Yield each rule for combining keys as (key at fault, whether the rule is broken, message)."""

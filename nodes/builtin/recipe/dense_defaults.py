@@ -106,7 +106,9 @@ def default_training(size: DataSize, given: TrainConfig, *, own_model: bool) -> 
     """Return the default `train` section of a recipe: Adam with cosine decay and an L1 penalty.
 
     The penalty zeroes the weights of uninformative features, to which a network is otherwise far
-    more sensitive than trees are (Grinsztajn et al. 2022).
+    more sensitive than trees are (Grinsztajn et al. 2022). It also silences most hidden units for
+    good, and more of them on many asynchronous workers, whose steps are longer. That costs a table
+    with little noise some accuracy, but a weaker penalty costs a noisy one more.
 
     Args:
         size: The measurements of the dataset.

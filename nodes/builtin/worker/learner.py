@@ -26,7 +26,7 @@ from nodes.builtin.models.pretraining.pretrainer import Pretrainer
 from nodes.builtin.models.row_buffers import SparseInput
 from nodes.builtin.worker.accumulation import ALONE, Accumulation
 from nodes.builtin.worker.host_vectors import HostVectors, Spans
-from nodes.builtin.worker.local_optimizer import LocalOptimizer
+from nodes.builtin.worker.local_optimizer import LocalOptimizer, sum_squares
 from nodes.builtin.worker.options import (
     DEFAULT_POSITION,
     BatchPosition,
@@ -280,8 +280,8 @@ class Learner:
             The metrics summed over the steps that were taken. Only the loss is checked to be finite.
         """
         gate = np.zeros(GATE_SLOTS + 1, np.float32)
-        if max_norm is not None:
-            gate[-1] = min(max_norm * abs(max_norm), float(np.finfo(np.float32).max))
+        limit = math.inf if max_norm is None else max_norm
+        gate[-1] = min(limit * abs(limit), float(np.finfo(np.float32).max))
         taken = len(optimizer_steps)
         rows: list[int] = []
         stats: list[StepStats] = []
@@ -450,6 +450,8 @@ class Learner:
             trainable = self._pretraining.trainable_spans(stage)
         if optimizer_step.number == 1:
             self._optimizer.reset()
+        if optimizer_step.clip is not None:
+            self._optimizer.clip(gradient.flat, rows, optimizer_step.clip, self._gate.array, step)
         self._optimizer(
             weights.flat,
             gradient.flat,
@@ -463,12 +465,7 @@ class Learner:
     def _enqueue_step_norm(self, gradient: Parameters, rows: int, step: int) -> None:
         """Enqueue the squared norm of a mean gradient, without running statistics, for the gate."""
         engine = self._engine
-        values = gradient.flat.view(0, (1, self._weights))
-        if engine.info.type == "numpy":  # whose `square_sum` takes longer than a whole step
-            total = self._sums.view(0, (1, 1))
-            engine.matmul(values, values, total, layout="nt")
-        else:
-            total = reductions.square_sum(engine, values, self._sums)
+        total = sum_squares(engine, gradient.flat.view(0, (self._weights,)), self._sums)
         vectors.affine(engine, total, self._gate.array.view(step, (1,)), scale=1 / rows**2)
 
     def _enqueue_gradient(

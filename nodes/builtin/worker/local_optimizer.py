@@ -4,11 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from paramserver.client import StepClip
 from paramserver.training import OptimizerStep
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.ops import vectors
+from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.optimizer import OptimizerSpec, state_count
+
+
+def sum_squares(engine: Engine, values: Array, sums: Array) -> Array:
+    """Like `reductions.square_sum`, which in NumPy would take longer than a whole local step."""
+    if engine.info.type != "numpy":
+        return reductions.square_sum(engine, values, sums)
+    row = values.view(0, (1, values.size))
+    engine.matmul(row, row, sums.view(0, (1, 1)), layout="nt")
+    return sums.view(0, (1,))
 
 
 class LocalOptimizer:
@@ -25,11 +35,25 @@ class LocalOptimizer:
         self._apply = engine.optimizer(spec)
         self._subtract = engine.optimizer(OptimizerSpec("sgd")) if state else None
         self._state = [engine.empty((self._weights,)) for _ in range(state_count(spec.name))]
+        self._excess: Array | None = None  # of the clipped gradients
+        self._sums = reductions.workspace(engine, size)
 
     def reset(self) -> None:
         """Zero the optimizer's state."""
         for array in self._state:
             vectors.fill(self._engine, array, 0.0)
+        if self._excess is not None:
+            vectors.fill(self._engine, self._excess, 0.0)
+
+    def clip(self, gradient: Array, rows: int, clip: StepClip, gate: Array, slot: int) -> None:
+        """Enqueue the clipping of a step's ``gradient``; see `vectors.clip_step`."""
+        engine = self._engine
+        if self._excess is None:
+            self._excess = engine.empty((self._weights,))
+            vectors.fill(engine, self._excess, 0.0)
+        square = sum_squares(engine, self._excess, self._sums)
+        total = gradient.view(0, (self._weights,))
+        vectors.clip_step(engine, total, self._excess, square, gate, slot, rows, *clip)
 
     def __call__(
         self,

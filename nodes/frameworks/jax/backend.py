@@ -37,6 +37,7 @@ from nodes.frameworks.state.trees import is_kind, package_of
 from paramserver.errors import UserError
 from paramserver.operating_system import allowed_cores, apple_chip
 
+_SCALING_STATE = re.compile(r"(ScaleBy(?!Schedule|Optimistic)\w+|Factored|Muon)State")
 MATMUL_PRECISIONS = {"gpu": Precision.FLOAT16, "tpu": Precision.BFLOAT16}
 """The precision in which each platform multiplies float32 matrices by default."""
 
@@ -190,14 +191,26 @@ class JaxBackend(FrameworkBackend):
         """See `FrameworkBackend.arrays`."""
         return JaxHostArrays() if on_host else JaxArrays()
 
-    def describe_rate_factor(self, factor: float) -> str:
-        """Advise the factor if there is a state of Optax's Adam, whose rate the run cannot change."""
-        nodes = named_leaves(self._tree, lambda node: is_kind(node, "ScaleByAdamState")).values()
-        if not any(is_kind(node, "ScaleByAdamState") for node in nodes):
+    def normalizes_steps(self) -> bool:
+        """Return True if Optax keeps a state by which it rescales the gradient.
+
+        The optimizer cannot be tried, because the run sees only its state. But Optax names nearly all
+        such states after their ``scale_by_*`` functions.
+        """
+
+        def is_scaling(node: Any) -> bool:
+            return _SCALING_STATE.fullmatch(type(node).__name__) is not None
+
+        return any(map(is_scaling, named_leaves(self._tree, is_scaling).values()))
+
+    def describe_rate_factor(self) -> str:
+        """Name the line that applies the factor, if the script lacks it."""
+        if self.has_read_rate_factor:
             return ""
         return (
-            "each worker's gradient is noisier than the whole batch's, so Adam learns more with "
-            f"{factor:.2g} times the learning rate that suits one process; the run cannot set it in JAX"
+            "local steps need a factor on the learning rate, which the run cannot set in JAX: add "
+            "`updates = optax.tree.scale(run.rate_factor, updates)`, and pass run.rate_factor to a "
+            "jitted function as an argument"
         )
 
     def end_step(self) -> None:

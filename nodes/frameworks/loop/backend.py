@@ -15,6 +15,7 @@ from nodes.frameworks.loop.step.scaling import LossScaling
 from nodes.frameworks.loop.step.sums import Gradients, Microbatch
 from nodes.frameworks.memory import host_memory_use
 from nodes.frameworks.state import Framework, Generators, is_generator
+from paramserver.client import DriftControl
 
 TensorRole = Literal["trained", "parameter", "buffer"]
 """What a tensor is: a parameter that is being trained, any other parameter, or a buffer."""
@@ -78,11 +79,13 @@ class FrameworkBackend(ABC):
         scaling: The script's loss scale.
         last_layer_arrays: How many of a gradient's first arrays belong to the model's last layer, as
             far as the framework's order of parameters tells that.
-        rate_factor: The factor by which the steps of Adam and its relatives should be lengthened.
+        drift_control: Has the factor on the learning rate; None unless local steps need one.
+        has_read_rate_factor: True if the script has read that factor in this cycle.
     """
 
     last_layer_arrays = 0
-    rate_factor = 1.0
+    drift_control: DriftControl | None = None
+    has_read_rate_factor = False
 
     def __init__(
         self, framework: Framework, objects: Sequence[object], description: Description
@@ -195,8 +198,16 @@ class FrameworkBackend(ABC):
     def replace(self, tensors: Mapping[str, Any]) -> None:  # noqa: B027 (overriding it is optional)
         """Put the results of `DeviceArrays.write` in the place of the `tensors` with their names."""
 
-    def describe_rate_factor(self, factor: float) -> str:
-        """Return what the user should know about a `rate_factor`, or "" if no optimizer needs one."""
+    def normalizes_steps(self) -> bool:
+        """Return True if an optimizer is known whose steps do not grow with the gradient."""
+        return False
+
+    def applies_rate_factor(self) -> bool:
+        """Return True if the script's steps have the factor of `drift_control`."""
+        return self.has_read_rate_factor
+
+    def describe_rate_factor(self) -> str:
+        """Return what the user should know about that factor, or "" if there is nothing to say yet."""
         return ""
 
     def optimizer_state(self, parameter: Any) -> Iterable[tuple[str, Any]]:

@@ -152,6 +152,17 @@ class Run:
         """The index of the current step, counted from 0 since ``prepare``."""
         return self._context.step
 
+    @property
+    def rate_factor(self) -> float:
+        """The number by which this step's learning rate must be multiplied; 1 without local steps.
+
+        It keeps the workers near each other. The run applies it to a PyTorch optimizer. Apply it
+        yourself in JAX, or if the run says that it cannot.
+        """
+        backend = self._context.backend
+        backend.has_read_rate_factor = True
+        return backend.drift_control.factor if backend.drift_control else 1.0
+
     def log(self, /, *, weight: Any = None, **metrics: Any) -> None:
         """Report scalar metrics to the progress output, the status page and the trackers.
 

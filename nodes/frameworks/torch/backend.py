@@ -23,7 +23,7 @@ from nodes.frameworks.torch import devices, internals
 from nodes.frameworks.torch.arrays import TorchArrays
 from nodes.frameworks.torch.buffers.combining import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
-from nodes.frameworks.torch.learning_rates import SCALED_OPTIMIZERS
+from nodes.frameworks.torch.learning_rates import StepScaler
 from nodes.frameworks.torch.loading import open_source
 from nodes.frameworks.torch.noise import running_statistics, without_noise
 from nodes.frameworks.torch.precision import precision_of_products, without_autocast
@@ -59,6 +59,7 @@ class TorchBackend(FrameworkBackend):
         self._tables = tables_of(script_of(TORCH))
         self._scalers = GradScalers(given + self._helpers, self._tables)
         self._buffers = Buffers()
+        self.step_scaler = StepScaler()
         self._find_tensors()
         if problems := list(self._problems()):
             raise UserError("; ".join(problems))
@@ -349,16 +350,28 @@ class TorchBackend(FrameworkBackend):
         """See `FrameworkBackend.arrays`."""
         return TorchArrays(torch.device("cpu") if on_host else self._device())
 
-    def describe_rate_factor(self, factor: float) -> str:
-        """Say which optimizers take longer steps. accelerate wraps the one that steps."""
-        inner = [getattr(one, "optimizer", one) for one in self._optimizers]
-        names = {type(one).__name__ for one in inner if isinstance(one, SCALED_OPTIMIZERS)}
-        if not names:
+    def normalizes_steps(self) -> bool:
+        """See `FrameworkBackend.normalizes_steps`."""
+        return any(kind and kind.normalizes for kind in self.step_scaler.kinds.values())
+
+    def applies_rate_factor(self) -> bool:
+        """See `FrameworkBackend.applies_rate_factor`."""
+        return self.has_read_rate_factor or any(self.step_scaler.kinds.values())
+
+    def describe_rate_factor(self) -> str:
+        """Say which optimizers take longer steps, or what to add where the run cannot reach them."""
+        kinds = {type(one).__name__: kind for one, kind in self.step_scaler.kinds.items()}
+        if (kinds or not self._optimizers) and not self.applies_rate_factor():
+            return (
+                "local steps need a factor on the learning rate, which the run cannot set for "
+                f"{' or '.join(kinds) or 'this script'}: multiply each step's rate by run.rate_factor"
+            )
+        names = sorted(name for name, kind in kinds.items() if kind and kind.normalizes)
+        if not names or self.drift_control is None or self.drift_control.ceiling == 1:
             return ""
         return (
-            f"each worker's gradient is noisier than the whole batch's, so "
-            f"{' and '.join(sorted(names))} will step with {factor:.2g} times the script's learning "
-            "rate; to turn that off, pass --set scale_learning_rate=false"
+            f"each worker's gradient is noisier than the whole batch's, so {' and '.join(names)} will "
+            f"step with up to {self.drift_control.ceiling:.2g} times the script's learning rate"
         )
 
     def open_source(

@@ -21,7 +21,7 @@ from nodes.frameworks.loop import (
 from nodes.frameworks.loop.local_steps import LocalSgd
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.torch.backend import TorchBackend
-from nodes.frameworks.torch.learning_rates import restore_rates, scale_step
+from nodes.frameworks.torch.learning_rates import restore_rates
 from nodes.frameworks.worker.torchrun import refuse_ranks
 from paramserver.errors import UserError
 
@@ -129,19 +129,22 @@ def _set_mode(self: Any, mode: bool = True) -> Any:
     return _train(self, mode)
 
 
-def _before_step(optimizer: Any, *_: object) -> None:
+def _before_step(optimizer: Any, is_compiled: bool) -> None:
     """Refuse a step of any optimizer that would apply one worker's gradients, or scale its rate."""
     for context in _contexts:
+        backend = context.backend
+        assert isinstance(backend, TorchBackend)
         if context.microbatch is not None:
             raise UserError(
                 "call optimizer.step() after the loop over the batch, which has added up the "
                 "gradients; with a trainer, leave that call to the trainer"
             )
-        if context.in_step and context.passes:
-            assert isinstance(context.backend, TorchBackend)
-            context.backend.check_optimizer(optimizer)
-            scale_step(optimizer, context.backend.rate_factor)
+        if context.in_step and context.passes and not backend.step_scaler.is_trying:
+            backend.check_optimizer(optimizer)
+            if backend.drift_control is not None:
+                backend.step_scaler.scale(optimizer, backend.drift_control, is_compiled=is_compiled)
 
 
-register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
+_uncompiled = torch.compiler.disable(_before_step)
+register_optimizer_step_pre_hook(lambda one, *_: _uncompiled(one, torch.compiler.is_compiling()))
 register_optimizer_step_post_hook(torch.compiler.disable(restore_rates))

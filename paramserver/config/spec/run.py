@@ -21,7 +21,6 @@ from paramserver.config.spec.metrics import MetricName
 from paramserver.config.spec.models import FrozenModel
 from paramserver.config.spec.rates import MAX_SAFE_INTEGER
 from paramserver.config.spec.table import (
-    ADAM_OPTIMIZERS,
     MAX_TABLE_MICROBATCHES,
     RUN_TABLE_SUFFIX,
     Compression,
@@ -36,13 +35,6 @@ MAX_EXAMPLES = 1 << 31
 MAX_LOCAL_STEPS = 10_000
 MIN_LOCAL_STEPS = 10
 """The default number of local steps, and the lowest limit that a run sets for them by itself."""
-MAX_SHARES = 4
-"""The most shares into which asynchronous workers divide a batch, however many they are.
-
-A worker takes its steps at the recipe's learning rate, which would not bear the noise of smaller ones.
-"""
-MAX_ADAM_SHARES = 8
-"""The same for Adam and AdamW, whose steps do not grow with the noise."""
 MAX_ATTEMPTS = 1 << 30
 MAX_EPOCHS = 1_000_000
 
@@ -313,12 +305,17 @@ class TableRunSpec(RunSpec):
         """True if workers push deltas in SSP or ASP; see `paramserver.shard.dense.deltas`."""
         return self.mode == "delta" and self.table.consistency != "bsp"
 
-    def share_of(self, batch_size: int, workers: int) -> int:
-        """Return the examples in a local step, if asynchronous ``workers`` share a ``batch_size``."""
-        batch_size = min(batch_size, self.examples)
-        most = MAX_ADAM_SHARES if self.optimizer.name in ADAM_OPTIMIZERS else MAX_SHARES
-        share = -(-batch_size // min(workers, most))
-        return min(max(share, self.min_examples), batch_size)
+    def most_shares(self, batch_size: int) -> int:
+        """Return the most workers that can share a ``batch_size``."""
+        return max(min(batch_size, self.examples) // self.min_examples, 1)
+
+    def share_of(self, batch_size: int, workers: int, rank: int) -> int:
+        """Return the examples in a local step of one of the ``workers`` that share a ``batch_size``.
+
+        The shares add up to the batch. There must be at most `most_shares` workers.
+        """
+        share, rest = divmod(min(batch_size, self.examples), workers)
+        return share + (rank < rest)
 
     def minibatch_at(self, epoch: int, position: int, batch_size: int) -> int:
         """Return the index in the run of the minibatch that contains a ``position`` of an ``epoch``."""

@@ -61,7 +61,6 @@ FOLDER_PATTERN = r"^[A-Za-z0-9_-]{1,200}$"
 """The names of a durable table's folders in ``cluster.storage``."""
 MOMENTUM_OPTIMIZERS: tuple[OptimizerName, ...] = ("momentum", "nesterov")
 """The optimizers that use ``momentum``; the others ignore it."""
-ADAM_OPTIMIZERS: tuple[OptimizerName, ...] = ("adam", "adamw")
 _NAME = re.compile(r"[A-Za-z0-9._:/-]{1,200}")
 
 

@@ -227,6 +227,8 @@ def _progress(state: RunDocument) -> str:
     parts.append(_consistency(state))
     if state["local_steps"] is not None:
         parts.append(pluralize(state["local_steps"], "local step"))
+    if state["drift"]:
+        parts.append(f"drift {state['drift']:.2g} at {state['rate_factor']:.2g} times the rate")
     speed = f"{format_rate(state['samples_per_second'])} examples/s on average"
     return ", ".join([*parts, speed, format_workers(state)])
 

@@ -11,12 +11,15 @@ Norms are compared within `OUTLIER_FACTOR`, which no difference in rounding betw
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from statistics import median_high
 from typing import TypeVar
 
 K = TypeVar("K")
 
 OUTLIER_FACTOR = 5.0
+MAX_UNEXPLAINED = 100.0
+"""The factor by which a delta may exceed what its gradients explain."""
 FIRST_WINDOW = 100
 """The norms after which a `NormLimit` is lowered, until one of its suspicions has proved false."""
 
@@ -60,6 +63,17 @@ class NormLimit:
         self.value = OUTLIER_FACTOR * norm
         self._count = 0
         self._largest = norm
+
+
+def is_unexplained(delta: float, gradient: float, others: Iterable[tuple[float, float]]) -> bool:
+    """Return True if no sound optimizer makes a ``delta`` this large from gradients up to ``gradient``.
+
+    ``others`` has the same two norms for other steps of that optimizer, at the same learning rates. A
+    delta can be far larger than most of theirs only if one of its gradients was as much larger, as with
+    a rare class. Otherwise the optimizer's step was wrong, or a bit of the weights has flipped.
+    """
+    explained = [moved * max(gradient / cause, 1) for moved, cause in others if moved and cause]
+    return bool(explained) and delta > MAX_UNEXPLAINED * median_high(explained)
 
 
 def norms_agree(first: float, second: float) -> bool:

@@ -141,15 +141,17 @@ class RangeAssigner:
                 return None
             assignment = worker.assignment = self.grant(*work)
             self._enter(worker)
-        return self._train_range(assignment, stride, worker.step, statistics)
+        return self._train_range(assignment, stride, worker.step, workers, statistics)
 
     def _train_range(
-        self, work: Assignment, stride: int, step: int, statistics: TableStatistics
+        self, work: Assignment, stride: int, step: int, workers: int, statistics: TableStatistics
     ) -> TrainRange:
         """Return the task that trains on the unreported part of an assignment, starting at `step`."""
         span = work.remaining
         rate = statistics.fixed_rate
-        return TrainRange(work.number, work.epoch, span.start, span.stop, stride, step, rate)
+        return TrainRange(
+            work.number, work.epoch, span.start, span.stop, stride, step, rate, workers
+        )
 
     def until_barrier(self, epochs_done: int) -> int:
         """Return the unassigned examples before the next validation, the next stage or the end."""
@@ -196,7 +198,7 @@ class RangeAssigner:
             if (work := self._next_range(worker, stride, workers, statistics)) is None:
                 return None
             worker.reserved.append(self.grant(*work))
-        return self._train_range(worker.reserved[0], stride, step, statistics)
+        return self._train_range(worker.reserved[0], stride, step, workers, statistics)
 
     def extend(self, worker: Worker, examples: int, statistics: TableStatistics) -> bool:
         """Give a worker that pushes deltas up to ``examples`` more; return False if there are none."""

@@ -118,6 +118,8 @@ def describe(run: BaseRun, now: float) -> RunDocument:
         "batch_size": run.batch_size,
         "microbatches": run.microbatches,
         "local_steps": details.local_steps,
+        "drift": run.drift and run.drift.drift,
+        "rate_factor": run.drift and run.drift.rate_factor,
         "checkpoint": cast(CheckpointDocument, asdict(run.checkpoints)),
         "crash_risk": describe_risk(run),
         "workers": {

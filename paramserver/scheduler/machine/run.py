@@ -19,7 +19,7 @@ from paramserver.scheduler.gaps import Gap
 from paramserver.scheduler.machine.instructions import EvictWorker, Instruction
 from paramserver.scheduler.machine.progress import SavedProgress
 from paramserver.scheduler.machine.saved import SavedTotals, convert
-from paramserver.scheduler.messages import BestWeights
+from paramserver.scheduler.messages import BestWeights, DriftReport
 from paramserver.scheduler.run_document import (
     EvictionCause,
     Metrics,
@@ -93,6 +93,7 @@ class BaseRun(ABC):
         reviewed_step: The step at which the shares were last reviewed.
         explanations: The recent explanations of the speed of the hosts in use, the newest last.
         explanation_due: The training time at which the next one is built.
+        drift: The latest that a worker has reported.
         has_advised: Whether a hint has given an explanation's advice in this attempt.
         has_stalled_worker: Whether the last tick has spared a worker that makes no progress, because
             the shards were in doubt. The service then probes them, and ticks again if they all respond.
@@ -126,6 +127,7 @@ class BaseRun(ABC):
     reviewed_step: int = 0
     explanations: tuple[SpeedDocument, ...] = ()
     explanation_due: float = 0.0
+    drift: DriftReport | None = None
     has_advised: bool = False
     has_stalled_worker: bool = False
     is_moving: bool = False

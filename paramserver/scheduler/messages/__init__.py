@@ -12,7 +12,7 @@ positions index the epoch's permutation, and ranges are half-open. Import all na
     common     the bounded numbers and the acknowledgment that the other messages share
 """
 
-from paramserver.scheduler.messages.common import Ack, Duration, Increment, Weight
+from paramserver.scheduler.messages.common import Ack, DriftReport, Duration, Increment, Weight
 from paramserver.scheduler.messages.driver import (
     AwaitDirective,
     AwaitSnapshot,
@@ -128,6 +128,7 @@ __all__ = [
     "DeltaPlan",
     "DeltaProgress",
     "Directive",
+    "DriftReport",
     "Duration",
     "EvalStatsChunk",
     "Evaluate",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
@@ -15,6 +15,13 @@ Duration = Annotated[float, Field(ge=0, le=1 << 40)]
 """Seconds that a worker reports. The bounds also exclude NaN and infinity."""
 Weight = Annotated[float, Field(ge=0, le=MAX_WEIGHT)]
 """The amount that metrics are summed over and later divided by, such as a number of tokens."""
+
+
+class DriftReport(NamedTuple):
+    """A worker's `DriftControl.drift`, and the ``rate_factor`` with which it steps."""
+
+    drift: Annotated[float, Field(ge=0, le=1)]
+    rate_factor: Annotated[float, Field(gt=0, le=1 << 40)]
 
 
 @message(3000)

@@ -8,9 +8,9 @@ from typing import Annotated, NamedTuple
 from pydantic import Field
 
 from paramserver.base import Stall
-from paramserver.config import RateValue, Sums
+from paramserver.config import Sums
 from paramserver.rpc import RequestMessage, message
-from paramserver.scheduler.messages.common import Ack, Duration, Increment, Weight
+from paramserver.scheduler.messages.common import Ack, DriftReport, Duration, Increment, Weight
 from paramserver.scheduler.messages.scripts import MemberProgress, Reason
 from paramserver.scheduler.messages.speeds import Speed
 from paramserver.scheduler.messages.work import Work
@@ -184,7 +184,7 @@ class Report(RequestMessage[Ack | Work]):
         cycle_steps: The local steps in the last of them, or 0 if it ended early.
         host: The host part of the worker's address.
         member: The position of a script's worker.
-        learning_rate: The rate of the last local step in `ranges`, if they are deltas.
+        drift: That of a worker that pushes deltas, if it has measured one since its last report.
         known_answer: In its first report, its answer to the known-answer test, if the run has one.
         device_fault: What shows that its device is faulty.
         warning: A message for the user.
@@ -222,7 +222,7 @@ class Report(RequestMessage[Ack | Work]):
     full_shard: str | None = None
     host: str = ""
     member: MemberProgress | None = None
-    learning_rate: RateValue | None = None
+    drift: DriftReport | None = None
     known_answer: KnownAnswer | None = None
     device_fault: Reason | None = None
     warning: Reason | None = None

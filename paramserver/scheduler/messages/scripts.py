@@ -13,7 +13,7 @@ from paramserver.base import PeerId
 from paramserver.config import MAX_LOCAL_STEPS, METRIC_LIMIT, MetricName, RateValue, encoded_size
 from paramserver.rpc import RequestMessage, message
 from paramserver.scheduler.gaps import MAX_GAPS
-from paramserver.scheduler.messages.common import Duration, Increment
+from paramserver.scheduler.messages.common import DriftReport, Duration, Increment
 from paramserver.scheduler.messages.speeds import LinkSpeed, Speed
 
 Place = Literal["prepare", "epoch_start", "step", "loop_end"]
@@ -214,11 +214,13 @@ class LocalStepsReport(NamedTuple):
         computing: If the run has chosen that number, and it has settled, the part of their time for
             which the workers compute.
         merge_seconds: The duration of the last merge of the whole model.
+        drift: That of the last cycle, if it has ended.
     """
 
     local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)]
     computing: Annotated[float, Field(ge=0, le=1)] | None = None
     merge_seconds: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
+    drift: DriftReport | None = None
 
 
 class MemberProgress(NamedTuple):

@@ -65,6 +65,7 @@ class TrainRange:
         batch_size: Examples per push.
         step: The worker's step as counted by the scheduler.
         learning_rate: The rate that an operator has set, or None to follow the schedule.
+        workers: The number of workers that push gradients.
     """
 
     assignment: int
@@ -74,6 +75,7 @@ class TrainRange:
     batch_size: int
     step: int
     learning_rate: float | None = None
+    workers: int = 1
 
 
 @message(3005)
@@ -123,8 +125,8 @@ class DeltaPlan:
         ranges: The worker's assignments that it did not know yet, in order.
         drained: True if it gets no further assignment for now, so it must push all its changes.
         batch_size: The examples in a minibatch, which the ``workers`` share.
-        workers: The number of workers.
-        rank: This worker's position among them, which selects its first fragment.
+        workers: The number of workers that train.
+        rank: This worker's position among them, which selects its share and its first fragment.
         max_steps: The most local steps in one cycle through the fragments.
         step: The worker's cycles as counted by the scheduler, which SSP's bound applies to.
         schedule_offset: What to add to `TableRunSpec.minibatch_at` for the position in the schedule.

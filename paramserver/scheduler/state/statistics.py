@@ -237,20 +237,15 @@ class TableStatistics(Statistics, PushTotals):
         spec: The run's spec.
         test: Metrics on the test set.
         fixed_rate: The operator's learning rate, once it applies to the next update.
-        delta_rate: The rate of the last local step in the latest asynchronous delta. It includes that
-            worker's own warm-up, and its factor for Adam.
     """
 
     spec: Spec[TableRunSpec] = field(repr=False)
     test: MetricSums = field(default_factory=MetricSums)
     fixed_rate: float | None = None
-    delta_rate: float | None = None
 
     @property
     def learning_rate(self) -> float:
-        """The learning rate of the next update, or that of the latest asynchronous delta."""
-        if self.fixed_rate is None and self.delta_rate is not None:
-            return self.delta_rate
+        """The learning rate of the next update, without any worker's factor."""
         update = self.steps
         if self.spec.has_async_deltas:
             update = max(self.minibatches(self.spec.batch_size) + self.schedule_offset, 0)

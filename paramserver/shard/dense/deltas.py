@@ -1,24 +1,22 @@
 """The rule by which asynchronous workers combine their deltas, in SSP and ASP. No I/O.
 
 A *delta* is the weights that a worker has trained, minus those that it pulled. For N workers, the rule
-has three parts:
+has two parts:
 
 1. **Share** (`TableRunSpec.share_of`). Each worker steps on an N-th of the batch, so it takes as many
-   steps in an epoch as BSP does. A share has a floor, beyond which more workers take fewer steps.
+   steps in an epoch as BSP does.
 2. **Divisor** (`choose_divisor`). A slice divides a delta by N, so it averages the workers' progress,
-   and each example counts as much as it does in BSP. If the other workers have done more than N - 1
-   times a delta's work since that worker's previous one, the delta is stale, and its divisor is higher.
-3. **Learning rate** (`rate_factor`). Adam divides a step by the gradient's noise, which is sqrt(N)
-   times as large for a share. Its rate therefore grows by that factor (Malladi et al. 2022).
-   AdamW's weight decay is not divided by the noise, so it keeps the recipe's rate.
+   and each example counts as much as it does in BSP. If each other worker has done far more than a
+   delta's work since that worker's previous one, the delta is stale, and its divisor is higher.
 
-For example, four equal workers share a batch of 128. Each steps on 32 examples, doubles Adam's rate,
-and has its deltas divided by 4. For a lone worker no part has an effect, and it learns what BSP does.
+For example, four equal workers share a batch of 128. Each steps on 32 examples, and has its deltas
+divided by 4. A lone worker learns what BSP does. `paramserver.client.drift` chooses the learning rate.
 
 A slice measures the others' work by counting their pushes. But a worker behind a slow link has longer
 cycles, and so misses more pushes without being slower. The count is therefore divided by the delta's
 *length*. For example, three workers push every 4 steps, and a fourth every 100. It misses 75 pushes,
-but its delta has the length 25, and so is divided by 4 like the others, and not by 76.
+but its delta has the length 25, and so is divided by 4 like the others, and not by 76. A run's
+deltas have at least the length 2, because equal workers push in varying order.
 
 The divisor counts from the worker's previous delta, and not from its pull, as staleness-aware SGD does
 (Zhang et al. 2016). After a barrier, N workers pull the same weights, so counting from the pull would
@@ -36,11 +34,6 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from paramserver.config import ADAM_OPTIMIZERS
-
-MAX_RATE_FACTOR = 4.0
-RATE_RAMP_STEPS = 100
-"""The number of steps over which a worker raises its learning rate to the full factor."""
 RECENT_DIVISOR_DECAY = 0.25
 
 
@@ -64,7 +57,7 @@ def choose_divisor(
     Args:
         missed: The pushes that the slice has applied since the sender's previous delta, or since its
             pull if this is its first.
-        length: The delta's local steps, as a multiple of the fewest that a delta of its run has.
+        length: How many pushes of each other worker the delta may miss without being stale.
         workers: The number of workers in the run, or 0 for a client.
         recent: The slice's recent divisor, or 0 before any delta.
         is_first: True if the slice knows of no earlier delta of this sender.
@@ -88,14 +81,11 @@ def follow_divisor(recent: float, counted: int) -> float:
     return min(max(float(counted), recent - RECENT_DIVISOR_DECAY), recent + 1)
 
 
-def rate_factor(optimizer: str, workers: float, ramp: float = 1.0) -> float:
-    """Return the number by which a worker multiplies its scheduled learning rate.
+def stale_momentum(momentum: float, workers: int) -> float:
+    """Return the momentum for a stale gradient of one of N ``workers``; clients count as 0 workers.
 
-    Args:
-        optimizer: The name of the worker's optimizer.
-        workers: The number of workers whose deltas are averaged.
-        ramp: Its steps so far, as a fraction of those over which the factor grows.
+    A gradient that is N updates late acts as a momentum itself (Mitliagkas et al. 2016). A momentum m
+    remembers 1 / (1 - m) updates, and that number is divided by N. So 0.9 becomes 0.6 on four workers,
+    and 0 on ten.
     """
-    if optimizer not in ADAM_OPTIMIZERS:  # a higher rate would destabilize the others
-        return 1.0
-    return 1 + (min(math.sqrt(workers), MAX_RATE_FACTOR) - 1) * min(ramp, 1.0)
+    return max(1 - workers * (1 - momentum), 0.0) if workers > 1 else momentum

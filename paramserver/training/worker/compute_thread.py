@@ -32,6 +32,7 @@ from paramserver.training.task import (
     StepResult,
     SummingCompute,
 )
+from paramserver.training.worker.fresh_steps import fresh_steps
 from paramserver.training.worker.reporter import Reporter
 from paramserver.training.worker.rows import RowCall, RowFetcher
 from paramserver_kernels.codec import REFERENCE
@@ -266,9 +267,8 @@ class ComputeThread:
         if self._spec.mode != "gradient":
             assert weights is not None
             # A BSP step must not depend on its workers, so each push starts with a fresh optimizer.
-            rate, momentum, _ = self._spec.optimizer.hyperparameters_at(update, fixed_rate)
             batches = [batch for batch in batches if len(batch)]
-            plan = [OptimizerStep(rate, momentum, 1 + taken) for taken in range(len(batches))]
+            plan = fresh_steps(self._spec, update, fixed_rate, len(batches))
             result = await self.run(self.bsp_delta, weights, LocalSteps(epoch, batches, plan), out)
             return self._checked(result), ()
         rows: Rows = ()

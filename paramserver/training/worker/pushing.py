@@ -70,7 +70,7 @@ class PushingTrainer(Trainer):
         self.is_pushing = True
         try:
             with self.stopwatch.measure("network"):
-                outcome = await self._send(update, len(span), work.learning_rate)
+                outcome = await self._send(update, len(span), work)
         except NonFinite as error:
             reporter.pending.count_pushes(refused=1)
             reporter.pending.non_finite_error = str(error)
@@ -88,9 +88,7 @@ class PushingTrainer(Trainer):
         )
         return True
 
-    async def _send(
-        self, update: PreparedPush, examples: int, fixed_rate: float | None
-    ) -> PushResult:
+    async def _send(self, update: PreparedPush, examples: int, work: TrainRange) -> PushResult:
         """Send a push, retrying for ``recovery_timeout`` seconds.
 
         Giving up while the update is still replicating over a slow link would train its examples
@@ -103,7 +101,8 @@ class PushingTrainer(Trainer):
                     scale=1.0 / examples,
                     computed_from=update.versions,
                     rows=update.rows,
-                    learning_rate=fixed_rate,
+                    learning_rate=work.learning_rate,
+                    workers=work.workers,
                     timeout=self.spec.timeout if self.is_leaving else self.spec.recovery_timeout,
                 )
         except TimeoutError:

@@ -26,6 +26,7 @@ from paramserver.rpc import ConnectionPool, RequestMessage
 from paramserver.scheduler.messages import (
     Ack,
     DeltaProgress,
+    DriftReport,
     Heartbeat,
     KnownAnswer,
     Leave,
@@ -82,7 +83,7 @@ class PendingReport:
     cycle_steps: int = 0
     full_shard: str | None = None
     member: MemberProgress | None = None
-    learning_rate: float | None = None
+    drift: DriftReport | None = None
     known_answer: KnownAnswer | None = None
     device_fault: str | None = None
     warning: str | None = None

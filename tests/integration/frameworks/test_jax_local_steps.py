@@ -74,6 +74,38 @@ def test_the_gradient_of_a_rare_example_counts_in_full(dtype: type, tmp_path: Pa
     np.testing.assert_allclose(on_two_hosts(tmp_path, script), -batches.mean(1).sum(), rtol=0.02)
 
 
+@pytest.mark.parametrize(
+    ("optimizer", "applies", "factor"),
+    [
+        (optax.adamw(0.001), True, 2**0.5),
+        (optax.lion(0.001), True, 2**0.5),
+        (optax.sgd(optax.linear_schedule(0.001, 0, 99), 0.9), True, 1),
+        (optax.adam(0.001), False, 1),
+    ],
+)
+def test_one_line_applies_the_factor_and_is_named_if_it_is_missing(
+    optimizer: Any, applies: bool, factor: float, tmp_path: Path, capsys: pytest.CaptureFixture
+) -> None:
+    @jax.jit
+    def update(params: Any, opt_state: Any, grads: Any, rate_factor: float) -> Any:
+        updates, opt_state = optimizer.update(grads, opt_state, params)
+        updates = optax.tree.scale(rate_factor, updates)
+        return optax.apply_updates(params, updates), opt_state
+
+    def script() -> float:
+        run = paramserver.jax.prepare(params=jnp.ones(2), opt_state=optimizer.init(jnp.ones(2)))
+        state = run.state
+        for batch in run.steps(BATCHES * 5):
+            for x in batch:
+                run.accumulate(0.0, jnp.full(2, x.mean()))
+            used = run.rate_factor if applies else 1.0
+            state.params, state.opt_state = update(state.params, state.opt_state, run.grads, used)
+        return used
+
+    assert on_two_hosts(tmp_path, script) == [pytest.approx(factor)] * 2
+    assert ("optax.tree.scale(run.rate_factor" in capsys.readouterr().err) != applies
+
+
 @pytest.mark.parametrize("codec", ["int8", "int4", "int2"])
 def test_jax_quantizes_as_numpy_does(codec: str, rng: np.random.Generator) -> None:
     values = (rng.standard_normal(2048) * np.logspace(-25, 8, 2048)).astype(np.float32)

@@ -5,6 +5,7 @@ import copy
 import os
 import signal
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -20,11 +21,15 @@ from torch import nn, optim
 import paramserver.torch
 from nodes.frameworks.loop.local_steps import quantization, stream
 from nodes.frameworks.torch.backend import TorchBackend
+from nodes.frameworks.torch.optimizer_kinds import kind_of
 from paramserver.errors import UserError
 from tests.harness.gate import Gate
 from tests.harness.process import Running
 from tests.harness.script_threads import Threads
 from tests.harness.scripts import PATIENCE, THREADS, new_script, train
+
+UNSCALED = "train.compression=none", "scale_learning_rate=false"
+"""Lets each gradient count exactly, also where the weights start at zero."""
 
 
 @pytest.fixture(autouse=True)
@@ -88,39 +93,174 @@ def test_any_layout_of_the_weights_is_streamed_and_frozen_ones_stay_exact(
 
 
 class Subclass(optim.AdamW):
+    def __init__(self, groups: Any, name: str, lr: float) -> None:
+        super().__init__(groups, lr)
+
     def step(self, closure: None = None) -> None:
         super().step()
+
+
+class Lion(optim.Optimizer):
+    """Stands for the optimizer of another library."""
+
+    def __init__(self, params: Any, lr: float = 0.1, weight_decay: float = 0.0) -> None:
+        super().__init__(params, {"lr": lr, "weight_decay": weight_decay})
+
+    def direction(self, gradient: Any) -> Any:
+        return gradient.sign()
+
+    @torch.no_grad()
+    def step(self) -> None:
+        for group in self.param_groups:
+            for one in group["params"]:
+                one -= group["lr"] * (self.direction(one.grad) + group["weight_decay"] * one)
+
+
+class OwnSgd(Lion):
+    def direction(self, gradient: Any) -> Any:
+        return gradient
+
+
+@pytest.mark.parametrize(
+    ("create", "kind"),
+    [
+        *((one, (True, True)) for one in (optim.AdamW, optim.Muon, optim.Adafactor, Lion)),
+        *((one, (True, False)) for one in (optim.Adam, optim.RAdam, optim.Adagrad, optim.RMSprop)),
+        *((one, (False, False)) for one in (optim.SGD, optim.ASGD, OwnSgd)),
+        (partial(optim.NAdam, decoupled_weight_decay=True), (True, True)),
+        (partial(optim.SGD, momentum=0.9, nesterov=True), (False, False)),
+        (optim.LBFGS, None),
+    ],
+)
+def test_an_optimizers_kind_is_found_by_trying_its_class(create: Any, kind: Any) -> None:
+    optimizer = create([torch.ones(3, 5, requires_grad=True)])
+    optim.lr_scheduler.LinearLR(optimizer)
+    random_state = torch.get_rng_state()
+    assert kind_of(optimizer) == kind
+    assert not any(state.get("step") for state in optimizer.state.values())
+    assert torch.equal(torch.get_rng_state(), random_state)
 
 
 @pytest.mark.parametrize(
     ("create", "setting", "factor"),
     [
         (optim.AdamW, "true", 2**0.5),
-        (Subclass, "true", 2**0.5),
+        (partial(Subclass, name=""), "true", 2**0.5),
+        (Lion, "true", 2**0.5),
         (optim.AdamW, "false", 1),
         (optim.SGD, "true", 1),
     ],
 )
-def test_adam_takes_longer_steps_with_the_same_weight_decay(
-    create: Any, setting: str, factor: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_normalized_step_is_longer_with_the_same_weight_decay(
+    create: Any, setting: str, factor: float, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("nodes.frameworks.loop.local_steps.steps.RATE_RAMP_STEPS", 1)
-
     def script() -> Any:
         moved, decayed = (torch.ones(1, requires_grad=True) for _ in range(2))
         groups = [{"params": [moved], "weight_decay": 0}, {"params": [decayed], "weight_decay": 2}]
         run = paramserver.torch.prepare(optimizer := create(groups, lr=0.01))
-        for batch in run.steps([torch.ones(2)] * 3):
+        for batch in run.steps([torch.ones(2)] * 30):
             optimizer.zero_grad()
             for x in batch:
                 run.backward((moved * x + 0 * decayed).mean())
+            before = moved.item(), decayed.item()
             optimizer.step()
             assert [(one["lr"], one["weight_decay"]) for one in groups] == [(0.01, 0), (0.01, 2)]
-        return moved.item(), decayed.item()
+        return before[0] - moved.item(), decayed.item() / before[1]
 
     sets = ("train.compression=none", f"scale_learning_rate={setting}")
-    expected = pytest.approx((1 - 0.01 - 2 * 0.01 * factor, 0.98**3))
+    expected = pytest.approx((0.01 * factor, 0.98), rel=1e-4)
     assert on_two_workers(tmp_path, script, *sets) == [expected] * 2
+
+
+@pytest.mark.filterwarnings("ignore:.*script_method:DeprecationWarning")
+def test_a_changing_factor_does_not_compile_an_optimizer_again(tmp_path: Path) -> None:
+    def script() -> int:
+        graphs = []
+        weight = torch.full((4,), 5.0, requires_grad=True)
+        run = paramserver.torch.prepare(optimizer := optim.AdamW([weight], 0.001))
+        step = torch.compile(optimizer.step, backend=lambda graph, _: graphs.append(graph) or graph)
+        counts = {}
+        for batch in run.steps([torch.ones(2, 4)] * 24):
+            optimizer.zero_grad()
+            for x in batch:
+                run.backward((x @ weight).mean())
+            step()
+            counts[run.rate_factor] = len(graphs)
+        assert len(counts) > 5
+        return len({count for factor, count in counts.items() if factor > 1})
+
+    assert on_two_workers(tmp_path, script) == [1, 1]
+
+
+def test_one_gradient_of_sgd_moves_a_worker_only_to_the_limit_and_its_excess_follows(
+    tmp_path: Path,
+) -> None:
+    batches = torch.zeros(40, 2, 1) + 0.5
+    batches[:20] *= torch.tensor([1.0, -1.0]).repeat(10).view(20, 1, 1)
+    batches[20:] = 0
+    batches[20] = 1.9
+
+    def script() -> Any:
+        weight = torch.full((1,), 10.0, requires_grad=True)
+        run = paramserver.torch.prepare(optimizer := optim.SGD([weight], 1.0))
+        steps = []
+        for batch in run.steps(list(batches)):
+            optimizer.zero_grad()
+            for x in batch:
+                run.backward((x @ weight).mean())
+            before = weight.item()
+            optimizer.step()
+            steps.append(before - weight.item())
+        return steps[20], weight.item()
+
+    for step, weight in on_two_workers(tmp_path, script, "train.compression=none"):
+        assert step == pytest.approx(1.0, rel=0.06)
+        assert weight == pytest.approx(10 - 1.9)
+
+
+@pytest.mark.parametrize("kind", ["linear", "lora"])
+@pytest.mark.parametrize("create", [partial(optim.SGD, lr=0.03), partial(optim.AdamW, lr=0.03)])
+def test_weights_that_start_at_zero_learn_what_one_process_does(
+    kind: str, create: Any, tmp_path: Path
+) -> None:
+    torch.manual_seed(0)
+    batches = list(torch.randn(150, 16, 8))
+    down = torch.randn(8, 2) / 8**0.5 if kind == "lora" else torch.eye(8)
+    target = torch.randn(8, 2) @ torch.randn(2, 4) / 2
+
+    def script() -> float:
+        first = down.clone().requires_grad_(kind == "lora")
+        second = torch.zeros(down.shape[1], 4, requires_grad=True)
+        run = paramserver.torch.prepare(optimizer := create([first, second]))
+        for batch in run.steps(batches):
+            optimizer.zero_grad()
+            for x in batch:
+                run.backward((x @ first @ second - x @ target).square().mean())
+            optimizer.step()
+        return float((first @ second - target).detach().norm() / target.norm())
+
+    with new_script():
+        alone = script()
+    assert max(on_two_workers(tmp_path, script, "train.compression=none")) < alone + 0.05
+
+
+def test_a_huge_loss_scale_makes_no_gradient_suspicious(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def script() -> float:
+        weight = torch.full((4,), 10.0, requires_grad=True)
+        scaler = torch.amp.GradScaler("cpu", 2.0**80)
+        run = paramserver.torch.prepare(optimizer := optim.SGD([weight], 0.125), scaler)
+        for batch in run.steps([torch.ones(2, 4)] * 8):
+            optimizer.zero_grad()
+            for x in batch:
+                run.backward(scaler.scale((x @ weight).mean()))
+            scaler.step(optimizer)
+            scaler.update()
+        return weight[0].item()
+
+    assert on_two_workers(tmp_path, script, "train.compression=none") == [9, 9]
+    assert not caplog.text
 
 
 def test_a_rate_that_only_the_main_worker_lowers_reaches_all(
@@ -183,7 +323,7 @@ def test_the_gradient_of_a_rare_example_counts_in_full(dtype: Any, tmp_path: Pat
             optimizer.step()
         return weight.detach().float()
 
-    for found in on_two_workers(tmp_path, script, "train.compression=none"):
+    for found in on_two_workers(tmp_path, script, *UNSCALED):
         torch.testing.assert_close(found, -batches.mean(1).sum(0), rtol=0.02, atol=0)
 
 
@@ -256,7 +396,7 @@ def test_a_parameter_is_streamed_from_the_step_that_first_trains_it(tmp_path: Pa
             largest = max(largest, abs(model[1].item()))
         return largest
 
-    assert on_two_workers(tmp_path, script, "train.compression=none") == [1, 1]
+    assert on_two_workers(tmp_path, script, *UNSCALED) == [1, 1]
 
 
 def test_a_model_that_is_frozen_at_each_steps_start_and_a_trained_buffer_stay_close(
@@ -280,7 +420,7 @@ def test_a_model_that_is_frozen_at_each_steps_start_and_a_trained_buffer_stay_cl
             model[1].requires_grad_(False)
         return seen
 
-    seen, _ = on_two_workers(tmp_path, script, "train.compression=none")
+    seen, _ = on_two_workers(tmp_path, script, *UNSCALED)
     assert np.max(seen, 0).tolist() == [3, 3, 16]  # without any exchange, they would reach 60
 
 

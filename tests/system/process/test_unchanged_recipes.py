@@ -42,26 +42,6 @@ def kill_a_worker_and_the_leading_shard(running: Running) -> None:
         os.kill(peers[str(name)], signal.SIGKILL)
 
 
-@pytest.mark.parametrize(("workers", "least"), [(2, 0.976), (4, 0.971), (8, 0.962)])
-def test_more_workers_learn_more_than_their_mean(
-    tmp_path: Path, data_dir: Path, workers: int, least: float
-) -> None:
-    """Plain averages of the deltas reach 0.973, 0.961 and 0.949."""
-    accuracies = []
-    for seed in ("0", "1", "2"):
-        command = ["train", "mnist", "--consistency", "asp", "--set", "train.local_steps=10"]
-        command += ["--workers", str(workers), "--seed", seed, "--json"]
-        with Running(
-            "paramserver", *command, cwd=tmp_path, PARAMSERVER_DATA=str(data_dir)
-        ) as running:
-            code, result = running.finish(300)
-            assert code == 0, running.stderr
-            assert "quarantined" not in running.stderr
-        accuracies.append(result["accuracy"])
-    print(f"\nmnist on {workers} workers, ten local steps:", *(f"{one:.4f}" for one in accuracies))
-    assert statistics.median(accuracies) >= least
-
-
 @pytest.mark.parametrize("variant", ["asp", "ssp", "kills"])
 @pytest.mark.parametrize(("recipe", "workers"), LEAST_ACCURACY)
 def test_median_accuracy(

@@ -7,7 +7,7 @@
 - `notes` has what else the workers tell each other in an exchange.
 - `agreement` makes the workers' tensors equal where they are not streamed.
 - `clipping` keeps a suspicious gradient harmless until the devices have been tested.
-- `outliers` keeps a delta out of the mean if no gradient explains it.
+- `rates` gives the workers one factor on their learning rate.
 """
 
 from nodes.frameworks.loop.local_steps.steps import LocalSgd

@@ -19,10 +19,10 @@ from numpy.linalg import norm
 
 from nodes.frameworks.loop.checks.distance import TensorDistance, distance_between
 from nodes.frameworks.loop.checks.drift import OVERRIDE, differing
-from nodes.frameworks.loop.local_steps.outliers import MAX_UNEXPLAINED
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.state import NUMPY, decode, encode
 from paramserver.errors import UserError
+from paramserver.scheduler import MAX_UNEXPLAINED
 from paramserver.shard.reducer.messages import MAX_GATHERED_BYTES
 
 log = logging.getLogger(__name__)

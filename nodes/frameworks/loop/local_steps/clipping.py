@@ -5,7 +5,8 @@ then, the optimizer gets the gradient clipped to its `NormLimit`, and the excess
 the device passes, the excess is added to the gradient of that later step.
 
 A fault may have ended by the time of the test, so passing it does not vouch for the excess. The limit
-is therefore raised only on evidence from the gradient's own step, and the excess is clipped to it:
+is therefore raised only on evidence from the gradient's own step. The excess counts in full if the
+new limit admits its gradients, and is otherwise clipped to it. There are two kinds of evidence:
 
 - The worker has also computed another worker's examples, and that gradient was within the limit, or
   far smaller. So its own examples were the cause, as with a rare class.
@@ -35,11 +36,13 @@ class _Excess:
         sizes: See `Gradients.sizes`.
         arrays: By its index, a function that brings each array's sum back to the device.
         norm: An upper bound of that sum's norm.
+        largest: The largest norm of those gradients.
     """
 
     sizes: list[int]
     arrays: dict[int, Callable[[], Any]] = field(default_factory=dict)
     norm: float = 0.0
+    largest: float = 0.0
 
 
 class GradientClipper:
@@ -97,6 +100,7 @@ class GradientClipper:
         if excess is None or excess.sizes != list(gradients.sizes):
             excess = self._excess[key] = _Excess(list(gradients.sizes))
         excess.norm += (1 - kept) * norm
+        excess.largest = max(excess.largest, norm)
         for index, array in enumerate(arrays):
             if array is not None:
                 total = gradients.widen(array) * ((1 - kept) * scales[index])
@@ -138,7 +142,8 @@ class GradientClipper:
         unused = {index: one for index, one in excess.arrays.items() if arrays[index] is None}
         if unused:
             self._excess[key] = replace(excess, arrays=unused)
-        kept = min(self._context.norm_limits[key].value / excess.norm, 1.0)
+        limit = self._context.norm_limits[key].value
+        kept = 1.0 if excess.largest <= limit else min(limit / excess.norm, 1.0)
         self.largest_norm = max(self.largest_norm, kept * excess.norm)
         for index, restore in excess.arrays.items():
             if arrays[index] is not None:

@@ -9,8 +9,10 @@ from typing import NamedTuple
 import msgpack
 
 from nodes.frameworks.loop.local_steps.schedule import Timing
+from nodes.frameworks.loop.local_steps.stream import MAX_NORM
 from nodes.frameworks.loop.step.sums import add_metrics, means_of
 from paramserver.errors import UserError
+from paramserver.scheduler import is_unexplained
 
 MetricSums = dict[str, tuple[float, float]]
 """The weighted sum of each metric, and the sum of its weights."""
@@ -38,8 +40,11 @@ class Note(NamedTuple):
         learning_rate: See `FrameworkBackend.learning_rate`.
         wants_test: See `GradientClipper.wants_test`.
         largest_gradient: See `GradientClipper.largest_norm`.
-        largest_delta: See `OutlierCheck`.
+        largest_delta: The largest norm of its earlier deltas that its gradients have explained.
+        factor: Its `DriftControl.factor`.
+        normalizes: See `FrameworkBackend.normalizes_steps`.
         delta: The L2 norm of the delta that it sends.
+        distances: The `Distances` of its previous exchange, if it has applied that.
     """
 
     step: int
@@ -55,7 +60,10 @@ class Note(NamedTuple):
     wants_test: bool
     largest_gradient: float
     largest_delta: float
+    factor: float
+    normalizes: bool
     delta: float = 0.0
+    distances: tuple[float, float, float, float] | None = None
 
     def pack(self) -> bytes:
         """Return the note's bytes."""
@@ -86,6 +94,21 @@ def read_notes(packed: Mapping[str, bytes], own: str) -> dict[str, Note]:
                 f"all workers must load the same data, and {SAME_PATH}"
             )
     return notes
+
+
+def unexplained(notes: Mapping[str, Note]) -> set[str]:
+    """Return the workers whose deltas exceed what their gradients and the others' deltas explain."""
+    usual = {k: (max(v.delta, v.largest_delta), v.largest_gradient) for k, v in notes.items()}
+    return {
+        name
+        for name, note in notes.items()
+        # When training diverges, one worker is the first whose delta counts as infinite.
+        if is_unexplained(
+            min(note.delta, MAX_NORM),
+            note.largest_gradient,
+            (norms for other, norms in usual.items() if other != name),
+        )
+    }
 
 
 def common_timing(notes: Iterable[Note]) -> Timing | None:

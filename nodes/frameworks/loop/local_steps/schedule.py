@@ -106,6 +106,11 @@ class FragmentSchedule:
         is_probe = self._is_auto and len(self._latencies) < PROBES
         return 0 if is_probe else self.cycle.fragments
 
+    @property
+    def starts_cycle(self) -> bool:
+        """True if the next exchange is the first of a cycle."""
+        return not self._turn
+
     def next_fragment(self, size: int) -> Span:
         """Return the elements of the next exchange, for a model of ``size`` elements."""
         if not self.fragments:

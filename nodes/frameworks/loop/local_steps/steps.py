@@ -39,8 +39,9 @@ from nodes.frameworks.loop.local_steps.notes import (
     common_timing,
     mean_metrics,
     read_notes,
+    unexplained,
 )
-from nodes.frameworks.loop.local_steps.outliers import REASON, OutlierCheck
+from nodes.frameworks.loop.local_steps.rates import SharedRate
 from nodes.frameworks.loop.local_steps.schedule import FragmentSchedule, Timing
 from nodes.frameworks.loop.local_steps.stream import WeightedSum, WeightStream
 from nodes.frameworks.loop.step.context import StepContext
@@ -48,11 +49,12 @@ from nodes.frameworks.loop.step.sums import add_metrics
 from nodes.frameworks.loop.workers import advise_on_divergence
 from nodes.frameworks.memory import find_memory_error
 from nodes.frameworks.state import decode, encode
-from paramserver.base import Span, echo
+from paramserver.base import Span
+from paramserver.client import Distances
 from paramserver.config import MIN_LOCAL_STEPS
 from paramserver.errors import Diverged, ParamserverError
 from paramserver.scheduler import most_steps
-from paramserver.shard import RATE_RAMP_STEPS, Elements, padded_size, rate_factor
+from paramserver.shard import Elements, padded_size
 from paramserver_kernels.codec import CodecName
 
 log = logging.getLogger(__name__)
@@ -63,6 +65,7 @@ IDLE_WEIGHT = 1e-6
 """The weight of a worker without a share. It matters only if no other worker survives."""
 MAX_OVERHEAD = 0.1
 """The part of its time that the script's thread may spend on the arithmetic of automatic cycles."""
+UNEXPLAINED = "its weights have changed far more than its gradients explain"
 CYCLES_PER_BUFFER_MERGE = 8
 """The cycles between two merges, if the model trains buffers such as a codebook."""
 
@@ -108,18 +111,20 @@ class LocalSgd:
         self._settings = context.script.settings
         self._schedule = FragmentSchedule(self._settings.train.local_steps)
         self._members = set[str]()  # the workers that have the same schedule
-        self._outlier_check = OutlierCheck(context)
+        self._rate = SharedRate(context)
         self.clipper = GradientClipper(context)
         self.is_test_due = False
         self.has_non_finite_gradient = False
         self._work = 0, 0.0
         self._began = 0.0
         self._has_share = True
-        self._shared_steps = 0  # this worker's steps in the company of others
-        self._has_told_of_rate = False
+        self._largest_delta = 0.0
+        self._normalizes = False
+        self._distances: Callable[[], Distances] | None = None  # until a note has them
 
         # What the workers agree on
         self._weights: dict[str, float] = {}  # in the mean, of the workers that count in it
+        self._held = set[str]()  # the others, whose last deltas were unexplained
         self._wants_boundary = False
         self._wanting_test = set[str]()
         # The metrics that are NaN or infinity, until the script has seen them.
@@ -146,7 +151,7 @@ class LocalSgd:
     # A step
 
     def begin_step(self) -> None:
-        """Note that a step begins, and set the factor on Adam's learning rate."""
+        """Note that a step begins, and set the factor on its learning rate."""
         script = self._script
         if not self._members.issuperset(script.group.members):
             # A newcomer lacks the others' measurements. An early merge shows if it can take part.
@@ -155,23 +160,13 @@ class LocalSgd:
             self._changing = set()
             self._trains_buffers = False
             self._weights = {}
+            self._held = set()
+            self._distances = None
+            self._rate.control.restart()
             self._wanting_test = set()
             self._non_finite = {}
             self._wants_boundary = True
-        if script.workers.is_alone or not self._weights or not self._settings.scale_learning_rate:
-            self._context.backend.rate_factor = 1.0
-            return
-        # The mean of unequal shares has the noise of this many equal ones.
-        weights = self._weights.values()
-        workers = (sum(weights) / math.hypot(*weights)) ** 2
-        self._shared_steps += 1
-        ramp = self._shared_steps / RATE_RAMP_STEPS
-        self._context.backend.rate_factor = rate_factor("adam", workers, ramp)
-        if not self._has_told_of_rate:
-            self._has_told_of_rate = True
-            message = self._context.backend.describe_rate_factor(rate_factor("adam", workers))
-            if message:
-                echo(f"paramserver: {message}")
+        self._rate.begin_step()
 
     def open_stream(self) -> None:
         """Make the workers' models equal, and begin to stream them, unless that has been done.
@@ -367,13 +362,16 @@ class LocalSgd:
         delay = schedule.advance()
         self._context.phase.boundary_interval = delay
         self._due_at = self._context.step + delay
-        note = self._pop_note(merges=False)
+        pack_note = self._pop_note(merges=False)
         own = Future[WeightedSum]()
+        # Another unexplained delta would spoil the mean of all, so the next must first be explained.
+        is_held = self._script.group.name in self._held
 
         def contribute() -> tuple[Elements | None, bytes]:
             term, norm = fetch()
+            term = term._replace(payload=None) if is_held else term
             own.set_result(term)
-            return term.payload, note._replace(delta=norm).pack()
+            return term.payload, pack_note(norm)
 
         wait = self._start_sum(fragment, contribute)
         now = time.monotonic()
@@ -397,12 +395,13 @@ class LocalSgd:
         trained_at = time.monotonic()
         total = exchange.wait()
         arrived_at = time.monotonic()
-        expected = set(self._workers)
+        senders = [name for name in self._workers if name not in self._held]
         notes = self._receive(total)
-        if self._weights.keys() == expected:
-            mean = WeightedSum(total.arrays[0], sum(self._weights.values()))
-            stream.apply(exchange.fragment, self._codec, mean, exchange.own.result())
-        elif self._script.group.name not in self._weights:
+        if senders and all(name in self._weights for name in senders):
+            mean = WeightedSum(total.arrays[0], sum(self._weights[name] for name in senders))
+            own = exchange.own.result()
+            self._distances = stream.apply(exchange.fragment, self._codec, mean, own)
+        if self._script.group.name in self._held:
             stream.reset()
         self._review_schedule(notes)
         now = time.monotonic()
@@ -426,12 +425,19 @@ class LocalSgd:
     def _report(self) -> None:
         schedule = self._schedule
         computing = self._computing if schedule.has_settled else None
-        report = LocalStepsReport(schedule.cycle.steps, computing, self._merge_seconds or 0.0)
+        seconds = self._merge_seconds or 0.0
+        report = LocalStepsReport(schedule.cycle.steps, computing, seconds, self._rate.report)
         self._script.group.report_local_steps(report)
 
-    def _pop_note(self, *, merges: bool) -> Note:
-        """Return this worker's note, without its delta's norm, and begin to collect the next one."""
+    def _pop_note(self, *, merges: bool) -> Callable[[float], bytes]:
+        """Take this worker's note, and begin to collect the next one.
+
+        The result takes the norm of the worker's delta, waits for the device, and packs the note.
+        """
         script = self._script
+        distances = self._distances
+        if merges or self._schedule.starts_cycle:
+            self._normalizes = self._context.backend.normalizes_steps()
         steps = script.progress.steps
         # A step that has run out of memory gets a checkpoint before it is repeated.
         soon = range(steps, steps + 2 * self._context.phase.boundary_interval)
@@ -451,18 +457,21 @@ class LocalSgd:
             largest_gradient=math.inf
             if self.has_non_finite_gradient
             else self.clipper.largest_norm,
-            largest_delta=self._outlier_check.largest_delta,
+            largest_delta=self._largest_delta,
+            factor=self._rate.control.factor,
+            normalizes=self._normalizes,
         )
         self._sums = {}
         self._compared = None
-        return note
+        self._distances = None
+        return lambda delta: note._replace(delta=delta, distances=distances and distances()).pack()
 
     def _receive(self, total: Total) -> dict[str, Note]:
         """Act on the workers' notes, and return those notes.
 
         Raises:
             UserError: The workers have taken different paths, or have different data.
-            ParamserverError: Training has diverged, or this worker is quarantined.
+            Diverged: A delta is not finite, as its worker's gradients explain.
         """
         context = self._context
         script = self._script
@@ -471,19 +480,28 @@ class LocalSgd:
         if all(compared.values()):
             framework = script.framework
             compare_examples(context, {k: decode(v or b"", framework) for k, v in compared.items()})
-        outliers = self._outlier_check.find(notes, self._schedule.cycle.steps)
-        trusted = {name: note for name, note in notes.items() if name not in outliers}
+        # A held worker that has not stepped since it dropped its delta has shown nothing.
+        held = unexplained(notes) | {
+            one for one in self._held & notes.keys() if not notes[one].delta
+        }
+        trusted = {name: note for name, note in notes.items() if name not in held}
         if not all(math.isfinite(note.delta) for note in trusted.values()):
             context.check_finite()  # which names the tensor
             raise Diverged(
                 f"training diverged: the local steps before step {context.step} have given the "
                 "weights NaN or infinity; lower the learning rate"
             )
-        for name in outliers:
-            self._warn_of_loss(f"{name}, because {REASON}")
+        newly_held = held - self._held
+        for name in sorted(newly_held):
+            self._warn_of_loss(f"{name}, because {UNEXPLAINED}")
+        self._held = held
+        if script.group.name in trusted:
+            self._largest_delta = max(self._largest_delta, notes[script.group.name].delta)
         self._keep_only(list(notes))
         self._weights = {name: note.weight for name, note in trusted.items()}
-        self._wanting_test = {name for name, note in notes.items() if note.wants_test}
+        if self._rate.receive(trusted.values()):
+            self._report()
+        self._wanting_test = newly_held | {name for name, note in notes.items() if note.wants_test}
         have_other_rates = len({note.learning_rate for note in notes.values()}) > 1
         self._wants_boundary |= any(note.wants_boundary for note in notes.values())
         self._wants_boundary |= bool(self._wanting_test) or have_other_rates
@@ -557,11 +575,11 @@ class LocalSgd:
         whole = Span(0, stream.size)
         codec = self._codec and MERGE_CODEC
         own, norm = stream.encode(whole, codec, self._weight)()
-        note = self._pop_note(merges=True)._replace(delta=norm)
+        note = self._pop_note(merges=True)(norm)
         # The notes go in what looks like the next exchange, because this worker may be the only one
         # that has left its loop. The others then learn that, and go on.
         fragment = self._schedule.next_fragment(stream.size)
-        self._receive(self._start_sum(fragment, lambda: (None, note.pack()))())
+        self._receive(self._start_sum(fragment, lambda: (None, note))())
         payload = own.payload if script.group.name in self._weights else None
         size = padded_size(codec, stream.size)
         # A worker that fails during the sum may be in only some chunks of it, so the others repeat it.
@@ -572,7 +590,8 @@ class LocalSgd:
             self._keep_only([name for name in workers if name in alive])
             if self._workers == workers:
                 break
-        stream.apply(whole, codec, WeightedSum(total.arrays[0], sum(self._weights.values())), None)
+        mean = WeightedSum(total.arrays[0], sum(self._weights.values()))
+        self._distances = stream.apply(whole, codec, mean, None)
 
     def _average_unequal(self, streamed: Sequence[str]) -> None:
         """Average the other tensors that differ, and remember those that training may depend on."""

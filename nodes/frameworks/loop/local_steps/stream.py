@@ -31,6 +31,7 @@ from nodes.frameworks.loop.arrays import DeviceArrays
 from nodes.frameworks.loop.backend import FrameworkBackend
 from nodes.frameworks.loop.local_steps.quantization import dequantize, quantize
 from paramserver.base import Span
+from paramserver.client import Distances
 from paramserver.errors import UserError
 from paramserver.shard import Elements, join_payloads, padded_size, payload_parts
 from paramserver_kernels.codec import CodecName
@@ -157,7 +158,7 @@ class WeightStream:
 
     def apply(
         self, fragment: Span, codec: CodecName | None, total: WeightedSum, own: WeightedSum | None
-    ) -> None:
+    ) -> Callable[[], Distances]:
         """Add the workers' mean to a fragment of the base, and let the weights follow.
 
         Args:
@@ -165,18 +166,32 @@ class WeightStream:
             codec: The format of both payloads.
             total: The sum of all workers' terms.
             own: This worker's term. With None, its delta is dropped, and the weights become the base.
+
+        Returns:
+            A function for any thread, which waits for the device, and returns this worker's distances.
         """
+        arrays = self._arrays
         weights = self._weights()
+        squares: list[Any] = []
         for bucket in _buckets(fragment):
+            old = self._base.read(bucket)
+            current = weights.read(bucket)
             mean = self._decode(fragment, bucket, codec, total)
-            base = self._base.read(bucket) + mean
+            delta = current - old if own is None else self._decode(fragment, bucket, codec, own)
+            news = mean - delta
+            base = old + mean
+            with np.errstate(all="ignore"):
+                squares += map(arrays.square_sum, (news, delta, base))
             self._base.write(bucket, base)
-            if own is None:
-                weights.write(bucket, base)
-            else:
-                news = mean - self._decode(fragment, bucket, codec, own)
-                weights.write(bucket, weights.read(bucket) + news)
+            weights.write(bucket, base if own is None else current + news)
         self._backend.replace(dict(zip(self.names, weights.tensors, strict=True)))
+        fetch_squares = arrays.download(arrays.xp.stack(squares))
+
+        def fetch() -> Distances:
+            apart, moved, size = np.sqrt(fetch_squares().reshape(-1, 3).sum(0, float)).tolist()
+            return Distances(apart, moved, size, len(fragment) / self.size)
+
+        return fetch
 
     def reset(self) -> None:
         """Drop this worker's whole delta, so that its weights become the base."""
@@ -186,9 +201,9 @@ class WeightStream:
         self, fragment: Span, bucket: Span, codec: CodecName | None, term: WeightedSum
     ) -> Any:
         """Return one bucket of a fragment's weighted mean, on the device."""
-        if term.payload is None:
-            return 0.0
         arrays = self._arrays
+        if term.payload is None:
+            return arrays.xp.zeros_like(self._base.read(bucket))
         start = bucket.start - fragment.start
         span = Span(start, start + padded_size(codec, len(bucket)))
         parts = [arrays.upload(part) for part in payload_parts(codec, term.payload, span)]

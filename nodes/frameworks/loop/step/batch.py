@@ -495,6 +495,7 @@ class Batch:
         expected_calls = history.calls if history.sends_early else 0
         # One process that was started with plain Python trains as it would without this package.
         arrays = None if self._script.is_local else context.backend.arrays(on_host=False)
+        scaling = context.backend.scaling
         computed = []
         work = next_work(collective)
         while not isinstance(work, Total):
@@ -506,6 +507,7 @@ class Batch:
                 collective,
                 gradients,
                 arrays,
+                loss_scale=scaling.own * scaling.factor or 1.0,
                 is_only=len(work) == len(indices),
                 sum_factor=self._sum_factor,
                 may_round=context.splitter.follows_workers,
@@ -543,7 +545,7 @@ class Batch:
                         records.append(_record(done, tree, output))
                 if arrays and own is pieces[-1]:
                     examples = Span(pieces[0][0].start, own[-1].stop)
-                    norm = self._check.describe(examples, loaded, self._read_norm(sender))
+                    norm = self._check.describe(examples, loaded, sender.read_norm(self.size))
                     records[-1] = records[-1]._replace(norm=tuple(norm))
                 computed += records
                 notes.append(
@@ -552,11 +554,6 @@ class Batch:
             collective.finish(notes, pieces[-1][-1].stop - pieces[0][0].start)
             work = next_work(collective)
         return work, computed
-
-    def _read_norm(self, sender: SubtreeSender) -> float:
-        """Return the `GradientNorm.norm` of a finished subtree."""
-        scaling = self._context.backend.scaling
-        return sender.read_norm(self.size) / (scaling.own * scaling.factor or 1.0)
 
     def load(self, part: Part) -> Any:
         """Return some of the step's examples, collated. The script may change them in place."""

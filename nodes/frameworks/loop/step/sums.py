@@ -92,6 +92,7 @@ class SubtreeSender:
         collective: Receives the sums.
         gradients: Rounds them, and moves them to the host.
         arrays: Measures them for `read_norm`, or None if nothing needs that.
+        loss_scale: The factor that loss scaling has put on the sums.
         is_only: True if the subtree has all parts of the collective.
         sum_factor: The step's factor if a loss is a sum.
         may_round: True if bfloat16 sums may be rounded for their way to the reducers. Sums for
@@ -107,6 +108,7 @@ class SubtreeSender:
         gradients: Gradients,
         arrays: DeviceArrays | None,
         *,
+        loss_scale: float,
         is_only: bool,
         sum_factor: float,
         may_round: bool,
@@ -115,6 +117,7 @@ class SubtreeSender:
         self._gradients = gradients
         self._arrays = arrays
         self._square_sums: list[Any] = []
+        self._loss_scale = loss_scale
         self._is_only = is_only
         self._sum_factor = sum_factor
         self._may_round = may_round
@@ -130,7 +133,10 @@ class SubtreeSender:
             and array is not None
             and index < len(gradients.sizes) - gradients.statistics
         ):
-            self._square_sums.append(self._arrays.square_sum(array))
+            # Unless float16 stops it, a loss scale grows until the squares would overflow float32.
+            scale = self._loss_scale
+            unscaled = array if scale == 1 else gradients.widen(array) / scale
+            self._square_sums.append(self._arrays.square_sum(unscaled))
         if dtype != "float32":
             weighting = self._weigh()
             if array is not None and self._is_only:

@@ -148,6 +148,8 @@ function modeNumbers(run) {
   return [
     ["Consistency", text(run.consistency).toUpperCase(), waits],
     ...(isNumber(run.local_steps) ? [["Local steps", count(run.local_steps), "between two exchanges"]] : []),
+    ...(isNumber(run.drift) ? [["Drift", run.drift.toFixed(3), "of the weights' norm, in a cycle"]] : []),
+    ...(isNumber(run.rate_factor) ? [["Rate factor", run.rate_factor.toFixed(2), "keeps the workers together"]] : []),
     ...(isAsync ? [["Staleness", mean(staleness), "pushes since the pull, on average"]] : []),
   ];
 }

@@ -114,6 +114,7 @@ def _record_local_steps(run: ScriptRun, report: LocalStepsReport, now: float) ->
     The number may change again later. The status then shows it, but the user is not told twice.
     """
     run.local_steps = report.local_steps
+    run.drift = report.drift or run.drift
     if report.computing is not None and not run.has_announced_local_steps:
         run.has_announced_local_steps = True
         run.journal.record_local_steps(run.local_steps, report.computing, now)

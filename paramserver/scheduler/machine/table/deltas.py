@@ -6,8 +6,8 @@ Such a worker gets a `DeltaPlan` as its task, and a new one in reply to each rep
 
 from __future__ import annotations
 
-from paramserver.scheduler.advice import waiting_advice
-from paramserver.scheduler.dispatch.deltas import size_assignment
+from paramserver.scheduler.advice import surplus_advice, waiting_advice
+from paramserver.scheduler.dispatch.deltas import SLOW_FACTOR, size_assignment
 from paramserver.scheduler.dispatch.local_steps import most_steps
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import AssignedRange, DeltaPlan, DeltaProgress, Report
@@ -31,6 +31,7 @@ def first_plan(run: TableRun, worker: Worker, now: float) -> DeltaPlan | None:
 
     A worker that has abandoned a task still holds those assignments, and gets them again.
     """
+    _advise_on_surplus(run, now)
     if not worker.training and not _extend(run, worker, 0, now):
         return None
     return _plan(run, worker, known=0, drained=False)
@@ -51,12 +52,13 @@ def next_plan(run: TableRun, worker: Worker, progress: DeltaProgress, now: float
 def _plan(run: TableRun, worker: Worker, *, known: int, drained: bool) -> DeltaPlan:
     """Return a plan that lists the worker's assignments after the number ``known``."""
     new = [one for one in worker.training if one.number > known]
+    sharing = _sharing(run)
     return DeltaPlan(
         ranges=[AssignedRange(one.number, one.epoch, one.position, one.span.stop) for one in new],
         drained=drained,
         batch_size=run.batch_size,
-        workers=_workers(run),
-        rank=sum(other.id < worker.id for other in run.workers.in_use),
+        workers=max(len(sharing), 1),
+        rank=_rank(worker, sharing),
         max_steps=_max_steps(run, worker),
         step=worker.step,
         schedule_offset=run.statistics.schedule_offset,
@@ -66,13 +68,14 @@ def _plan(run: TableRun, worker: Worker, *, known: int, drained: bool) -> DeltaP
 
 def _extend(run: TableRun, worker: Worker, queued: int, now: float) -> bool:
     """Give another assignment to a worker with ``queued`` untrained examples, if it may have one."""
-    if run.stopped_because is not None or run.workers.is_disabled(worker):
+    sharing = _sharing(run)
+    peers = [one for one in sharing if one is not worker]
+    if run.stopped_because is not None or len(peers) == len(sharing):
         return False
-    share = run.spec.share_of(run.batch_size, _workers(run))
+    share = run.spec.share_of(run.batch_size, len(sharing), _rank(worker, sharing))
     own = worker.step_seconds
     steps = 1
     if own is not None:
-        peers = [one for one in run.workers.in_use if one is not worker]
         unassigned = run.ranges.until_barrier(run.statistics.epochs_done)
         others = [one.step_seconds or own for one in peers]
         steps = size_assignment(own, others, queued / share, unassigned / share)
@@ -83,16 +86,33 @@ def _extend(run: TableRun, worker: Worker, queued: int, now: float) -> bool:
     return steps > 0 and run.ranges.extend(worker, steps * share, run.statistics)
 
 
-def _workers(run: TableRun) -> int:
-    return max(run.workers.enabled_count, 1)
+def _sharing(run: TableRun) -> list[Worker]:
+    """Return the workers that get a share of the batch.
+
+    If it has too few examples for all, those that are not slow get one. Each is timed first.
+    """
+    workers = run.workers.in_use
+    most = run.spec.most_shares(run.batch_size)
+    if len(workers) <= most:
+        return workers
+    fastest = min((one.step_seconds for one in workers if one.step_seconds), default=0.0)
+
+    def order(worker: Worker) -> tuple[bool, float]:
+        seconds = worker.step_seconds
+        return worker.is_unconfirmed, max(seconds, SLOW_FACTOR * fastest) if seconds else 0.0
+
+    return sorted(workers, key=order)[:most]
+
+
+def _rank(worker: Worker, sharing: list[Worker]) -> int:
+    return sum(other.id < worker.id for other in sharing)
 
 
 def _steps_per_worker(run: TableRun) -> float:
     """Return the local steps that each worker takes in the present stage of training."""
     spec = run.spec
-    workers = _workers(run)
-    examples = spec.examples * len(spec.stage_epochs(run.statistics.epochs_done))
-    return examples / (workers * spec.share_of(run.batch_size, workers))
+    epochs = len(spec.stage_epochs(run.statistics.epochs_done))
+    return epochs * max(spec.examples / run.batch_size, 1)
 
 
 def _max_steps(run: TableRun, worker: Worker) -> int:
@@ -112,8 +132,7 @@ def record_report(run: TableRun, worker: Worker, report: Report, now: float) -> 
         worker.step_seconds = max(report.deltas.step_seconds, MIN_STEP_SECONDS)
         worker.timed_at = now
         run.needs_scheduling |= bool(run.idle)  # a worker that was withheld may be the fastest now
-    if report.ranges:
-        run.statistics.delta_rate = report.learning_rate
+    run.drift = report.drift or run.drift
     run.ranges.advance(worker, report.cycles)
     run.statistics.steps += report.cycles
     if report.cycle_steps:
@@ -121,9 +140,17 @@ def record_report(run: TableRun, worker: Worker, report: Report, now: float) -> 
         _advise(run, worker, now)
 
 
+def _advise_on_surplus(run: TableRun, now: float) -> None:
+    """Tell the user, once, if the batch has too few examples for all workers."""
+    workers = run.workers.enabled_count
+    if workers > run.spec.most_shares(run.batch_size) and not run.has_named_surplus:
+        run.has_named_surplus = True
+        run.journal.record_hint(surplus_advice(run.spec, run.batch_size, workers), now)
+
+
 def _advise(run: TableRun, worker: Worker, now: float) -> None:
     """Tell the user, once, if the workers mostly wait although their cycles are as long as allowed."""
-    workers = run.workers.enabled_count
+    workers = len(_sharing(run))
     limit = _max_steps(run, worker)
     is_early = run.statistics.steps < CYCLES_BEFORE_HINT * workers
     if run.has_advised or workers < 2 or run.local_steps < limit or is_early:

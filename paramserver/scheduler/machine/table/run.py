@@ -53,6 +53,7 @@ class TableRun(BaseRun):
         solver_ended: Whether the solver has converged or used up its passes.
         snapshot_step: BSP step at whose start `snapshot` is to be taken.
         switch_step: The first BSP step that was assigned after the workers in use last changed.
+        has_named_surplus: Whether the user has been told that some workers get no share.
     """
 
     spec: Spec[TableRunSpec]
@@ -68,6 +69,7 @@ class TableRun(BaseRun):
     solver_ended: bool = False
     snapshot_step: int | None = None
     switch_step: int = 0
+    has_named_surplus: bool = False
 
     def __init__(self, spec: TableRunSpec, now: float) -> None:
         statistics = TableStatistics(spec=spec, last_step_at=now)

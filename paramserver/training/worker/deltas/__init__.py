@@ -5,8 +5,8 @@
 - `spacing` decides how many fragments there are, and after how many steps the next exchange starts.
 - `assignments` gets examples from the scheduler, and reports those that every fragment has carried.
 - `schedule` chooses the learning rate of each local step.
-- `checks` keeps a diverged or faulty delta from being pushed.
+- `checks` holds back a delta that a faulty device may have computed.
 
-`paramserver.client.exchange` has the arithmetic of an exchange, and `paramserver.shard.dense.deltas`
-the rule by which the shards combine the deltas of all workers.
+`paramserver.client.exchange` has the arithmetic of an exchange, `paramserver.client.drift` the rule for
+the learning rate, and `paramserver.shard.dense.deltas` that by which the shards combine the deltas.
 """

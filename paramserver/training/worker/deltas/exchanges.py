@@ -13,12 +13,14 @@ from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
 from paramserver.base import Notifier, aligned, precise_clock, thread_clock
-from paramserver.client import DeltaExchange, Fragment, PreparedDelta
+from paramserver.client import DeltaExchange, Distances, DriftControl, Fragment, PreparedDelta
 from paramserver.errors import NonFinite
+from paramserver.scheduler.messages import DriftReport
 from paramserver.training.worker.deltas.assignments import Assignments, Sent
 from paramserver.training.worker.deltas.checks import DeltaChecks
 from paramserver.training.worker.deltas.spacing import Spacing
 from paramserver.training.worker.trainer import Trainer
+from paramserver_kernels.engine.magnitude import euclidean_norm
 
 T = TypeVar("T")
 
@@ -47,6 +49,7 @@ class Exchanges:
         work: The task's examples.
         spacing: Counts the exchanges, and chooses the number of fragments.
         checks: Checks each delta before its push.
+        control: Gets the measurements of the drift.
         timeout: Returns the seconds for which a request is retried.
     """
 
@@ -55,6 +58,7 @@ class Exchanges:
     work: Assignments
     spacing: Spacing
     checks: DeltaChecks
+    control: DriftControl
     timeout: Callable[[], float]
 
     def __post_init__(self) -> None:
@@ -72,8 +76,14 @@ class Exchanges:
         thread = self.trainer.thread
         if (wait_for_permit := self.trainer.prefetcher.wait_for_permit) is not None:
             await wait_for_permit(self._first_plan.step)
-        await self._pull(self.exchange.whole)
-        await thread.run(thread.local.write_weights, 0, self.exchange.base.weights)
+        whole = self.exchange.whole
+        weights = self.exchange.base.weights
+        await self._pull(whole)
+        await thread.run(thread.local.write_weights, 0, weights)
+        if self.control.norm is None:
+            self.control.norm = await thread.run(euclidean_norm, weights[whole.trainable])
+        if self.exchange.is_unmeasured(whole):  # a task may be shorter than a cycle
+            self._record(await thread.run(self.exchange.measure, whole))
 
     def is_ready(self) -> bool:
         """Return True if the next fragment's exchange can start."""
@@ -132,7 +142,13 @@ class Exchanges:
         rebased = self.trainer.thread.run(self._timed, self._rebase, fragment)
         self._in_flight.difference_update(fragment.slices)
         self._changes.notify()
-        await rebased
+        self._record(await rebased)
+
+    def _record(self, distances: Distances) -> None:
+        """Adjust the factor on the learning rate, and add it to the next report."""
+        control = self.control
+        if control.record(distances):
+            self.trainer.reporter.pending.drift = DriftReport(control.drift or 0.0, control.factor)
 
     async def _prepare(self, snapshot: FragmentSnapshot) -> tuple[PreparedDelta, int]:
         """Compute a fragment's delta on another thread, check it, and return it with its steps."""
@@ -188,11 +204,12 @@ class Exchanges:
             fragment.span.start, self.exchange.sent[fragment.span]
         )
 
-    def _rebase(self, fragment: Fragment) -> None:
+    def _rebase(self, fragment: Fragment) -> Distances:
         local = self.trainer.thread.local
         local.read_weights(fragment.span.start, self._weights[fragment.span])
-        self.exchange.rebase(fragment, self._weights)
+        distances = self.exchange.rebase(fragment, self._weights)
         local.write_weights(fragment.span.start, self._weights[fragment.span])
+        return distances
 
     def _timed(self, function: Callable[[Fragment], T], fragment: Fragment) -> T:
         started = self._cpu_time()

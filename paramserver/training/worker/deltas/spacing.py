@@ -102,8 +102,12 @@ class Spacing:
             self.fragments = min(max(wanted, FRAGMENTS), MAX_FRAGMENTS, self._slices, max_steps)
 
     def length_of(self, steps: int) -> int:
-        """Return how many of the shortest cycles that any worker may have fit into some ``steps``."""
-        return max(steps // min(FRAGMENTS, self._slices), 1) if self._is_auto else 1
+        """Return how many pushes of each other worker a delta of ``steps`` may miss, and not be stale.
+
+        That is how many of the shortest cycles fit into it, but at least two, because equal workers
+        push in varying order.
+        """
+        return max(steps // min(FRAGMENTS, self._slices) if self._is_auto else 1, 2)
 
     def steps_left(self, max_steps: int) -> int:
         """Return the steps that the worker may still take before it starts the next exchange."""

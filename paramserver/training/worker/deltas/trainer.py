@@ -29,7 +29,7 @@ class DeltaTrainer(Trainer):
         self._now = precise_clock()
         self._schedule = LocalSchedule(self.spec)
         self._spacing = Spacing(self.spec, uses_cpu=self.thread.codec_runner.uses_cpu)
-        self._checks = DeltaChecks(self.spec, self.reporter, self._schedule, self.watch)
+        self._checks = DeltaChecks(self.reporter, self.watch)
         self._by_stage: dict[Span, DeltaExchange] = {}  # left by the last task, if it ended well
         self._is_leaving = False
 
@@ -53,7 +53,7 @@ class DeltaTrainer(Trainer):
     async def _take_steps(self, work: Assignments, count: int) -> None:
         """Take up to ``count`` local steps, each on the worker's share of a minibatch."""
         spacing = self._spacing
-        share = self.spec.share_of(work.plan.batch_size, work.plan.workers)
+        share = self.spec.share_of(work.plan.batch_size, work.plan.workers, work.plan.rank)
         epoch, batches = work.next_batches(share, count)
         steps = self._schedule.next_steps(work.plan, epoch, batches)
         usual = STRAGGLER_FACTOR * (spacing.step_seconds or 0.0)
@@ -84,7 +84,7 @@ class DeltaTrainer(Trainer):
             repeat = partial(self.thread.run, self.thread.probe, weights, epoch, batches[0])
             suspicious = Measured(result, (), result.step_norms[-1])
             settled = await self.watch.settle(epoch, suspicious, repeat)
-            # No limit admits a gradient that is really not finite. `DeltaChecks` discards its delta.
+            # No limit admits a gradient that is really not finite. `DeltaChecks` holds its delta back.
             is_watched = settled.norm <= limit.value
 
     async def train(self, plan: DeltaPlan) -> None:
@@ -100,10 +100,12 @@ class DeltaTrainer(Trainer):
         # What the compression has left out must not reach a layer that a new stage has frozen.
         exchange = self._by_stage.get(stage) or DeltaExchange(self.table, self.thread.codec_runner)
         self._by_stage = {}
-        self._checks.begin(epoch)
         self._spacing.restart()
         work = Assignments(self.reporter, plan, self.spec.table.slices)
-        exchanges = Exchanges(self, exchange, work, self._spacing, self._checks, self._timeout)
+        control = self._schedule.control
+        exchanges = Exchanges(
+            self, exchange, work, self._spacing, self._checks, control, self._timeout
+        )
         try:
             await exchanges.pull_model()
             async with RootCauseTaskGroup() as group:
@@ -112,7 +114,8 @@ class DeltaTrainer(Trainer):
                 reporting.cancel()
             self._by_stage = {stage: exchange}
         except SuspiciousDelta as delta:
-            await self._checks.discard(delta, work.plan)
+            await self._checks.hold(delta, epoch)
+            self._schedule.restart()
         finally:  # also if a failed heartbeat cancels this call
             self.reporter.pending.repeated += work.unreported_examples
 

@@ -59,7 +59,7 @@ def test_microbatches_do_not_lower_the_floor_of_a_share() -> None:
     recipe = recipe_of(model__layers=layers, train__batch_size=32, consistency="asp")
     train = recipe.train.model_copy(update={"microbatches": 2})  # as `--consistency` leaves them
     task = plan_of(recipe.model_copy(update={"train": train})).task
-    assert task.spec("run", 4, None).share_of(32, 4) == 16
+    assert task.spec("run", 4, None).most_shares(32) == 2
 
 
 def test_a_run_that_outlasts_its_schedule_is_told() -> None:

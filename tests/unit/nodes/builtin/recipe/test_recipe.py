@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 from nodes.builtin.data import load_dataset, permutation
-from nodes.builtin.driver.sanity_checks import check_optimizer_resets, check_stale_momentum
 from nodes.builtin.models import Model
 from nodes.builtin.recipe.config import MAX_BATCH_SIZE, Recipe
 from nodes.builtin.recipe.loading import (
@@ -224,31 +223,6 @@ def test_a_sparse_model_has_little_momentum_by_default_if_its_gradients_are_stal
     document = {"model": {"layers": [{"type": "sparse_linear"}]}, "data": {"path": "a.csv"}}
     trains = [load(document, sets=[f"consistency={one}"]).train for one in ("bsp", "asp")]
     assert [(one.momentum, one.beta1) for one in trains] == [(0.9, 0.9), (0.0, 0.5)]
-    assert not check_stale_momentum(load(document, sets=["consistency=ssp"]))
-    assert check_stale_momentum(load(document, sets=["consistency=ssp", "train.momentum=0.9"]))
-
-
-def test_momentum_is_warned_of_with_stale_gradients_but_not_with_deltas() -> None:
-    assert check_stale_momentum(load("iris-cdbn", sets=["mode=hogwild"]))
-    assert not check_stale_momentum(load("iris-cdbn", sets=["consistency=asp"]))
-
-
-def test_the_warning_about_stale_gradients_names_the_momentum_of_pretraining_too() -> None:
-    sets = ["mode=hogwild", "train.momentum=0"]
-    (warning,) = check_stale_momentum(load("digits-rbm", sets=sets))
-    assert warning.endswith("use --set pretrain.momentum=0")
-    assert not check_stale_momentum(load("digits-rbm", sets=[*sets, "pretrain.momentum=0"]))
-    assert not check_stale_momentum(load("digits", sets=sets))
-
-
-@pytest.mark.parametrize("optimizer", ["adagrad", "rmsprop", "adam"])
-def test_an_optimizer_that_starts_with_large_steps_is_warned_of_if_reset(optimizer: str) -> None:
-    warned = [
-        choice
-        for choice in ("mode=iterative_reduce", "consistency=asp", "consistency=bsp")
-        if check_optimizer_resets(load("digits", sets=[choice, f"train.optimizer={optimizer}"]))
-    ]
-    assert warned == ([] if optimizer == "adam" else ["mode=iterative_reduce"])
 
 
 def test_a_restarted_run_goes_on_pushing_gradients() -> None:

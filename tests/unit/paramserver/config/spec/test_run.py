@@ -2,36 +2,25 @@
 
 import pytest
 
-from paramserver.config.spec.run import MAX_ADAM_SHARES, MAX_SHARES
-from paramserver.config.spec.table import Optimizer
 from tests.harness.runs import spec
 
 
 @pytest.mark.parametrize(
-    ("batch_size", "workers", "min_examples", "share"),
-    [
-        (128, 1, 1, 128),
-        (128, 4, 1, 32),
-        (128, 3, 1, 43),
-        (2, 4, 1, 1),
-        (10 * MAX_SHARES, 1000, 1, 10),
-        (32, 4, 16, 16),
-        (8, 4, 16, 8),
-    ],
+    ("batch_size", "shares"),
+    [(128, [128]), (128, [43, 43, 42]), (32, [3] * 8 + [2] * 4), (2, [1, 1])],
 )
-def test_a_share_is_a_part_of_the_batch_with_a_floor(
-    batch_size: int, workers: int, min_examples: int, share: int
-) -> None:
-    assert spec(examples=1000, min_examples=min_examples).share_of(batch_size, workers) == share
+def test_the_shares_add_up_to_the_batch(batch_size: int, shares: list[int]) -> None:
+    run = spec(examples=1000)
+    assert [run.share_of(batch_size, len(shares), rank) for rank in range(len(shares))] == shares
+
+
+def test_each_share_has_the_fewest_examples_that_the_model_needs() -> None:
+    run = spec(examples=1000, min_examples=16)
+    assert [run.most_shares(batch_size) for batch_size in (8, 31, 32, 100)] == [1, 1, 2, 6]
 
 
 def test_a_batch_that_is_larger_than_the_dataset_is_shared_as_the_dataset() -> None:
-    assert spec(examples=100).share_of(1000, 4) == 25
-
-
-def test_adam_takes_smaller_shares() -> None:
-    run = spec(local_optimizer=Optimizer(name="adam"))
-    assert run.share_of(10 * MAX_ADAM_SHARES, 1000) == 10
+    assert spec(examples=100).share_of(1000, 4, 0) == 25
 
 
 def test_minibatches_are_numbered_as_the_steps_of_bsp() -> None:

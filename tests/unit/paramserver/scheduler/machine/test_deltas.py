@@ -27,6 +27,7 @@ from paramserver.scheduler.messages import (
     BestModelSaved,
     DeltaPlan,
     DeltaProgress,
+    DriftReport,
     Leave,
     RangeDone,
     SetWorkerEnabled,
@@ -122,7 +123,7 @@ class Workers:
             assert plan.drained
             self._apply(report(peer, wants_work=True))
             return
-        share = self.run.spec.share_of(plan.batch_size, plan.workers)
+        share = self.run.spec.share_of(plan.batch_size, plan.workers, plan.rank)
         steps = len(range(held[0].start, held[0].stop, share))
         self.steps[index] += steps
         seconds = self.step_seconds(index, self.now)
@@ -355,11 +356,22 @@ def test_the_schedule_keeps_its_place_when_the_batch_size_changes(size: int, whe
     assert place == second.stop // BATCH > 0
 
 
-def test_the_status_has_the_rate_and_the_steps_that_a_worker_has_used() -> None:
+def test_the_status_has_the_drift_and_the_steps_that_a_worker_has_reported() -> None:
     run, first = started()
-    ask(run, first, 1.0, learning_rate=0.25, cycles=1, cycle_steps=7, **done(first))
+    ask(run, first, 1.0, drift=DriftReport(0.125, 0.5), cycles=1, cycle_steps=7, **done(first))
     status = describe(run, 1.0)
-    assert (status["learning_rate"], status["local_steps"]) == (0.25, 7)
+    assert (status["drift"], status["rate_factor"], status["local_steps"]) == (0.125, 0.5, 7)
+    assert not [event for event in status["events"] if event["kind"] in ("warning", "hint")]
+
+
+def test_workers_that_the_batch_cannot_serve_wait_and_the_slow_ones_first() -> None:
+    run = new_run(min_examples=BATCH // 2)
+    steps = train(run, [5, 1, 5, 1, 1]).steps
+    assert steps[1] + steps[3] > 0.99 * steps.total()
+    assert steps.total() == pytest.approx(2 * 2400, abs=5), "each step has a share of half a batch"
+    (hint,) = [one["message"] for one in describe(run, 0.0)["events"] if one["kind"] == "hint"]
+    assert "only 2 of 5" in hint
+    assert f"train.batch_size={5 * BATCH // 2} " in hint
 
 
 @pytest.mark.parametrize(

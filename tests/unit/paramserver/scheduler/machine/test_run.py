@@ -121,7 +121,9 @@ def test_assignment_is_reassigned_only_after_fencing() -> None:
     run = TableRun(spec("asp", microbatches=1), 0.0)
     start_run(run, A, B)
     mine = request_work(run, A, 0.0)
-    assert mine == TrainRange(assignment=1, epoch=0, start=0, stop=16, batch_size=16, step=0)
+    assert mine == TrainRange(
+        assignment=1, epoch=0, start=0, stop=16, batch_size=16, step=0, workers=2
+    )
     run.evict(A, "gone", 0.0)
     assert list(run.ranges.withheld) == [A]
     other = request_work(run, B, 0.0)

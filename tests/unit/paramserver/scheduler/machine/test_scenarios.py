@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 44, "f55e1b94b5552836aceb78e42a89aa2216a92fe98526b8cede26cd15765acd93"
+STATES = 45, "0663930a9631ef72e7561ed5b52801d6376cb5bc8cfe6559635c5b4245ec9a9f"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 

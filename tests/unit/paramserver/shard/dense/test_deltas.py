@@ -1,4 +1,4 @@
-"""The rule for deltas: a slice's divisor, and a worker's learning rate."""
+"""The rule for deltas: a slice's divisor. And the momentum of stale gradients."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
-from paramserver.shard.dense.deltas import rate_factor
+from paramserver.config.spec.table import Optimizer
 from tests.harness.shard import SIZE, A, B, FakeShard
 
 
@@ -111,6 +111,9 @@ def test_a_straggler_does_not_slow_down_the_new_handles_that_follow() -> None:
     assert moves == pytest.approx([0.5] * 4 + [1])
 
 
-def test_only_adams_rate_grows_and_only_to_a_limit() -> None:
-    assert [rate_factor("adamw", workers) for workers in (1, 4, 16, 100)] == [1, 2, 4, 4]
-    assert (rate_factor("adam", 9, ramp=0.5), rate_factor("momentum", 9)) == (2, 1)
+@pytest.mark.parametrize(("workers", "momentum"), [(0, 0.9), (1, 0.9), (4, 0.6), (16, 0.0)])
+def test_stale_gradients_get_less_momentum(workers: int, momentum: float) -> None:
+    shard = FakeShard(optimizer=Optimizer(name="momentum", learning_rate=1.0, momentum=0.9))
+    for sequence, gradient in enumerate((1.0, 0.0)):
+        shard.finish(shard.push(A, sequence, gradient, workers=workers))
+    assert weights(shard) == pytest.approx(-1 - momentum)

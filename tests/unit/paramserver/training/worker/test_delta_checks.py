@@ -1,4 +1,4 @@
-"""Which deltas are discarded, and which make a worker lower its learning rate."""
+"""Which deltas are held back, and what follows."""
 
 from __future__ import annotations
 
@@ -7,97 +7,53 @@ from unittest import mock
 
 import pytest
 
-from paramserver.base.spans import Span
-from paramserver.config.spec.run import PretrainedLayer, TableRunSpec
-from paramserver.config.spec.table import Optimizer
-from paramserver.scheduler.dispatch.outliers import NormLimit
-from paramserver.scheduler.messages import DeltaPlan, KnownAnswer
+from paramserver.scheduler.messages import KnownAnswer
 from paramserver.training.task import StepResult
 from paramserver.training.worker.deltas.assignments import Trained
 from paramserver.training.worker.deltas.checks import DeltaChecks, SuspiciousDelta
-from paramserver.training.worker.deltas.schedule import LocalSchedule
-from tests.harness.runs import spec
-
-RATE = 0.5
-RUN = spec("asp", microbatches=1, local_optimizer=Optimizer(learning_rate=RATE), untrained_loss=2.0)
 
 
-def checks_of(schedule: LocalSchedule, limit: NormLimit, run: TableRunSpec = RUN) -> DeltaChecks:
-    watch = mock.AsyncMock(known=KnownAnswer(1.0, 1.0), limit=lambda _: limit)
-    return DeltaChecks(run, mock.Mock(), schedule, watch)
+class Checked:
+    """The checks of a worker whose known-answer test had a gradient and an update of the norm 1."""
+
+    def __init__(self) -> None:
+        self.reporter = mock.Mock()
+        self.watch = mock.AsyncMock(known=KnownAnswer(1.0, 1.0))
+        self.checks = DeltaChecks(self.reporter, self.watch)
+
+    async def pushes(self, norm: float, loss: float = 1.0, gradient: float = 1.0) -> bool:
+        result = StepResult(8, {"loss": 8 * loss}, math.isfinite(loss), step_norms=[gradient])
+        try:
+            self.checks.check(norm, [Trained(0, 8, 1, result, 1.0)])
+        except SuspiciousDelta as delta:
+            await self.checks.hold(delta, 0)
+            return False
+        self.checks.record_pushed()
+        return True
 
 
-def plan_of(workers: int) -> DeltaPlan:
-    return DeltaPlan([], False, 16, workers, 0, 10, 0, 0, None)
+async def test_no_loss_and_no_gradient_is_too_large_for_a_push() -> None:
+    worker = Checked()
+    assert await worker.pushes(1e6, loss=1e9, gradient=1e6)
+    assert await worker.pushes(1e6), "a momentum carries that gradient on"
+    worker.watch.test_local_steps.assert_not_called()
 
 
-def step_with(loss: float = 1.0, gradient: float = 1.0) -> list[Trained]:
-    return [Trained(0, 8, 1, StepResult(8, {"loss": 8 * loss}, step_norms=[gradient]), RATE)]
+async def test_an_unexplained_delta_counts_once_the_device_has_passed_and_repeated_it() -> None:
+    worker = Checked()
+    assert [await worker.pushes(norm) for norm in (1e3, 1e6, 2e6, 2e6)] == [
+        False,
+        False,
+        True,
+        False,
+    ]
+    assert worker.watch.test_local_steps.await_count == 3
+    worker.reporter.record_non_finite.assert_not_called()
 
 
-@pytest.mark.parametrize(
-    ("workers", "norm", "loss", "rate"),
-    [
-        pytest.param(2, 1.0, 1e6, RATE / 2, id="exploded loss"),
-        pytest.param(2, math.nan, math.nan, RATE / 2, id="NaN"),
-        pytest.param(2, 1e6, 3.0, RATE / 2, id="outlier that is worse than untrained"),
-        pytest.param(2, 1e6, 1.0, RATE, id="mere outlier"),
-        pytest.param(1, 1.0, 1e6, RATE, id="lone worker"),
-    ],
-)
-async def test_only_a_worker_that_diverges_on_a_share_halves_its_rate(
-    workers: int, norm: float, loss: float, rate: float
-) -> None:
-    plan = plan_of(workers)
-    schedule = LocalSchedule(RUN)
-    checks = checks_of(schedule, NormLimit())
-    schedule.next_steps(plan, 0, [Span(0, 8)])
-    with pytest.raises(SuspiciousDelta) as raised:
-        checks.check(norm, step_with(loss))
-    await checks.discard(raised.value, plan)
-    schedule.next_steps(plan, 0, [Span(0, 8)])
-    assert schedule.last_rate == rate
-
-
-async def test_steep_steps_that_are_worse_than_untrained_are_discarded_once() -> None:
-    checks = checks_of(LocalSchedule(RUN), NormLimit())
-    cycle = step_with(loss=1.0) + step_with(loss=7.0, gradient=8.0)
-    with pytest.raises(SuspiciousDelta) as raised:
-        checks.check(1.0, cycle)
-    assert raised.value.has_diverged
-    await checks.discard(raised.value, plan_of(2))
-    checks.check(1.0, cycle)
-
-
-@pytest.mark.parametrize(
-    ("loss", "gradient"),
-    [pytest.param(4.0, 2.0, id="noisy loss"), pytest.param(1.0, 8.0, id="growing gradient")],
-)
-def test_a_high_loss_or_a_large_gradient_alone_is_no_divergence(
-    loss: float, gradient: float
-) -> None:
-    checks_of(LocalSchedule(RUN), NormLimit()).check(1.0, step_with(loss, gradient))
-
-
-def test_gradients_after_pretraining_are_not_compared_with_the_initial_one() -> None:
-    run = RUN.model_copy(update={"pretraining": (PretrainedLayer(name="0", epochs=1),)})
-    checks = checks_of(LocalSchedule(run), NormLimit(), run)
-    checks.begin(1)
-    checks.check(1.0, step_with(loss=4.0, gradient=8.0))
-
-
-async def test_a_large_delta_counts_only_if_its_second_try_is_about_as_large() -> None:
-    checks = checks_of(LocalSchedule(RUN), NormLimit())
-    for norm in (1e3, 1e6):
-        with pytest.raises(SuspiciousDelta) as raised:
-            checks.check(norm, step_with())
-        await checks.discard(raised.value, plan_of(2))
-    checks.check(2e6, step_with())
-    checks.record_pushed()
-    checks.check(2e6, step_with())
-
-
-def test_a_confirmed_gradient_explains_a_large_delta() -> None:
-    limit = NormLimit()
-    limit.confirm(1e3)
-    checks_of(LocalSchedule(RUN), limit).check(1e3, step_with())
+@pytest.mark.parametrize(("norm", "loss"), [(math.nan, 1.0), (math.inf, 1.0), (1.0, math.nan)])
+async def test_only_a_second_delta_that_is_not_finite_is_reported(norm: float, loss: float) -> None:
+    worker = Checked()
+    for reports in 0, 1:
+        assert not await worker.pushes(norm, loss)
+        assert worker.reporter.record_non_finite.call_count == reports

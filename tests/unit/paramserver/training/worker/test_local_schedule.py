@@ -9,8 +9,8 @@ import pytest
 from paramserver.base.spans import Span
 from paramserver.config.spec.table import Optimizer
 from paramserver.scheduler.messages import DeltaPlan
-from paramserver.shard.dense.deltas import RATE_RAMP_STEPS
 from paramserver.training.worker.deltas.schedule import LocalSchedule
+from paramserver.training.worker.fresh_steps import fresh_steps
 from tests.harness.runs import spec
 
 BATCH = 16
@@ -58,24 +58,33 @@ def test_a_late_worker_warms_up_in_its_own_steps_and_again_after_a_restart() -> 
     assert take(schedule, 50, 1, workers=4) == [(0.0625, 1)]
 
 
-def test_adams_rate_grows_with_the_workers() -> None:
-    schedule = schedule_of(name="adam")
-    rates = [rate for rate, _ in take(schedule, 10, RATE_RAMP_STEPS + 5, workers=4)]
-    assert rates[RATE_RAMP_STEPS // 2 - 1] == pytest.approx(0.375)
-    assert rates[-1] == schedule.last_rate == 0.5
-
-
-def test_adamws_weight_decay_keeps_the_recipes_rate() -> None:
-    schedule = schedule_of(name="adamw")
-    take(schedule, 10, RATE_RAMP_STEPS, workers=4)
+@pytest.mark.parametrize(
+    ("name", "rate", "decay_rate", "limit"),
+    [
+        ("adamw", 0.5, 0.25, None),
+        ("adagrad", 0.5, 0.25, None),
+        ("sgd", 0.25, 0.25, 4.0),
+        ("momentum", 0.25, 0.25, 0.4),
+    ],
+)
+def test_only_sgd_is_clipped_and_only_the_others_take_longer_steps(
+    name: str, rate: float, decay_rate: float, limit: float | None
+) -> None:
+    schedule = schedule_of(name=name)
+    take(schedule, 10, 1, workers=4)
+    schedule.control.set_factor(100)
+    schedule.control.norm = 10.0
     plan = DeltaPlan([], False, BATCH, 4, 0, 10, 0, 0, None)
     (step,) = schedule.next_steps(plan, 1, [Span(0, 4)]).optimizer_steps
-    assert (step.rate, step.decay_rate) == (0.5, 0.25)
+    assert (step.rate, step.decay_rate) == (rate, decay_rate)
+    assert step.clip == (limit and pytest.approx((limit, 1 / 4)))
 
 
-def test_an_operators_rate_is_used_as_it_is() -> None:
+def test_an_operators_rate_has_the_factor_but_no_warm_up() -> None:
     schedule = schedule_of(name="adam", warmup=4)
-    assert take(schedule, 0, 2, workers=4, rate=0.125) == [(0.125, 1), (0.125, 2)]
+    assert take(schedule, 0, 1, workers=4, rate=0.125) == [(0.125, 1)]
+    schedule.control.set_factor(2)
+    assert take(schedule, 0, 1, workers=4, rate=0.125) == [(0.25, 2)]
 
 
 def test_a_new_phase_and_reset_every_start_the_optimizer_afresh() -> None:
@@ -85,19 +94,12 @@ def test_a_new_phase_and_reset_every_start_the_optimizer_afresh() -> None:
     assert take(schedule, 20, 1) == [(2.0, 3)]
 
 
-def test_backing_off_halves_the_rate_until_the_schedule_is_lower() -> None:
-    schedule = schedule_of()
-    take(schedule, 0, 1)
-    schedule.back_off()
-    assert [rate for rate, _ in take(schedule, 2, 2)] == [0.25, 0.25]
-    schedule.back_off()
-    assert take(schedule, 4, 1) == [(0.125, 4)]
-    assert take(schedule, 5, 1, rate=2.0) == [(2.0, 5)]
-
-
-def test_backing_off_ignores_the_warm_up_and_ends_with_the_phase() -> None:
-    schedule = schedule_of(warmup=4, phases=[{"first": 10, "learning_rate": 2.0, "warmup": 0}])
-    take(schedule, 3, 1)
-    schedule.back_off()
-    assert take(schedule, 4, 4)[-1] == (0.125, 5)
-    assert take(schedule, 10, 1) == [(2.0, 1)]
+@pytest.mark.parametrize(
+    ("name", "squares"),
+    [("adagrad", [1 / 7, 2 / 8]), ("rmsprop", [64 / 127, 192 / 255]), ("adam", [1, 1])],
+)
+def test_the_rate_makes_up_for_the_squares_that_bsp_resets(name: str, squares: list[float]) -> None:
+    optimizer = Optimizer(name=name, learning_rate=1.0, decay=0.5)
+    run = spec("bsp", local_steps=2, local_optimizer=optimizer)
+    assert [step.rate for step in fresh_steps(run, 0, None, 2)] == [1, 1]
+    assert [step.rate**2 for step in fresh_steps(run, 3, None, 2)] == pytest.approx(squares)

@@ -122,5 +122,5 @@ def test_a_call_has_as_many_steps_as_fit_and_the_first_is_not_timed() -> None:
 
 
 def test_only_automatic_cycles_differ_in_length() -> None:
-    assert [spacing_of().length_of(steps) for steps in (1, 4, 100)] == [1, 1, 25]
-    assert spacing_of(100).length_of(100) == 1
+    assert [spacing_of().length_of(steps) for steps in (1, 4, 100)] == [2, 2, 25]
+    assert spacing_of(100).length_of(100) == 2

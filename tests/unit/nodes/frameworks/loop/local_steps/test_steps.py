@@ -11,7 +11,6 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from nodes.errors import FaultyWorker
 from nodes.frameworks.loop.local_steps import agreement, notes, steps
 from nodes.frameworks.loop.local_steps.schedule import Timing
 from nodes.frameworks.settings import load_script_config
@@ -308,7 +307,7 @@ def test_weights_that_are_not_finite_end_the_run(step: int, tmp_path: Path) -> N
 
 @pytest.mark.parametrize("first", [0, 3])
 @pytest.mark.parametrize("garbage", [1e3, 1e15, np.nan])
-def test_a_worker_with_two_outliers_in_a_row_is_left_out_and_quarantined(
+def test_a_worker_whose_deltas_are_unexplained_is_named_and_left_out(
     garbage: float, first: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def script(name: str) -> Any:
@@ -318,10 +317,8 @@ def test_a_worker_with_two_outliers_in_a_row_is_left_out_and_quarantined(
         )
 
     results = three_workers(tmp_path).run(script)
-    with pytest.raises(FaultyWorker, match="than its gradients explain, on NumPy"):
-        results.pop("b").result()
     assert_all_have(results, reference(["a"]), 0.15 if first else 1e-5)
-    assert "were lost with b, because" in caplog.text
+    assert caplog.text.count("were lost with b, because") == 1
 
 
 def test_a_single_outlier_costs_only_its_examples(
@@ -332,6 +329,33 @@ def test_a_single_outlier_costs_only_its_examples(
 
     assert_all_have(three_workers(tmp_path).run(script), reference(), 0.1)
     assert caplog.text.count("were lost with b") == 1
+
+
+@pytest.mark.parametrize("ignoring", ["", "b"])
+@pytest.mark.parametrize(("noise", "expected"), [(0.01, 1.0), (100.0, 0.25)])
+def test_the_workers_share_a_factor_that_one_of_them_cannot_lower(
+    noise: float, expected: float, ignoring: str, tmp_path: Path
+) -> None:
+    def script(name: str) -> list[float]:
+        run = NumpyRun(model := Model(SIZE))
+        model.weights += 1
+        rng = np.random.default_rng(ord(name))
+        factors = []
+        for batch in run.steps([np.ones((4, SIZE), np.float32)] * 90):
+            for x in batch:
+                run.backward(0.0, x.mean(0))
+            factors.append(run.rate_factor)
+            step = 0.05 if name == ignoring else factors[-1] * noise
+            model.weights += step * rng.standard_normal(SIZE) - 0.2 * (model.weights - 1)
+        return factors
+
+    threads = Threads(tmp_path, **dict.fromkeys("bcd", ("prepare", 1)))
+    threads.take_local_steps("train.local_steps=6")
+    for worker in threads.workers.values():
+        worker.microbatches = 4
+    first, *others = [one.result() for one in threads.run(script).values()]
+    assert others == [first] * 3
+    assert first[-1] == expected
 
 
 def test_a_jump_in_all_workers_is_no_outlier(

@@ -1,0 +1,65 @@
+"""Gives a script's workers one factor on their learning rate; see `paramserver.client.drift`.
+
+Each worker's note has the distances that it has measured in its previous exchange. All workers apply
+the rule to the medians of those, so they agree, and no single worker can hold the others back.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from statistics import median_low
+
+from nodes.frameworks.loop.local_steps.notes import Note
+from nodes.frameworks.loop.step.context import StepContext
+from paramserver.base import echo
+from paramserver.client import Distances, DriftControl
+from paramserver.scheduler.messages import DriftReport
+
+
+class SharedRate:
+    """One worker's copy of the workers' `DriftControl`.
+
+    Attributes:
+        control: That copy.
+        report: The drift of the last cycle, and the factor with which the script steps.
+    """
+
+    def __init__(self, context: StepContext) -> None:
+        self._context = context
+        self._has_told = False
+        self.control = DriftControl()
+        self.report: DriftReport | None = None
+
+    def begin_step(self) -> None:
+        """Let the script's next step have the factor, unless it trains alone or has turned that off."""
+        script = self._context.script
+        is_on = script.settings.scale_learning_rate and not script.workers.is_alone
+        self._context.backend.drift_control = self.control if is_on else None
+        self.control.count_steps(1)
+
+    def receive(self, notes: Collection[Note]) -> bool:
+        """Adjust the factor to the sound workers' ``notes``; return True if a cycle has ended."""
+        control = self.control
+        backend = self._context.backend
+        # The mean of unequal shares has the noise of about this many equal ones.
+        weights = [note.weight for note in notes]
+        workers = min(math.ceil((sum(weights) / math.hypot(*weights)) ** 2), len(notes))
+        control.set_workers(workers, normalizes=all(note.normalizes for note in notes))
+        control.set_factor(min(note.factor for note in notes))  # a newcomer has its own
+        measured = [note.distances for note in notes if note.distances]
+        if not measured or not control.record(
+            Distances(*map(median_low, zip(*measured, strict=True)))
+        ):
+            return False
+        is_applied = backend.drift_control is not None and backend.applies_rate_factor()
+        self.report = DriftReport(control.drift or 0.0, control.factor if is_applied else 1.0)
+        if backend.drift_control is not None and workers > 1 and not self._has_told:
+            self._tell(backend.describe_rate_factor())
+        backend.has_read_rate_factor = False  # a compiled function reads it only once
+        return True
+
+    def _tell(self, message: str) -> None:
+        if message:
+            self._has_told = True
+            echo(f"paramserver: {message}; to turn that off, pass --set scale_learning_rate=false")
