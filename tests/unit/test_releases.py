@@ -77,6 +77,7 @@ DIGESTS = {
     "0.1.0": "4dd6e5e215e01004",
     "449bb60f6": "36d1672a07565bc6",
     "b91319049": "8452554b40f3c501",
+    "0919b2055": "4e6fd3d1fc5cef5b",
 }
 """A hash of each release's files. Add a line for a new release, and never change one."""
 
