@@ -608,8 +608,8 @@ class TableClient:
             rows: The finite gradients of the sparse tables, if the table has any.
             sets_rows: True if ``rows`` are new weights, or NaN to delete a row.
             is_delta: True if ``values`` are a delta, which the shards divide; see `push_delta`.
-            workers: For a delta of a run's worker, the least number by which they divide it.
-            length: For such a delta, its steps as a multiple of the fewest that one can have.
+            workers: See `Push.workers`.
+            length: See `Push.length`.
             computed_from: The version of each slice in the weights that the gradient is based on,
                 for measuring staleness. Defaults to those of the last `pull`.
             timeout: Seconds for which failed requests are retried; defaults to the client's timeout.

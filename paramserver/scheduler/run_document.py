@@ -344,7 +344,7 @@ class RunDocument(TypedDict):
         events: The most recent events of this attempt, ordered by sequence number.
         local_steps: The steps of a cycle; None if workers push each gradient.
         drift: How far a worker was from the others in its last cycle, as a part of the norm of the
-            weights. It is None without asynchronous deltas or a script's local steps.
+            weights. It is at most 1, and None in synchronous steps.
         rate_factor: The number by which that worker multiplies `learning_rate`, or None likewise.
         crash_risk: What the loss of the only host in use would cost, if the others are spare hosts.
         spares: The workers that are set aside, by name. They may also be among the `workers`.

@@ -57,8 +57,8 @@ class Result:
         metrics: All test metrics by name, plus the task's details, such as a confusion matrix.
         staleness: The ``mean`` number of pushes between a pull and its push. In SSP, also the
             ``bound`` on a worker's lead over the slowest one, and the ``max_lead`` that was reached.
-        drift: With asynchronous deltas or a script's local steps, how far a worker was from the others
-            in its last cycle, as a part of the norm of the weights; otherwise None.
+        drift: In SSP, in ASP and with a script's local steps, how far a worker was from the others in
+            its last cycle, as a part of the norm of the weights, and at most 1. Otherwise None.
         rate_factor: The number by which that worker multiplied its learning rate, or None.
         pushes: Number of pushes that were ``applied``, ``duplicate`` or ``rejected``.
         peers: Number of peers in the cluster.

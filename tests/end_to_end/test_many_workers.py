@@ -74,6 +74,12 @@ async def test_stale_gradients_bear_the_recipes_momentum(tmp_path: Path) -> None
     assert many.accuracy > 0.5
 
 
+async def test_stale_gradients_at_a_modest_rate_count_as_in_bsp(tmp_path: Path) -> None:
+    settings = {"epochs": 5, "batch_size": 32, "learning_rate": 0.005, "momentum": 0.9}
+    one, many = await compare(tmp_path, 4, {"mode": "hogwild"}, train=settings)
+    assert many.test_loss < 1.5 * one.test_loss, "at a quarter of the step, the loss doubles"
+
+
 async def test_adagrad_settles_although_bsp_resets_it(tmp_path: Path) -> None:
     settings = {"epochs": 10, "batch_size": 32, "optimizer": "adagrad", "learning_rate": 0.2}
     one, many = await compare(tmp_path, 1, {"mode": "iterative_reduce"}, train=settings)

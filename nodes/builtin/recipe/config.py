@@ -173,8 +173,8 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
         warmup: The number of updates over which the learning rate ramps up linearly. A worker that
             pushes deltas in SSP or ASP counts them from its own start.
         momentum: For `"momentum"` and `"nesterov"`: a number, or a list of `[update, momentum]`
-            pairs. If N workers push gradients in SSP or ASP, the shards lower it to
-            `1 - N * (1 - momentum)`, or to 0. For a sparse model in SSP and ASP, the default is 0.
+            pairs. If several workers push gradients in SSP or ASP, a higher learning rate takes its
+            place. For a sparse model in SSP and ASP, the default is 0.
         beta1: Adam's decay rate for the first moment. For a sparse model in SSP and ASP, the default is
             0.5.
         beta2: Adam's decay rate for the second moment.

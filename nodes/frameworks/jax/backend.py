@@ -203,14 +203,12 @@ class JaxBackend(FrameworkBackend):
 
         return any(map(is_scaling, named_leaves(self._tree, is_scaling).values()))
 
-    def describe_rate_factor(self) -> str:
-        """Name the line that applies the factor, if the script lacks it."""
-        if self.has_read_rate_factor:
-            return ""
+    def rate_factor_advice(self) -> str:
+        """Name the line that applies the factor."""
         return (
-            "local steps need a factor on the learning rate, which the run cannot set in JAX: add "
-            "`updates = optax.tree.scale(run.rate_factor, updates)`, and pass run.rate_factor to a "
-            "jitted function as an argument"
+            "the run cannot set in JAX: add `updates = optax.tree.scale(run.rate_factor, updates)`, "
+            "and pass run.rate_factor to a jitted function as an argument; the guide to local steps "
+            "has the line for NNX"
         )
 
     def end_step(self) -> None:

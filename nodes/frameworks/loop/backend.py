@@ -206,8 +206,8 @@ class FrameworkBackend(ABC):
         """Return True if the script's steps have the factor of `drift_control`."""
         return self.has_read_rate_factor
 
-    def describe_rate_factor(self) -> str:
-        """Return what the user should know about that factor, or "" if there is nothing to say yet."""
+    def rate_factor_advice(self) -> str:
+        """Say where the run cannot apply that factor, and what the script must do; "" if nothing."""
         return ""
 
     def optimizer_state(self, parameter: Any) -> Iterable[tuple[str, Any]]:

@@ -358,21 +358,15 @@ class TorchBackend(FrameworkBackend):
         """See `FrameworkBackend.applies_rate_factor`."""
         return self.has_read_rate_factor or any(self.step_scaler.kinds.values())
 
-    def describe_rate_factor(self) -> str:
-        """Say which optimizers take longer steps, or what to add where the run cannot reach them."""
-        kinds = {type(one).__name__: kind for one, kind in self.step_scaler.kinds.items()}
-        if (kinds or not self._optimizers) and not self.applies_rate_factor():
-            return (
-                "local steps need a factor on the learning rate, which the run cannot set for "
-                f"{' or '.join(kinds) or 'this script'}: multiply each step's rate by run.rate_factor"
-            )
-        names = sorted(name for name, kind in kinds.items() if kind and kind.normalizes)
-        if not names or self.drift_control is None or self.drift_control.ceiling == 1:
+    def rate_factor_advice(self) -> str:
+        """Name the optimizers whose rate is out of reach, unless they wrap one that is not."""
+        kinds = self.step_scaler.kinds
+        reached = {one for known in filter(kinds.get, kinds) for one in TORCH.parameters(known)}
+        names = {type(one).__name__ for one in kinds if reached.isdisjoint(TORCH.parameters(one))}
+        if not names and (kinds or self._optimizers):
             return ""
-        return (
-            f"each worker's gradient is noisier than the whole batch's, so {' and '.join(names)} will "
-            f"step with up to {self.drift_control.ceiling:.2g} times the script's learning rate"
-        )
+        where = " or ".join(sorted(names)) or "this script"
+        return f"the run cannot set for {where}: multiply each step's rate by run.rate_factor"
 
     def open_source(
         self, data: Iterable[Any], generators: Generators, predict: Predict

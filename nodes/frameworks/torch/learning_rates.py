@@ -33,7 +33,9 @@ class StepScaler:
             Any, dict[Any, Any]
         ]()  # by optimizer and parameter
 
-    def scale(self, optimizer: Any, control: DriftControl, *, is_compiled: bool) -> None:
+    def scale(
+        self, optimizer: Any, control: DriftControl, *, is_compiled: bool, has_gradient: bool
+    ) -> None:
         """Multiply an optimizer's learning rate until `restore_rates` is called, and clip for SGD."""
         if optimizer not in self.kinds:
             self.is_trying = True
@@ -47,7 +49,8 @@ class StepScaler:
         factor = control.factor
         if not kind.normalizes:
             factor /= control.ceiling  # which another optimizer of the script may have raised
-            self._clip(optimizer, control)
+            if has_gradient:
+                self._clip(optimizer, control)
         for group in optimizer.param_groups:
             rate = group["lr"] * factor
             # A compiled step would be compiled again for each new float.

@@ -139,10 +139,14 @@ def _before_step(optimizer: Any, is_compiled: bool) -> None:
                 "call optimizer.step() after the loop over the batch, which has added up the "
                 "gradients; with a trainer, leave that call to the trainer"
             )
-        if context.in_step and context.passes and not backend.step_scaler.is_trying:
+        if not context.in_step or backend.step_scaler.is_trying:
+            continue
+        if context.passes:
             backend.check_optimizer(optimizer)
-            if backend.drift_control is not None:
-                backend.step_scaler.scale(optimizer, backend.drift_control, is_compiled=is_compiled)
+        if backend.drift_control is not None:
+            # Before any pass, the gradient is yet to come from the step's closure.
+            options = {"is_compiled": is_compiled, "has_gradient": context.passes > 0}
+            backend.step_scaler.scale(optimizer, backend.drift_control, **options)
 
 
 _uncompiled = torch.compiler.disable(_before_step)

@@ -184,7 +184,7 @@ class Report(RequestMessage[Ack | Work]):
         cycle_steps: The local steps in the last of them, or 0 if it ended early.
         host: The host part of the worker's address.
         member: The position of a script's worker.
-        drift: That of a worker that pushes deltas, if it has measured one since its last report.
+        drift: That of an SSP or ASP worker, if it has measured one since its last report.
         known_answer: In its first report, its answer to the known-answer test, if the run has one.
         device_fault: What shows that its device is faulty.
         warning: A message for the user.

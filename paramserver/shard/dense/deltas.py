@@ -79,13 +79,3 @@ def follow_divisor(recent: float, counted: int) -> float:
     maximum would all but discard the deltas that follow.
     """
     return min(max(float(counted), recent - RECENT_DIVISOR_DECAY), recent + 1)
-
-
-def stale_momentum(momentum: float, workers: int) -> float:
-    """Return the momentum for a stale gradient of one of N ``workers``; clients count as 0 workers.
-
-    A gradient that is N updates late acts as a momentum itself (Mitliagkas et al. 2016). A momentum m
-    remembers 1 / (1 - m) updates, and that number is divided by N. So 0.9 becomes 0.6 on four workers,
-    and 0 on ten.
-    """
-    return max(1 - workers * (1 - momentum), 0.0) if workers > 1 else momentum

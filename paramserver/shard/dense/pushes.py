@@ -17,7 +17,7 @@ from paramserver.base import Floats, PeerId
 from paramserver.config import Rows
 from paramserver.errors import NonFinite, OutOfMemory, ParamserverError, Rejected, ShardFull
 from paramserver.shard.dedup import UNSEEN
-from paramserver.shard.dense.deltas import Divisor, choose_divisor, stale_momentum
+from paramserver.shard.dense.deltas import Divisor, choose_divisor
 from paramserver.shard.dense.update_ops import Change, delta_change, plan_rows, update_ops
 from paramserver.shard.jobs import Checksum, Job, Op
 from paramserver.shard.messages import Push
@@ -105,7 +105,7 @@ def apply_directly(
     rate, momentum, step = spec.optimizer.hyperparameters_at(slice_.n, message.learning_rate)
     if step == 1 and slice_.state:
         return None
-    momentum = stale_momentum(momentum, message.workers)
+    momentum = 0.0 if message.workers > 1 else momentum
     divisor = _divisor_of(table, message, slice_, message.slices[0].n)
     try:
         state = slice_.writable_state()
@@ -245,7 +245,13 @@ class SequencedPush(Work):
             return delta_change(slice_, update, self._applied_delta(slice_), out)
         rate = message.learning_rate
         return Change(
-            slice_, update, message.scale, None, out, learning_rate=rate, workers=message.workers
+            slice_,
+            update,
+            message.scale,
+            None,
+            out,
+            learning_rate=rate,
+            is_stale=message.workers > 1,
         )
 
     def _applied_delta(self, slice_: Slice) -> AppliedDelta:

@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 
 from paramserver.base import Floats
 from paramserver.errors import OutOfMemory
-from paramserver.shard.dense.deltas import stale_momentum
 from paramserver.shard.jobs import Call, CheckBounded, Op, Updates, clamp_op, copy_op, squares_op
 from paramserver.shard.replication.messages import AppliedDelta
 from paramserver.shard.rows.update import RowAssignment, RowGradients, RowSums, RowUpdate
@@ -36,7 +35,7 @@ class Change:
             fraction of the way to them.
         new_state: If given, these arrays receive the new optimizer state, and the slice's own stay as
             they are.
-        workers: For a stale gradient, the workers that push them; see `stale_momentum`.
+        is_stale: True for a gradient of one of a run's several workers, which gets no momentum.
     """
 
     slice: Slice
@@ -50,7 +49,7 @@ class Change:
     state_scale: float | None = None
     state_share: float | None = None
     new_state: tuple[Floats, ...] = ()
-    workers: int = 0
+    is_stale: bool = False
 
 
 def delta_change(slice_: Slice, values: Floats, delta: AppliedDelta, out: Floats) -> Change:
@@ -108,7 +107,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
             rate=rate if change.learning_rate is None else change.learning_rate,
             step=step,
             bounded=slice_.bounded and (norm is None or norm < BOUND),
-            momentum=stale_momentum(momentum, change.workers),
+            momentum=0.0 if change.is_stale else momentum,
             addend=change.addend,
         )
         weights = table.trainable_size(slice_) if has_state else slice_.size

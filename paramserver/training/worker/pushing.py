@@ -12,6 +12,7 @@ from paramserver.errors import DeadlineExceeded, NonFinite
 from paramserver.scheduler.messages import RangeDone, TrainRange
 from paramserver.shard import EncodedGradient
 from paramserver.training.task import StepResult
+from paramserver.training.worker.stale_rate import StaleRate
 from paramserver.training.worker.trainer import Trainer
 
 
@@ -34,11 +35,13 @@ class PushingTrainer(Trainer):
     Attributes:
         is_pushing: True while a push is in flight.
         is_leaving: True once the worker has been asked to leave.
+        stale_rate: Chooses the learning rate of each push.
     """
 
     def __post_init__(self) -> None:
         self.is_pushing = False
         self.is_leaving = False
+        self.stale_rate = StaleRate(self.spec.optimizer)
         self._push_timeout: asyncio.Timeout | None = None
 
     def leave(self) -> None:
@@ -101,7 +104,7 @@ class PushingTrainer(Trainer):
                     scale=1.0 / examples,
                     computed_from=update.versions,
                     rows=update.rows,
-                    learning_rate=work.learning_rate,
+                    learning_rate=self.stale_rate.rate(work, min(update.versions)),
                     workers=work.workers,
                     timeout=self.spec.timeout if self.is_leaving else self.spec.recovery_timeout,
                 )

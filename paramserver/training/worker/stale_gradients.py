@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from paramserver.base import Floats, Span, aligned, cancel_and_wait
-from paramserver.scheduler.messages import Ack, TrainRange
+from paramserver.scheduler.messages import Ack, DriftReport, TrainRange
 from paramserver.training.worker.compute_thread import Measured, SparseExamples
 from paramserver.training.worker.pushing import PreparedPush, PushingTrainer
 
@@ -120,6 +120,9 @@ class StaleGradientTrainer(PushingTrainer):
         work, span, step = minibatch
         prefetcher = self.prefetcher
         await prefetcher.next(step)
+        if self.stale_rate.record_pull(work, prefetcher.front):
+            control = self.stale_rate.control
+            self.reporter.pending.drift = DriftReport(control.drift or 0.0, control.factor)
         if not self.is_pushing:  # otherwise `train` starts it after the push
             prefetcher.prefetch(group, step + 1)
         pulled: dict[str, Floats] = {}

@@ -84,7 +84,7 @@ def test_the_gradient_of_a_rare_example_counts_in_full(dtype: type, tmp_path: Pa
     ],
 )
 def test_one_line_applies_the_factor_and_is_named_if_it_is_missing(
-    optimizer: Any, applies: bool, factor: float, tmp_path: Path, capsys: pytest.CaptureFixture
+    optimizer: Any, applies: bool, factor: float, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     @jax.jit
     def update(params: Any, opt_state: Any, grads: Any, rate_factor: float) -> Any:
@@ -103,7 +103,7 @@ def test_one_line_applies_the_factor_and_is_named_if_it_is_missing(
         return used
 
     assert on_two_hosts(tmp_path, script) == [pytest.approx(factor)] * 2
-    assert ("optax.tree.scale(run.rate_factor" in capsys.readouterr().err) != applies
+    assert ("optax.tree.scale(run.rate_factor" in caplog.text) != applies
 
 
 @pytest.mark.parametrize("codec", ["int8", "int4", "int2"])

@@ -172,6 +172,37 @@ def test_a_normalized_step_is_longer_with_the_same_weight_decay(
     assert on_two_workers(tmp_path, script, *sets) == [expected] * 2
 
 
+def test_a_closure_gets_the_factor_and_an_optimizer_out_of_reach_is_named(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Opaque(Lion):
+        def __init__(self, params: Any, secret: str) -> None:
+            optim.Optimizer.__init__(self, params, {"lr": None})
+
+        def step(self) -> None:
+            pass
+
+    def script() -> float:
+        weight, other = (torch.full((1,), 5.0, requires_grad=True) for _ in range(2))
+        adam = optim.Adam([weight], 0.01)
+        run = paramserver.torch.prepare(adam, opaque := Opaque([other], ""))
+
+        def closure(batch: Any) -> None:
+            adam.zero_grad()
+            for x in batch:
+                run.backward(((weight + other) * x).mean())
+
+        for batch in run.steps([torch.ones(2)] * 30):
+            before = weight.item()
+            adam.step(partial(closure, batch))
+            opaque.step()
+            step = before - weight.item()
+        return step
+
+    assert on_two_workers(tmp_path, script) == [pytest.approx(0.01 * 2**0.5, rel=1e-3)] * 2
+    assert "cannot set for Opaque: multiply" in caplog.text
+
+
 @pytest.mark.filterwarnings("ignore:.*script_method:DeprecationWarning")
 def test_a_changing_factor_does_not_compile_an_optimizer_again(tmp_path: Path) -> None:
     def script() -> int:
@@ -302,7 +333,7 @@ def test_a_validation_of_a_workers_own_model_gets_a_warning(
                 model.eval().train()
         model.eval()
 
-    on_two_workers(tmp_path, script)
+    on_two_workers(tmp_path, script, "scale_learning_rate=false")
     assert ("Linear.eval() within step 3" in caplog.text) != is_shared
     assert bool(caplog.text) != is_shared
 

@@ -44,7 +44,7 @@ class SharedRate:
         backend = self._context.backend
         # The mean of unequal shares has the noise of about this many equal ones.
         weights = [note.weight for note in notes]
-        workers = min(math.ceil((sum(weights) / math.hypot(*weights)) ** 2), len(notes))
+        workers = math.ceil(round((sum(weights) / math.hypot(*weights)) ** 2, 1))
         control.set_workers(workers, normalizes=all(note.normalizes for note in notes))
         control.set_factor(min(note.factor for note in notes))  # a newcomer has its own
         measured = [note.distances for note in notes if note.distances]
@@ -54,12 +54,23 @@ class SharedRate:
             return False
         is_applied = backend.drift_control is not None and backend.applies_rate_factor()
         self.report = DriftReport(control.drift or 0.0, control.factor if is_applied else 1.0)
-        if backend.drift_control is not None and workers > 1 and not self._has_told:
-            self._tell(backend.describe_rate_factor())
+        if backend.drift_control is not None and workers > 1:
+            self._tell()
         backend.has_read_rate_factor = False  # a compiled function reads it only once
         return True
 
-    def _tell(self, message: str) -> None:
-        if message:
+    def _tell(self) -> None:
+        """Say once that steps are longer than the script asks for, or that they lack the factor."""
+        backend = self._context.backend
+        opt_out = "to turn that off, pass --set scale_learning_rate=false"
+        if not backend.has_read_rate_factor and (advice := backend.rate_factor_advice()):
+            message = f"local steps need a factor on the learning rate, which {advice}; {opt_out}"
+            self._context.warn_once("rate factor", message)
+        elif self.control.ceiling > 1 and not self._has_told:
             self._has_told = True
-            echo(f"paramserver: {message}; to turn that off, pass --set scale_learning_rate=false")
+            ceiling = self.control.ceiling
+            echo(
+                "paramserver: each worker's gradient is noisier than the whole batch's, so the "
+                f"learning rate is multiplied by {1 / ceiling:.2g} to {ceiling:.2g}, as far as the "
+                f"workers stay together; {opt_out}"
+            )

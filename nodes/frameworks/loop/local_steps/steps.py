@@ -66,6 +66,7 @@ IDLE_WEIGHT = 1e-6
 MAX_OVERHEAD = 0.1
 """The part of its time that the script's thread may spend on the arithmetic of automatic cycles."""
 UNEXPLAINED = "its weights have changed far more than its gradients explain"
+WHILE_UNEXPLAINED = ". So are its later ones for as long as that recurs: check its hardware"
 CYCLES_PER_BUFFER_MERGE = 8
 """The cycles between two merges, if the model trains buffers such as a codebook."""
 
@@ -124,7 +125,7 @@ class LocalSgd:
 
         # What the workers agree on
         self._weights: dict[str, float] = {}  # in the mean, of the workers that count in it
-        self._held = set[str]()  # the others, whose last deltas were unexplained
+        self._held: dict[str, int] = {}  # the others, each with the step of its unexplained delta
         self._wants_boundary = False
         self._wanting_test = set[str]()
         # The metrics that are NaN or infinity, until the script has seen them.
@@ -160,7 +161,7 @@ class LocalSgd:
             self._changing = set()
             self._trains_buffers = False
             self._weights = {}
-            self._held = set()
+            self._held = {}
             self._distances = None
             self._rate.control.restart()
             self._wanting_test = set()
@@ -364,7 +365,7 @@ class LocalSgd:
         self._due_at = self._context.step + delay
         pack_note = self._pop_note(merges=False)
         own = Future[WeightedSum]()
-        # Another unexplained delta would spoil the mean of all, so the next must first be explained.
+        # Another unexplained delta would spoil the mean of all, so a held worker sends none.
         is_held = self._script.group.name in self._held
 
         def contribute() -> tuple[Elements | None, bytes]:
@@ -401,7 +402,7 @@ class LocalSgd:
             mean = WeightedSum(total.arrays[0], sum(self._weights[name] for name in senders))
             own = exchange.own.result()
             self._distances = stream.apply(exchange.fragment, self._codec, mean, own)
-        if self._script.group.name in self._held:
+        if self._held.get(self._script.group.name) == self._context.step:
             stream.reset()
         self._review_schedule(notes)
         now = time.monotonic()
@@ -480,10 +481,13 @@ class LocalSgd:
         if all(compared.values()):
             framework = script.framework
             compare_examples(context, {k: decode(v or b"", framework) for k, v in compared.items()})
-        # A held worker that has not stepped since it dropped its delta has shown nothing.
-        held = unexplained(notes) | {
-            one for one in self._held & notes.keys() if not notes[one].delta
-        }
+        suspects = unexplained(notes)
+        # A fault may be in only one fragment, so a worker is held until all of them are explained.
+        since = context.step - self._schedule.cycle.steps
+        held = {name: at for name, at in self._held.items() if name in notes and at >= since}
+        held = (held if notes.keys() - suspects - held.keys() else {}) | dict.fromkeys(
+            suspects, context.step
+        )
         trusted = {name: note for name, note in notes.items() if name not in held}
         if not all(math.isfinite(note.delta) for note in trusted.values()):
             context.check_finite()  # which names the tensor
@@ -491,9 +495,9 @@ class LocalSgd:
                 f"training diverged: the local steps before step {context.step} have given the "
                 "weights NaN or infinity; lower the learning rate"
             )
-        newly_held = held - self._held
+        newly_held = held.keys() - self._held.keys()
         for name in sorted(newly_held):
-            self._warn_of_loss(f"{name}, because {UNEXPLAINED}")
+            self._warn_of_loss(f"{name}, because {UNEXPLAINED}", WHILE_UNEXPLAINED)
         self._held = held
         if script.group.name in trusted:
             self._largest_delta = max(self._largest_delta, notes[script.group.name].delta)
@@ -501,7 +505,7 @@ class LocalSgd:
         self._weights = {name: note.weight for name, note in trusted.items()}
         if self._rate.receive(trusted.values()):
             self._report()
-        self._wanting_test = newly_held | {name for name, note in notes.items() if note.wants_test}
+        self._wanting_test |= newly_held | {name for name, note in notes.items() if note.wants_test}
         have_other_rates = len({note.learning_rate for note in notes.values()}) > 1
         self._wants_boundary |= any(note.wants_boundary for note in notes.values())
         self._wants_boundary |= bool(self._wanting_test) or have_other_rates
@@ -517,7 +521,7 @@ class LocalSgd:
                 self._weights.pop(name, None)
         self._workers = workers
 
-    def _warn_of_loss(self, cause: str) -> None:
+    def _warn_of_loss(self, cause: str, sequel: str = "") -> None:
         """Say that a worker's delta is lost. It has at most one cycle, and the exchange in flight."""
         step = self._context.step
         longest = self._schedule.cycle.steps + self._context.phase.boundary_interval
@@ -525,7 +529,7 @@ class LocalSgd:
         if self._script.main.is_main and first < step:
             log.warning(
                 f"some of one worker's examples of steps {first} to {step - 1} were lost with {cause}, "
-                "and are not trained again"
+                f"and are not trained again{sequel}"
             )
 
     # A merge
@@ -538,7 +542,7 @@ class LocalSgd:
 
         Raises:
             UserError: The workers have taken different paths, or have different data.
-            ParamserverError: Training has diverged, or this worker is quarantined.
+            Diverged: The weights are not finite.
         """
         self._script.raise_deferred_error()
         context = self._context

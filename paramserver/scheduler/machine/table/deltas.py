@@ -6,8 +6,9 @@ Such a worker gets a `DeltaPlan` as its task, and a new one in reply to each rep
 
 from __future__ import annotations
 
+from paramserver.base import STRAGGLER_FACTOR
 from paramserver.scheduler.advice import surplus_advice, waiting_advice
-from paramserver.scheduler.dispatch.deltas import SLOW_FACTOR, size_assignment
+from paramserver.scheduler.dispatch.deltas import size_assignment
 from paramserver.scheduler.dispatch.local_steps import most_steps
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import AssignedRange, DeltaPlan, DeltaProgress, Report
@@ -89,7 +90,8 @@ def _extend(run: TableRun, worker: Worker, queued: int, now: float) -> bool:
 def _sharing(run: TableRun) -> list[Worker]:
     """Return the workers that get a share of the batch.
 
-    If it has too few examples for all, those that are not slow get one. Each is timed first.
+    If it has too few examples for all, the oldest get one, unless they are stragglers. Taking turns
+    would cost accuracy, because a worker would come back with an outdated momentum.
     """
     workers = run.workers.in_use
     most = run.spec.most_shares(run.batch_size)
@@ -97,9 +99,8 @@ def _sharing(run: TableRun) -> list[Worker]:
         return workers
     fastest = min((one.step_seconds for one in workers if one.step_seconds), default=0.0)
 
-    def order(worker: Worker) -> tuple[bool, float]:
-        seconds = worker.step_seconds
-        return worker.is_unconfirmed, max(seconds, SLOW_FACTOR * fastest) if seconds else 0.0
+    def order(worker: Worker) -> tuple[bool, bool]:
+        return worker.is_unconfirmed, (worker.step_seconds or 0.0) > STRAGGLER_FACTOR * fastest
 
     return sorted(workers, key=order)[:most]
 
@@ -132,7 +133,6 @@ def record_report(run: TableRun, worker: Worker, report: Report, now: float) -> 
         worker.step_seconds = max(report.deltas.step_seconds, MIN_STEP_SECONDS)
         worker.timed_at = now
         run.needs_scheduling |= bool(run.idle)  # a worker that was withheld may be the fastest now
-    run.drift = report.drift or run.drift
     run.ranges.advance(worker, report.cycles)
     run.statistics.steps += report.cycles
     if report.cycle_steps:

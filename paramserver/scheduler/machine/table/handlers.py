@@ -223,6 +223,7 @@ def _record(run: TableRun, worker: Worker, report: Report, now: float) -> None:
     calibrated = report.speed is not None and report.progress is None
     has_trained = report.deltas is not None and report.deltas.step_seconds is not None
     has_results = report.ranges or report.evaluated
+    run.drift = report.drift or run.drift
     if run.spec.has_async_deltas:
         deltas.record_report(run, worker, report, now)
     if report.initialized or calibrated or has_trained or has_results:

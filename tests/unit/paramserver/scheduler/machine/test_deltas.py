@@ -364,9 +364,9 @@ def test_the_status_has_the_drift_and_the_steps_that_a_worker_has_reported() -> 
     assert not [event for event in status["events"] if event["kind"] in ("warning", "hint")]
 
 
-def test_workers_that_the_batch_cannot_serve_wait_and_the_slow_ones_first() -> None:
+def test_workers_that_the_batch_cannot_serve_wait_and_replace_only_a_straggler() -> None:
     run = new_run(min_examples=BATCH // 2)
-    steps = train(run, [5, 1, 5, 1, 1]).steps
+    steps = train(run, [50, 2, 50, 1, 0.5]).steps
     assert steps[1] + steps[3] > 0.99 * steps.total()
     assert steps.total() == pytest.approx(2 * 2400, abs=5), "each step has a share of half a batch"
     (hint,) = [one["message"] for one in describe(run, 0.0)["events"] if one["kind"] == "hint"]

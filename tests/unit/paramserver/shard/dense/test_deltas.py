@@ -111,8 +111,8 @@ def test_a_straggler_does_not_slow_down_the_new_handles_that_follow() -> None:
     assert moves == pytest.approx([0.5] * 4 + [1])
 
 
-@pytest.mark.parametrize(("workers", "momentum"), [(0, 0.9), (1, 0.9), (4, 0.6), (16, 0.0)])
-def test_stale_gradients_get_less_momentum(workers: int, momentum: float) -> None:
+@pytest.mark.parametrize(("workers", "momentum"), [(0, 0.9), (1, 0.9), (2, 0.0)])
+def test_the_gradients_of_several_workers_get_no_momentum(workers: int, momentum: float) -> None:
     shard = FakeShard(optimizer=Optimizer(name="momentum", learning_rate=1.0, momentum=0.9))
     for sequence, gradient in enumerate((1.0, 0.0)):
         shard.finish(shard.push(A, sequence, gradient, workers=workers))

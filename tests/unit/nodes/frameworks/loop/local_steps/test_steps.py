@@ -13,6 +13,7 @@ import pytest
 
 from nodes.frameworks.loop.local_steps import agreement, notes, steps
 from nodes.frameworks.loop.local_steps.schedule import Timing
+from nodes.frameworks.loop.step import batch as batches
 from nodes.frameworks.settings import load_script_config
 from paramserver.errors import Diverged, UserError
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
@@ -319,6 +320,23 @@ def test_a_worker_whose_deltas_are_unexplained_is_named_and_left_out(
     results = three_workers(tmp_path).run(script)
     assert_all_have(results, reference(["a"]), 0.15 if first else 1e-5)
     assert caplog.text.count("were lost with b, because") == 1
+
+
+def test_a_fault_in_one_fragment_starts_one_test_and_stays_out_of_the_mean(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def script(name: str) -> Any:
+        run = NumpyRun(model := Model(SIZE))
+        for batch in run.steps([np.ones((6, SIZE), np.float32)] * 30):
+            for x in batch:
+                run.backward(1.0, x.mean(0))
+            model.weights -= 0.1 * model.gradient
+            model.weights[0] += 1e6 * (name == "b" and run.step > 4)
+        return model.weights
+
+    with mock.patch.object(batches, "compare_devices", wraps=batches.compare_devices) as test:
+        assert_all_have(three_workers(tmp_path).run(script), np.full(SIZE, -3.0), 0.3)
+    assert (test.call_count, caplog.text.count("were lost with b")) == (3, 1)
 
 
 def test_a_single_outlier_costs_only_its_examples(
