@@ -134,8 +134,8 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
     Attributes:
         batch_size: The examples in a minibatch, which the workers share. With batch normalization, a
             share has at least 16 examples, and further workers wait. Only a worker that pushes
-            gradients in SSP or ASP takes a whole minibatch. With
-            a `solver` it defaults to the whole training set, up to 2^20 examples.
+            gradients in SSP or ASP takes a whole minibatch. With a `solver` it defaults to the whole
+            training set, up to 2^20 examples.
         microbatches: The number of microbatches that each BSP step is split into. Defaults to one
             per worker, or four per worker with a `solver`. The default adapts to workers that come,
             go or differ in speed, except with local steps, persistent chains or a `solver`. With batch

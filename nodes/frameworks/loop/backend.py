@@ -80,7 +80,7 @@ class FrameworkBackend(ABC):
         last_layer_arrays: How many of a gradient's first arrays belong to the model's last layer, as
             far as the framework's order of parameters tells that.
         drift_control: Has the factor on the learning rate; None unless local steps need one.
-        has_read_rate_factor: True if the script has read that factor in this cycle.
+        has_read_rate_factor: True if the script has read that factor since that was last checked.
     """
 
     last_layer_arrays = 0

@@ -29,9 +29,8 @@ class StepScaler:
     def __init__(self) -> None:
         self.kinds = weakref.WeakKeyDictionary[Any, OptimizerKind | None]()
         self.is_trying = False
-        self._excess = weakref.WeakKeyDictionary[
-            Any, dict[Any, Any]
-        ]()  # by optimizer and parameter
+        # What the clip has deferred, by optimizer and parameter.
+        self._excess = weakref.WeakKeyDictionary[Any, dict[Any, Any]]()
 
     def scale(
         self, optimizer: Any, control: DriftControl, *, is_compiled: bool, has_gradient: bool

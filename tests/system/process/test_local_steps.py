@@ -43,7 +43,7 @@ def test_a_worker_without_a_share_becomes_a_spare_and_the_cycle_settles(tmp_path
 
 
 FAULTY_SCRIPT = """
-import pathlib, sys, time
+import os, pathlib, sys, time
 import numpy as np
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 
@@ -59,6 +59,8 @@ for step in run.steps(1_000_000):
     if is_faulty and step >= 10:
         pathlib.Path("failed").touch()
         model.weights += 1000
+    if is_faulty and step == 50:
+        os.kill(os.getpid(), 9)
     if step == 0:
         pathlib.Path("log.txt").write_text("the first step")
     if is_replacement:
@@ -70,14 +72,14 @@ if run.is_main:
 """
 
 
-def test_a_faulty_worker_is_replaced_and_the_summary_repeats_the_warnings(tmp_path: Path) -> None:
+def test_the_summary_repeats_the_warnings_of_a_faulty_worker_that_dies(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(FAULTY_SCRIPT)
     options = ("--json", "--workers", "3", "--local-steps", "10", "--output", "out")
     with Running("paramserver", "run", *options, "train.py", cwd=tmp_path, **ENV) as run:
         code, result = run.finish(120)
     assert (code, result["restarts"]) == (0, 0), run.stderr
     assert abs(np.load(tmp_path / "weights.npy") - 1) < 0.1
-    assert "quarantined" in result["turned_away"]["worker-1"]
+    assert not result["turned_away"], "its device has computed nothing wrong"
     warnings = "\n".join(result["warnings"])
     assert "were lost with worker-1, because its weights have changed far more" in warnings
     assert "erased some of log.txt: append" in warnings

@@ -14,6 +14,7 @@ from nodes.frameworks.loop.local_steps.notes import Note
 from nodes.frameworks.loop.step.context import StepContext
 from paramserver.base import echo
 from paramserver.client import Distances, DriftControl
+from paramserver.config import MIN_LOCAL_STEPS
 from paramserver.scheduler.messages import DriftReport
 
 
@@ -28,6 +29,8 @@ class SharedRate:
     def __init__(self, context: StepContext) -> None:
         self._context = context
         self._has_told = False
+        self._is_applied = True
+        self._steps = 0  # since that was last checked
         self.control = DriftControl()
         self.report: DriftReport | None = None
 
@@ -37,6 +40,7 @@ class SharedRate:
         is_on = script.settings.scale_learning_rate and not script.workers.is_alone
         self._context.backend.drift_control = self.control if is_on else None
         self.control.count_steps(1)
+        self._steps += 1
 
     def receive(self, notes: Collection[Note]) -> bool:
         """Adjust the factor to the sound workers' ``notes``; return True if a cycle has ended."""
@@ -47,16 +51,18 @@ class SharedRate:
         workers = math.ceil(round((sum(weights) / math.hypot(*weights)) ** 2, 1))
         control.set_workers(workers, normalizes=all(note.normalizes for note in notes))
         control.set_factor(min(note.factor for note in notes))  # a newcomer has its own
-        measured = [note.distances for note in notes if note.distances]
-        if not measured or not control.record(
-            Distances(*map(median_low, zip(*measured, strict=True)))
-        ):
+        measured = zip(*(note.distances for note in notes if note.distances), strict=True)
+        medians = [median_low(norms) for norms in measured]
+        if not medians or not control.record(Distances(*medians)):
             return False
-        is_applied = backend.drift_control is not None and backend.applies_rate_factor()
-        self.report = DriftReport(control.drift or 0.0, control.factor if is_applied else 1.0)
-        if backend.drift_control is not None and workers > 1:
+        is_on = backend.drift_control is not None and workers > 1
+        if is_on and self._steps >= MIN_LOCAL_STEPS:  # which have given the script time to read it
+            self._is_applied = backend.applies_rate_factor()
             self._tell()
-        backend.has_read_rate_factor = False  # a compiled function reads it only once
+            self._steps = 0
+            backend.has_read_rate_factor = False  # a compiled function reads it only once
+        factor = control.factor if is_on and self._is_applied else 1.0
+        self.report = DriftReport(control.drift or 0.0, factor)
         return True
 
     def _tell(self) -> None:

@@ -485,9 +485,9 @@ class LocalSgd:
         # A fault may be in only one fragment, so a worker is held until all of them are explained.
         since = context.step - self._schedule.cycle.steps
         held = {name: at for name, at in self._held.items() if name in notes and at >= since}
-        held = (held if notes.keys() - suspects - held.keys() else {}) | dict.fromkeys(
-            suspects, context.step
-        )
+        if notes.keys() <= suspects.union(held):  # all sound workers are gone
+            held = {}
+        held |= dict.fromkeys(suspects, context.step)
         trusted = {name: note for name, note in notes.items() if name not in held}
         if not all(math.isfinite(note.delta) for note in trusted.values()):
             context.check_finite()  # which names the tensor
