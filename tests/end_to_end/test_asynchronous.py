@@ -20,7 +20,8 @@ SCHEDULE = {"kind": "cosine", "start": 0.1, "end": 0.01, "steps": 40}
 
 async def test_eight_workers_converge_with_ordinary_momentum(tmp_path: Path) -> None:
     """If the shards added these deltas in full, the run would diverge or end near chance."""
-    settings = {"epochs": 30, "batch_size": 32, "learning_rate": 0.1, "momentum": 0.9}
+    rate = [[0, 0.1], [1000, 0.01]]  # at the high rate, the last weights vary with the timing
+    settings = {"epochs": 30, "batch_size": 32, "learning_rate": rate, "momentum": 0.9}
     recipe = recipe_of(consistency="asp", train=settings)
     result, _ = await train(recipe, tmp_path, shards=2, workers=8)
     assert (result.status, result.examples) == ("done", 30 * 1438)
