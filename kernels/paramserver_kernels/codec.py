@@ -2,8 +2,6 @@
 
 import logging
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 import numpy as np
 
@@ -22,10 +20,10 @@ __all__ = ["MIN_KERNEL_SIZE", "QUANTIZERS", "REFERENCE", "Codec", "CodecName", "
 
 log = logging.getLogger(__name__)
 
-MIN_KERNEL_SIZE = 1 << 15
+MIN_KERNEL_SIZE = 1 << 12
 """The smallest array, in values, for which a kernel is used.
 
-NumPy is faster than a kernel launch for smaller arrays. `scripts/bench codecs` measures both.
+For smaller arrays it saves too little to be worth compiling. `scripts/bench codecs` measures both.
 """
 
 
@@ -45,8 +43,8 @@ class CodecRunner:
 
     def __init__(self, info: DeviceInfo | None = None) -> None:
         self._info = None if info is None or info.type == "numpy" else info
-        self._lock = threading.Lock()
-        self._device: KernelRunner | None = None
+        self._compiling = threading.Lock()
+        # Each codec has its own queues, so that it never waits for another's compilation.
         self._launchers: dict[CodecName, KernelRunner | None] = {}
 
     @property
@@ -54,10 +52,13 @@ class CodecRunner:
         """True if the codecs run on the host's own cores."""
         return self._info is None or self._info.is_host
 
+    def without_waiting(self, name: CodecName) -> "CodecRunner":
+        """Return this runner, or `REFERENCE` if a codec might wait for a compiler or a busy GPU."""
+        return self if self.uses_cpu and name in self._launchers else REFERENCE
+
     def prepare(self, name: CodecName) -> None:
         """Compile and check a codec's kernels now, so that no later call has to."""
-        with self._launcher(name, MIN_KERNEL_SIZE):
-            pass
+        self._launcher(name, MIN_KERNEL_SIZE)
 
     def encode(
         self,
@@ -72,8 +73,8 @@ class CodecRunner:
 
         `paramserver_kernels.ops.codecs.encode` describes `base` and `residual`.
         """
-        with self._launcher(codec.name, values.size) as launch:
-            encode(launch, codec, values, payload, base=base, residual=residual)
+        launch = self._launcher(codec.name, values.size)
+        encode(launch, codec, values, payload, base=base, residual=residual)
 
     def decode(
         self, codec: Codec, payload: np.ndarray, out: np.ndarray, *, base: np.ndarray | None = None
@@ -82,27 +83,25 @@ class CodecRunner:
 
         `paramserver_kernels.ops.codecs.decode` describes `base`.
         """
-        with self._launcher(codec.name, out.size) as launch:
-            decode(launch, codec, payload, out, base=base)
+        decode(self._launcher(codec.name, out.size), codec, payload, out, base=base)
 
-    @contextmanager
-    def _launcher(self, name: CodecName, size: int) -> Iterator[KernelRunner | None]:
+    def _launcher(self, name: CodecName, size: int) -> KernelRunner | None:
         if self._info is None or size < MIN_KERNEL_SIZE:
-            yield None
-            return
-        with self._lock:
-            if name not in self._launchers:
-                self._launchers[name] = self._prepare(self._info, name)
-            yield self._launchers[name]
+            return None
+        if name not in self._launchers:
+            with self._compiling:
+                if name not in self._launchers:
+                    self._launchers[name] = self._prepare(self._info, name)
+        return self._launchers[name]
 
     def _prepare(self, info: DeviceInfo, name: CodecName) -> KernelRunner | None:
         # Imported here, so that hosts without pyopencl can run the reference.
         from paramserver_kernels.opencl.operations import HostOperations
 
         try:
-            self._device = self._device or HostOperations(info)
-            if encode_sample(self._device, name) == encode_sample(None, name):
-                return self._device
+            launch = HostOperations(info)
+            if encode_sample(launch, name) == encode_sample(None, name):
+                return launch
             problem = "its results differ from the reference"
         except (DeviceError, NotFinite) as error:
             problem = str(error)

@@ -10,9 +10,7 @@ does, using this package). Start reading at `connect`, and then read `table` and
     values, results   the conversion of a user's arrays, and the results of pulls and pushes
     routing, retry    send a request to the slices' primaries, and retry it after a failure
     pushes, window    send an SSP or ASP push, and limit those that a handle has in flight
-    exchange          exchanges a worker's deltas for the other workers' progress, fragment by fragment
-    drift             chooses the factor on such a worker's learning rate
-    stream            runs those exchanges beside a user's training loop
+    deltas/           the exchanges of a worker that trains with deltas, and their rules
     shadows           pulls compressed weights
     steps             pushes the partial sums of a BSP step, and waits for the step
     versions          makes a pull of a BSP table return one step from all slices
@@ -32,8 +30,16 @@ from paramserver.base.exports import lazy_exports
 if TYPE_CHECKING:
     from paramserver.client.checkpoints import request_checkpoint
     from paramserver.client.connect import open_client
-    from paramserver.client.drift import Distances, DriftControl, StepClip
-    from paramserver.client.exchange import DeltaExchange, Fragment, PreparedDelta
+    from paramserver.client.deltas.cycles import (
+        MAX_FRAGMENTS,
+        MAX_OVERHEAD,
+        PROBES,
+        Cycle,
+        fit_cycle,
+    )
+    from paramserver.client.deltas.drift import Distances, DriftControl, StepClip
+    from paramserver.client.deltas.exchange import DeltaExchange, Fragment, PreparedDelta
+    from paramserver.client.deltas.spacing import Spacing
     from paramserver.client.operator import Operator
     from paramserver.client.results import PulledTable, PushResult
     from paramserver.client.retry import SCHEDULER_UNAVAILABLE, Deadline, RetryState, retry_until

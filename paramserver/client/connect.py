@@ -15,13 +15,13 @@ import numpy as np
 
 from paramserver.base import MAX_MAP_LAG, PeerId, new_identity, to_scalar
 from paramserver.client.checkpoints import wait_until_loaded
+from paramserver.client.deltas.stream import takes_deltas
 from paramserver.client.packing import pack, packed_fields, unpack
 from paramserver.client.publishing import VersionWriter, await_version
 from paramserver.client.results import PulledTable
 from paramserver.client.retry import retry_until
 from paramserver.client.routing import Router, find_table
 from paramserver.client.sparse import SparseTableClient, sparse_table_spec
-from paramserver.client.stream import takes_deltas
 from paramserver.client.table import TableClient
 from paramserver.client.values import check_path, concatenate, split_value, unflatten
 from paramserver.cluster import ClusterMap, RemoteMap, TableEntry, last_change

@@ -8,15 +8,46 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from paramserver.base import Floats, PeerId
-from paramserver.client.results import PushResult
+from paramserver.client.results import PulledTable, PushResult
 from paramserver.client.routing import GroupCall
 from paramserver.client.rows import RowPayload
+from paramserver.client.shadows import ShadowClient
 from paramserver.client.window import PushWindow
 from paramserver.errors import DeadlineExceeded, ShardFull, StaleSequence
 from paramserver.shard import EncodedGradient
 from paramserver.shard.messages import Push, PushedSlice, PushReply
+
+
+@dataclass(slots=True)
+class News:
+    """Receives the weights that the replies to a push carry.
+
+    Attributes:
+        buffer: Where they go.
+        shadows: Decodes them; None to get them exactly.
+        missing: The pushed slices whose weights have not arrived, and must be pulled.
+    """
+
+    buffer: PulledTable
+    shadows: ShadowClient | None
+    missing: set[int]
+
+    async def request(
+        self, call: GroupCall, message: Push, body: Sequence[memoryview]
+    ) -> PushReply:
+        """Send a push that asks for weights, and store them if the reply has any."""
+        weights = self.buffer.weights
+        if self.shadows is None:
+            reply = await call.request(message, body, into=[call.part(weights)])
+        else:
+            reply = await self.shadows.push(call, message, body, weights)
+        if reply.versions:
+            self.buffer.record_versions(call.group.indices, reply.versions)
+            self.missing.difference_update(call.group.indices)
+        return reply
 
 
 @dataclass(slots=True)
@@ -42,6 +73,7 @@ class NumberedPush:
     is_delta: bool
     workers: int
     length: int
+    news: News | None
     result: PushResult = field(default_factory=PushResult)
     refusals: dict[int, str] = field(default_factory=dict)
     _tickets: dict[int, int] = field(default_factory=dict)  # of the slices that it was sent to
@@ -73,10 +105,11 @@ class NumberedPush:
             for index in group.indices:
                 self.refusals.pop(index, None)  # there may be room by now
         counts, buffers = self.rows.of(group) if self.rows is not None else ((), [])
+        request = call.request if self.news is None else partial(self.news.request, call)
         while True:
             message = self._message(call, tickets[whole[0]], counts)
             try:
-                reply = await call.request(message, [call.part(self.values), *buffers])
+                reply = await request(message, [call.part(self.values), *buffers])
                 break
             # Raising now would cancel the requests to other shards, and leave their outcome unknown.
             except ShardFull as error:
@@ -101,4 +134,5 @@ class NumberedPush:
         slices = [PushedSlice(*ref, self.versions[ref.slice]) for ref in call.group.refs]
         encoded = isinstance(self.values, EncodedGradient)
         flags = encoded, self.sets_rows, self.is_delta, self.workers, self.length
-        return Push(*header, self.scale, slices, ticket, self.learning_rate, rows, *flags)
+        fields = self.scale, slices, ticket, self.learning_rate, rows
+        return Push(*header, *fields, *flags, return_weights=self.news is not None)

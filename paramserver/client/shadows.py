@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import accumulate, pairwise
 
 import numpy as np
 
@@ -12,7 +13,7 @@ from paramserver.base import Floats
 from paramserver.client.routing import GroupCall
 from paramserver.errors import BadMessage, ShadowLost
 from paramserver.shard import NO_SHADOW, Bytes, SliceCodec, fits_event_loop
-from paramserver.shard.messages import Pull, PullReply
+from paramserver.shard.messages import Pull, PullReply, Push, PushReply
 from paramserver_kernels.codec import CodecRunner
 
 
@@ -45,38 +46,55 @@ class ShadowClient:
         return await self._pull(call, message, out)
 
     async def _pull(self, call: GroupCall, message: Pull, out: Floats) -> PullReply:
-        group = call.group
+        names, payloads, body = self._expect(call.group.indices)
+        message = replace(message, worker=self._worker, shadows=names)
+        reply = await call.request(message, into=[body])
+        if reply.ready:
+            await self._advance(call.group.indices, names, reply.shadows, payloads, out)
+        return reply
+
+    async def push(
+        self, call: GroupCall, message: Push, body: Sequence[memoryview], out: Floats
+    ) -> PushReply:
+        """Send a push that asks for weights. If its reply has ``versions``, they are in ``out``."""
+        names, payloads, news = self._expect(call.group.indices)
+        reply = await call.request(replace(message, shadows=names), body, into=[news])
+        try:
+            if reply.versions:
+                await self._advance(call.group.indices, names, reply.shadows, payloads, out)
+        except ShadowLost:
+            return replace(reply, versions=[])
+        return reply
+
+    def _expect(self, indices: Sequence[int]) -> tuple[tuple[int, ...], list[Bytes], memoryview]:
+        """Return the slices' shadows, the room for their payloads, and all that room as one body."""
         bounds = self._codec.bounds
-        names = [self._names[index] for index in group.indices]
+        names = tuple([self._names[index] for index in indices])
         sizes = [
             4 * (bounds[index + 1] - bounds[index])
             if name == NO_SHADOW
             else self._codec.sizes[index]
-            for index, name in zip(group.indices, names, strict=True)
+            for index, name in zip(indices, names, strict=True)
         ]
         body = np.empty(sum(sizes), np.uint8)
-        message = replace(message, worker=self._worker, shadows=tuple(names))
-        reply = await call.request(message, into=[body.data])
-        if not reply.ready:
-            return reply
-        if len(reply.shadows) != len(names):
-            raise BadMessage(f"{group.member.name} replied for other slices of {message.table!r}")
-        payloads = np.split(body, np.cumsum(sizes)[:-1])
-        await self._advance(group.indices, names, reply.shadows, payloads, out)
-        return reply
+        return names, [body[a:b] for a, b in pairwise(accumulate(sizes, initial=0))], body.data
 
     async def _advance(
         self,
         indices: Sequence[int],
         old: Sequence[int],
         new: Sequence[int],
-        payloads: Sequence[np.ndarray],
+        payloads: Sequence[Bytes],
         out: Floats,
     ) -> None:
         """Update the shadows from a reply, one slice at a time, and copy them into ``out``.
 
         Other threads only compute new arrays and never modify one, so it is safe to cancel a pull.
         """
+        bounds = self._codec.bounds
+        if len(new) != len(old):
+            raise BadMessage(f"a shard has replied with {len(new)} shadows of {len(old)} slices")
+        is_small = fits_event_loop(bounds[indices[-1] + 1] - bounds[indices[0]])
         for at, (index, payload) in enumerate(zip(indices, payloads, strict=True)):
             async with self._decoding:
                 if old[at] == NO_SHADOW:
@@ -87,13 +105,15 @@ class ShadowClient:
                     raise ShadowLost("another pull has replaced the shadow")
                 self._names[index] = new[at]
                 self._shadows[index] = shadow
-                out[slice(*self._codec.bounds[index : index + 2])] = shadow
-                await asyncio.sleep(0)
+                out[bounds[index] : bounds[index + 1]] = shadow
+                if not is_small:
+                    await asyncio.sleep(0)
 
     async def _advanced(self, index: int, payload: Bytes) -> Floats:
         shadow = self._shadows[index]
         if fits_event_loop(len(shadow)):
-            return self._codec.advance(index, shadow, payload)
+            runner = self._runner.without_waiting(self._codec.name)
+            return self._codec.advance(index, shadow, payload, runner)
         # Not on the compute thread, so that a prefetch still overlaps with computing.
         return await asyncio.get_running_loop().run_in_executor(
             None, self._codec.advance, index, shadow, payload, self._runner

@@ -19,9 +19,9 @@ from typing import Any, Generic, NoReturn, Self, TypeVar
 
 from paramserver.base import Floats, run_loop
 from paramserver.client.connect import Client, connect
+from paramserver.client.deltas.stream import DEFAULT_MAX_STEPS, DeltaStream
 from paramserver.client.results import PublishedVersion, PushResult
 from paramserver.client.sparse import DEFAULT_BATCH_SIZE, SparseTableClient, as_ids
-from paramserver.client.stream import DEFAULT_MAX_STEPS, DeltaStream
 from paramserver.client.table import TableClient
 from paramserver.client.values import as_array, assemble, split_value
 from paramserver.cluster import CLIENT_CLOSED_MESSAGE, ClusterMap
@@ -204,8 +204,8 @@ class SyncDeltaStream:
         stream = self._stream
         try:
             if error_type is None:
-                self._call(stream.wait())
-                stream.load(self._call(stream.finish(stream.swap(is_last=True))))
+                self._call(stream.wait(for_all=True))
+                stream.load(self._call(stream.finish(stream.swap_last())))
         finally:
             with contextlib.suppress(ClientClosed):  # which has canceled the exchange
                 self._call(stream.close())
@@ -215,7 +215,8 @@ class SyncDeltaStream:
         stream = self._stream
         if stream.count_step():
             self._call(stream.wait())
-            self._call(stream.start(stream.swap()))
+        if (fragment := stream.swap()) is not None:
+            self._call(stream.start(fragment))
 
 
 class SyncTable(_SyncHandle[TableClient]):

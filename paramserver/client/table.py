@@ -15,17 +15,17 @@ from typing import Any, TypeVar
 
 from paramserver.base import Floats, PeerId, Span
 from paramserver.client.checkpoints import request_checkpoint
-from paramserver.client.drift import Distances, DriftControl
+from paramserver.client.deltas.drift import Distances, DriftControl
+from paramserver.client.deltas.stream import DEFAULT_MAX_STEPS, DeltaStream, takes_deltas
 from paramserver.client.packing import pack
 from paramserver.client.publishing import VersionWriter, after_clean_restart, read_version
-from paramserver.client.pushes import NumberedPush
+from paramserver.client.pushes import News, NumberedPush
 from paramserver.client.results import PublishedVersion, PulledTable, PushResult
 from paramserver.client.retry import Deadline
 from paramserver.client.routing import GroupCall, Router
 from paramserver.client.rows import PulledRows, RowPayload, pull_rows
 from paramserver.client.shadows import ShadowClient
 from paramserver.client.steps import PartialSum, StepPush
-from paramserver.client.stream import DEFAULT_MAX_STEPS, DeltaStream, takes_deltas
 from paramserver.client.values import check_integer, check_number, flatten, unflatten
 from paramserver.client.vectors import TableVectors
 from paramserver.client.versions import read_one_step
@@ -84,7 +84,7 @@ class TableClient:
         self.router = router
         self.me = me
         self._host = host
-        self._shadows: ShadowClient | None = None
+        self.shadows: ShadowClient | None = None
         self._window = PushWindow()
         self._pulled: list[int] | None = None
         """The version of each slice at the last `pull`."""
@@ -283,14 +283,14 @@ class TableClient:
         self, call: GroupCall, message: Pull, out: Floats, approximate: bool
     ) -> Awaitable[PullReply]:
         """Pull the weights of a group of slices into their range of ``out``, float32 [size]."""
-        if approximate and self._shadows is not None:
-            return self._shadows.pull(call, message, out)
+        if approximate and self.shadows is not None:
+            return self.shadows.pull(call, message, out)
         return call.request(message, into=[call.part(out)])
 
     def use_compression(self, runner: CodecRunner = REFERENCE) -> None:
         """Let ``runner`` decode approximate pulls from now on, if the table has compression."""
         if self._spec.compression is not None:
-            self._shadows = ShadowClient(SliceCodec(self._spec), runner, str(self.me))
+            self.shadows = ShadowClient(SliceCodec(self._spec), runner, str(self.me))
 
     @property
     def has_remote_replica(self) -> bool:
@@ -595,6 +595,7 @@ class TableClient:
         computed_from: Sequence[int] | None = None,
         timeout: float | None = None,
         slices: Sequence[int] | None = None,
+        news: News | None = None,
     ) -> PushResult:
         """Push a gradient that the caller has already flattened and checked for NaN and infinity.
 
@@ -614,6 +615,7 @@ class TableClient:
                 for measuring staleness. Defaults to those of the last `pull`.
             timeout: Seconds for which failed requests are retried; defaults to the client's timeout.
             slices: If given, only these slices are pushed.
+            news: If given, the shards reply with their new weights, as far as they can.
 
         Raises:
             Evicted: This worker was evicted from the run.
@@ -643,6 +645,7 @@ class TableClient:
             is_delta,
             workers,
             length,
+            news,
         )
         deadline = Deadline(timeout or self.router.timeout, lambda: window.progressed_at)
         try:

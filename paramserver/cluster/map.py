@@ -22,7 +22,7 @@ from pydantic import (
 from paramserver.base import ChainOwner, PeerId
 from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.leader.balance import balanced
-from paramserver.cluster.leader.placement import interleave, place
+from paramserver.cluster.leader.placement import BACKUP_FANOUT, interleave, place
 from paramserver.cluster.map_entries import (
     Chain,
     Member,
@@ -287,7 +287,9 @@ class ClusterMap(FrozenModel):
         if spec.slices < len(shards):
             shards = self._least_loaded_first(shards)
         hosts = [shard.host for shard in shards]
-        chains = balanced(place(spec.slices, hosts, replicas), hosts)
+        # With one successor, the slices of an exchange are replicated in one message.
+        fanout = 1 if spec.has_compressed_deltas and attempt is not None else BACKUP_FANOUT
+        chains = balanced(place(spec.slices, hosts, replicas, fanout), hosts)
         if spec.has_dense_steps and attempt is not None and len(set(hosts)) > 1:
             stripes = spec.size * ITEMSIZE // BATCH_BYTES
             chains = interleave(chains, stripes) if spec.slice_multiple > 1 else interleave(chains)

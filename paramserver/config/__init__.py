@@ -199,6 +199,7 @@ if TYPE_CHECKING:
         MAX_SLICES,
         MIN_SLICE_BYTES,
         MIN_SPREAD_BYTES,
+        async_multiple_for,
         slice_multiple_for,
     )
     from paramserver.config.spec.table import (

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
+    from paramserver.scheduler.dispatch.deltas import ASSIGNMENT_STEPS
     from paramserver.scheduler.dispatch.evaluation import Split, evaluation_ranges
     from paramserver.scheduler.dispatch.local_steps import most_steps
     from paramserver.scheduler.dispatch.outliers import (

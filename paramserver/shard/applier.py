@@ -26,6 +26,7 @@ from paramserver.errors import (
     ParamserverError,
     Rejected,
 )
+from paramserver.shard.compression.slices import fits_event_loop
 from paramserver.shard.jobs import Job, Runners
 from paramserver.shard.rows.partition import RowPartition
 from paramserver.shard.table import ShardTable, Work
@@ -189,16 +190,21 @@ class Applier:
             return REFERENCE
         if name not in self._compiled_codecs:
             self._compiled_codecs[name] = self.run_codec(lambda runner: runner.prepare(name))
-        is_ready = all(compiled.done() for compiled in self._compiled_codecs.values())
-        return self._codec_runner if is_ready else REFERENCE
+        return self._codec_runner.without_waiting(name)
 
-    async def run_replay(self, table: ShardTable, replay: Callable[[Runners, CodecRunner], T]) -> T:
+    async def run_replay(
+        self, table: ShardTable, size: int, replay: Callable[[Runners, CodecRunner], T]
+    ) -> T:
         """Run a backup's replay of updates from their gradients, and return its result.
 
-        ``replay`` is called on the applier's thread, between two jobs, with the table's optimizers and
-        the runner of codecs.
+        ``replay`` is called with the table's optimizers and the runner of codecs. If its updates have
+        more than a small ``size`` of weights in all, that is on the applier's thread, between two jobs.
         """
         runners = await self._prepare(table)
+        has_inline_runners = runners.keys() <= self._inline_runners.keys()
+        if table.codec is not None and fits_event_loop(size) and has_inline_runners:
+            codec = self.inline_codec_runner(table.codec.name, size)
+            return self._timed(replay, self._inline_runners, codec)
         return await self.run_codec(partial(self._on_device, replay, runners))
 
     async def decode_push(self, table: ShardTable, decode: Callable[[CodecRunner], T]) -> T:

@@ -231,7 +231,7 @@ class ListRows(RequestMessage[ListedRows]):
 
 @message(2011)
 class PushReply:
-    """Reply to `Push`.
+    """Reply to `Push`. Body: as in a `PullReply`, if there are ``versions``.
 
     Attributes:
         committed: True if the push is committed. False if the long poll timed out first.
@@ -239,6 +239,9 @@ class PushReply:
         staleness: Updates applied since the pulled version, summed over slices.
         slices: The number of slices to which the push was new.
         ticket: The ticket for the worker's later pushes, or 0 if the reply has none.
+        versions: Those of the weights in the body. If the push has asked for weights and gets none,
+            the worker pulls them.
+        shadows: See `PullReply`.
     """
 
     committed: bool
@@ -246,6 +249,8 @@ class PushReply:
     staleness: int
     slices: int
     ticket: int = 0
+    versions: list[SliceVersion] = []  # noqa: RUF012
+    shadows: tuple[int, ...] = ()
 
 
 @message(2012)
@@ -269,6 +274,8 @@ class Push(RequestMessage[PushReply]):
         workers: For a run's worker, the number of workers in the run; 0 for a client. The gradients
             of several get no momentum; see `paramserver.training.worker.stale_rate`.
         length: For a delta, how many pushes of each other worker it may miss without being stale.
+        return_weights: True if the reply should carry the new weights, which saves a pull.
+        shadows: See `Pull`.
     """
 
     table: str
@@ -286,6 +293,8 @@ class Push(RequestMessage[PushReply]):
     is_delta: bool = False
     workers: Count = 0
     length: Annotated[int, Field(ge=1)] = 1
+    return_weights: bool = False
+    shadows: tuple[int, ...] = ()
 
 
 @message(2015)

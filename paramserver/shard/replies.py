@@ -92,11 +92,11 @@ def weights_of(
     return versions, body
 
 
-def push_reply(push: SequencedPush, *, committed: bool) -> Response:
+def push_reply(push: SequencedPush, *, committed: bool) -> PushReply:
     """Build the reply to a push, which reports its duplicates and its staleness.
 
     The staleness covers only the slices that had not applied the push before.
     """
     staleness = sum(push.staleness)
     ticket = push.table.dedup.ticket
-    return Response(PushReply(committed, push.duplicates, staleness, len(push.new), ticket))
+    return PushReply(committed, push.duplicates, staleness, len(push.new), ticket)

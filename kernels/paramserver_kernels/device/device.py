@@ -41,6 +41,8 @@ COPY_NS_PER_BYTE = 0.1
 BufferRef = tuple[Any, int]
 """An OpenCL buffer and an offset into it, in elements."""
 
+_WRITABLE_HOST_MEMORY = cl.mem_flags.READ_WRITE | cl.mem_flags.USE_HOST_PTR
+_READABLE_HOST_MEMORY = cl.mem_flags.READ_ONLY | cl.mem_flags.USE_HOST_PTR
 _VIEW = re.compile(r"\bVIEW (\w+) \*(\w+)")
 _KERNEL_HEAD = re.compile(r"\([^()]*\bVIEW\b[^()]*\)[\s\\]*\{")
 """A parameter list that has a view, up to the brace that opens the kernel's body."""
@@ -327,8 +329,7 @@ class DeviceContext:
 
         With `caller_owned`, the caller keeps the array alive until all commands that use it finish.
         """
-        access = cl.mem_flags.READ_WRITE if writable else cl.mem_flags.READ_ONLY
-        flags = access | cl.mem_flags.USE_HOST_PTR
+        flags = _WRITABLE_HOST_MEMORY if writable else _READABLE_HOST_MEMORY
         with self.translate_errors("use host memory"):
             buffer = DeviceBuffer(self.context, flags, hostbuf=host)
         if not caller_owned:

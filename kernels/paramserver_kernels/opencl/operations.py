@@ -1,5 +1,6 @@
 """Launch the kernel of an `Operation`, compiling it on first use."""
 
+import threading
 from collections.abc import Sequence
 
 import numpy as np
@@ -47,7 +48,7 @@ class Operations:
         kernel = self._kernels.get(operation.name) or self._prepare(operation, len(arrays))
         work_items = WORK_ITEMS_PER_UNIT * self._device.info.compute_units
         per_thread = max(grain, -(-items // work_items)) if self._cpu else 1
-        refs = (part for at in arrays for part in at or (None, 0))
+        refs = [part for at in arrays for part in at or (None, 0)]
         work = GRAIN_NS * items / grain if work is None else work
         sizes = self._group(operation, per_thread).launch_sizes(items)
         kernel(*sizes, *refs, *scalars, items, per_thread, work=work)
@@ -79,12 +80,13 @@ class Operations:
 class HostOperations:
     """Runs operations on host arrays, which a CPU device accesses in place.
 
-    This class is not thread-safe.
+    Any thread may call it, and the calls take turns.
     """
 
     def __init__(self, info: DeviceInfo) -> None:
         self._device = DeviceContext(info)
         self._operations = Operations(self._device)
+        self._lock = threading.Lock()
 
     def __call__(
         self,
@@ -98,17 +100,18 @@ class HostOperations:
     ) -> None:
         """Run an operation on arrays of 4-byte elements, and wait until the host has the outputs."""
         device = self._device
-        arrays = (*inputs, *outputs)
         buffers = [
             None
             if array is None
-            else device.host_buffer(array, writable=at >= len(inputs), caller_owned=True)
-            for at, array in enumerate(arrays)
+            else (device.host_buffer(array, writable=writes, caller_owned=True), 0)
+            for arrays, writes in ((inputs, False), (outputs, True))
+            for array in arrays
         ]
-        try:
-            self._operations.run(operation, [(one, 0) for one in buffers], scalars, items, 1, work)
-            for buffer, array in zip(buffers[len(inputs) :], outputs, strict=True):
-                if array is not None:
-                    device.unmap(device.map_for_host(buffer, array.size, writable=False))
-        finally:
-            device.finish()
+        with self._lock:
+            try:
+                self._operations.run(operation, buffers, scalars, items, 1, work)
+                for buffer, array in zip(buffers[len(inputs) :], outputs, strict=True):
+                    if buffer is not None and array is not None:
+                        device.unmap(device.map_for_host(buffer[0], array.size, writable=False))
+            finally:
+                device.finish()

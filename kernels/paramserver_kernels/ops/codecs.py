@@ -26,7 +26,7 @@ Payloads are sent and received by the host, so unlike other operations these wor
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import Literal, NamedTuple, Protocol
 
 import numpy as np
@@ -55,6 +55,8 @@ _LARGEST = 0x7F7F
 """The bit pattern of the largest finite bfloat16."""
 _LARGEST_SCALE = 0x7E7F
 """The bit pattern of the largest bfloat16 whose reciprocal is not denormal. Only int2 reaches it."""
+_FLOAT32 = np.dtype(np.float32)
+_UINT32 = np.dtype(np.uint32)
 _LARGEST_FLOAT = np.uint32(_LARGEST << 16).view(np.float32)
 
 
@@ -83,15 +85,20 @@ class Codec:
 
     def layout(self, length: int) -> CodecLayout:
         """Return the layout of a vector of ``length`` values. ``length`` must be positive."""
-        if self.name == "top_k":
-            blocks = -(-length // TOP_K_BLOCK)
-            block = -(-length // blocks)
-            kept = math.ceil(self.density * block)
-            return CodecLayout(blocks, block, kept, blocks * kept)
-        bits, block = QUANTIZERS.get(self.name, (16, 16))
-        blocks = -(-length // block)
-        scales = 0 if self.name == "bf16" else -(-blocks // 2)
-        return CodecLayout(blocks, block, block, scales + blocks * block * bits // 32)
+        return _layout(self.name, self.density, length)
+
+
+@lru_cache
+def _layout(name: CodecName, density: float, length: int) -> CodecLayout:
+    if name == "top_k":
+        blocks = -(-length // TOP_K_BLOCK)
+        block = -(-length // blocks)
+        kept = math.ceil(density * block)
+        return CodecLayout(blocks, block, kept, blocks * kept)
+    bits, block = QUANTIZERS.get(name, (16, 16))
+    blocks = -(-length // block)
+    scales = 0 if name == "bf16" else -(-blocks // 2)
+    return CodecLayout(blocks, block, block, scales + blocks * block * bits // 32)
 
 
 class KernelRunner(Protocol):
@@ -146,7 +153,7 @@ def encode(
     outputs = (residual, payload, workspace)
     _run(launch, ENCODERS[codec.name], inputs, outputs, len(values), layout)
     if launch is not None:  # a kernel encodes NaN and infinity as infinity
-        _check_finite(codec, payload, layout)
+        _check_payload(codec, payload, layout)
 
 
 def decode(
@@ -166,48 +173,56 @@ def decode(
         MalformedPayload, NotFinite: No encoder could have produced this payload. `out` is unchanged.
     """
     layout = _check_shapes("decode", codec, payload, out, base)
-    _check_finite(codec, payload, layout)
+    _check_payload(codec, payload, layout)
     if codec.name == "top_k":
-        indices = payload.reshape(layout.blocks, -1) & 0xFFFF
-        if indices[:, -1].max() >= layout.block or (indices[:, 1:] <= indices[:, :-1]).any():
-            raise MalformedPayload("the indices of a top-k payload are out of range or of order")
-    elif codec.name != "bf16":
-        sizes = payload.view(np.uint16)[: layout.blocks] & 0x7FFF
-        if ((sizes > 0) & (sizes < _TINY)).any():
-            raise MalformedPayload(f"an {codec.name} payload has a scale that is too small")
+        _check_indices(payload, layout)
     _run(launch, DECODERS[codec.name], (payload, base), (out,), len(out), layout)
 
 
 def _check_shapes(
     op_name: str, codec: Codec, payload: np.ndarray, first: np.ndarray, *others: np.ndarray | None
 ) -> CodecLayout:
-    def fits(array: np.ndarray, size: int, dtype: type[np.generic]) -> bool:
-        return array.shape == (size,) and array.dtype == dtype and array.flags.c_contiguous
-
-    size = first.size
-    if not size or not all(one is None or fits(one, size, np.float32) for one in (first, *others)):
-        raise KernelError(f"{op_name}: expected contiguous float32 vectors of one positive length")
-    layout = codec.layout(size)
-    if not fits(payload, layout.words, np.uint32):
+    layout = codec.layout(max(first.size, 1))
+    for one in (first, *others):
+        if one is not None and not _fits(one, max(first.size, 1), _FLOAT32):
+            raise KernelError(
+                f"{op_name}: expected contiguous float32 vectors of one positive length"
+            )
+    if not _fits(payload, layout.words, _UINT32):
         raise KernelError(f"{op_name}: expected a contiguous payload of uint32[{layout.words}]")
     return layout
 
 
-def _check_finite(codec: Codec, payload: np.ndarray, layout: CodecLayout) -> None:
-    """Raise `NotFinite` if decoding the payload could produce NaN or infinity.
+def _fits(array: np.ndarray, size: int, dtype: np.dtype) -> bool:
+    return array.shape == (size,) and array.dtype == dtype and array.flags.c_contiguous
+
+
+def _check_payload(codec: Codec, payload: np.ndarray, layout: CodecLayout) -> None:
+    """Raise `NotFinite` if decoding could produce NaN or infinity, or else `MalformedPayload`.
 
     For the integer codecs, each block's scale must stay finite when multiplied by the largest integer.
     """
     halves = payload.view(np.uint16)
-    largest = _LARGEST
+    if codec.name in QUANTIZERS:
+        sizes = halves[: layout.blocks] & 0x7FFF
+        # On so few values, `argmax` and `argmin` take a third of the time of `max` and `min`.
+        if int(sizes[sizes.argmax()]) > _LARGEST - (QUANTIZERS[codec.name][0] - 1 << 7):
+            raise NotFinite("the values contain NaN or infinity")
+        sizes -= 1  # 0 wraps around
+        if int(sizes[sizes.argmin()]) < _TINY - 1:
+            raise MalformedPayload(f"an {codec.name} payload has a scale that is too small")
+        return
     if codec.name == "top_k":
         halves = halves[1::2]
-    elif codec.name != "bf16":
-        halves = halves[: layout.blocks]
-        largest = largest - (QUANTIZERS[codec.name][0] - 1 << 7)
     # The largest positive and negative values, without a temporary array.
-    if halves.view(np.int16).max() > largest or halves.max() > largest | 0x8000:
+    if halves.view(np.int16).max() > _LARGEST or halves.max() > _LARGEST | 0x8000:
         raise NotFinite("the values contain NaN or infinity")
+
+
+def _check_indices(payload: np.ndarray, layout: CodecLayout) -> None:
+    indices = payload.reshape(layout.blocks, -1) & 0xFFFF
+    if indices[:, -1].max() >= layout.block or (indices[:, 1:] <= indices[:, :-1]).any():
+        raise MalformedPayload("the indices of a top-k payload are out of range or of order")
 
 
 def _run(

@@ -1,4 +1,4 @@
-"""Applies the rule of `paramserver.client.drift` to an optimizer's step, unseen by the script."""
+"""Applies the rule of `paramserver.client.deltas.drift` to a step, unseen by the script."""
 
 from __future__ import annotations
 

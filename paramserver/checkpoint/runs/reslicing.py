@@ -1,4 +1,4 @@
-"""Presents the checkpoint of a dense BSP table with other slices than it was written with."""
+"""Presents the checkpoint of a dense table with other slices than it was written with."""
 
 from __future__ import annotations
 
@@ -20,8 +20,9 @@ class ReslicedCheckpoint:
     """Cuts the weights and the optimizer state in ``checkpoint`` into the slices of ``spec``.
 
     Attributes:
-        slices: The manifest entry of each new slice. In BSP, all slices have the same step and update
-            count. The files have no size or hash, as they are made on demand.
+        slices: The manifest entry of each new slice. All get the step and update count of the first
+            saved one, from which the others differ only by the asynchronous pushes that were in flight.
+            The files have no size or hash, as they are made on demand.
     """
 
     def __init__(self, checkpoint: Checkpoint, spec: TableSpec) -> None:

@@ -21,7 +21,9 @@ def assign(count: int, members: int) -> tuple[int, ...]:
     return tuple(i * members // count if count >= members else i for i in range(count))
 
 
-def place(slices: int, hosts: Sequence[str], replicas: int) -> list[tuple[int, tuple[int, ...]]]:
+def place(
+    slices: int, hosts: Sequence[str], replicas: int, fanout: int = BACKUP_FANOUT
+) -> list[tuple[int, tuple[int, ...]]]:
     """Choose the chains of a new table.
 
     The backups of each primary are spread over several shards, which split its load if it fails.
@@ -30,6 +32,7 @@ def place(slices: int, hosts: Sequence[str], replicas: int) -> list[tuple[int, t
         slices: The number of slices.
         hosts: The host of each shard.
         replicas: The chain length, capped at the number of shards.
+        fanout: The most shards that share the backups of one primary.
 
     Returns:
         (slice count, chain) pairs in slice order. A chain lists shard indices, primary first.
@@ -37,7 +40,7 @@ def place(slices: int, hosts: Sequence[str], replicas: int) -> list[tuple[int, t
     return [
         block
         for primary, count in Counter(assign(slices, len(hosts))).items()
-        for block in _extend((primary,), count, hosts, replicas)
+        for block in _extend((primary,), count, hosts, replicas, fanout)
     ]
 
 
@@ -61,15 +64,15 @@ def interleave(layout: Layout, stripes: int = MAX_STRIPES) -> Layout:
 
 
 def _extend(
-    chain: tuple[int, ...], count: int, hosts: Sequence[str], replicas: int
+    chain: tuple[int, ...], count: int, hosts: Sequence[str], replicas: int, fanout: int
 ) -> Iterator[tuple[int, tuple[int, ...]]]:
     """Yield the complete chains with the prefix ``chain`` for ``count`` consecutive slices."""
-    choices = candidates(chain, hosts)[:BACKUP_FANOUT] if len(chain) < replicas else []
+    choices = candidates(chain, hosts)[:fanout] if len(chain) < replicas else []
     if not choices:
         yield count, chain
         return
     for choice, share in Counter(assign(count, len(choices))).items():
-        yield from _extend((*chain, choices[choice]), share, hosts, replicas)
+        yield from _extend((*chain, choices[choice]), share, hosts, replicas, fanout)
 
 
 def candidates(chain: Sequence[int], hosts: Sequence[str]) -> list[int]:

@@ -30,7 +30,9 @@ BATCH_BYTES = 500_000
 """The most bytes of adjacent slices that share a request, if a table is spread over many hosts."""
 MAX_SLICES = 4096
 FRAGMENTS = 4
-"""The usual number of groups of adjacent slices whose deltas a worker exchanges in turn."""
+"""The fragments of a cycle with a fixed number of steps, and the slices of a small model in ASP."""
+MIN_ASYNC_SLICES = 8
+"""On a slow link, a worker exchanges one slice at a time. With fewer, each would be long in flight."""
 MAX_MIXED_SLICE_BYTES = 16 * 1024 * 1024
 """The most bytes of dense weights in a slice that also has rows. It is larger than `MAX_SLICE_BYTES`
 because each additional slice makes requests for rows more expensive.
@@ -99,6 +101,19 @@ def slice_multiple_for(size: int, hosts: int) -> int:
     while multiple < 3 * hosts and 2 * multiple <= min(total // MIN_SLICE_BYTES, MAX_SLICES):
         multiple *= 2
     return multiple
+
+
+def async_multiple_for(size: int, hosts: int) -> int:
+    """Return the ``multiple`` for `slice_bounds` that suits asynchronous workers on ``hosts``.
+
+    Each slice costs a request, a call of the codec and a batch for its backup in every cycle. So each
+    host gets as few as possible, and all get equally many.
+    """
+    if hosts <= 1:
+        return 1
+    if size * ITEMSIZE < MIN_SPREAD_BYTES:
+        return FRAGMENTS
+    return min(-(-MIN_ASYNC_SLICES // hosts) * hosts, MAX_SLICES)
 
 
 @lru_cache(maxsize=64)

@@ -274,11 +274,10 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
 
         The bytes that the kernel waits for must be certain to come, so they exclude what TLS has taken
         from the socket already. They also must not hide a slow link's progress from the liveness
-        checks. So each check lowers the watermark, and it never exceeds the bytes that have arrived
-        since that check.
+        checks. So each check lowers the watermark, until the next read.
         """
         coming = self._receiver.body_left - (self._tls.undecrypted if self._tls else 0)
-        size = min(MAX_WATERMARK, self._received, coming)
+        size = min(MAX_WATERMARK, coming) if self._received else 0
         watermark = size if size >= MIN_WATERMARK else 1
         if watermark != self._watermark and not self.closed and self._transport is not None:
             self._watermark = watermark

@@ -8,7 +8,7 @@ import numpy as np
 
 from paramserver.base import Floats
 from paramserver.config import ITEMSIZE, RESERVED_COPIES, RUN_TABLE_SUFFIX
-from paramserver.errors import BadMessage, OutOfMemory, ShadowLost
+from paramserver.errors import BadMessage, OutOfMemory
 from paramserver.rpc import HandlerResult, Response, await_response
 from paramserver.shard.applier import Applier
 from paramserver.shard.compression.slices import fits_event_loop
@@ -17,7 +17,7 @@ from paramserver.shard.replies import committed_step
 from paramserver.shard.slice import Slice
 from paramserver.shard.store import SliceStore
 from paramserver.shard.table import ShardTable
-from paramserver_kernels.codec import REFERENCE, CodecRunner
+from paramserver_kernels.codec import CodecRunner
 
 MAX_DECODED_BYTES = 256 << 20
 """The maximum decoded size, in bytes, of all the sums in a request except the first.
@@ -69,7 +69,14 @@ def after_decoding(
     async def later() -> Response:
         return await await_response(then(await applier.decode_push(table, decode)))
 
-    return then(decode(REFERENCE)) if fits_event_loop(count * size) else later()
+    if not fits_event_loop(count * size):
+        return later()
+    return then(decode(_inline_runner(applier, table, size)))
+
+
+def _inline_runner(applier: Applier, table: ShardTable, size: int) -> CodecRunner:
+    assert table.codec is not None
+    return applier.inline_codec_runner(table.codec.name, size)
 
 
 def extra_copies(store: SliceStore) -> float:
@@ -108,8 +115,6 @@ def pull_reply(
         extra -= RESERVED_COPIES  # nothing is reserved for a client's table
 
     def reply(runner: CodecRunner) -> Response:
-        if not all(own.knows(name) for own, name in zip(shadows, message.shadows, strict=True)):
-            raise ShadowLost(f"this shard lacks {message.worker}'s version of table {table.name!r}")
         pulled = [
             own.pull(message.worker, old, weights.array, weights.n, runner, extra)
             for own, old, weights in zip(shadows, message.shadows, found.values(), strict=True)
@@ -117,6 +122,7 @@ def pull_reply(
         names, body = zip(*pulled, strict=True)
         return Response(PullReply(True, versions, committed, names), body)
 
-    # The size of the table decides, not that of the request, so that a slice's shadows are always
-    # used from the same thread.
-    return reply(REFERENCE) if fits_event_loop(table.spec.size) else applier.run_codec(reply)
+    size = sum([slice_.size for slice_ in slices])
+    if fits_event_loop(size):
+        return reply(_inline_runner(applier, table, size))
+    return applier.run_codec(reply)

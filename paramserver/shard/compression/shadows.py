@@ -11,6 +11,8 @@ failover, the new primary does not know the worker's shadow, and the worker pull
 
 from __future__ import annotations
 
+import threading
+
 import xxhash
 
 from paramserver.base import Floats
@@ -50,12 +52,13 @@ class Shadow:
 class SliceShadows:
     """A primary's record of the approximate weights (shadows) that workers hold of one slice.
 
-    Only `release` is thread-safe. All other methods must be called from the same thread.
+    `pull` and `release` are thread-safe.
     """
 
     def __init__(self, codec: SliceCodec, index: int) -> None:
         self._codec = codec
         self._index = index
+        self._lock = threading.Lock()
         self._shadows: dict[int, Shadow] = {}
         self._held: dict[str, tuple[Shadow, ...]] = {}  # by worker, the least recent first
         self._newest: tuple[int, Shadow] | None = None
@@ -104,8 +107,20 @@ class SliceShadows:
             or the whole new shadow in float32 if the worker had no shadow.
 
         Raises:
-            ShadowLost: The difference overflows.
+            ShadowLost: The shard does not know the worker's shadow, or the difference overflows.
         """
+        with self._lock:
+            if not self.knows(name):
+                raise ShadowLost(f"this shard lacks {worker}'s version of slice {self._index}")
+            new, body = self._advance(worker, name, weights, n, runner)
+            # Because of padding, the encoded difference of a tiny slice can be larger than the slice.
+            size = max(weights.nbytes, self._codec.sizes[self._index])
+            self._trim(RESERVED_COPIES + extra, size)
+        return new.name, body
+
+    def _advance(
+        self, worker: str, name: int, weights: Floats, n: int, runner: CodecRunner
+    ) -> tuple[Shadow, memoryview]:
         if name == NO_SHADOW:
             if self._newest is None or self._newest[0] != n:
                 self._newest = n, Shadow(_name(weights.data, n), weights.copy())
@@ -126,9 +141,7 @@ class SliceShadows:
             body = new.payload.data
             # Keep the old shadow too: if the reply is lost, the worker asks from it again.
             self._hold(worker, old, new)
-        # Because of padding, the encoded difference of a tiny slice can be larger than the slice.
-        self._trim((RESERVED_COPIES + extra) * max(weights.nbytes, self._codec.sizes[self._index]))
-        return new.name, body
+        return new, body
 
     def release(self, worker: str) -> None:
         """Mark a worker as gone, so that the next pull frees the shadows that only it holds."""
@@ -148,11 +161,17 @@ class SliceShadows:
         self._forget(worker)
         self._held[worker] = held
 
-    def _trim(self, limit: float) -> None:
+    def _trim(self, copies: float, size: int) -> None:
+        """Forget workers until the shadows fit into this many ``copies`` of ``size`` bytes."""
         while self._released:
             self._forget(self._released.pop())
+        # A shadow and its successor have two arrays each, so the bytes seldom need to be counted.
+        may_exceed = 4 * (len(self._shadows) + 1) > copies
         while len(self._held) > MAX_HOLDERS or (
-            len(self._held) > 1 and (len(self._shadows) > 2 * MAX_SHADOWS or self.nbytes > limit)
+            len(self._held) > 1
+            and (
+                len(self._shadows) > 2 * MAX_SHADOWS or (may_exceed and self.nbytes > copies * size)
+            )
         ):
             self._forget(next(iter(self._held)))
 

@@ -38,6 +38,7 @@ class SliceCodec:
     state is sent as plain float32, because a rounding error could make a running variance negative.
 
     Attributes:
+        name: The codec's name.
         bounds: See `TableSpec.bounds`.
         sizes: The bytes of each slice's payload.
     """
@@ -45,6 +46,7 @@ class SliceCodec:
     def __init__(self, spec: TableSpec) -> None:
         assert spec.compression is not None
         self._codec = codec = Codec(spec.compression.codec, spec.compression.density)
+        self.name = codec.name
         self.bounds = spec.bounds
         lengths = np.diff(self.bounds).tolist()
         self._lossy: list[int] = np.diff(np.minimum(self.bounds, spec.size - spec.state)).tolist()
@@ -86,7 +88,8 @@ class SliceCodec:
             if lossy:
                 words = out[:size].view(np.uint32)
                 runner.encode(self._codec, values[:lossy], words, base=base, residual=residual)
-            _copy_finite(values[lossy:], out[size:].view(np.float32))
+            if lossy < len(values):
+                _copy_finite(values[lossy:], out[size:].view(np.float32))
         except NotFinite:
             raise NonFinite("the values to be compressed contain NaN or infinity") from None
         return out
@@ -103,10 +106,11 @@ class SliceCodec:
         starts = [*accumulate([self.sizes[index] for index in indices], initial=0)]
         if starts[-1] != len(payloads):
             raise BadMessage(f"a compressed body has {len(payloads)} bytes, expected {starts[-1]}")
-        rest = values = aligned(sum([self.bounds[i + 1] - self.bounds[i] for i in indices]))
-        for index, start, stop in zip(indices, starts, starts[1:], strict=False):
-            out, rest = np.split(rest, [self.bounds[index + 1] - self.bounds[index]])
-            self._decode(index, payloads[start:stop], out, runner, None)
+        edges = [*accumulate([self.bounds[i + 1] - self.bounds[i] for i in indices], initial=0)]
+        values = aligned(edges[-1])
+        for at, index in enumerate(indices):
+            payload = payloads[starts[at] : starts[at + 1]]
+            self._decode(index, payload, values[edges[at] : edges[at + 1]], runner, None)
         return values
 
     def advance(
@@ -128,7 +132,8 @@ class SliceCodec:
         try:
             if lossy:
                 runner.decode(self._codec, payload[:size].view(np.uint32), out[:lossy], base=base)
-            _copy_finite(payload[size:].view(np.float32), out[lossy:])
+            if lossy < len(out):
+                _copy_finite(payload[size:].view(np.float32), out[lossy:])
         except NotFinite:
             raise NonFinite("a compressed body contains NaN or infinity") from None
         except MalformedPayload as error:

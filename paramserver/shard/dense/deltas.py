@@ -10,7 +10,8 @@ has two parts:
    delta's work since that worker's previous one, the delta is stale, and its divisor is higher.
 
 For example, four equal workers share a batch of 128. Each steps on 32 examples, and has its deltas
-divided by 4. A lone worker learns what BSP does. `paramserver.client.drift` chooses the learning rate.
+divided by 4. A lone worker learns what BSP does. `paramserver.client.deltas.drift`
+chooses the learning rate.
 
 A slice measures the others' work by counting their pushes. But a worker behind a slow link has longer
 cycles, and so misses more pushes without being slower. The count is therefore divided by the delta's

@@ -68,9 +68,10 @@ def replayed_payloads(
     rest = np.frombuffer(body, np.float32)
     payloads = {}
     for slice_ in slices:
-        payload, rest = np.split(rest, [table.codec.sizes[slice_.index] // rest.itemsize])
+        words = table.codec.sizes[slice_.index] // rest.itemsize
         if table.replays_updates(slice_):
-            payloads[slice_] = payload.copy()
+            payloads[slice_] = rest[:words].copy()
+        rest = rest[words:]
     return payloads
 
 

@@ -19,11 +19,12 @@ from paramserver.rpc import (
     HandlerResult,
     LongPoll,
     Request,
-    Response,
 )
+from paramserver.shard import replies
 from paramserver.shard.applier import Applier
 from paramserver.shard.compression import service as compressed
 from paramserver.shard.messages import (
+    Pull,
     Push,
     PushedSlice,
     PushSums,
@@ -102,7 +103,7 @@ class ShardHandlers:
         request: AnyRequest,
         table: ShardTable,
         slices: Sequence[Slice],
-        reply: Callable[[], Response],
+        reply: Callable[[], HandlerResult],
         *,
         confirm: bool = False,
     ) -> HandlerResult:
@@ -113,7 +114,7 @@ class ShardHandlers:
         if table.replication is None:
             return reply()
 
-        def respond(committed: bool) -> Response:
+        def respond(committed: bool) -> HandlerResult:
             if not committed:
                 raise NotReady(f"the backups of table {table.name!r} are not responding: retry")
             return reply()
@@ -122,6 +123,30 @@ class ShardHandlers:
             confirmed = table.replication.confirm_condition(slices)
             return self._reply_when(request, table, confirmed, respond)
         return self._reply_when(request, table, table.replication.commit_condition(slices), respond)
+
+    def _weights(
+        self,
+        request: AnyRequest,
+        pull: Pull,
+        table: ShardTable,
+        slices: Sequence[Slice],
+        *,
+        uncommitted: bool = False,
+    ) -> HandlerResult:
+        """Return the reply to a ``pull`` of slices that may serve it.
+
+        Raises:
+            Overloaded, ShadowLost: The worker must ask again.
+        """
+        if pull.shadows:
+            table.has_shadows = table.codec is not None
+            extra = compressed.extra_copies(self._store)
+            return compressed.pull_reply(
+                self._applier, table, slices, pull, uncommitted=uncommitted, extra=extra
+            )
+        response = replies.pull_reply(slices, pull.step, uncommitted=uncommitted)
+        request.require_room(body=response.body)
+        return response
 
     def _body(self, request: AnyRequest, slices: Sequence[Slice], arrays: int = 1) -> Floats:
         expected = 0

@@ -19,7 +19,6 @@ from paramserver.rpc import (
 )
 from paramserver.shard import replies
 from paramserver.shard.applier import Applier
-from paramserver.shard.compression import service as compressed
 from paramserver.shard.handlers.base import AnyRequest, Responder, ShardHandlers
 from paramserver.shard.holds import StepHolds
 from paramserver.shard.messages import (
@@ -61,15 +60,7 @@ class PullHandlers(ShardHandlers):
             if not ready:
                 reason = replies.why_unreadable(table, slices, message.step)
                 return Response(PullReply(False, [], reason=reason))
-            if message.shadows:
-                table.has_shadows = table.codec is not None
-                extra = compressed.extra_copies(self._store)
-                return compressed.pull_reply(
-                    self._applier, table, slices, message, uncommitted=uncommitted, extra=extra
-                )
-            response = replies.pull_reply(slices, message.step, uncommitted=uncommitted)
-            request.require_room(body=response.body)
-            return response
+            return self._weights(request, message, table, slices, uncommitted=uncommitted)
 
         return self._read(request, table, slices, message.step, read, uncommitted=uncommitted)
 

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
+from typing import cast
 
-from paramserver.base import Floats
+from paramserver.base import Floats, PeerId
 from paramserver.errors import (
     BadMessage,
     NonFinite,
+    Overloaded,
     ParamserverError,
+    ShadowLost,
 )
 from paramserver.rpc import (
     HandlerResult,
@@ -21,12 +25,15 @@ from paramserver.rpc import (
 )
 from paramserver.shard import replies
 from paramserver.shard.dense.pushes import SequencedPush, apply_directly, replayed_payloads
-from paramserver.shard.handlers.base import AnyRequest, ShardHandlers
+from paramserver.shard.handlers.base import ShardHandlers
 from paramserver.shard.messages import (
+    Pull,
+    PullReply,
     Push,
     PushReply,
 )
 from paramserver.shard.slice import Slice
+from paramserver.shard.table import ShardTable
 
 
 class PushHandlers(ShardHandlers):
@@ -53,10 +60,11 @@ class PushHandlers(ShardHandlers):
         runner = self._applier.inline_runner(table, gradient.size) if is_simple else None
         staleness = apply_directly(table, message, slices[0], gradient, runner) if runner else None
         if staleness is not None:
-            response = Response(PushReply(True, 0, staleness, 1, table.dedup.ticket))
+            outcome = PushReply(True, 0, staleness, 1, table.dedup.ticket)
+            reply = partial(self._reply, request, table, slices, outcome)
             if slices[0].replicated and slices[0].is_committed:  # a chain of one
-                return response
-            return self._after_commit(request, table, slices, lambda: response)
+                return reply()
+            return self._after_commit(request, table, slices, reply)
         push = SequencedPush(table, message, slices, gradient, *rows, payloads=payloads)
         if push.has_job:
             done = self._applier.submit(push, request.keep().release)
@@ -64,20 +72,20 @@ class PushHandlers(ShardHandlers):
             return reply() if done.done() else _reply_after(done, reply)
         if not push.in_flight_mask:
             return self._after_commit(
-                request, table, slices, lambda: replies.push_reply(push, committed=True)
+                request, table, slices, lambda: Response(replies.push_reply(push, committed=True))
             )
 
         # An earlier attempt is in flight. Once it ends, this retry is either a duplicate or new.
         def retry(ended: bool) -> HandlerResult:
             if ended:
                 return self._decoded_push(request, decoded)
-            return replies.push_reply(push, committed=False)
+            return Response(replies.push_reply(push, committed=False))
 
         return self._reply_when(request, table, push.original_finished, retry)
 
     def _applied(
         self,
-        request: AnyRequest,
+        request: Request[Push],
         push: SequencedPush,
         slices: Sequence[Slice],
         done: asyncio.Future[None],
@@ -88,12 +96,38 @@ class PushHandlers(ShardHandlers):
             raise self._rejection(str(error))
         if isinstance(error, ParamserverError):
             raise error.copy()
-        return self._after_commit(
-            request,
-            push.table,
-            slices,
-            lambda: replies.push_reply(push, committed=not push.in_flight_mask),
-        )
+
+        def reply() -> HandlerResult:
+            outcome = replies.push_reply(push, committed=not push.in_flight_mask)
+            return self._reply(request, push.table, slices, outcome)
+
+        return self._after_commit(request, push.table, slices, reply)
+
+    def _reply(
+        self, request: Request[Push], table: ShardTable, slices: Sequence[Slice], outcome: PushReply
+    ) -> HandlerResult:
+        """Reply to a push once its slices are committed, with their weights if it asks for them.
+
+        This needs no read lease. Each slice's backups have acknowledged a change that it made after the
+        request arrived, so no newer primary had committed anything by then. That proof is lacking for
+        a slice that had the push already, and its worker then has to pull.
+        """
+        if request.message.return_weights and outcome.slices == len(slices):
+            return self._reply_with_weights(request, table, slices, outcome)
+        return Response(outcome)
+
+    async def _reply_with_weights(
+        self, request: Request[Push], table: ShardTable, slices: Sequence[Slice], outcome: PushReply
+    ) -> Response:
+        message = request.message
+        worker = str(PeerId(message.worker, message.incarnation))
+        pull = Pull(table.name, [], None, worker=worker, shadows=message.shadows)
+        try:
+            pulled = await await_response(self._weights(request, pull, table, slices))
+        except (Overloaded, ShadowLost):  # an error would make the worker send its push again
+            return Response(outcome)
+        news = cast(PullReply, pulled.message)
+        return Response(replace(outcome, versions=news.versions, shadows=news.shadows), pulled.body)
 
 
 async def _reply_after(done: asyncio.Future[None], reply: Callable[[], HandlerResult]) -> Response:

@@ -521,8 +521,9 @@ class Replicator:
         replicated = self._replicated(request)
         staging = self.store.staging.get(message.table)
         replays = replicated.plan_replays(message.batches, body, staging)
+        size = sum([replay.new[0].size * len(replay.source.payload) for replay in replays])
         matches = await self.applier.run_replay(
-            replicated.layout, lambda *runners: [replay.run(*runners) for replay in replays]
+            replicated.layout, size, lambda *runners: [replay.run(*runners) for replay in replays]
         )
         results = [*zip(replays, matches, strict=True)]
         mismatched = sum([not is_same for _, is_same in results])

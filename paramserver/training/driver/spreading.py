@@ -6,8 +6,12 @@ that it expects. If many more arrive, the driver saves a checkpoint and starts a
 
 from __future__ import annotations
 
-from paramserver.config import FRAGMENTS, TableRunSpec, slice_multiple_for
+import math
 
+from paramserver.config import TableRunSpec, async_multiple_for, slice_multiple_for
+
+MAX_IMBALANCE = 4 / 3
+"""The most of its even share of an asynchronous run's slices that a host keeps without a restart."""
 SETTLING_SECONDS = 10.0
 """How long the number of hosts must be constant before a run restarts, since hosts arrive in groups."""
 
@@ -23,25 +27,26 @@ def spread_over(spec: TableRunSpec, hosts: int, *, has_trained: bool) -> TableRu
     products work slice by slice, and so round differently with other slices. If the microbatches are
     fixed, the weights must not depend on the hosts. The first two then get the slices for one host per
     microbatch, which is as many as can compute. A solver communicates little, and keeps its slices.
-    Asynchronous workers on several hosts need at least one slice for each fragment of the model.
 
-    A run that ``has_trained`` gets other slices only in BSP, where all slices are at the same step.
+    An asynchronous run that ``has_trained`` keeps its slices unless they exceed `MAX_IMBALANCE`.
     """
     table = spec.table
     is_bsp = table.consistency == "bsp"
     if table.rows or table.min_slice_bytes or spec.uses_solver:
         return spec
-    if has_trained and not is_bsp:
+    if has_trained and not is_bsp and _is_spread(table.slices, hosts):
         return spec
     rounds_by_slice = table.optimizer.clip_norm is not None or table.compression is not None
     if is_bsp and rounds_by_slice and not spec.elastic_microbatches:
         hosts = table.microbatches
-    multiple = slice_multiple_for(table.size, hosts)
-    if spec.has_async_deltas and hosts > 1:
-        multiple = max(multiple, FRAGMENTS)
+    multiple = (slice_multiple_for if is_bsp else async_multiple_for)(table.size, hosts)
     if multiple <= table.slice_multiple:
         return spec
     return spec.model_copy(update={"table": table.model_copy(update={"slice_multiple": multiple})})
+
+
+def _is_spread(slices: int, hosts: int) -> bool:
+    return math.ceil(slices / max(hosts, 1)) * hosts <= MAX_IMBALANCE * slices
 
 
 class HostGrowth:

@@ -2,8 +2,8 @@
 
 A gradient that is N updates late acts as a momentum itself (Mitliagkas et al. 2016), and a real one on
 top of that makes the weights oscillate. So the shards use none for the gradients of several workers.
-The rule of `paramserver.client.drift` then chooses the rate. At its ceiling, a gradient moves the
-weights as far as it does with the momentum. The rate starts at an N-th of that, but not below the
+The rule of `paramserver.client.deltas.drift` then chooses the rate. At its ceiling, a gradient moves
+the weights as far as it does with the momentum. The rate starts at an N-th of that, but not below the
 recipe's own, and rises while the weights move little between a worker's two pulls.
 """
 

@@ -10,7 +10,7 @@ from typing import Any
 from unittest import mock
 
 from paramserver.base.identity import PeerId
-from paramserver.client.exchange import Fragment
+from paramserver.client.deltas.exchange import Fragment
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import DeltaPlan
@@ -57,8 +57,8 @@ class CycleChecker:
     """Counts each worker's cycles from its acknowledged pushes, and not from its reports.
 
     With a number of local steps, no delta may have more. In SSP, no worker may exchange a fragment
-    while another with work left is more than the staleness behind it. The push that ends a task pulls
-    nothing, and needs no permit. No step may be reported before every slice has acknowledged it.
+    while another with work left is more than the staleness behind it. The push that ends a task gets
+    no news, and needs no permit. No step may be reported before every slice has acknowledged it.
 
     Args:
         spec: The run.
@@ -101,7 +101,7 @@ class CycleChecker:
         ) -> FragmentSnapshot:
             task = self._tasks[exchanges.trainer]
             self._check_steps(task, fragment, sum(one.steps for one in task.work.unsent))
-            fragments = exchanges.spacing.fragments
+            fragments = len(exchanges.spacing.fragments)
             if fragment is not exchanges.exchange.whole:
                 self._events["changes to more fragments"] += 0 < task.fragments < fragments
                 self._events["changes to fewer fragments"] += fragments < task.fragments

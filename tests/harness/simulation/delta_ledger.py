@@ -14,14 +14,14 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 from unittest import mock
 
 import numpy as np
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
-from paramserver.client.exchange import DeltaExchange, PreparedDelta
+from paramserver.client.deltas.exchange import DeltaExchange, PreparedDelta
 from paramserver.client.results import PushResult
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.scheduler.dispatch.evaluation import Split
@@ -87,7 +87,7 @@ def _workers_of(message: Push) -> int:
 
 
 class Ledger:
-    """Checks what workers push, what slices make of it, and which weights are evaluated.
+    """Checks what workers push, what slices make of it, their news, and the evaluated weights.
 
     Args:
         spec: The run.
@@ -104,6 +104,10 @@ class Ledger:
         self._spans = [*map(slice, spec.table.bounds, spec.table.bounds[1:])]
         self._deltas: dict[tuple[PushId, int], Delta] = {}
         self._acknowledged: list[tuple[PushId, int]] = []
+        self._applied_at: dict[tuple[PushId, int], int] = {}  # the slice's update count afterward
+        self._committed = Counter[
+            tuple[int, int]
+        ]()  # the highest acknowledged, by attempt and slice
         self._histories: dict[tuple[int, int, bytes], History] = {}  # by slice, update and weights
         self._newest: dict[tuple[int, bytes], History] = {}  # by slice and weights
         self._before: dict[Slice, Floats] = {}
@@ -123,14 +127,22 @@ class Ledger:
         evaluate = RunWorker._evaluate
 
         async def on_push(
-            exchange: DeltaExchange, delta: PreparedDelta, timeout: float, **divisor: int
+            exchange: DeltaExchange, delta: PreparedDelta, timeout: float, **options: Any
         ) -> PushResult:
             table = exchange._table
             fragment = delta.fragment
             push_id = PushId(table.router.attempt, table.me, table._window.opened)
             for index in fragment.slices:
                 self._deltas[push_id, index] = self._delta_of(exchange, delta, push_id, index)
-            result = await push(exchange, delta, timeout, **divisor)
+            known = {index: self._committed[push_id.attempt, index] for index in fragment.slices}
+            result = await push(exchange, delta, timeout, **options)
+            for index, least in known.items():
+                own = self._applied_at[push_id, index]
+                if options["wants_news"] and exchange.base.versions[index] < max(least, own):
+                    self._fail(f"the news of {push_id} lack an acknowledged push to slice {index}")
+                key = push_id.attempt, index
+                self._committed[key] = max(self._committed[key], own)
+            self._events["exchanges that were repeated"] += result.duplicates > 0
             self._acknowledged += [(push_id, index) for index in fragment.slices]
             self._events["pushes of a fragment"] += len(fragment.slices) < len(self._spans)
             return result
@@ -196,6 +208,9 @@ class Ledger:
         worker = PeerId(message.worker, message.incarnation)
         push = PushId(attempt, worker, message.sequence)
         delta = self._deltas[push, slice_.index]
+        self._applied_at[push, slice_.index] = min(
+            slice_.n, self._applied_at.get((push, slice_.index), slice_.n)
+        )  # a deposed primary may apply it too
         latest = history.latest if history.attempt == attempt else {}
         recent = history.recent if history.attempt == attempt else 0.0
         (pulled,) = (one.n for one in message.slices if one.slice == slice_.index)

@@ -1,4 +1,4 @@
-"""Gives a script's workers one factor on their learning rate; see `paramserver.client.drift`.
+"""Gives a script's workers one factor on their learning rate; see `paramserver.client.deltas.drift`.
 
 Each worker's note has the distances that it has measured in its previous exchange. All workers apply
 the rule to the medians of those, so they agree, and no single worker can hold the others back.

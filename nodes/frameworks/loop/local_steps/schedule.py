@@ -1,14 +1,8 @@
 """Chooses the fragments of a script's weights, and the steps at which they are exchanged. No I/O.
 
 A *cycle* exchanges each fragment once, so its length is the number of local steps. One exchange is in
-flight at a time, and its mean is applied just before the next one starts. The workers drift apart less
-if the cycle is short, and if each mean arrives soon.
-
-With ``train.local_steps = "auto"``, a cycle therefore has the fewest fragments whose exchange fits into
-a step. An exchange gets several steps only if its latency would take more than half of its time, or if
-there would be more than `MAX_FRAGMENTS`. For example, the whole model needs 7 steps on the wire, and
-the latency is 0.1 steps. A cycle then has 8 fragments, and 8 steps. With a latency of 0.8 steps, it has
-6 fragments of two steps each.
+flight at a time, and its mean is applied just before the next one starts. With
+``train.local_steps = "auto"``, `paramserver.client.deltas.cycles` has the rule for the cycle.
 
 A fixed number of steps is divided among `MAX_FRAGMENTS`, or among more if an exchange would then last
 longer than `MAX_EXCHANGE_SECONDS`. The workers hear of a request to stop only in an exchange.
@@ -24,8 +18,8 @@ from statistics import median
 from typing import Literal, NamedTuple
 
 from paramserver.base import Span
+from paramserver.client import MAX_FRAGMENTS, PROBES, Cycle, fit_cycle
 
-MAX_FRAGMENTS = 16
 MAX_EXCHANGE_SECONDS = 2.0
 TOLERANCE = 0.2
 """A cycle is shortened only by at least this fraction. It has *settled* if a review leaves it alone."""
@@ -35,19 +29,10 @@ REMEMBERED_REVIEWS = 16
 While no worker waits, the workers start their exchanges at different moments. A late one then finds
 the links idle, and measures too little. A cycle that followed it would make all of them wait again.
 """
-PROBES = 3
-"""The number of tiny exchanges with which a schedule begins. The fastest one gives the latency."""
 PROBE_SIZE = 1024
 MIN_SAMPLES = 8
 TIMED_CYCLES = 3
 """The cycles between two reviews. JAX compiles in the first of them, which the median then ignores."""
-
-
-class Cycle(NamedTuple):
-    """The number of ``fragments`` that are exchanged in turn, and the ``steps`` that this takes."""
-
-    fragments: int
-    steps: int
 
 
 class Timing(NamedTuple):
@@ -62,21 +47,6 @@ class Timing(NamedTuple):
     step: float
     exchange: float
     fragments: int
-
-
-def fit_cycle(latency: float, transfer: float, most: int) -> Cycle:
-    """Return the cycle in which no step waits, unless that would be longer than ``most`` steps.
-
-    Args:
-        latency: The duration of a tiny exchange, in steps.
-        transfer: The further duration of an exchange of the whole model, in steps.
-        most: The most steps of a cycle.
-    """
-    delay = math.ceil(max(2 * latency, latency + transfer / MAX_FRAGMENTS, 1))
-    fragments = min(max(math.ceil(transfer / (delay - latency)), 1), MAX_FRAGMENTS)
-    # If the workers must wait anyway, more fragments would only add their latencies.
-    fragments = min(fragments, max(most // delay, 1))
-    return Cycle(fragments, min(fragments * delay, most))
 
 
 class FragmentSchedule:

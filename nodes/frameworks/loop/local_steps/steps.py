@@ -50,7 +50,7 @@ from nodes.frameworks.loop.workers import advise_on_divergence
 from nodes.frameworks.memory import find_memory_error
 from nodes.frameworks.state import decode, encode
 from paramserver.base import Span
-from paramserver.client import Distances
+from paramserver.client import MAX_OVERHEAD, Distances
 from paramserver.config import MIN_LOCAL_STEPS
 from paramserver.errors import Diverged, ParamserverError
 from paramserver.scheduler import most_steps
@@ -63,8 +63,6 @@ MERGE_CODEC: CodecName = "int8"
 """The compression of a merge. It is finer than that of an exchange, because nothing corrects it."""
 IDLE_WEIGHT = 1e-6
 """The weight of a worker without a share. It matters only if no other worker survives."""
-MAX_OVERHEAD = 0.1
-"""The part of its time that the script's thread may spend on the arithmetic of automatic cycles."""
 UNEXPLAINED = "its weights have changed far more than its gradients explain"
 WHILE_UNEXPLAINED = ". So are its later ones for as long as that recurs: check its hardware"
 CYCLES_PER_BUFFER_MERGE = 8

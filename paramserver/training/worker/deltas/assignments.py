@@ -14,7 +14,8 @@ from collections.abc import Callable, Sequence
 from itertools import chain
 from typing import NamedTuple
 
-from paramserver.base import MIN_REPORT_INTERVAL, Notifier, Span, report_interval
+from paramserver.base import MIN_REPORT_INTERVAL, POLL_INTERVAL, Notifier, Span, report_interval
+from paramserver.scheduler import ASSIGNMENT_STEPS
 from paramserver.scheduler.messages import DeltaPlan, DeltaProgress, RangeDone
 from paramserver.training.task import LocalSteps, StepResult
 from paramserver.training.worker.reporter import Reporter
@@ -139,6 +140,7 @@ class Assignments:
         Raises:
             ParamserverError: See `Reporter.report_in_background`.
         """
+        pause = 0.0
         while True:
             self._report_now.clear()
             lap()
@@ -155,8 +157,10 @@ class Assignments:
             self.ranges += plan.ranges
             self._known = max([self._known, *(work.assignment for work in plan.ranges)])
             self._changes.notify()
+            if progress.step_seconds is not None:  # a report costs as much as an exchange
+                pause = min(ASSIGNMENT_STEPS * progress.step_seconds, POLL_INTERVAL)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(report_interval(plan.workers)):
+                async with asyncio.timeout(max(report_interval(plan.workers), pause)):
                     await self._report_now.wait()
 
     async def _until(self, condition: Callable[[], bool]) -> None:

@@ -1,7 +1,7 @@
 """Runs a worker's exchanges in the background, while it takes local steps.
 
-An exchange copies a fragment from the device, checks and pushes its delta, pulls the fragment, and
-rebases the device's weights onto it. The copy and the rebase go through the compute thread, which runs
+An exchange copies a fragment from the device, checks and pushes its delta, and rebases the device's
+weights onto the news. The copy and the rebase go through the compute thread, which runs
 its calls in order. So the loop need not wait for either: they happen between two calls of the device.
 """
 
@@ -10,15 +10,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from paramserver.base import Notifier, aligned, precise_clock, thread_clock
-from paramserver.client import DeltaExchange, Distances, DriftControl, Fragment, PreparedDelta
+from paramserver.client import (
+    DeltaExchange,
+    Distances,
+    DriftControl,
+    Fragment,
+    PreparedDelta,
+    Spacing,
+)
 from paramserver.errors import NonFinite
 from paramserver.scheduler.messages import DriftReport
 from paramserver.training.worker.deltas.assignments import Assignments, Sent
 from paramserver.training.worker.deltas.checks import DeltaChecks
-from paramserver.training.worker.deltas.spacing import Spacing
 from paramserver.training.worker.trainer import Trainer
 from paramserver_kernels.engine.magnitude import euclidean_norm
 
@@ -66,10 +73,8 @@ class Exchanges:
         self._now = precise_clock()
         self._cpu_time = thread_clock()
         self._weights = aligned(self.trainer.spec.table.size)
-        self._pushing = 0
-        self._in_flight: set[int] = set()  # the slices between their snapshot and their rebase
+        self._awaits_permit = False
         self._changes = Notifier()
-        self._next = self._next_fragment()
 
     async def pull_model(self) -> None:
         """Pull the whole model, and make it the worker's weights."""
@@ -78,7 +83,10 @@ class Exchanges:
             await wait_for_permit(self._first_plan.step)
         whole = self.exchange.whole
         weights = self.exchange.base.weights
-        await self._pull(whole)
+        with self.trainer.stopwatch.measure("network"):
+            while self.spacing.wants_probe:
+                self.spacing.record_probe(await self.exchange.probe(self.timeout()))
+            await self.exchange.pull(self.timeout())
         await thread.run(thread.local.write_weights, 0, weights)
         if self.control.norm is None:
             self.control.norm = await thread.run(euclidean_norm, weights[whole.trainable])
@@ -87,8 +95,7 @@ class Exchanges:
 
     def is_ready(self) -> bool:
         """Return True if the next fragment's exchange can start."""
-        has_room = self._pushing < self.spacing.max_pushes
-        return has_room and self._in_flight.isdisjoint(self._next.slices)
+        return self.spacing.has_room and not self._awaits_permit
 
     async def wait_until_ready(self) -> None:
         """Wait until `is_ready`."""
@@ -97,27 +104,18 @@ class Exchanges:
     def start_next(self, group: asyncio.TaskGroup) -> None:
         """Start the next fragment's exchange, as a task of ``group``."""
         spacing = self.spacing
-        starts_cycle = spacing.turn == 0
-        snapshot = self._snapshot(self._next, starts_cycle=starts_cycle)
-        cycle = self._first_plan.step + spacing.cycle if starts_cycle else None
-        self._pushing += 1
-        self._in_flight.update(snapshot.fragment.slices)
-        group.create_task(self._push_and_pull(snapshot, cycle))
+        starts_cycle = spacing.starts_cycle
+        snapshot = self._snapshot(spacing.next_fragment, starts_cycle=starts_cycle)
+        self._awaits_permit = starts_cycle and self.trainer.prefetcher.wait_for_permit is not None
+        cycle = self._first_plan.step + spacing.cycle if self._awaits_permit else None
+        group.create_task(self._exchange(snapshot, cycle))
         spacing.record_start(self.work.plan.max_steps)
-        self._next = self._next_fragment()
 
     async def finish(self) -> None:
         """Wait for the exchanges in flight, and push the rest of the steps to the whole model."""
-        await self._until(lambda: not self._in_flight)
+        await self._until(lambda: not self.spacing.in_flight)
         if self.work.unsent or self.work.unreported:
             await self._push(self._snapshot(self.exchange.whole, starts_cycle=True))
-
-    def _next_fragment(self) -> Fragment:
-        """Return the fragment whose turn it is. Workers start their cycles at different fragments."""
-        plan = self._first_plan
-        fragments = Fragment.split(self.trainer.spec.table, self.spacing.fragments)
-        first = plan.rank * len(fragments) // plan.workers
-        return fragments[(first + self.spacing.turn) % len(fragments)]
 
     def _snapshot(self, fragment: Fragment, *, starts_cycle: bool) -> FragmentSnapshot:
         """Start to copy a fragment from the device, before the next step."""
@@ -126,21 +124,20 @@ class Exchanges:
             fragment, self.work.send(fragment.slices, starts_cycle=starts_cycle), copied
         )
 
-    async def _push_and_pull(self, snapshot: FragmentSnapshot, new_cycle: int | None) -> None:
-        """Exchange a fragment. In SSP, the first exchange of a ``new_cycle`` needs a permit."""
+    async def _exchange(self, snapshot: FragmentSnapshot, new_cycle: int | None) -> None:
+        """Exchange a fragment. In SSP, a ``new_cycle`` needs a permit, which later ones await too."""
         fragment = snapshot.fragment
         wait_for_permit = self.trainer.prefetcher.wait_for_permit
         if wait_for_permit is not None and new_cycle is not None:
             await self.work.report_step(new_cycle)
             await wait_for_permit(new_cycle)
+            self._awaits_permit = False
+            self._changes.notify()
         started = self._now()
         await self._push(snapshot)
-        self._pushing -= 1
-        self._changes.notify()
-        await self._pull(fragment)
-        self.spacing.record_exchange(len(fragment.slices), self._now() - started)
+        self.spacing.record_exchange(fragment, self._now() - started)
         rebased = self.trainer.thread.run(self._timed, self._rebase, fragment)
-        self._in_flight.difference_update(fragment.slices)
+        self.spacing.in_flight.remove(fragment)
         self._changes.notify()
         self._record(await rebased)
 
@@ -156,7 +153,8 @@ class Exchanges:
         loop = asyncio.get_running_loop()
         with self.trainer.stopwatch.measure("network"):
             await snapshot.copied
-            delta = await loop.run_in_executor(None, self._timed, self.exchange.prepare, fragment)
+            prepare = partial(self._timed, self.exchange.prepare, fragment, stalls=False)
+            delta = await loop.run_in_executor(None, prepare)
         steps = [one for sent in snapshot.steps for one in sent.steps]
         self.checks.check(delta.norm, steps)
         return delta, sum(one.steps for one in steps)
@@ -168,10 +166,15 @@ class Exchanges:
         fragment = snapshot.fragment
         delta, steps = await self._prepare(snapshot)
         length = self.spacing.length_of(steps)
+        is_last = fragment is self.exchange.whole
         try:
             with trainer.stopwatch.measure("network"):
                 outcome = await self.exchange.push(
-                    delta, self.timeout(), workers=work.plan.workers, length=length
+                    delta,
+                    self.timeout(),
+                    workers=work.plan.workers,
+                    length=length,
+                    wants_news=not is_last,
                 )
         except NonFinite:
             trainer.reporter.pending.count_pushes(refused=1)
@@ -181,13 +184,9 @@ class Exchanges:
         done = work.acknowledge(snapshot.steps, fragment.slices)
         if any(sent.starts_cycle for sent in done):
             pending.cycles += 1
-            pending.cycle_steps = 0 if fragment is self.exchange.whole else steps
+            pending.cycle_steps = 0 if is_last else steps
         if work.report(done, trainer.table.router.entry.chain_version):
             self.checks.record_pushed()
-
-    async def _pull(self, fragment: Fragment) -> None:
-        with self.trainer.stopwatch.measure("network"):
-            await self.exchange.pull(fragment, self.timeout())
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         """Wait for an exchange that meets a ``condition``.
@@ -211,8 +210,10 @@ class Exchanges:
         local.write_weights(fragment.span.start, self._weights[fragment.span])
         return distances
 
-    def _timed(self, function: Callable[[Fragment], T], fragment: Fragment) -> T:
+    def _timed(
+        self, function: Callable[[Fragment], T], fragment: Fragment, *, stalls: bool = True
+    ) -> T:
         started = self._cpu_time()
         result = function(fragment)
-        self.spacing.record_work(self._cpu_time() - started)
+        self.spacing.record_work(self._cpu_time() - started, stalls=stalls)
         return result

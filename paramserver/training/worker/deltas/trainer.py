@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 
 from paramserver.base import STRAGGLER_FACTOR, RootCauseTaskGroup, Span, precise_clock
-from paramserver.client import DeltaExchange
+from paramserver.client import DeltaExchange, Spacing
 from paramserver.scheduler.messages import DeltaPlan
 from paramserver.training.task import LocalSteps, StepResult
 from paramserver.training.worker.compute_thread import Measured
@@ -14,7 +14,6 @@ from paramserver.training.worker.deltas.assignments import Assignments
 from paramserver.training.worker.deltas.checks import DeltaChecks, SuspiciousDelta
 from paramserver.training.worker.deltas.exchanges import Exchanges
 from paramserver.training.worker.deltas.schedule import LocalSchedule
-from paramserver.training.worker.deltas.spacing import Spacing
 from paramserver.training.worker.trainer import Trainer
 
 
@@ -28,7 +27,8 @@ class DeltaTrainer(Trainer):
     def __post_init__(self) -> None:
         self._now = precise_clock()
         self._schedule = LocalSchedule(self.spec)
-        self._spacing = Spacing(self.spec, uses_cpu=self.thread.codec_runner.uses_cpu)
+        steps = None if self.spec.auto_local_steps else self.spec.local_steps
+        self._spacing = Spacing(self.spec.table, steps, uses_cpu=self.thread.codec_runner.uses_cpu)
         self._checks = DeltaChecks(self.reporter, self.watch)
         self._by_stage: dict[Span, DeltaExchange] = {}  # left by the last task, if it ended well
         self._is_leaving = False
@@ -100,7 +100,7 @@ class DeltaTrainer(Trainer):
         # What the compression has left out must not reach a layer that a new stage has frozen.
         exchange = self._by_stage.get(stage) or DeltaExchange(self.table, self.thread.codec_runner)
         self._by_stage = {}
-        self._spacing.restart()
+        self._spacing.restart(plan.rank / plan.workers, plan.max_steps)
         work = Assignments(self.reporter, plan, self.spec.table.slices)
         control = self._schedule.control
         exchanges = Exchanges(

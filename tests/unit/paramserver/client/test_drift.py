@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from paramserver.client.drift import MAX_DRIFT, Distances, DriftControl
+from paramserver.client.deltas.drift import MAX_DRIFT, Distances, DriftControl
 
 
 def settled(

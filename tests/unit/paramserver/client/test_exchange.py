@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from paramserver.base.arrays import Floats
-from paramserver.client.exchange import DeltaExchange, Fragment
+from paramserver.client.deltas.exchange import DeltaExchange, Fragment
 from paramserver.client.results import PulledTable
 from paramserver.config.spec.table import Compression
 from paramserver.shard import EncodedGradient
@@ -27,15 +27,17 @@ class Worker:
         self.shard.finish(self.shard.push(B, 0, start, scale=-1.0, is_delta=True))
         self.router = SimpleNamespace(entry=SimpleNamespace(spec=self.shard.table.spec))
         self.has_remote_replica = is_remote
+        self.shadows = None
         self.pushed: list[Floats | EncodedGradient] = []
         table: Any = self
         self.exchange = DeltaExchange(table, REFERENCE)
         self.fragments = Fragment.split(self.shard.table.spec, 2)
         self.weights = self.shard.weights()
 
-    async def pull_into(self, out: PulledTable, slices: range, **_: Any) -> bool:
+    async def pull_into(self, out: PulledTable, slices: list[int] | None, **_: Any) -> bool:
+        slices = slices or [0, 1, 2]
         bounds = self.shard.table.bounds
-        span = slice(bounds[slices.start], bounds[slices.stop])
+        span = slice(bounds[slices[0]], bounds[slices[-1] + 1])
         out.weights[span] = self.shard.weights()[span]
         out.versions[slices] = [self.shard.slices[index].n for index in slices]
         return True
@@ -56,7 +58,7 @@ class Worker:
         shard.finish(shard.push(A, sequence, part, 0, scale, to, is_delta=True, **delta))
 
     async def start(self) -> Worker:
-        await self.exchange.pull(self.exchange.whole, 1.0)
+        await self.exchange.pull(1.0)
         return self
 
     async def exchange_fragment(self, fragment: Fragment, meanwhile: float | Floats = 0.0) -> float:
@@ -65,7 +67,6 @@ class Worker:
         exchange.sent[fragment.span] = self.weights[fragment.span]
         delta = exchange.prepare(fragment)
         await exchange.push(delta, 1.0, workers=2)
-        await exchange.pull(fragment, 1.0)
         self.weights += meanwhile
         exchange.rebase(fragment, self.weights)
         return delta.norm

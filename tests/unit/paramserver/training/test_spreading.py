@@ -47,9 +47,24 @@ def test_slices_that_affect_the_rounding_follow_fixed_microbatches(table: dict[s
     assert {spread_over(spec, hosts, has_trained=False).table.slices for hosts in (1, 16)} == {12}
 
 
-def test_slices_with_their_own_update_counts_are_not_cut_again() -> None:
-    spec = run_of(3, consistency="asp")
-    assert spread_over(spec, 8, has_trained=True) is spec
+@pytest.mark.parametrize(("hosts", "slices"), [(1, 2), (2, 8), (3, 9), (5, 10), (8, 8), (13, 13)])
+def test_asynchronous_hosts_get_equally_few_slices(hosts: int, slices: int) -> None:
+    spec = spread_over(run_of(3, consistency="asp"), hosts, has_trained=False)
+    assert spec.table.slices == slices
+
+
+def test_the_slices_of_an_exchange_have_one_primary_and_one_backup() -> None:
+    spec = run_of(3, consistency="asp", compression=Compression(codec="int2"))
+    spec = spread_over(spec, 4, has_trained=False)
+    shards = [Member(name=f"s{i}", incarnation=1, address=f"h{i}:1") for i in range(4)]
+    entry = ClusterMap().with_run(spec, shards, replicas=2).tables[spec.table_name]
+    assert [block.chain for block in entry.blocks] == [(0, 1), (1, 2), (2, 3), (3, 0)]
+
+
+def test_an_asynchronous_run_is_cut_again_only_if_a_host_has_far_more_than_its_share() -> None:
+    spec = spread_over(run_of(3, consistency="asp"), 2, has_trained=False)
+    slices = {n: spread_over(spec, n, has_trained=True).table.slices for n in (1, 3, 7, 9, 16)}
+    assert slices == {1: 8, 3: 8, 7: 14, 9: 8, 16: 16}
 
 
 def test_a_restart_waits_for_the_last_host_and_backs_off() -> None:

@@ -2,25 +2,8 @@
 
 import pytest
 
-from nodes.frameworks.loop.local_steps.schedule import Cycle, FragmentSchedule, Timing, fit_cycle
-
-
-@pytest.mark.parametrize(
-    ("latency", "transfer", "most", "cycle"),
-    [
-        (0.01, 0.1, 100, Cycle(1, 1)),
-        (0.1, 7.0, 100, Cycle(8, 8)),
-        (0.8, 7.0, 100, Cycle(6, 12)),
-        (5.0, 0.1, 100, Cycle(1, 10)),
-        (0.1, 60.0, 100, Cycle(16, 64)),
-        (0.1, 60.0, 20, Cycle(5, 20)),
-        (50.0, 1.0, 20, Cycle(1, 20)),
-    ],
-)
-def test_a_cycle_has_the_fewest_fragments_that_fit(
-    latency: float, transfer: float, most: int, cycle: Cycle
-) -> None:
-    assert fit_cycle(latency, transfer, most) == cycle
+from nodes.frameworks.loop.local_steps.schedule import FragmentSchedule, Timing
+from paramserver.client.deltas.cycles import Cycle
 
 
 @pytest.mark.parametrize(

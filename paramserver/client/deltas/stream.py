@@ -1,24 +1,26 @@
 """Exchanges the deltas of a user's training loop in the background, as a run's worker does.
 
-`paramserver.client.exchange` has the arithmetic. This module decides when an exchange starts, and
-copies between the user's arrays and the table's flat one. It touches those arrays only within the
-user's calls, and on the user's thread, whose GPU stream may still be computing them.
+`paramserver.client.deltas.exchange` has the arithmetic, and `paramserver.client.deltas.spacing` the
+timing. This module copies between the user's arrays and the table's flat one. It touches those arrays
+only within the user's calls, and on the user's thread, whose GPU stream may still be computing them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import random
 import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
-from paramserver.base import Floats, aligned
-from paramserver.client.exchange import DeltaExchange, Fragment
+from paramserver.base import Floats, aligned, precise_clock, thread_clock
+from paramserver.client.deltas.exchange import DeltaExchange, Fragment
+from paramserver.client.deltas.spacing import Spacing
 from paramserver.client.values import check_integer, updatable_arrays, views
-from paramserver.config import FRAGMENTS, TableSpec, optimizer_spec
+from paramserver.config import TableSpec, optimizer_spec
 from paramserver.errors import NonFinite, UserError
 from paramserver_kernels.codec import REFERENCE
 from paramserver_kernels.engine.optimizer import is_plain_sgd
@@ -48,16 +50,15 @@ class DeltaStream:
         self._table = table
         self._spec = spec = table.router.entry.spec
         self._weights = weights
-        self._max_steps = check_integer(max_steps, "values of max_steps")
+        self._max_steps = max(check_integer(max_steps, "values of max_steps"), 1)
         self._exchange = DeltaExchange(table, REFERENCE if compress else None)
-        self._fragments = Fragment.split(spec, min(FRAGMENTS, max(self._max_steps, 1)))
+        self._spacing = Spacing(spec, None, uses_cpu=False)
         self._flat = aligned(spec.size)  # a copy of the user's arrays, as they were last read
-        self._in_flight: asyncio.Task[Fragment] | None = None
+        self._in_flight: dict[asyncio.Task[float], Fragment] = {}  # each returns its seconds
         self._is_open = False
         self._has_changed = False
-        self._exchanges = 0
         self._steps = 0
-        self._due_at = 0  # the step that must wait for the exchange in flight
+        self._step_began = 0.0
 
     async def __aenter__(self) -> Self:
         self.load(await self.open())
@@ -66,8 +67,8 @@ class DeltaStream:
     async def __aexit__(self, error_type: object, *_: object) -> None:
         try:
             if error_type is None:
-                await self.wait()
-                self.load(await self.finish(self.swap(is_last=True)))
+                await self.wait(for_all=True)
+                self.load(await self.finish(self.swap_last()))
         finally:
             await self.close()
 
@@ -86,40 +87,65 @@ class DeltaStream:
         await asyncio.sleep(0)  # or a loop that only computes would starve the exchange
         if self.count_step():
             await self.wait()
-            await self.start(self.swap())
+        if (fragment := self.swap()) is not None:
+            await self.start(fragment)
 
     # The parts that use the weights. The blocking client calls them on the user's thread.
 
     def count_step(self) -> bool:
-        """Count a step, and return True if it is time to `wait`, `swap` and `start`."""
+        """Count a step, and return True if the next exchange is overdue, so that it must `wait`."""
         if not self._is_open:
             raise UserError(f"call step() within the with block of table {self._table.name!r}")
         self._steps += 1
         self._table.drift_control.count_steps(1)
-        return self._in_flight is None or self._in_flight.done() or self._steps >= self._due_at
+        self._spacing.record_steps(1, self._now() - self._step_began)
+        return self._spacing.steps_left(self._max_steps) <= 0 and not self._spacing.has_room
 
-    def swap(self, *, is_last: bool = False) -> Fragment:
-        """Finish the exchange that has ended, and copy out the next fragment, which is returned."""
+    def swap(self) -> Fragment | None:
+        """Finish the exchanges that have ended. If the next one is due, copy out its fragment."""
+        spacing = self._spacing
+        fragment = None
+        self._rebase()
+        if spacing.is_due(self._max_steps) and spacing.has_room:
+            fragment = spacing.next_fragment
+            spacing.record_start(self._max_steps)
+            self._copy_out(fragment, MAX_UNCHANGED_STEPS)
+        self._step_began = self._now()
+        return fragment
+
+    def swap_last(self) -> Fragment:
+        """Finish the exchanges, which must all have ended, and copy out the whole model."""
+        self._rebase()
+        self._copy_out(self._exchange.whole, 1)
+        return self._exchange.whole
+
+    def _rebase(self) -> None:
+        for task in [task for task in self._in_flight if task.done()]:
+            fragment = self._in_flight[task]
+            self._spacing.record_exchange(fragment, task.result())
+            started = self._cpu_time()
+            self._read(fragment)
+            self._table.drift_control.record(self._exchange.rebase(fragment, self._flat))
+            self._write(fragment)
+            self._spacing.record_work(self._cpu_time() - started, stalls=True)
+            self._spacing.in_flight.remove(fragment)
+            del self._in_flight[task]
+
+    def _copy_out(self, fragment: Fragment, patience: int) -> None:
+        """Copy a fragment for its push, and check that ``patience`` steps have changed some weight."""
         exchange = self._exchange
-        if self._in_flight is not None:
-            ended = self._in_flight.result()
-            self._read(ended)
-            self._table.drift_control.record(exchange.rebase(ended, self._flat))
-            self._write(ended)
-            self._in_flight = None
-        turn = self._exchanges % len(self._fragments)
-        fragment = exchange.whole if is_last else self._fragments[turn]
+        started = self._cpu_time()
         self._read(fragment)
         exchange.sent[fragment.span] = self._flat[fragment.span]
+        self._spacing.record_work(self._cpu_time() - started, stalls=True)
         if not self._has_changed:
             span = fragment.trainable
             self._has_changed = not np.array_equal(self._flat[span], exchange.base.weights[span])
-        if not self._has_changed and self._steps >= (1 if is_last else MAX_UNCHANGED_STEPS):
+        if not self._has_changed and self._steps >= patience:
             raise UserError(
                 f"{self._steps} steps have not changed the weights of table {self._table.name!r}: "
                 "update the arrays that you gave to stream_deltas() in place, as in w -= step"
             )
-        return fragment
 
     def load(self, values: Floats) -> None:
         """Overwrite all weights with ``values``, float32 [size]."""
@@ -150,45 +176,54 @@ class DeltaStream:
 
     async def open(self) -> Floats:
         """Pull the weights from which training starts, float32 [size]."""
+        timeout = self._table.router.timeout
+        self._now = precise_clock()
+        self._cpu_time = thread_clock()
         self._table.use_compression()
-        await self._exchange.pull(self._exchange.whole, self._table.router.timeout)
+        self._spacing.restart(random.random(), self._max_steps)  # a client has no rank
+        while self._spacing.wants_probe:
+            self._spacing.record_probe(await self._exchange.probe(timeout))
+        await self._exchange.pull(timeout)
         self._is_open = True
         return self._exchange.base.weights
 
     async def start(self, fragment: Fragment) -> None:
         """Start the exchange of the fragment that `swap` has returned."""
-        self._exchanges += 1
-        self._due_at = self._steps + self._max_steps // len(self._fragments)
-        self._in_flight = asyncio.create_task(self._push_and_pull(fragment))
+        self._in_flight[asyncio.create_task(self._push(fragment, wants_news=True))] = fragment
 
-    async def wait(self) -> None:
-        """Wait until no exchange is in flight. `swap` raises its error, if any."""
-        if self._in_flight is not None:
-            await asyncio.wait([self._in_flight])
+    async def wait(self, *, for_all: bool = False) -> None:
+        """Wait until the next exchange has room, or ``for_all`` to end. A swap raises their errors."""
+        wanted = set(self._spacing.next_fragment.slices)
+        tasks = [
+            task
+            for task, fragment in self._in_flight.items()
+            if for_all or not wanted.isdisjoint(fragment.slices)
+        ]
+        if self._in_flight:
+            when = asyncio.ALL_COMPLETED if tasks else asyncio.FIRST_COMPLETED
+            await asyncio.wait(tasks or self._in_flight, return_when=when)
 
     async def finish(self, whole: Fragment) -> Floats:
         """Push the last delta, if there were steps, and return the exact weights, float32 [size]."""
         if self._steps:
-            await self._push(whole)
-        await self._exchange.pull(whole, self._table.router.timeout, exact=True)
+            await self._push(whole, wants_news=False)
+        await self._exchange.pull(self._table.router.timeout, exact=True)
         return self._exchange.base.weights
 
     async def close(self) -> None:
-        """Cancel the exchange in flight, if any."""
+        """Cancel the exchanges in flight."""
         self._is_open = False
-        if self._in_flight is not None:
-            self._in_flight.cancel()
-            await asyncio.gather(self._in_flight, return_exceptions=True)
-            self._in_flight = None
+        for task in self._in_flight:
+            task.cancel()
+        await asyncio.gather(*self._in_flight, return_exceptions=True)
+        self._in_flight = {}
 
-    async def _push_and_pull(self, fragment: Fragment) -> Fragment:
-        await self._push(fragment)
-        await self._exchange.pull(fragment, self._table.router.timeout)
-        return fragment
-
-    async def _push(self, fragment: Fragment) -> None:
+    async def _push(self, fragment: Fragment, *, wants_news: bool) -> float:
+        """Push a fragment's delta, and return the seconds that this has taken."""
         table = self._table
+        started = self._now()
         delta = await asyncio.to_thread(self._exchange.prepare, fragment)
         if math.isnan(delta.norm):
             raise NonFinite(f"weights for table {table.name!r} contain NaN or infinity: not sent")
-        await self._exchange.push(delta, table.router.timeout)
+        await self._exchange.push(delta, table.router.timeout, wants_news=wants_news)
+        return self._now() - started

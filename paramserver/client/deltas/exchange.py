@@ -1,8 +1,9 @@
 """Exchanges a worker's deltas for the other workers' progress, while the worker trains on.
 
-An *exchange* pushes the delta of one *fragment* of the model, and then pulls that fragment. A *cycle*
-has one exchange for each fragment. The worker keeps `DeltaExchange.base`, which is the shards' weights
-as it last pulled them, so its delta is ``weights - base``.
+An *exchange* pushes the delta of one *fragment* of the model, with one request to each of its shards.
+Their replies carry the fragment's new weights, the *news*. A *cycle* has one exchange for each
+fragment. The worker keeps `DeltaExchange.base`, which is the shards' weights as it last got them, so
+its delta is ``weights - base``.
 
 The invariant is that each local step is pushed exactly once. The pulled weights lack the steps that the
 worker took during the exchange, so overwriting its own weights would lose those steps. The worker
@@ -20,16 +21,20 @@ exactly zero, so a frozen weight never changes on the shards.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from paramserver.base import Floats, Span, aligned
-from paramserver.client.drift import Distances
+from paramserver.base import Floats, Span, aligned, precise_clock
+from paramserver.client.deltas.drift import Distances
+from paramserver.client.pushes import News
 from paramserver.client.results import PulledTable, PushResult
+from paramserver.client.retry import Deadline
 from paramserver.config import TableSpec
 from paramserver.errors import DeadlineExceeded
 from paramserver.shard import EncodedGradient, ErrorFeedback, SliceCodec
+from paramserver.shard.messages import CountUnloaded
 from paramserver_kernels.codec import CodecRunner
 from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
 
@@ -84,7 +89,7 @@ class DeltaExchange:
     """One worker's copy of the shards' weights, and the steps of an exchange.
 
     First `pull` the whole table, and start training from `base`. For each exchange, copy a fragment of
-    the trained weights to `sent`, and call `prepare`, `push`, `pull` and `rebase` in this order. The
+    the trained weights to `sent`, and call `prepare`, `push` and `rebase` in this order. The
     first and the last of these block, and may run on any thread. The exchanges of different fragments
     may overlap. After an error, discard the object.
 
@@ -105,7 +110,7 @@ class DeltaExchange:
         self._feedback: ErrorFeedback | None = None
         if spec.compression is not None and runner is not None:
             self._feedback = ErrorFeedback(SliceCodec(spec), runner)
-        self._compresses = False  # decided at each pull, because the slices may move
+        self._compresses = False
         self._delta = aligned(spec.size)
         self._prepared: dict[range, tuple[float, float]] = {}  # `Distances.moved` and `weights`
         (self.whole,) = Fragment.split(spec, 1)
@@ -132,10 +137,22 @@ class DeltaExchange:
         return PreparedDelta(fragment, self._feedback.encode(delta, fragment.slices), norm)
 
     async def push(
-        self, delta: PreparedDelta, timeout: float, *, workers: int = 0, length: int = 1
+        self,
+        delta: PreparedDelta,
+        timeout: float,
+        *,
+        workers: int = 0,
+        length: int = 1,
+        wants_news: bool = True,
     ) -> PushResult:
-        """Push a delta; `TableClient.push_checked` describes the other arguments and the errors."""
-        return await self._table.push_checked(
+        """Push a delta, and update its fragment of `base` if the worker ``wants_news``.
+
+        `TableClient.push_checked` describes the other arguments and the errors.
+        """
+        slices = delta.fragment.slices
+        shadows = self._table.shadows if self._decide_compression() else None
+        news = News(self.base, shadows, set(slices)) if wants_news else None
+        result = await self._table.push_checked(
             delta.values,
             scale=-1.0,  # the shards subtract a push
             learning_rate=1.0,
@@ -144,26 +161,49 @@ class DeltaExchange:
             length=length,
             computed_from=self.base.versions.tolist(),
             timeout=timeout,
-            slices=delta.fragment.slices,
+            slices=slices,
+            news=news,
         )
+        if news is not None and news.missing:
+            await self.pull(timeout, slices=sorted(news.missing))
+        return result
 
-    async def pull(self, fragment: Fragment, timeout: float, *, exact: bool = False) -> None:
-        """Update a fragment of `base`, without compression if ``exact`` is True.
+    async def pull(
+        self, timeout: float, *, slices: Sequence[int] | None = None, exact: bool = False
+    ) -> None:
+        """Update `base`, or some ``slices`` of it, without compression if ``exact`` is True.
 
         Raises:
-            DeadlineExceeded: The fragment was not ready within ``timeout`` seconds.
+            DeadlineExceeded: The weights were not ready within ``timeout`` seconds.
         """
         table = self._table
         base = self.base
-        self._compresses = self._feedback is not None and table.has_remote_replica
-        approximate = self._compresses and not exact
+        approximate = self._decide_compression() and not exact
         if not await table.pull_into(
-            base, step=None, timeout=timeout, slices=fragment.slices, approximate=approximate
+            base, step=None, timeout=timeout, slices=slices, approximate=approximate
         ):
             raise DeadlineExceeded(f"after {timeout:g} s table {table.name!r} {base.not_ready}")
 
+    async def probe(self, timeout: float) -> float:
+        """Return the seconds that the tiniest exchange would take with the farthest shard."""
+        now = precise_clock()
+        started = now()
+        name = self._table.name
+        router = self._table.router
+        no_body = [memoryview(b"")]  # selects the connection that the exchanges use
+        await router.send_to_all(
+            lambda call: call.request(CountUnloaded(name, call.group.refs), no_body),
+            Deadline(timeout),
+        )
+        return (now() - started) * router.entry.replicas  # each backup adds a round trip
+
+    def _decide_compression(self) -> bool:
+        """Return True if pushes and pulls are compressed from now on. The slices may have moved."""
+        self._compresses = self._feedback is not None and self._table.has_remote_replica
+        return self._compresses
+
     def measure(self, fragment: Fragment) -> Distances:
-        """Return how far the worker was from the others, after a fragment's `push` and `pull`."""
+        """Return how far the worker was from the others, after a fragment's news have arrived."""
         norms = self._prepared.pop(fragment.slices)
         span = fragment.trainable
         with np.errstate(all="ignore"):
