@@ -10,6 +10,7 @@ With a number of local steps, every cycle has exactly that many.
 from __future__ import annotations
 
 import math
+from statistics import median
 
 from paramserver.client.deltas.cycles import MAX_OVERHEAD, PROBES, fit_cycle
 from paramserver.client.deltas.exchange import Fragment
@@ -49,7 +50,7 @@ class Spacing:
         self._covered = 0  # the slices whose exchanges have started in this cycle
         self._work_seconds = 0.0
         self._probes: list[float] = []
-        self._latency = math.inf
+        self._latency = 0.0
         self._transfer = 0.0  # the further seconds of the exchanges of all fragments, one by one
         self._is_warm = False
         self.fragments = Fragment.split(spec, min(local_steps or FRAGMENTS, FRAGMENTS))
@@ -90,7 +91,7 @@ class Spacing:
     def record_probe(self, seconds: float) -> None:
         """Record how long a tiny exchange has taken."""
         self._probes.append(seconds)
-        self._latency = min(self._latency, seconds)
+        self._latency = median(self._probes)
 
     def record_steps(self, count: int, seconds: float) -> None:
         """Record one call of the device. The first is not timed, because it may compile kernels."""
@@ -119,16 +120,15 @@ class Spacing:
         if self._turn:
             return
         self._lap_steps = 0
-        if self._is_auto and self._transfer:
+        if self._is_auto and self.cycle:
             room = MAX_EXCHANGES * max(self.step_seconds or 0.0, CALL_SECONDS)
             cycle = fit_cycle(self._latency / room, self._transfer / room, max_steps)
             self.fragments = Fragment.split(self._spec, cycle.fragments)
 
     def record_exchange(self, fragment: Fragment, seconds: float) -> None:
         """Record how long the exchange of a fragment has taken."""
-        self._latency = min(self._latency, seconds)
         part = len(fragment.slices) / self._spec.slices
-        self._transfer += seconds - self._latency - part * self._transfer
+        self._transfer += max(seconds - self._latency, 0.0) - part * self._transfer
 
     def length_of(self, steps: int) -> int:
         """Return how many pushes of each other worker a delta of ``steps`` may miss, and not be stale.

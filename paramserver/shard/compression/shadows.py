@@ -23,8 +23,6 @@ from paramserver_kernels.codec import REFERENCE, CodecRunner
 
 NO_SHADOW = 0
 MAX_HOLDERS = 4096
-MAX_SHADOWS = 32
-"""The maximum number of workers with distinct shadows of a slice, even if there is memory for more."""
 
 
 def _name(content: memoryview, base: int) -> int:
@@ -168,10 +166,7 @@ class SliceShadows:
         # A shadow and its successor have two arrays each, so the bytes seldom need to be counted.
         may_exceed = 4 * (len(self._shadows) + 1) > copies
         while len(self._held) > MAX_HOLDERS or (
-            len(self._held) > 1
-            and (
-                len(self._shadows) > 2 * MAX_SHADOWS or (may_exceed and self.nbytes > copies * size)
-            )
+            len(self._held) > 1 and may_exceed and self.nbytes > copies * size
         ):
             self._forget(next(iter(self._held)))
 

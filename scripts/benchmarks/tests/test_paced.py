@@ -18,6 +18,7 @@ from scripts.benchmarks.suites.paced.rows import mean_row, time_row
 from scripts.benchmarks.suites.paced.scenarios import paced_hosts
 from scripts.benchmarks.suites.paced.search import Outcome, time_to_quality
 from scripts.benchmarks.suites.paced.sides import Side
+from scripts.benchmarks.suites.paced.slowing import find_slowdown
 from scripts.benchmarks.suites.paced.tuning import neighbors
 from scripts.benchmarks.suites.paced.workloads import LENET, MNIST, TRANSFORMER, Goal, Workload
 
@@ -104,8 +105,8 @@ def test_epochs_are_shorter_than_the_data_only_if_the_run_is() -> None:
 
 @pytest.mark.parametrize("count", [4, 8])
 def test_link_sends_the_model_in_r_steps(count: int) -> None:
-    hosts = paced_hosts(MNIST, (1.0,) * count, r=10)
-    assert hosts.pace == MNIST.pace * count / 4
+    hosts = paced_hosts(MNIST, (1.0,) * count, r=10).slowed(1.5)
+    assert hosts.pace == pytest.approx(1.5 * MNIST.pace * (count / 4) ** 2)
     assert 32 * MNIST.parameters / hosts.rate == pytest.approx(10 * hosts.pace)
 
 
@@ -125,13 +126,19 @@ def row_of_times(ours: list[float], other: list[float]) -> Row:
     return time_row("paced", "case", *sides)
 
 
-async def test_curve_has_only_the_first_seeds_runs_and_the_shorter_ones() -> None:
+async def test_each_seed_has_its_own_time() -> None:
     side = new_side(first=1)
     for seed in 1, 2:
         await side.search(seed)
-    await side.extend_curve()
     assert side.times == pytest.approx([10, 20])
-    assert side.curve == [(2.5, 0.3904), (5.0, 0.1952), (10.0, 0.0976), (14.1, 0.069)]
+
+
+@pytest.mark.parametrize(("demand", "slowdown"), [(0.5, 1.0), (0.9, 1.3), (3.0, 4.0)])
+async def test_hosts_are_slowed_until_the_cores_have_room(demand: float, slowdown: float) -> None:
+    async def load_at(factor: float) -> float:
+        return min(demand / factor, 1.0)
+
+    assert await find_slowdown(load_at) == slowdown
 
 
 def test_side_that_never_reaches_the_quality_has_the_ratio_zero() -> None:

@@ -12,6 +12,7 @@ from typing import Annotated
 import typer
 
 from paramserver.cli.console import run_app
+from tests.harness.simulation.delta_traffic import ASP_CLUSTERS, count_cycle, describe_cycle
 from tests.harness.simulation.mutations import run_mutations
 from tests.harness.simulation.runner import SeedResult
 from tests.harness.simulation.seeds import run_seeds
@@ -142,7 +143,7 @@ def _print(result: SeedResult, as_json: bool, *, verbose: bool) -> None:
 
 
 def _report_traffic(as_json: bool) -> None:
-    """Print the measured and predicted cost of each setup, and exit."""
+    """Print the measured and predicted cost of each setup, and that of ASP, and exit."""
     worst = 0.0
     for setup in (*SMALL_SETUPS, *LARGE_SETUPS):
         result = compare(setup)
@@ -153,6 +154,12 @@ def _report_traffic(as_json: bool) -> None:
             )
         else:
             print(f"{setup}: within {result.error:.1%} of the model\n{result}\n", flush=True)
+    for cluster in ASP_CLUSTERS:
+        costs = count_cycle(cluster)
+        if as_json:
+            print(json.dumps({**cluster._asdict(), "per_cycle": costs}), flush=True)
+        else:
+            print(f"{cluster}\n{describe_cycle(costs)}\n", flush=True)
     sys.exit(1 if worst > TOLERANCE else 0)
 
 

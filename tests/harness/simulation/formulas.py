@@ -15,7 +15,7 @@ from paramserver.base import (
 )
 from paramserver.cluster import BACKUP_FANOUT, MAX_STRIPES
 from paramserver.config import DEFAULT_TIMEOUT, ITEMSIZE, TableSpec, subtrees
-from paramserver.shard import MAX_SHADOWS, SliceCodec
+from paramserver.shard import SliceCodec
 from paramserver.shard.replication.messages import MAX_ENCODED_PUSHES, STEP_LANES
 from paramserver_kernels.engine.optimizer import state_count
 
@@ -144,7 +144,6 @@ def exchange_of(table: TableSpec, cluster: Cluster, workers: int) -> Exchange:
         pushes = _count_subtrees(microbatches, workers)
     else:
         replicated *= min(workers, 2)  # pushes that arrive during a batch share the next one
-        pulled = pulled if workers <= MAX_SHADOWS else size
     by_slice = table.has_dense_steps and cluster.machines > 1
     compressed = bool(table.compression)
     sizes = pushed, pulled, size if by_slice else replicated  # backups replay a step from its sum

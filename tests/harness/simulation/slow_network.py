@@ -59,7 +59,7 @@ def generate_slow_network(seed: int) -> Scenario:
         at = rng.uniform(1.0, 2.0 + 10 * scenario.work)
         target = f"peer-{rng.choice(names)}"
         faults = (*faults, Fault(TERMINATE, at, rng.uniform(0.1, 3.0), target, "host"))
-    shadows = ("paramserver.shard.compression.shadows.MAX_SHADOWS", rng.choice((1, 32, 32)))
+    shadows = ("paramserver.shard.compression.shadows.MAX_HOLDERS", rng.choice((1, 32, 32)))
     inline = ("paramserver.shard.compression.slices.MAX_INLINE_SIZE", rng.choice((0, 1 << 17)))
     scenario = replace(
         scenario,

@@ -6,9 +6,11 @@ import asyncio
 import logging
 import random
 import tempfile
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 from unittest import mock
 
 from paramserver.base.waiting import cancel_and_wait
@@ -24,6 +26,8 @@ from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
+
+T = TypeVar("T")
 
 TOLERANCE = 0.1
 SMALL_SETUPS = (
@@ -106,19 +110,24 @@ def compare(setup: Setup) -> Comparison:
     Raises:
         InvariantViolation: The run ended or stalled.
     """
+    measured, seconds = run_measurement(partial(_measure, setup), setup.workers)
+    return Comparison(measured, setup.predict(seconds))
+
+
+def run_measurement(measure: Callable[[SimulatedLoop, Path], Awaitable[T]], workers: int) -> T:
+    """Call ``measure`` on a new loop for this many equal ``workers``, with a run directory."""
     loop = FastShardsLoop(0)
-    loop.max_callbacks = MAX_CALLBACKS + 100 * setup.workers**2  # each peer reads every member
+    loop.max_callbacks = MAX_CALLBACKS + 1000 * workers**2  # each peer reads every member
     random.seed(0)
     equal_workers = mock.patch.object(arithmetic, "MAX_PAUSE", 0.0)
     with tempfile.TemporaryDirectory() as directory, suppress_echo(), equal_workers:
         try:
-            measured, seconds = loop.run_until_complete(_measure(setup, loop, Path(directory)))
+            return loop.run_until_complete(measure(loop, Path(directory)))
         finally:
             logging.disable()  # canceled handlers log errors
             unwind(loop)
             logging.disable(logging.NOTSET)
             loop.close()
-    return Comparison(measured, setup.predict(seconds))
 
 
 async def _measure(

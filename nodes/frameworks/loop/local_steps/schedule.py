@@ -114,9 +114,13 @@ class FragmentSchedule:
 
     def _review(self, most: int) -> None:
         step = median(one.step for one in self._timings)
-        latency = min(*self._latencies, *(one.exchange for one in self._timings))
-        transfers = ((one.exchange - latency) * one.fragments for one in self._timings)
-        self._transfers.append(median(transfers))
+        exchange = median(one.exchange for one in self._timings)
+        # The fastest exchange would not do: the rest of a usual one's latency would count as transfer,
+        # once for each fragment, and so call for ever more fragments.
+        latency = min(median(self._latencies), exchange)
+        self._transfers.append(
+            (exchange - latency) * median(one.fragments for one in self._timings)
+        )
         old = self.cycle
         new = fit_cycle(latency / step, max(self._transfers) / step, most)
         self.has_settled = (1 - TOLERANCE) * old.steps < new.steps <= old.steps <= most

@@ -8,7 +8,9 @@ scenarios   the cases and their targets
 workloads   the models, their qualities, and their runs of any length
 tuning      the suite ``paced-rates``, which checks that their learning rates are the best
 search      the time to a quality, from runs of several lengths
-sides       one side's times for all seeds, and its loss over time
+sides       one side's times for all seeds
+slowing     the pace at which the machine can stand in for all hosts
+cpu_time    the CPU time of a cycle
 rows        the comparison of two sides
 runs        one run on one host or on several
 pacing      what slows a worker down to its pace
@@ -26,12 +28,14 @@ from scripts.benchmarks.harness.journal import Journal, Record
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, describe
 from scripts.benchmarks.harness.suite import Settings, Suite
+from scripts.benchmarks.suites.paced.cpu_time import cpu_row
 from scripts.benchmarks.suites.paced.pytorch.baselines import Baselines
 from scripts.benchmarks.suites.paced.pytorch.scenarios import LIKE_MNIST, MLP_SETTINGS
 from scripts.benchmarks.suites.paced.rows import mean_row, note_load_and_advice, time_row
-from scripts.benchmarks.suites.paced.runs import Trainer
-from scripts.benchmarks.suites.paced.scenarios import MEANS, SCENARIOS, Scenario
-from scripts.benchmarks.suites.paced.sides import FIRST_SEED, SEEDS, Side
+from scripts.benchmarks.suites.paced.runs import Hosts, Trainer
+from scripts.benchmarks.suites.paced.scenarios import CPU_SCENARIOS, MEANS, SCENARIOS, Scenario
+from scripts.benchmarks.suites.paced.sides import FIRST_SEED, Side, seeds_for
+from scripts.benchmarks.suites.paced.slowing import TRIAL_STEPS, find_slowdown
 
 NAME = "paced"
 
@@ -39,29 +43,49 @@ NAME = "paced"
 async def run(settings: Settings, reporter: Reporter) -> None:
     """Measure the selected cases, and those that a selected mean needs."""
     journal = Journal(settings.reuse)
-    ddp = {}
-    if reporter.selects(Case(f"ddp/{LIKE_MNIST.name}", "s")) and is_installed("torch", reporter):
-        async with Baselines(settings, journal) as baselines:
-            ddp[LIKE_MNIST.name] = await baselines.best_ddp(LIKE_MNIST, reporter, MLP_SETTINGS)
+    has_ddp = reporter.selects(Case(f"ddp/{LIKE_MNIST.name}", "s"))
+    has_ddp = has_ddp and is_installed("torch", reporter)
     means = {case: mean for case, mean in MEANS.items() if reporter.selects(Case(case, "s"))}
     rows = {}
     for scenario in SCENARIOS:
         name = scenario.name
         is_selected = reporter.selects(Case(name, "s"))
         is_in_mean = any(scenario in members for members, _ in means.values())
-        if not (is_selected or is_in_mean or name in ddp):
+        meets_ddp = has_ddp and name == LIKE_MNIST.name
+        if not (is_selected or is_in_mean or meets_ddp):
             continue
-        ours, alone = await _search(settings, reporter, journal, scenario)
+        hosts = await _fitting_hosts(settings, journal, scenario)
+        ours, alone = await _search(settings, reporter, journal, replace(scenario, hosts=hosts))
         rows[name] = replace(time_row(NAME, name, ours, alone), target=scenario.target)
         if is_selected:
             reporter.add(rows[name])
-        if name in ddp:
-            reporter.add(time_row(NAME, f"ddp/{name}", ours, ddp[name], "DDP"))
+        if meets_ddp:
+            alike = replace(LIKE_MNIST, goal=replace(LIKE_MNIST.goal, pace=hosts.pace or 0.0))
+            async with Baselines(settings, journal, len(hosts.speeds)) as baselines:
+                ddp = await baselines.best_ddp(alike, reporter, MLP_SETTINGS)
+            reporter.add(time_row(NAME, f"ddp/{name}", ours, ddp, "DDP"))
         for case, (members, target) in means.items():
             if scenario is members[-1]:
                 reporter.add(mean_row([rows[member.name] for member in members], case, target))
+    for scenario in CPU_SCENARIOS:
+        if reporter.selects(Case(scenario.name, "ms")):
+            reporter.add(await cpu_row(NAME, settings, journal, scenario))
     if reused := len(journal.reused):
         reporter.note(f"{pluralize(reused, 'run')} reused from {settings.reuse}")
+
+
+async def _fitting_hosts(settings: Settings, journal: Journal, scenario: Scenario) -> Hosts:
+    """Return a scenario's hosts, at a pace that leaves them enough of the machine."""
+    hosts = scenario.hosts
+    if hosts.pace is None or settings.quick:
+        return hosts
+    workload = replace(scenario.workload, rate_factor=1.0)  # so that all rates share the trials
+
+    async def load_at(factor: float) -> float:
+        async with Trainer(settings, journal, workload, hosts.slowed(factor)) as trainer:
+            return float((await trainer.together(TRIAL_STEPS, FIRST_SEED))["cpu"])
+
+    return hosts.slowed(await find_slowdown(load_at))
 
 
 async def _search(
@@ -75,17 +99,14 @@ async def _search(
         f"{scenario.name}: to a held-out {workload.metric} of {workload.quality:g}; "
         f"{workload.rate_factor:g} times the recipe's rate; {pace}, {hosts.rate / 1e6:,.1f} Mbit/s"
     )
-    seeds = settings.rounds_or(SEEDS, quick=1)
+    seeds = seeds_for(settings, len(hosts.speeds))
     async with Trainer(settings, journal, workload, hosts) as trainer:
         alone = Side(trainer.alone, workload, 0, quick=settings.quick)
         ours = Side(trainer.together, workload, scenario.first, quick=settings.quick)
-        for seed in range(FIRST_SEED, FIRST_SEED + seeds):
-            reporter.show_progress(scenario.name, seed, seeds)
+        for seed in seeds:
+            reporter.show_progress(scenario.name, seed, len(seeds))
             for title, side in (("one host", alone), (f"{len(hosts.speeds)} hosts", ours)):
                 reporter.note(f"  seed {seed}, {title}: {await side.search(seed)}")
-        if scenario.is_plotted:
-            await alone.extend_curve()
-            await ours.extend_curve()
     _note_conditions(reporter, ours.records, workload.batch_size / len(hosts.speeds))
     return ours, alone
 
@@ -113,6 +134,7 @@ SUITE = Suite(
         "low-rate: a tenth of that rate; fixed-fifth: a fifth of a step's time ignores its examples",
         "a paced host computes, then waits for its pace; rN: a link sends the model in N steps",
         "a run has the recipe's schedule scaled to fit, but the same warm-up; only its end is tested",
+        "the pace is slowed until the cores are below 80 % busy; cpu: the CPU time of a worker's cycle",
         "ddp: the same model and recipe in PyTorch, with DDP as in the suite paced-scripts",
         "seconds of training, interpolated between two lengths; each round has its own seed",
     ),

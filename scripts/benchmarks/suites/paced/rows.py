@@ -40,8 +40,7 @@ def time_row(suite: str, case: str, ours: Side, other: Side, against: str = "one
     pairs = zip(itertools.cycle(other.times), ours.times, strict=False)
     ratios = tuple(baseline / own for baseline, own in pairs)
     shown = mine if math.isfinite(mine) else None
-    curves = {"ours_curve": ours.curve, "other_curve": other.curve}
-    return Row(suite, case, shown, theirs, against, "s", theirs / mine, ratios, metadata=curves)
+    return Row(suite, case, shown, theirs, against, "s", theirs / mine, ratios)
 
 
 def mean_row(rows: Sequence[Row], case: str, target: float | None) -> Row:

@@ -45,6 +45,11 @@ class Hosts:
     pace: float | None
     fixed: float = 0.0
 
+    def slowed(self, factor: float) -> Hosts:
+        """Return paced hosts whose steps and transfers take ``factor`` times as long."""
+        assert self.pace is not None
+        return replace(self, rate=self.rate / factor, pace=self.pace * factor)
+
 
 @asynccontextmanager
 async def open_cluster(

@@ -1,4 +1,4 @@
-"""One side of a comparison: its time to the quality for each seed, and its loss over time."""
+"""One side of a comparison: its time to the quality for each seed."""
 
 from __future__ import annotations
 
@@ -6,13 +6,22 @@ import math
 from collections.abc import Awaitable, Callable
 
 from scripts.benchmarks.harness.journal import Record
+from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.paced.search import Outcome, grid_steps, time_to_quality
 from scripts.benchmarks.suites.paced.workloads import Goal
 
 SEEDS = 3
 FIRST_SEED = 1
+MANY_HOSTS = 16
+"""From this many hosts on, a case has one seed, because it takes so long."""
 QUICK_STEPS = 40
 """With ``--quick``, each side has one run of this length, whatever its quality."""
+
+
+def seeds_for(settings: Settings, hosts: int) -> range:
+    """Return the seeds of a case with this many ``hosts``."""
+    count = 1 if hosts >= MANY_HOSTS else settings.rounds_or(SEEDS, quick=1)
+    return range(FIRST_SEED, FIRST_SEED + count)
 
 
 class Side:
@@ -36,15 +45,8 @@ class Side:
         self._goal = goal
         self._first = first
         self._quick = quick
-        self._first_seed_runs: dict[int, Outcome] = {}
         self.times: list[float] = []
         self.records: list[Record] = []
-
-    @property
-    def curve(self) -> list[tuple[float, float]]:
-        """The seconds and the final loss of the first seed's runs, unless they diverged."""
-        runs = sorted(self._first_seed_runs.values())
-        return [(round(seconds, 1), round(loss, 4)) for seconds, loss in runs if loss < math.inf]
 
     async def search(self, seed: int, limit: float = math.inf) -> str:
         """Add the time to the quality for a seed, and return a description of its runs.
@@ -70,12 +72,6 @@ class Side:
         arrival = f"{seconds:.1f} s" if math.isfinite(seconds) else missed
         return f"{arrival} ({'; '.join(runs)})"
 
-    async def extend_curve(self) -> None:
-        """Add runs of a half and of a quarter of the shortest length to `curve`, after a search."""
-        shortest = min(self._first_seed_runs)
-        for index in () if self._quick else (shortest - 2, shortest - 4):
-            await self._run(index, FIRST_SEED)
-
     def _steps(self, index: int) -> int:
         """Return the length of the run at an index of the grid."""
         return QUICK_STEPS if self._quick else grid_steps(self._goal.needed_steps, index)
@@ -84,7 +80,4 @@ class Side:
         """Train the run at an index of the grid."""
         record = await self._train(self._steps(index), seed)
         loss = record[self._goal.metric]
-        outcome = Outcome(record["seconds"], math.inf if loss is None else loss)
-        if seed == FIRST_SEED:
-            self._first_seed_runs[index] = outcome
-        return record, outcome
+        return record, Outcome(record["seconds"], math.inf if loss is None else loss)

@@ -26,6 +26,7 @@ TUNED = {
     "mnist": workloads.MNIST,
     "lenet": workloads.LENET,
     "transformer": workloads.TRANSFORMER,
+    "wide-transformer": workloads.WIDE_TRANSFORMER,
     "long": workloads.LONG,
 }
 

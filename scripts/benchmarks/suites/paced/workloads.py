@@ -30,7 +30,7 @@ class Goal:
         quality: The value of ``metric`` to reach.
         needed_steps: About how many minibatches one host needs for that.
         pace: The seconds of one minibatch on a paced host. It leaves four such hosts enough of
-            two cores that they seldom wait for each other's turn.
+            two fast cores; see `slowing`.
         metric: The held-out "loss", or the fraction of "error".
     """
 
@@ -68,7 +68,7 @@ class Workload(Goal):
     @property
     def batch_size(self) -> int:
         """The examples in a minibatch."""
-        return int(self.train["batch_size"])
+        return int(self.keys.get("train.batch_size", self.train["batch_size"]))
 
     def schedule(self, steps: int) -> dict[str, Any]:
         """Return the keys that stretch the recipe's learning rate to ``steps``, and scale it.
@@ -185,6 +185,16 @@ TRANSFORMER = Workload(
     pace=0.075,
     keys=_shrunk_transformer(blocks=2, width=64, heads=4, context=64),
 )
+WIDE_TRANSFORMER = replace(
+    TRANSFORMER,
+    steps=1000,
+    rate_factor=22.63,
+    quality=1.958,
+    needed_steps=500,
+    pace=0.1,
+    keys={**TRANSFORMER.keys, "train.batch_size": 48},
+)
+"""The same model with a batch of 48, since its own batch of 12 cannot be shared by 16 hosts."""
 LONG = Workload(
     TEXT_RECIPE,
     parameters=18_017,
@@ -199,6 +209,19 @@ LONG = Workload(
 """A transformer so small that its recipe can be stretched to many steps."""
 MNIST_LOW_RATE = replace(MNIST, rate_factor=MNIST.rate_factor / 10, quality=0.1267)
 """Most public recipes with Adam have about a tenth of the rate that is best for so short a run."""
+LENET_LOW_RATE = replace(LENET, rate_factor=LENET.rate_factor / 10, quality=0.1421)
+TRANSFORMER_LOW_RATE = replace(
+    WIDE_TRANSFORMER, rate_factor=WIDE_TRANSFORMER.rate_factor / 10, quality=2.131
+)
+LARGE = replace(
+    MNIST,
+    parameters=24_901_642,
+    rate_factor=0.1,
+    needed_steps=60,
+    pace=2.0,
+    keys={"model.layers": [{"units": 4608, "activation": "relu"}] * 2 + [{}]},
+)
+"""An MLP of a real size, of which only the CPU time counts."""
 MNIST_ACCURACY = replace(MNIST, rate_factor=1.0, metric="error", quality=0.03)
 """The bundled recipe with its own learning rate, for real hosts."""
 CHARLM = Workload(

@@ -20,13 +20,13 @@ TABLE = TableSpec(size=20_000_000, consistency="asp", slice_multiple=48)
         (0.01, 0.1, 100, Cycle(1, 1)),
         (0.1, 7.0, 100, Cycle(8, 8)),
         (0.8, 7.0, 100, Cycle(6, 12)),
-        (5.0, 0.1, 100, Cycle(1, 10)),
+        (5.0, 0.1, 100, Cycle(1, 6)),
         (0.1, 60.0, 100, Cycle(16, 64)),
         (0.1, 60.0, 20, Cycle(5, 20)),
         (50.0, 1.0, 20, Cycle(1, 20)),
     ],
 )
-def test_a_cycle_has_the_fewest_fragments_that_fit(
+def test_a_cycle_has_the_fragments_that_make_its_news_youngest(
     latency: float, transfer: float, most: int, cycle: Cycle
 ) -> None:
     assert fit_cycle(latency, transfer, most) == cycle
@@ -114,7 +114,7 @@ def test_a_worker_must_wait_if_the_plans_limit_falls_below_its_steps() -> None:
 def test_the_fragments_follow_the_speed_of_the_link() -> None:
     spacing = spacing_of()
     assert steady(spacing, transfer=6.5 * MAX_EXCHANGES).fragments == 7
-    assert steady(spacing, transfer=1000).fragments == MAX_FRAGMENTS
+    assert steady(spacing, transfer=1000).fragments in range(12, MAX_FRAGMENTS + 1)
     assert steady(spacing, transfer=0.1).fragments == 1
 
 

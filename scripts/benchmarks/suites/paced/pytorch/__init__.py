@@ -41,7 +41,8 @@ from scripts.benchmarks.suites.paced.pytorch.scenarios import (
     Scenario,
 )
 from scripts.benchmarks.suites.paced.rows import mean_row, note_load_and_advice, time_row
-from scripts.benchmarks.suites.paced.sides import FIRST_SEED, QUICK_STEPS, SEEDS, Side
+from scripts.benchmarks.suites.paced.sides import FIRST_SEED, QUICK_STEPS, Side, seeds_for
+from scripts.benchmarks.suites.paced.slowing import TRIAL_STEPS, find_slowdown
 
 NAME = "paced-scripts"
 
@@ -65,30 +66,22 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         cases = [case for case, (scenarios, _) in MEANS.items() if scenario in scenarios]
         return any(selects(prefix + case) for case in (scenario.name, *cases))
 
-    alone = {}
-    ddp = {}
-    # The baselines come first, so that their processes are gone when our side is timed.
-    async with Baselines(settings, journal) as baselines:
-        for scenario in SCENARIOS:
-            if needs("", scenario):
-                train = partial(baselines.alone, scenario.goal)
-                alone[scenario] = Side(train, scenario.goal, 0, quick=settings.quick)
-                await _search(settings, reporter, scenario, "one host", alone[scenario])
-            if needs("ddp/", scenario):
-                ddp[scenario] = await baselines.best_ddp(scenario, reporter)
     rows = {}
     for scenario in SCENARIOS:
         compares_slowest = scenario == UNEQUAL and selects(SLOWEST_CASE)
-        if not (scenario in alone or scenario in ddp or compares_slowest):
+        prefixes = [prefix for prefix in ("", "ddp/") if needs(prefix, scenario)]
+        if not (prefixes or compares_slowest):
             continue
-        ours = await _our_side(settings, reporter, journal, scenario)
-        for prefix, sides, against in ("", alone, "one host"), ("ddp/", ddp, "DDP"):
-            if scenario in sides:
-                case = prefix + scenario.name
-                rows[case] = time_row(NAME, case, ours, sides[scenario], against)
-                add(rows[case])
+        factor = await _slowdown(settings, journal, scenario)
+        slowed = scenario.slowed(factor)
+        ours = await _our_side(settings, reporter, journal, slowed)
+        for prefix in prefixes:
+            case = prefix + scenario.name
+            baseline = await (_ddp if prefix else _one_host)(settings, reporter, journal, slowed)
+            rows[case] = time_row(NAME, case, ours, baseline, "DDP" if prefix else "one host")
+            add(rows[case])
         if compares_slowest:
-            other = await _our_side(settings, reporter, journal, WITHOUT_SLOWEST)
+            other = await _our_side(settings, reporter, journal, WITHOUT_SLOWEST.slowed(factor))
             row = time_row(NAME, SLOWEST_CASE, ours, other, "3 hosts")
             add(replace(row, target=SLOWEST_TARGET))
     for case, (scenarios, target) in MEANS.items():
@@ -102,10 +95,38 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         reporter.note(f"{pluralize(reused, 'run')} reused from {settings.reuse}")
 
 
+async def _slowdown(settings: Settings, journal: Journal, scenario: Scenario) -> float:
+    """Return the factor on a scenario's pace that leaves its hosts enough of the machine."""
+
+    async def load_at(factor: float) -> float:
+        async with ScriptTrainer(settings, journal, scenario.slowed(factor)) as trainer:
+            return float((await trainer.together(TRIAL_STEPS, FIRST_SEED))["cpu"])
+
+    return 1.0 if settings.quick else await find_slowdown(load_at)
+
+
+async def _one_host(
+    settings: Settings, reporter: Reporter, journal: Journal, scenario: Scenario
+) -> Side:
+    """Search the time of one host for each seed."""
+    async with Baselines(settings, journal, hosts=1) as baselines:
+        side = Side(partial(baselines.alone, scenario.goal), scenario.goal, 0, quick=settings.quick)
+        await _search(settings, reporter, scenario, "one host", side)
+    return side
+
+
+async def _ddp(
+    settings: Settings, reporter: Reporter, journal: Journal, scenario: Scenario
+) -> Side:
+    """Search the time of DDP at its best."""
+    async with Baselines(settings, journal, len(scenario.speeds)) as baselines:
+        return await baselines.best_ddp(scenario, reporter)
+
+
 async def _real_size(settings: Settings, reporter: Reporter, journal: Journal) -> Row:
     """Compare the time of a step of a large model with that of the same step without an exchange."""
     steps = QUICK_STEPS if settings.quick else REAL_SIZE.goal.needed_steps
-    seeds = range(FIRST_SEED, FIRST_SEED + settings.rounds_or(SEEDS, quick=1))
+    seeds = seeds_for(settings, len(REAL_SIZE.speeds))
     times = []
     for scenario, length in (REAL_SIZE, steps), (WITHOUT_EXCHANGE, QUICK_STEPS):
         async with ScriptTrainer(settings, journal, scenario) as trainer:
@@ -140,12 +161,10 @@ async def _search(
         f"{scenario.name}, {title}: to a held-out loss of {goal.quality:g}; "
         f"{1e3 * goal.pace:g} ms per step, {scenario.hosts.rate / 1e6:,.1f} Mbit/s"
     )
-    seeds = settings.rounds_or(SEEDS, quick=1)
-    for seed in range(FIRST_SEED, FIRST_SEED + seeds):
-        reporter.show_progress(f"{scenario.name}, {title}", seed, seeds)
+    seeds = seeds_for(settings, len(scenario.speeds))
+    for seed in seeds:
+        reporter.show_progress(f"{scenario.name}, {title}", seed, len(seeds))
         reporter.note(f"  seed {seed}: {await side.search(seed)}")
-    if scenario.is_plotted:
-        await side.extend_curve()
 
 
 SUITE = Suite(

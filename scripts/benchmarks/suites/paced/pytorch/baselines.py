@@ -25,7 +25,6 @@ from scripts.benchmarks.suites.paced.pytorch.scenarios import (
     ScriptGoal,
     data_directory,
 )
-from scripts.benchmarks.suites.paced.scenarios import FOUR
 from scripts.benchmarks.suites.paced.search import grid_steps
 from scripts.benchmarks.suites.paced.sides import FIRST_SEED, Side
 from scripts.benchmarks.suites.slowlink.network import Link, Network, equal_links, open_network
@@ -37,15 +36,17 @@ WARM_UP = DdpSetting(4)
 
 
 class Baselines(AsyncExitStack):
-    """Four hosts with one process each, which start with the first run that the journal lacks.
+    """Hosts with one process each, which start with the first run that the journal lacks.
 
     Args:
         settings: The command's options.
         journal: The records so far.
+        hosts: Their number.
     """
 
-    def __init__(self, settings: Settings, journal: Journal) -> None:
+    def __init__(self, settings: Settings, journal: Journal, hosts: int) -> None:
         super().__init__()
+        self._hosts = hosts
         self._settings = settings
         self._journal = journal
         self._directory = self.enter_context(TemporaryDirectory(prefix="bench-"))
@@ -93,8 +94,6 @@ class Baselines(AsyncExitStack):
             reporter.note(f"  DDP with {name}, {1e3 * pace:.1f} ms per step: {found}")
         winner = min(sides, key=lambda name: sides[name].times[0])
         reporter.note(f"  DDP at its best has {winner}")
-        if scenario.is_plotted:
-            await sides[winner].extend_curve()
         return sides[winner]
 
     async def _learn(
@@ -102,8 +101,9 @@ class Baselines(AsyncExitStack):
     ) -> Record:
         """Return the ``loss`` of DDP at full speed, and the ``seconds`` at ``pace`` for each step."""
         run = _ddp_run(task, setting, steps, seed)
-        measure = partial(self._train_with_ddp, run, FAST_RATE, [0.0] * len(FOUR))
-        record = await self._journal.get({**self._describe("ddp", timed=False), **run}, measure)
+        measure = partial(self._train_with_ddp, run, FAST_RATE, [0.0] * self._hosts)
+        description = {**self._describe("ddp", timed=False), **run, "ranks": self._hosts}
+        record = await self._journal.get(description, measure)
         return {**record, "seconds": steps * pace}
 
     async def _step_seconds(self, scenario: Scenario, setting: DdpSetting) -> float:
@@ -147,13 +147,13 @@ class Baselines(AsyncExitStack):
     async def _start(self) -> tuple[Network, list[BenchProcess]]:
         """Return the hosts and their processes, which stay until this context closes."""
         if self._started is None:
-            opening = open_network(equal_links(len(FOUR)), self._settings.cores)
+            opening = open_network(equal_links(self._hosts), self._settings.cores)
             network = await self.enter_async_context(opening)
             children = await self.enter_async_context(
                 Children("paced.pytorch.ranks", self._settings)
             )
             data = str(data_directory())
-            start = partial(children.start, "rank", ours=False, ranks=len(FOUR), data=data)
+            start = partial(children.start, "rank", ours=False, ranks=self._hosts, data=data)
             ranks = await asyncio.gather(
                 *(start(rank=rank, prefix=host.prefix) for rank, host in enumerate(network.hosts))
             )

@@ -263,5 +263,6 @@ TASKS: dict[str, Callable[[Path], Task]] = {
     "transformer": Transformer,
     "large": Large,
     "high-rate-cnn": functools.partial(Cnn, rate=0.3),
+    "low-rate-cnn": functools.partial(Cnn, rate=0.01),
     "low-rate-transformer": functools.partial(Transformer, rate=0.0012),
 }

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from paramserver.errors import NotReady
 from scripts.benchmarks.suites.paced.runs import Hosts
-from scripts.benchmarks.suites.paced.scenarios import FAST_LINK_SLOWDOWN, FOUR, paced_hosts
+from scripts.benchmarks.suites.paced.scenarios import BITS_PER_WEIGHT, FAST_LINK_SLOWDOWN, FOUR
 from scripts.benchmarks.suites.paced.workloads import MNIST, Goal
 
 
@@ -28,6 +28,7 @@ TRANSFORMER = ScriptGoal(
 
 LOW_RATE = replace(TRANSFORMER, task="low-rate-transformer", quality=2.111)
 """A tenth of Adam's best rate, as in most public recipes."""
+LOW_RATE_CNN = replace(CNN, task="low-rate-cnn", quality=0.1)
 HIGH_RATE = replace(CNN, task="high-rate-cnn", quality=0.0661)
 """Three times SGD's best rate."""
 
@@ -44,7 +45,6 @@ class Scenario:
             goal's ``needed_steps``, and 2 is twice that.
         speeds: The speed of each host. The first one has the driver.
         fixed: See `Hosts.fixed`.
-        is_plotted: Whether the README plots its loss over time, which takes some shorter runs.
     """
 
     name: str
@@ -53,26 +53,51 @@ class Scenario:
     first: int
     speeds: tuple[float, ...] = FOUR
     fixed: float = 0.0
-    is_plotted: bool = False
 
     @property
     def hosts(self) -> Hosts:
         """The hosts with their links and their pace."""
-        return replace(paced_hosts(self.goal, self.speeds, self.r), fixed=self.fixed)
+        rate = BITS_PER_WEIGHT * self.goal.parameters / (self.r * self.goal.pace)
+        return Hosts(self.speeds, rate, self.goal.pace, self.fixed)
+
+    def slowed(self, factor: float) -> Scenario:
+        """Return this scenario with steps and transfers that take ``factor`` times as long."""
+        return replace(self, goal=replace(self.goal, pace=factor * self.goal.pace))
 
 
 R1_PACE = 0.14
 """On a fast link, the workers exchange the whole model after each step, which needs more CPU time."""
-R1 = (
-    Scenario("4-hosts/r1/cnn", replace(CNN, pace=R1_PACE), r=1, first=0),
-    Scenario(
-        "4-hosts/r1/transformer", replace(TRANSFORMER, pace=R1_PACE), r=1, first=0, is_plotted=True
-    ),
-)
-R10 = (
-    Scenario("4-hosts/r10/cnn", CNN, r=10, first=1),
-    Scenario("4-hosts/r10/transformer", TRANSFORMER, r=10, first=1, is_plotted=True),
-)
+R10_PACE = 0.1
+
+
+def _scenarios(prefix: str, hosts: int, r: int) -> tuple[Scenario, ...]:
+    """Return the scenarios of a mean; see `paced.scenarios.paced_hosts` for their pace."""
+    pace = (R1_PACE if r == 1 else R10_PACE) * (hosts / len(FOUR)) ** 2
+    goals = (LOW_RATE_CNN, LOW_RATE) if prefix else (CNN, TRANSFORMER)
+    first = 0 if r == 1 else 1
+    return tuple(
+        Scenario(
+            f"{prefix}{hosts}-hosts/r{r}/{name}", replace(goal, pace=pace), r, first, (1.0,) * hosts
+        )
+        for name, goal in zip(("cnn", "transformer"), goals, strict=True)
+    )
+
+
+TARGETS = {
+    ("", 4, 1): 2.8,
+    ("", 4, 10): 2.2,
+    ("", 8, 1): 4.5,
+    ("", 8, 10): None,
+    ("", 16, 1): None,
+    ("low-rate/", 8, 1): None,
+    ("low-rate/", 16, 1): None,
+}
+"""The target of each geometric mean, by its prefix, its hosts and its r."""
+MEANS = {
+    f"{prefix}{hosts}-hosts/r{r}/mean": (_scenarios(prefix, hosts, r), target)
+    for (prefix, hosts, r), target in TARGETS.items()
+}
+"""The scenarios and the target of each case that is a geometric mean."""
 UNEQUAL = Scenario(
     "unequal/r1/transformer", TRANSFORMER, r=1, first=1, speeds=(1.0, 1.0, 0.5, 0.05)
 )
@@ -81,9 +106,11 @@ OTHER_RECIPES = (
     Scenario("high-rate/r1/cnn", replace(HIGH_RATE, pace=R1_PACE), r=1, first=0),
     Scenario("fixed-fifth/r1/transformer", TRANSFORMER, r=1, first=0, fixed=0.2),
 )
-SCENARIOS = (*R1, *R10, *OTHER_RECIPES, UNEQUAL)
-MEANS = {"4-hosts/r1/mean": (R1, 2.8), "4-hosts/r10/mean": (R10, 2.2)}
-"""The scenarios and the target of each case that is a geometric mean."""
+SCENARIOS = (
+    *(one for scenarios, _ in MEANS.values() for one in scenarios),
+    *OTHER_RECIPES,
+    UNEQUAL,
+)
 WITHOUT_SLOWEST = Scenario(
     "3-hosts/r1/transformer", TRANSFORMER, r=1, first=1, speeds=(1.0, 1.0, 0.5)
 )
@@ -102,7 +129,7 @@ MLP = ScriptGoal(
     needed_steps=MNIST.needed_steps,
     pace=FAST_LINK_SLOWDOWN * MNIST.pace,
 )
-LIKE_MNIST = Scenario("4-hosts/r1/mnist", MLP, r=1, first=0, is_plotted=True)
+LIKE_MNIST = Scenario("4-hosts/r1/mnist", MLP, r=1, first=0)
 """What DDP trains in place of the built-in model, in the case of this name in the suite ``paced``."""
 
 

@@ -152,7 +152,6 @@ def test_shadows_do_not_drift_when_replies_are_lost(name: str, rng: np.random.Ge
 def test_workers_in_step_share_a_shadow_and_others_are_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(shadows, "MAX_SHADOWS", 2)
     codec = codec_of("int4", 300)
     shard = SliceShadows(codec, 0)
     holders = [Holder(str(at), codec, shard) for at in range(9)]
@@ -161,15 +160,10 @@ def test_workers_in_step_share_a_shadow_and_others_are_bounded(
         for holder in holders[: n + 1]:
             holder.pull(weights * n, n)
     assert len({holder.shadow for holder in holders}) == 1
+    monkeypatch.setattr(shadows, "MAX_HOLDERS", 2)
     for n, holder in enumerate(holders[:5], 9):
         holder.pull(weights * n, n)
-    assert [shard.knows(holder.shadow) for holder in holders[:5]] == [
-        False,
-        False,
-        True,
-        True,
-        True,
-    ]
+    assert [shard.knows(holder.shadow) for holder in holders[:5]] == [False] * 3 + [True] * 2
 
 
 @pytest.mark.parametrize("name", CODECS)

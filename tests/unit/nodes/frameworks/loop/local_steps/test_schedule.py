@@ -34,3 +34,14 @@ def test_an_automatic_cycle_follows_the_link_and_then_settles() -> None:
             schedule.advance()
             schedule.record(Timing(1.0, 0.1 + (fragments and transfer / fragments), fragments), 100)
         assert (schedule.cycle, schedule.has_settled) == (cycle, True)
+
+
+def test_a_noisy_latency_does_not_call_for_more_fragments() -> None:
+    """An exchange has a fixed cost of 1.2 steps, but every fifth finds idle links."""
+    schedule = FragmentSchedule("auto")
+    for turn in range(2000):
+        fragments = schedule.fragments
+        seconds = (1.2 if turn % 5 else 0.1) + (1.5 / fragments if fragments else 0.0)
+        schedule.advance()
+        schedule.record(Timing(1.0, seconds, fragments), 1000)
+    assert schedule.cycle.steps <= 4

@@ -1,0 +1,36 @@
+"""Slows paced hosts down until the machine can stand in for all of them.
+
+Hosts that wait for each other's turn on a core would have longer cycles than real ones. Their links
+slow down with them, so the ratio to one host does not depend on the pace.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from paramserver.errors import NotReady
+
+MAX_LOAD = 0.8
+AIMED_LOAD = 0.7
+SATURATED = 0.95
+"""From this load on, it no longer tells how much CPU time the hosts would need."""
+MAX_TRIALS = 5
+TRIAL_STEPS = 240
+"""The length of a trial. A shorter run would have to limit its cycles to fewer than ten steps."""
+
+
+async def find_slowdown(load_at: Callable[[float], Awaitable[float]]) -> float:
+    """Return a factor on the pace at which the cores are less busy than `MAX_LOAD`.
+
+    ``load_at`` returns the load of a trial with such a factor.
+
+    Raises:
+        NotReady: The cores stay busy, whatever the pace.
+    """
+    factor = 1.0
+    for _ in range(MAX_TRIALS):
+        load = await load_at(factor)
+        if load < MAX_LOAD:
+            return factor
+        factor = round(factor * (2 if load >= SATURATED else load / AIMED_LOAD), 1)
+    raise NotReady(f"the cores are still {load:.0%} busy at a slower pace: stop other programs")
