@@ -88,7 +88,7 @@ async def test_a_stream_receives_the_progress_of_others(client: Client) -> None:
     weights = await table.pull()
     async with table.stream_deltas(weights, max_steps=4) as stream:
         await (await create(client)).push(ZEROS + 5, scale=-1, learning_rate=1)
-        for _ in range(5):
+        for _ in range(6):  # a cycle, and the two exchanges in flight
             weights[0] += 1
             await stream.step()
         assert (weights[1:] == 5).all()
@@ -190,7 +190,7 @@ async def test_only_deltas_between_hosts_are_compressed(
                 for _ in range(20):
                     weights += step
                     await stream.step()
-        assert seen == {(Push, compresses), (Pull, compresses)}
+        assert seen == {(Push, compresses)}, "the replies carry the news"
         assert np.array_equal(weights, await table.pull())
         assert np.abs(weights - 41 * step).max() < (1.0 if compresses else 1e-3)
 

@@ -12,6 +12,8 @@ from __future__ import annotations
 import math
 from statistics import median
 
+import numpy as np
+
 from paramserver.client.deltas.cycles import MAX_OVERHEAD, PROBES, fit_cycle
 from paramserver.client.deltas.exchange import Fragment
 from paramserver.config import FRAGMENTS, TableSpec
@@ -45,7 +47,7 @@ class Spacing:
         self._is_auto = local_steps is None
         self._uses_cpu = uses_cpu
         self._steps = 0  # since the last exchange started
-        self._lap_steps = 0  # since the exchange of the model's last fragment started
+        self._ages = np.zeros(spec.slices, np.int64)  # the steps that each slice has not been sent
         self._turn = 0  # the index of the next fragment
         self._covered = 0  # the slices whose exchanges have started in this cycle
         self._work_seconds = 0.0
@@ -64,8 +66,9 @@ class Spacing:
 
         Workers that start at different fragments keep all links equally busy.
         """
+        self.fragments = Fragment.split(self._spec, min(len(self.fragments), max_steps))
         self._turn = int(place * len(self.fragments)) % len(self.fragments)
-        self._lap_steps = max_steps * self._turn // len(self.fragments)
+        self._ages[:] = 0
         self._steps = 0
         self._covered = 0
         self.in_flight = []
@@ -96,7 +99,7 @@ class Spacing:
     def record_steps(self, count: int, seconds: float) -> None:
         """Record one call of the device. The first is not timed, because it may compile kernels."""
         self._steps += count
-        self._lap_steps += count
+        self._ages += count
         if self._is_warm:
             latest = seconds / count
             self.step_seconds = ((self.step_seconds or latest) + latest) / 2
@@ -109,18 +112,17 @@ class Spacing:
 
     def record_start(self, max_steps: int) -> None:
         """Record that `next_fragment` is in flight. After the model's last one, divide it anew."""
+        slices = self.next_fragment.slices
         self.in_flight.append(self.next_fragment)
+        self._ages[slices.start : slices.stop] = 0
         self._work_seconds = 0.0
         self._steps = 0
-        covered = self._covered + len(self.next_fragment.slices)
+        covered = self._covered + len(slices)
         self.starts_cycle = covered >= self._spec.slices
         self.cycle += self.starts_cycle
         self._covered = covered % self._spec.slices
         self._turn = (self._turn + 1) % len(self.fragments)
-        if self._turn:
-            return
-        self._lap_steps = 0
-        if self._is_auto and self.cycle:
+        if self._is_auto and self.cycle and not self._turn:
             room = MAX_EXCHANGES * max(self.step_seconds or 0.0, CALL_SECONDS)
             cycle = fit_cycle(self._latency / room, self._transfer / room, max_steps)
             self.fragments = Fragment.split(self._spec, cycle.fragments)
@@ -140,7 +142,12 @@ class Spacing:
 
     def steps_left(self, max_steps: int) -> int:
         """Return the steps that the worker may still take before it starts the next exchange."""
-        return max_steps * (self._turn + 1) // len(self.fragments) - self._lap_steps
+        count = len(self.fragments)
+        share = max_steps * (self._turn + 1) // count - max_steps * self._turn // count
+        # The age decides only if the fragments have just become fewer.
+        return min(
+            share - self._steps, max_steps - int(self._ages[self.next_fragment.slices.start])
+        )
 
     def is_due(self, max_steps: int) -> bool:
         """Return True if the next exchange should start, provided that it `has_room`."""

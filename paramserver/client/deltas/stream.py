@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-import random
 import sys
+import zlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Self
 
@@ -180,7 +180,8 @@ class DeltaStream:
         self._now = precise_clock()
         self._cpu_time = thread_clock()
         self._table.use_compression()
-        self._spacing.restart(random.random(), self._max_steps)  # a client has no rank
+        place = zlib.crc32(str(self._table.me).encode()) / 2**32  # a client has no rank
+        self._spacing.restart(place, self._max_steps)
         while self._spacing.wants_probe:
             self._spacing.record_probe(await self._exchange.probe(timeout))
         await self._exchange.pull(timeout)

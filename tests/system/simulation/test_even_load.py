@@ -1,4 +1,4 @@
-"""No host of a built-in run sends much more than ring all-reduce does, however the hosts change."""
+"""No host of a built-in run sends much more than the others, however the hosts change."""
 
 from __future__ import annotations
 
@@ -13,11 +13,13 @@ import pytest
 
 from paramserver.base.wording import suppress_echo
 from paramserver.config.spec.run import TableRunSpec
-from paramserver.config.spec.table import Optimizer, TableSpec
-from paramserver.shard.messages import PushSums
+from paramserver.config.spec.table import Compression, Optimizer, TableSpec
+from paramserver.shard.messages import Push, PushSums
 from paramserver.training.driver import spreading
-from tests.harness.simulation.arithmetic import Arithmetic
+from tests.harness.simulation.arithmetic import Arithmetic, counts
 from tests.harness.simulation.cluster import Cluster
+from tests.harness.simulation.delta_traffic import AspCluster, count_cycle
+from tests.harness.simulation.deltas import SGD
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
@@ -159,3 +161,40 @@ def test_more_slices_for_late_hosts_do_not_change_the_weights(tmp_path: Path) ->
     assert (expected.spec.table.slices, outcome.spec.table.slices) == (2, 12)
     assert outcome.spec.resumed
     assert outcome.weights.tobytes() == expected.weights.tobytes()
+
+
+def test_a_cycle_has_one_request_for_each_shard() -> None:
+    costs = count_cycle(AspCluster(workers=5, shards=5))
+    assert costs["Push"].requests == pytest.approx(4, rel=0.15)
+    assert costs["ReplicateSlices"].requests <= 5 * 1.15
+    assert "Pull" not in costs
+
+
+def test_an_asynchronous_run_spreads_over_the_hosts_that_join(tmp_path: Path) -> None:
+    hosts = EqualHosts(16, 2, elastic=True)
+    table = TableSpec(size=1 << 16, optimizer=SGD, compression=Compression(codec="int2"))
+    changes = {
+        "table": table,
+        "local_optimizer": SGD,
+        "auto_local_steps": True,
+        "examples": 1 << 13,
+    }
+    hosts.spec = hosts.spec.model_copy(update=changes)
+    primaries = set()
+
+    def observe(request: object) -> None:
+        if isinstance(request, Push):
+            hosts._steps.put_nowait(request.sequence)
+
+    async def join() -> None:
+        await hosts.reach(2)
+        hosts.start(slice(2, None))
+        view = (await hosts.cluster.host.running()).view
+        while (entry := view.map.tables.get(hosts.spec.table_name)) is None or entry.slices < 16:
+            await asyncio.sleep(0.1)
+        primaries.update(chain[0] for chain in entry.chains)
+
+    hosts.cluster.fabric.request_hooks.append(observe)
+    outcome = hosts.train(tmp_path, join)
+    assert (outcome.spec.resumed, outcome.spec.table.slices, len(primaries)) == (True, 16, 16)
+    assert counts(outcome.spec, outcome.weights).mean(axis=0).min() > 0, "every example is learned"

@@ -130,6 +130,18 @@ def test_the_slices_take_turns_while_the_fragments_change() -> None:
     assert spacing.cycle == len(order) // 48
 
 
+def test_no_delta_has_more_than_the_most_steps_while_the_fragments_change() -> None:
+    spacing = spacing_of(uses_cpu=True)
+    spacing.restart(0.3, 24)
+    sent_at = dict.fromkeys(range(TABLE.slices), 0)
+    now = 0
+    for turn in range(200):
+        steps, slices = exchange(spacing, 24, transfer=turn // 25 % 2 * 14, work=1000)
+        now += steps
+        assert now - min(sent_at[index] for index in slices) <= 24
+        sent_at |= dict.fromkeys(slices, now)
+
+
 def test_each_fragment_has_a_slice_and_a_step() -> None:
     small = TableSpec(size=5 * 1024, min_slice_bytes=4096, consistency="asp")
     assert steady(spacing_of(table=small), transfer=1000).fragments == small.slices == 5
