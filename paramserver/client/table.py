@@ -571,13 +571,14 @@ class TableClient:
                 "and versioned"
             )
 
-    def _count_workers(self, index: int, base: int) -> None:
-        """Update the estimate of the workers, for a delta from version ``base`` of slice ``index``.
+    def _count_workers(self, slices: Sequence[int], bases: Sequence[int]) -> None:
+        """Update the estimate of the workers, for a delta of ``slices``, given all slices' versions.
 
         With N equal workers, a slice advances by N versions from one of a worker's deltas to its next.
         """
-        pushes = max(base - self._delta_bases.get(index, base), 1)
-        self._delta_bases[index] = base
+        first = slices[0]
+        pushes = max(bases[first] - self._delta_bases.get(first, bases[first]), 1)
+        self._delta_bases.update((index, bases[index]) for index in slices)  # any may be first next
         self._workers += (pushes - self._workers) / SMOOTHED_DELTAS
         self.drift_control.set_workers(self._workers, normalizes=True)
 
@@ -628,8 +629,7 @@ class TableClient:
         payload = RowPayload(self.name, rows, count) if rows else None
         versions = computed_from or self._pulled or [0] * count
         if is_delta:
-            first = slices[0] if slices else 0
-            self._count_workers(first, versions[first])
+            self._count_workers(slices or range(count), versions)
         window = self._window
         sequence = await window.open()
         push = NumberedPush(

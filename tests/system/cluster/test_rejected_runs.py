@@ -12,7 +12,7 @@ import pytest
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.errors import BadMessage, ParamserverError, UserError
 from paramserver.scheduler.messages import Report
-from paramserver.shard.messages import Pull, Push
+from paramserver.shard.messages import Push
 from tests.harness.cluster import cluster, plan_of, recipe_of, until
 from tests.harness.computes import Wrapped
 from tests.harness.coordination_clusters import put_config
@@ -112,7 +112,7 @@ async def test_worker_with_rejected_pushes_joins_the_next_run(
     ("message_type", "error"),
     [
         (Push, ZeroDivisionError("injected fault")),
-        (Pull, BadMessage("the message cannot be read")),
+        (Push, BadMessage("the message cannot be read")),
         (Report, UserError("an error that no scheduler raises")),
     ],
 )
