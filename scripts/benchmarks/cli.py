@@ -20,6 +20,8 @@ from paramserver.errors import NotReady, UserError
 from scripts.benchmarks.harness.journal import Journal
 from scripts.benchmarks.harness.machine import MAX_CPU_LOAD, cpu_load, cpu_name
 from scripts.benchmarks.harness.records import (
+    LONG_SUITES,
+    MIN_ROUNDS,
     ROOT,
     Recorder,
     measured_commit,
@@ -120,13 +122,16 @@ def bench(
         reporter = Reporter(sys.stdout, as_json=json, patterns=case or ())
         run_loop(run_suites(dict.fromkeys(selected, reporter), settings, None)).reraise()
         return
-    if quick or case or no_compile or device != "cpu":
+    if quick or no_compile or device != "cpu":
         raise UserError(
-            "--record runs the published cases: omit --quick, --case, --no-compile and --device"
+            "--record runs the published cases: omit --quick, --no-compile and --device"
         )
     if rounds is not None and rounds < (least := max(map(required_rounds, selected))):
         raise UserError(f"--record needs at least {least} rounds")
-    recorder = Recorder(ROOT, cpu_name(), len(cores), measured_commit(ROOT), repeats=repeat)
+    commit = measured_commit(ROOT)
+    recorder = Recorder(
+        ROOT, cpu_name(), len(cores), commit, repeats=repeat, patterns=case or ["*"]
+    )
     record_suites(selected, settings, recorder, as_json=json)
 
 
@@ -190,8 +195,8 @@ async def run_suite(
     if recorder is not None:
         if Journal(settings.reuse).commits - {recorder.commit}:
             caveats.append("may reuse earlier runs")
-        rounds = settings.requested_rounds or required_rounds(suite.name)
-        settings = replace(settings, requested_rounds=rounds)
+        if suite.name not in LONG_SUITES:
+            settings = replace(settings, requested_rounds=settings.requested_rounds or MIN_ROUNDS)
         recorder = replace(recorder, caveats=tuple(caveats))
     with reporter.open(suite.name, suite.summary, recorder):
         cores = ", ".join(map(str, settings.cores))

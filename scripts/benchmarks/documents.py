@@ -12,7 +12,14 @@ from pathlib import Path
 
 from paramserver.base.wording import pluralize
 from scripts.benchmarks import plots
-from scripts.benchmarks.harness.records import PLOTS, Record, Table, published_records, read_tables
+from scripts.benchmarks.harness.records import (
+    PLOTS,
+    Record,
+    Table,
+    published_records,
+    read_tables,
+    series_of,
+)
 from scripts.benchmarks.suites.paced.pytorch.scenarios import MLP, TRANSFORMER
 
 DOCUMENTS = ("README.md", "docs/concepts/performance.md")
@@ -75,19 +82,20 @@ def fill_tables(root: Path, markdown: str) -> str:
 
 
 def _conditions(records: Mapping[str, Record]) -> str:
-    """State each suite's machine, its commit and its least number of rounds."""
-    by_suite: dict[str, list[Record]] = {}
+    """State the machine, the commit and the least number of rounds of each series."""
+    by_series: dict[str, list[Record]] = {}
     for key, record in sorted(records.items()):
-        by_suite.setdefault(key.split()[0], []).append(record)
+        by_series.setdefault(series_of(*key.split()), []).append(record)
     groups: dict[str, list[str]] = {}
-    for suite, results in by_suite.items():
+    for series, results in by_series.items():
         first = results[0]
         cpu = re.sub(r"\((R|TM)\)", "", first.cpu)
         machine = f"{pluralize(first.cores, 'core')} ({cpu})"
-        rounds = min(record.rounds for record in results)
-        conditions = f"commit {first.commit}, medians of at least {rounds} rounds, on {machine}"
-        groups.setdefault(conditions, []).append(f"`{suite}`")
-    return "\n".join(f"- {', '.join(suites)}: {each}." for each, suites in groups.items())
+        least = min(record.rounds for record in results)
+        rounds = f"medians of at least {least} rounds" if least > 1 else "one round"
+        conditions = f"commit {first.commit}, {rounds}, on {machine}"
+        groups.setdefault(conditions, []).append(f"`{series}`")
+    return "\n".join(f"- {', '.join(names)}: {each}." for each, names in groups.items())
 
 
 def _summary_table(table: Table, records: Mapping[str, Record]) -> str:
@@ -111,7 +119,7 @@ def _full_table(table: Table, records: Mapping[str, Record]) -> str:
             _format_median(record.other),
             record.unit,
             _format_ratio(record),
-            f"{100 * record.spread:.0f} %",
+            f"{100 * record.spread:.0f} %" if record.rounds > 1 else "one round",
         ]
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)

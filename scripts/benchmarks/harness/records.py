@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import subprocess
 import tomllib
+from collections.abc import Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -20,14 +22,14 @@ RESULTS = Path("scripts/benchmarks/results")
 """The directory of the result files, relative to the root of a checkout."""
 PLOTS = Path("docs/assets")
 MIN_ROUNDS = 5
-FEWER_ROUNDS = {"paced": 3, "paced-scripts": 3}
-"""The rounds of the suites that may have fewer, because each of their rounds is many whole runs."""
+LONG_SUITES = ("paced", "paced-scripts")
+"""Each of their rounds is many whole runs. So they may have only one, and be recorded in parts."""
 GIT_TIMEOUT = 60.0
 
 Table = dict[str, list[str]]
 """Maps "SUITE CASE" to the descriptions of the workload and of the baseline."""
 Curve = tuple[tuple[float, float], ...]
-PLOTTED_FIELDS = ("ours_timelines", "other_timelines", "ours_curve", "other_curve")
+PLOTTED_FIELDS = ("ours_timelines", "other_timelines")
 """The fields of `Record` that come from a row's metadata."""
 
 
@@ -49,9 +51,6 @@ class Record(BaseModel):
         caveats: The circumstances that make the result less reliable.
         ours_timelines: Our progress in each round, if the case kills workers.
         other_timelines: The same for the baseline.
-        ours_curve: The seconds and the final loss of our runs of several lengths, if the case
-            measures the time to a quality.
-        other_curve: The same for the baseline.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -76,7 +75,14 @@ class Record(BaseModel):
 
 def required_rounds(suite: str) -> int:
     """Return the least number of rounds that a suite's published results must have."""
-    return FEWER_ROUNDS.get(suite, MIN_ROUNDS)
+    return 1 if suite in LONG_SUITES else MIN_ROUNDS
+
+
+def series_of(suite: str, case: str) -> str:
+    """Return the name of the results that are recorded together with a case, on one machine."""
+    if suite not in LONG_SUITES:
+        return suite
+    return f"{suite} {case.removeprefix('ddp/').rpartition('/')[0]}"
 
 
 def read_tables(root: Path) -> dict[str, Table]:
@@ -98,10 +104,11 @@ def published_records(root: Path) -> dict[str, Record]:
     """Return the result of each published case, by "SUITE CASE".
 
     Raises:
-        UserError: A result is missing or has too few rounds, or the results of one suite are of
+        UserError: A result is missing or has too few rounds, or the results of one series are of
             several commits or machines.
     """
     records = {}
+    firsts: dict[str, Record] = {}
     for suite, cases in published_cases(root).items():
         recorded = {record.case: record for record in read_records(root, suite)}
         rounds = required_rounds(suite)
@@ -109,11 +116,13 @@ def published_records(root: Path) -> dict[str, Record]:
         for case in sorted(cases):
             if case not in recorded or recorded[case].rounds < rounds:
                 raise UserError(f"{suite} {case} has no result of {rounds} rounds: {remedy}")
-            records[f"{suite} {case}"] = recorded[case]
-        if len({recorded[case].commit for case in cases}) > 1:
-            raise UserError(f"the results of {suite} are of several commits: {remedy}")
-        if len({(recorded[case].cpu, recorded[case].cores) for case in cases}) > 1:
-            raise UserError(f"the results of {suite} are of several machines: {remedy}")
+            record = records[f"{suite} {case}"] = recorded[case]
+            series = series_of(suite, case)
+            first = firsts.setdefault(series, record)
+            if record.commit != first.commit:
+                raise UserError(f"the results of {series} are of several commits: {remedy}")
+            if (record.cpu, record.cores) != (first.cpu, first.cores):
+                raise UserError(f"the results of {series} are of several machines: {remedy}")
     return records
 
 
@@ -136,8 +145,8 @@ def write_record(root: Path, suite: str, record: Record) -> None:
 class Recorder:
     """Writes rows to the checkout at ``root``.
 
-    With ``repeats``, it adds a second ratio to the rows that are recorded already. The other
-    attributes are those of `Record`.
+    With ``repeats``, it adds a second ratio to the rows that are recorded already. It measures only
+    the cases that match any of its ``patterns``. The other attributes are those of `Record`.
     """
 
     root: Path
@@ -146,6 +155,7 @@ class Recorder:
     commit: str
     caveats: tuple[str, ...] = ()
     repeats: bool = False
+    patterns: Sequence[str] = ("*",)
 
     def _recorded(self, suite: str) -> dict[str, Record]:
         """Return a suite's results of this commit and machine, by case."""
@@ -161,7 +171,8 @@ class Recorder:
         Raises:
             UserError: A case is to be repeated, but has no first result.
         """
-        cases = published_cases(self.root)[suite]
+        published = published_cases(self.root)[suite]
+        cases = {case for case in published if any(fnmatchcase(case, p) for p in self.patterns)}
         recorded = self._recorded(suite)
         missing = cases - recorded.keys()
         if not self.repeats:

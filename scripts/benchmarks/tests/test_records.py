@@ -91,15 +91,40 @@ def test_only_a_whole_recording_is_published(
 
 
 def test_each_suite_states_its_own_commit_rounds_and_machine(root: Path) -> None:
-    rows = '"wire pull" = ["a pull", "a socket"]\n"paced mean" = ["a run", "one host"]\n'
+    rows = '"wire pull" = ["a pull", "a socket"]\n"paced 4-hosts/mean" = ["a run", "one host"]\n'
     (root / RESULTS / "tables.toml").write_text(f"[full]\n{rows}")
     record(root, "pull")
     reporter = Reporter(io.StringIO(), as_json=False)
     with reporter.open("paced", "", Recorder(root, "B", 4, "4567abcd")):
-        reporter.add_costs(Case("mean", "s"), [1.0] * 3, [2.0] * 3)
+        reporter.add_costs(Case("4-hosts/mean", "s"), [1.0] * 3, [2.0] * 3)
     conditions = table(root, "conditions")
-    assert "`paced`: commit 4567abcd, medians of at least 3 rounds, on 4 cores (B)" in conditions
+    assert (
+        "`paced 4-hosts`: commit 4567abcd, medians of at least 3 rounds, on 4 cores (B)"
+        in conditions
+    )
     assert "`wire`: commit 0123abcd, medians of at least 5 rounds, on 2 cores (A)" in conditions
+
+
+def test_a_long_suite_is_recorded_in_series(root: Path) -> None:
+    cases = "4-hosts/mean", "8-hosts/mean", "ddp/8-hosts/mean"
+    rows = "".join(f'"paced {case}" = ["a run", "one host"]\n' for case in cases)
+    (root / RESULTS / "tables.toml").write_text(f"[full]\n{rows}")
+
+    def record_part(pattern: str, commit: str) -> None:
+        recorder = Recorder(root, "A", 2, commit, patterns=[pattern])
+        reporter = Reporter(io.StringIO(), as_json=False)
+        with reporter.open("paced", "", recorder):
+            for case in recorder.missing_cases("paced"):
+                reporter.add_costs(Case(case, "s"), [1.0], [2.0])
+
+    record_part("*", "0123abcd")
+    record_part("8-hosts/*", "4567abcd")
+    with pytest.raises(UserError, match="paced 8-hosts are of several commits"):
+        table(root, "full")
+    record_part("ddp/*", "4567abcd")
+    assert "| 2.00 | one round |" in table(root, "full")
+    assert "`paced 4-hosts`: commit 0123abcd, one round" in table(root, "conditions")
+    assert "`paced 8-hosts`: commit 4567abcd, one round" in table(root, "conditions")
 
 
 def test_recording_continues_with_the_missing_rows(
@@ -154,7 +179,7 @@ def test_recorded_timelines_always_give_the_same_plot(root: Path) -> None:
     assert plots.progress_through_failures(result) == plots.progress_through_failures(result)
 
 
-@pytest.mark.parametrize("option", [{"quick": True}, {"rounds": 4}, {"case": ["pull"]}])
+@pytest.mark.parametrize("option", [{"quick": True}, {"rounds": 4}])
 def test_partial_run_is_not_recorded(option: dict[str, Any]) -> None:
     with pytest.raises(UserError, match=next(iter(option))):
         cli.bench(["wire"], record=True, **option)

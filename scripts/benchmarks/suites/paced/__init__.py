@@ -30,7 +30,7 @@ from scripts.benchmarks.harness.results import Case, describe
 from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.paced.cpu_time import cpu_row
 from scripts.benchmarks.suites.paced.pytorch.baselines import Baselines
-from scripts.benchmarks.suites.paced.pytorch.scenarios import LIKE_MNIST, MLP_SETTINGS
+from scripts.benchmarks.suites.paced.pytorch.scenarios import LIKE_MNIST, MLP, MLP_SETTINGS
 from scripts.benchmarks.suites.paced.rows import mean_row, note_load_and_advice, time_row
 from scripts.benchmarks.suites.paced.runs import Hosts, Trainer
 from scripts.benchmarks.suites.paced.scenarios import CPU_SCENARIOS, MEANS, SCENARIOS, Scenario
@@ -43,15 +43,15 @@ NAME = "paced"
 async def run(settings: Settings, reporter: Reporter) -> None:
     """Measure the selected cases, and those that a selected mean needs."""
     journal = Journal(settings.reuse)
-    has_ddp = reporter.selects(Case(f"ddp/{LIKE_MNIST.name}", "s"))
-    has_ddp = has_ddp and is_installed("torch", reporter)
+    with_ddp = [name for name in LIKE_MNIST if reporter.selects(Case(f"ddp/{name}", "s"))]
+    has_ddp = bool(with_ddp) and is_installed("torch", reporter)
     means = {case: mean for case, mean in MEANS.items() if reporter.selects(Case(case, "s"))}
     rows = {}
     for scenario in SCENARIOS:
         name = scenario.name
         is_selected = reporter.selects(Case(name, "s"))
         is_in_mean = any(scenario in members for members, _ in means.values())
-        meets_ddp = has_ddp and name == LIKE_MNIST.name
+        meets_ddp = has_ddp and name in with_ddp
         if not (is_selected or is_in_mean or meets_ddp):
             continue
         hosts = await _fitting_hosts(settings, journal, scenario)
@@ -60,7 +60,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         if is_selected:
             reporter.add(rows[name])
         if meets_ddp:
-            alike = replace(LIKE_MNIST, goal=replace(LIKE_MNIST.goal, pace=hosts.pace or 0.0))
+            alike = replace(LIKE_MNIST[name], goal=replace(MLP, pace=hosts.pace or 0.0))
             async with Baselines(settings, journal, len(hosts.speeds)) as baselines:
                 ddp = await baselines.best_ddp(alike, reporter, MLP_SETTINGS)
             reporter.add(time_row(NAME, f"ddp/{name}", ours, ddp, "DDP"))

@@ -28,7 +28,7 @@ TRANSFORMER = ScriptGoal(
 
 LOW_RATE = replace(TRANSFORMER, task="low-rate-transformer", quality=2.111)
 """A tenth of Adam's best rate, as in most public recipes."""
-LOW_RATE_CNN = replace(CNN, task="low-rate-cnn", quality=0.1)
+LOW_RATE_CNN = replace(CNN, task="low-rate-cnn", quality=0.125)
 HIGH_RATE = replace(CNN, task="high-rate-cnn", quality=0.0661)
 """Three times SGD's best rate."""
 
@@ -129,8 +129,12 @@ MLP = ScriptGoal(
     needed_steps=MNIST.needed_steps,
     pace=FAST_LINK_SLOWDOWN * MNIST.pace,
 )
-LIKE_MNIST = Scenario("4-hosts/r1/mnist", MLP, r=1, first=0)
-"""What DDP trains in place of the built-in model, in the case of this name in the suite ``paced``."""
+LIKE_MNIST = {
+    name: Scenario(name, MLP, r=1, first=0, speeds=(1.0,) * hosts)
+    for hosts in (4, 8, 16)
+    for name in [f"{hosts}-hosts/r1/mnist"]
+}
+"""What DDP trains in place of the built-in model, in these cases of the suite ``paced``."""
 
 
 class DdpSetting(NamedTuple):
