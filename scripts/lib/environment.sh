@@ -69,18 +69,24 @@ apt_missing() {
   apt-get install -s --no-install-recommends "$1" 2>/dev/null | awk '$1 == "Inst" { print $2 }'
 }
 
-# Print the first Python 3.11+ on PATH that can import the modules in $1.
+# Succeed if the Python $1 is recent enough, and can import the modules in $2.
+is_suitable_python() {
+  "$1" -I -c "import $2; assert sys.version_info >= (3, 14)" 2>/dev/null
+}
+
+# Print a Python on PATH that can import the modules in $1. The version in .python-version comes first,
+# because all extras can be installed there.
 find_python() {
   local python
   while IFS= read -r python; do
-    "$python" -I -c "import $1; assert sys.version_info >= (3, 11)" 2>/dev/null || continue
+    is_suitable_python "$python" "$1" || continue
     printf '%s\n' "$python"
     return
-  done < <(type -ap python3 python3.13 python3.12 python3.11 python3.14 | grep -vF "$venv/")
+  done < <(type -ap "python$(<"$root/.python-version")" python3 python3.15 | grep -vF "$venv/")
   return 1
 }
 
-# Use an environment in .venvs instead of .venv. $1 is its version of Python, such as 3.14. If $2 is
+# Use an environment in .venvs instead of .venv. $1 is its version of Python, such as 3.15. If $2 is
 # "lowest" or "newest", it gets those versions of the dependencies that pyproject.toml allows, and
 # $1 defaults to the lowest or the newest Python among the classifiers there.
 select_environment() {
@@ -115,7 +121,7 @@ create_venv() {
     # Debian and Ubuntu ship ensurepip in a separate package for each Python version.
     python=$(find_python sys) || python=python3
     apt_install "${python##*/}-venv" || exit 3
-    python=$(find_python "$modules") || die 'Python 3.11 or newer is required'
+    python=$(find_python "$modules") || die 'Python 3.14 or newer is required'
   fi
   "$python" -I -m venv --clear "$venv" >&2 || die "$python could not create $venv"
 }
@@ -140,7 +146,7 @@ lock_descriptor() {
   if command -v flock >/dev/null; then
     flock --timeout "$2" "$1"
   else
-    python=$(find_python sys) || die 'Python 3.11 or newer is required'
+    python=$(find_python sys) || die 'Python 3.14 or newer is required'
     "$python" -I -c "import fcntl, signal; signal.alarm($2); fcntl.flock($1, fcntl.LOCK_EX)"
   fi
 }
@@ -183,8 +189,9 @@ ensure_environment() {
   lock_descriptor 9 1800 || die "another setup of $venv did not finish within 30 minutes"
   if ! is_installed "$extras"; then
     log "installing $target into $venv"
-    # Start over if the environment is missing, broken or moved, or if pip was interrupted.
-    if [[ -e $venv/.installing || $("$venv/bin/pip" --version 2>/dev/null) != *"$venv/"* ]]; then
+    # Start over if the environment is missing, broken, moved or too old, or if pip was interrupted.
+    if [[ -e $venv/.installing || $("$venv/bin/pip" --version 2>/dev/null) != *"$venv/"* ]] ||
+      ! is_suitable_python "$venv/bin/python" sys; then
       create_venv
     fi
     rm -f "$venv/.device-works"
