@@ -2,7 +2,7 @@
 #
 #   docker build --file deploy/Dockerfile --tag paramserver:0.1.0 .
 
-ARG BASE=python:3.12-slim-bookworm
+ARG BASE=python:3.14-slim-bookworm
 
 FROM ${BASE} AS build
 # The optional dependencies, separated by commas.
@@ -17,10 +17,9 @@ RUN python -m venv /opt/paramserver \
 FROM ${BASE}
 # More Debian packages, such as a GPU's OpenCL driver. On ARM, add pocl-opencl-icd.
 ARG PACKAGES=
-# PoCL, the CPU driver, links each kernel with ld against libc and libgcc. NVIDIA's container runtime
-# mounts its OpenCL driver, but not the file that registers it.
+# NVIDIA's container runtime mounts its OpenCL driver, but not the file that registers it.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends binutils libc6-dev libgcc-12-dev ${PACKAGES} \
+    && apt-get install --yes --no-install-recommends ${PACKAGES} \
     && rm -rf /var/lib/apt/lists/* \
     && mkdir -p /etc/OpenCL/vendors \
     && echo libnvidia-opencl.so.1 > /etc/OpenCL/vendors/nvidia.icd \

@@ -76,7 +76,7 @@ def apple_chip() -> str:
     command = ["/usr/sbin/sysctl", "-n", "machdep.cpu.brand_string"]
     try:
         return subprocess.check_output(command, text=True, timeout=10).strip()
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return f"the chip of {platform.node()}"  # which must not pass for another Mac's
 
 
@@ -230,11 +230,8 @@ def files_being_written() -> set[str]:
 
 CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 """The files that hold a container's memory limit in cgroup v2 and in cgroup v1."""
-MAP_UNRESERVED = getattr(mmap, "MAP_NORESERVE", 0x4000) if IS_LINUX else 0
-"""The flag without which Linux refuses a copy-on-write mapping that exceeds its memory.
-
-Python 3.13 names it.
-"""
+MAP_UNRESERVED = mmap.MAP_NORESERVE
+"""The flag without which Linux refuses a copy-on-write mapping that exceeds its memory."""
 
 
 def memory_limit() -> int:

@@ -5,7 +5,7 @@ on:
   workflow_dispatch:
     inputs:
       runner:
-        description: The label of a Linux runner with a GPU, its OpenCL driver and Python 3.11 or newer
+        description: The label of a Linux runner with a GPU, its OpenCL driver and Python 3.14 or newer
         default: gpu
         required: true
 

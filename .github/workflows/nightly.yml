@@ -21,7 +21,7 @@ jobs:
         options: [--all, --newest, --newest --system, --newest --integration]
     container:
       # The scripts install Debian's packages, and the test hosts need namespaces and root.
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size 4g
     steps:
       - uses: actions/checkout@v5

@@ -22,11 +22,9 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { python: "3.11", options: "" } # with the linters
-          - { python: "3.11", options: --lowest }
-          - { python: "3.12", options: --python 3.12 }
-          - { python: "3.13", options: --python 3.13 }
-          - { python: "3.14", options: --python 3.14 }
+          - { python: "3.14", options: "" } # with the linters
+          - { python: "3.14", options: --lowest }
+          - { python: "3.15", options: --python 3.15 }
     steps:
       - uses: actions/checkout@v5
         with:
@@ -47,7 +45,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.14"
       - run: scripts/test --strict-skips tests/system/simulation/test_takeover.py
 
   pytorch:
@@ -56,7 +54,7 @@ jobs:
     timeout-minutes: 60
     container:
       # The scripts install Debian's packages, and the test hosts need namespaces and root.
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size 4g
     steps:
       - uses: actions/checkout@v5

@@ -52,7 +52,7 @@ class CodecRunner:
         """True if the codecs run on the host's own cores."""
         return self._info is None or self._info.is_host
 
-    def without_waiting(self, name: CodecName) -> "CodecRunner":
+    def without_waiting(self, name: CodecName) -> CodecRunner:
         """Return this runner, or `REFERENCE` if a codec might wait for a compiler or a busy GPU."""
         return self if self.uses_cpu and name in self._launchers else REFERENCE
 

@@ -178,7 +178,7 @@ class OptimizerRunner:
         if update.step < 1:
             raise KernelError(f"an update's step must be at least 1, got {update.step}")
 
-    def _self_test(self, kernel: "OptimizerKernel") -> bool:
+    def _self_test(self, kernel: OptimizerKernel) -> bool:
         """Return True if the OpenCL optimizer and its NumPy reference agree bit for bit on test data.
 
         Both take three steps with the same random weights and gradients. The last one flushes tiny

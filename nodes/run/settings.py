@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from operator import attrgetter
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar, cast
+from typing import Annotated, Any, ClassVar, Literal, Self, cast
 
 from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
 
@@ -201,11 +201,7 @@ class RunSettings(Section):
         return self.model_copy(update=sections)
 
 
-Settings = TypeVar("Settings", bound=RunSettings)
-_AnySection = TypeVar("_AnySection", bound=Section)
-
-
-def make_absolute(section: _AnySection, keys: Iterable[str]) -> _AnySection:
+def make_absolute[AnySection: Section](section: AnySection, keys: Iterable[str]) -> AnySection:
     """Return a section in which the paths under ``keys`` are absolute, if they are set."""
     paths = {key: getattr(section, key) for key in keys}
     absolute = {key: path.absolute() for key, path in paths.items() if path is not None}

@@ -21,6 +21,5 @@ def escape_formula(cell: object) -> object:
 
 def format_csv_row(cells: Iterable[object]) -> str:
     """Return one line of CSV, with its line feed. Pass a user's text through `escape_formula` first."""
-    # Python 3.11 quotes only the line breaks of its terminator, and a bare "\r" would begin a new row.
-    line: str = csv.writer(SimpleNamespace(write=str), lineterminator="\r\n").writerow(cells)
-    return line[:-2] + "\n"
+    line: str = csv.writer(SimpleNamespace(write=str), lineterminator="\n").writerow(cells)
+    return line

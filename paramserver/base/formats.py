@@ -75,7 +75,7 @@ class StoredFormat:
             document: dict[str, Any] = json.loads(content)
             is_intact = document.pop("checksum") == _checksum(document)
             tag = document["format"]
-        except (ValueError, RecursionError, LookupError, TypeError, AttributeError):
+        except ValueError, RecursionError, LookupError, TypeError, AttributeError:
             raise ValueError(
                 f"it is not a {self.name} file" if content else "it is empty"
             ) from None

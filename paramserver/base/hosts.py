@@ -92,7 +92,7 @@ def is_own_host(host: str) -> bool:
         return True
     try:
         return any(local_address(host) == address.name[0] for address in _getaddrinfo(host, 0))
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
 
 

@@ -118,6 +118,6 @@ def _parse_spark_batch(path: Path, content: bytes) -> list[str]:
                 name = f"{partition}/{name}"
             if entry["action"] == "add":
                 names.append(name)
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise ValueError(f"{path} is not an intact entry of Spark's log, version 1") from None
     return names

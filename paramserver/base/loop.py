@@ -6,15 +6,13 @@ import contextlib
 import signal
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 TERMINATION_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """The signals that terminate a command."""
 
 
-def run_loop(main: Coroutine[Any, Any, T]) -> T:
+def run_loop[T](main: Coroutine[Any, Any, T]) -> T:
     """Run ``main`` on a new event loop, then restore the handlers of `TERMINATION_SIGNALS`."""
     import asyncio  # slow to import, and every command needs this module's signals
 

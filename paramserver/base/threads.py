@@ -5,12 +5,11 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def call_in_daemon_thread(name: str, function: Callable[..., T], *arguments: object) -> Future[T]:
+def call_in_daemon_thread[T](
+    name: str, function: Callable[..., T], *arguments: object
+) -> Future[T]:
     """Start a call on a new thread called ``name``, and return its future.
 
     Unlike an executor's threads, this one does not keep the process from exiting if the call hangs.

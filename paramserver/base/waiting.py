@@ -6,13 +6,11 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from paramserver.base.clock import Clock
 from paramserver.base.timing import MAX_RETRY_DELAY, MIN_RETRY_DELAY
 from paramserver.errors import NotReady, ParamserverError, Rejected, UserError
-
-T = TypeVar("T")
 
 
 def precise_clock() -> Clock:
@@ -156,12 +154,10 @@ class Wakeup:
         self.is_set = False
 
 
-async def gather_or_cancel(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def gather_or_cancel[T](work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run coroutines concurrently and return their results in order.
 
-    The first failure cancels the others and is raised unwrapped. `asyncio.TaskGroup` is avoided
-    because in Python 3.11 a failing child leaves a stray cancellation on the caller, which makes an
-    enclosing `asyncio.timeout` raise CancelledError later.
+    The first failure cancels the others and is raised unwrapped.
     """
     coroutines = list(work)
     if len(coroutines) <= 1:
@@ -195,7 +191,7 @@ def _errors(tasks: Iterable[asyncio.Task[Any]]) -> list[BaseException]:
     return [error for error in ended if error is not None]
 
 
-async def hedged_request(requests: Iterable[Coroutine[Any, Any, T]], delay: float) -> T:
+async def hedged_request[T](requests: Iterable[Coroutine[Any, Any, T]], delay: float) -> T:
     """Send equivalent requests one after another, and return the first reply.
 
     This is a hedged request (Dean and Barroso 2013): earlier requests stay in flight.
@@ -260,7 +256,7 @@ async def cancel_and_wait(*tasks: asyncio.Task[object]) -> None:
 
 
 @contextlib.asynccontextmanager
-async def in_background(work: Coroutine[Any, Any, T]) -> AsyncIterator[asyncio.Task[T]]:
+async def in_background[T](work: Coroutine[Any, Any, T]) -> AsyncIterator[asyncio.Task[T]]:
     """Run ``work`` in a task during a block, and then end that task with `cancel_and_wait`.
 
     Unlike in an `asyncio.TaskGroup`, a failure of the task does not interrupt the block.

@@ -9,9 +9,7 @@ import sys
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 CONTROL_ESCAPES = {
     code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160)) if chr(code) not in "\n\t"
@@ -172,7 +170,7 @@ _replacements: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("replacement
 
 
 @contextlib.contextmanager
-def _setting(variable: ContextVar[Any], value: T) -> Iterator[T]:
+def _setting[T](variable: ContextVar[Any], value: T) -> Iterator[T]:
     """Give a context variable a value within this context."""
     token = variable.set(value)
     try:

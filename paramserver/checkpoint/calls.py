@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from paramserver.checkpoint.log import CheckpointLog
 from paramserver.checkpoint.messages import StoragePath
@@ -14,8 +13,6 @@ from paramserver.checkpoint.tables.catalog import table_log
 from paramserver.cluster import TableStorage
 from paramserver.errors import BadMessage, OutOfMemory, StorageFailed
 from paramserver.operating_system import lower_thread_priority
-
-T = TypeVar("T")
 
 THREADS = 4
 """The number of slices that a shard reads or writes at a time."""
@@ -75,7 +72,7 @@ class StorageCalls:
             )
         return table_log(self.storage, stored.folder)
 
-    async def run(self, call: Callable[..., T], *arguments: object, size: int = 0) -> T:
+    async def run[T](self, call: Callable[..., T], *arguments: object, size: int = 0) -> T:
         """Run a blocking storage call on a thread, with a timeout, and return its result.
 
         ``size`` is the number of bytes that the call transfers, which lengthens the timeout.

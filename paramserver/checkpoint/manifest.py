@@ -205,5 +205,5 @@ def decode_manifest(content: bytes, where: str = "the manifest") -> Manifest:
         raise BadCheckpoint(f"{key}{detail['msg']}") from None
     except ValueError as error:
         raise BadCheckpoint(str(error)) from None
-    except (RecursionError, LookupError, TypeError, AttributeError):
+    except RecursionError, LookupError, TypeError, AttributeError:
         raise BadCheckpoint("it is not a manifest") from None

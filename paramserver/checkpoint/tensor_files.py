@@ -124,7 +124,7 @@ class TensorFile:
         """Return the JSON object in one entry of the metadata; it is empty if there is none."""
         try:
             value = json.loads(self.metadata[key])
-        except (KeyError, ValueError, RecursionError):
+        except KeyError, ValueError, RecursionError:
             return {}
         return value if isinstance(value, dict) else {}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
@@ -18,8 +18,6 @@ from paramserver.launch import find_local_run
 if TYPE_CHECKING:
     from paramserver.client import Operator
     from paramserver.cluster import MemberInfo
-
-T = TypeVar("T")
 
 
 class ClusterTarget(NamedTuple):
@@ -91,7 +89,7 @@ async def connect_operator(
         raise UserError(str(error)) from error
 
 
-def run_operator(target: ClusterTarget, request: Callable[[Operator], Awaitable[T]]) -> T:
+def run_operator[T](target: ClusterTarget, request: Callable[[Operator], Awaitable[T]]) -> T:
     """Connect to a cluster, call the async function ``request``, and return its result.
 
     ``request`` receives the `Operator` through which it can inspect and control the cluster.

@@ -9,7 +9,6 @@ import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 
@@ -559,15 +558,12 @@ async def _discover_peers(cluster: ClusterConfig) -> list[str]:
 def _tls_config(files: Mapping[str, str | Path]) -> TlsConfig:
     try:
         return TlsConfig.model_validate(dict(files))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise UserError("tls must be a dict of the paths ca_file, cert_file and key_file") from None
 
 
-AnyClient = TypeVar("AnyClient", bound=Client)
-
-
 @contextlib.asynccontextmanager
-async def open_client(
+async def open_client[AnyClient: Client](
     client_class: type[AnyClient],
     addresses: Sequence[str],
     *,

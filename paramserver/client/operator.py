@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from paramserver.base import POLL_INTERVAL, PROBE_TIMEOUT, pluralize
 from paramserver.client.connect import Client
@@ -24,8 +23,6 @@ from paramserver.scheduler.messages import (
     WatchRun,
 )
 from paramserver.shard.replication.messages import CountSlices
-
-A = TypeVar("A")
 
 PROGRESS_INTERVAL = 10.0
 """Seconds between progress reports while waiting for a checkpoint."""
@@ -233,7 +230,7 @@ class Operator(Client):
         await asyncio.gather(*map(count, addresses))
         return most != before
 
-    async def _request_scheduler(self, run: str, message: RequestMessage[A]) -> A:
+    async def _request_scheduler[A](self, run: str, message: RequestMessage[A]) -> A:
         """Send a request to the run's scheduler, following it through failovers."""
 
         async def attempt(remaining: float) -> A | None:

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from paramserver.base import MAX_FAILED_TRANSFERS, MIN_RETRY_DELAY, Backoff
 from paramserver.cluster import MapSource
 from paramserver.errors import NotReady, ParamserverError, RequestFailed, UnknownTable, Unsupported
-
-T = TypeVar("T")
 
 MAX_REFUSALS = 1000
 """How often an overloaded shard may extend a request's deadline, which takes over ten minutes."""
@@ -110,7 +107,7 @@ class RetryState:
         return True
 
 
-async def retry_until(
+async def retry_until[T](
     source: MapSource,
     deadline: float,
     request: Callable[[float], Awaitable[T]],

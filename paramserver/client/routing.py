@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from paramserver.base import Floats, gather_or_cancel, join_first
 from paramserver.client.retry import Deadline, RetryState
@@ -28,8 +28,6 @@ from paramserver.errors import (
 from paramserver.rpc import ConnectionPool, RequestMessage
 from paramserver.shard import EncodedGradient
 from paramserver.shard.messages import SliceRef
-
-T = TypeVar("T")
 
 MAX_BODY_BYTES = 16 * 1024 * 1024
 MAX_LISTED = 20
@@ -113,7 +111,7 @@ class GroupCall:
             return array.of(self.group.indices)
         return array[self.group.start : self.group.stop].data.cast("B")
 
-    def request(
+    def request[T](
         self,
         message: RequestMessage[T],
         body: Sequence[memoryview] = (),
@@ -253,7 +251,7 @@ class Router:
                 f"the cluster map with the new primaries of table {self.table!r} has not arrived yet"
             )
 
-    async def unless(
+    async def unless[T](
         self, is_outdated: Callable[[TableEntry], bool], work: Coroutine[Any, Any, T]
     ) -> T | None:
         """Await ``work`` and return its result, unless a new cluster map makes it pointless.
@@ -282,7 +280,7 @@ class Router:
             unsubscribe()
             scope = asyncio.timeout(None)  # the used one refers to the task: a cycle, if that fails
 
-    async def send_to_all(
+    async def send_to_all[T](
         self,
         send: Callable[[GroupCall], Awaitable[T]],
         deadline: Deadline | None = None,
@@ -317,7 +315,7 @@ class Router:
         finally:
             self.poller.stop(deadline)
 
-    async def _deliver(
+    async def _deliver[T](
         self,
         send: Callable[[GroupCall], Awaitable[T]],
         deadline: Deadline,

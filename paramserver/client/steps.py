@@ -400,7 +400,7 @@ class StepPush:
         views = None if into is None else [call.part(into.weights)]
         try:
             reply = await call.request(message, body, into=views, timeout=timeout)
-        except (ParamserverError, asyncio.CancelledError):
+        except ParamserverError, asyncio.CancelledError:
             # Even `Moved` may come from a primary that has applied the step and sent it to its backup.
             if subtrees:
                 self._unanswered.update(call.group.indices)

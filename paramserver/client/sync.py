@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
 from concurrent.futures import CancelledError, Future
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import Any, Generic, NoReturn, Self, TypeVar
+from typing import Any, NoReturn, Self
 
 from paramserver.base import Floats, run_loop
 from paramserver.client.connect import Client, connect
@@ -33,9 +33,6 @@ from paramserver.config import (
     SparseOptimizerName,
 )
 from paramserver.errors import ClientClosed, DeadlineExceeded, UserError
-
-T = TypeVar("T")
-Handle = TypeVar("Handle", TableClient, SparseTableClient)
 
 GRACE_PERIOD = 5.0
 """Seconds to wait for the background thread to cancel a call or to exit.
@@ -79,7 +76,7 @@ class _ClientThread:
                 raise
             self._connected.set_exception(error)
 
-    def call(self, work: Coroutine[Any, Any, T], timeout: float) -> T:
+    def call[T](self, work: Coroutine[Any, Any, T], timeout: float) -> T:
         """Run ``work`` on the thread's event loop, and return its result.
 
         ``work`` enforces its own timeouts. If an exception such as KeyboardInterrupt ends the wait,
@@ -159,7 +156,7 @@ class _ClientThread:
             self._thread.join(GRACE_PERIOD)
 
 
-class _SyncHandle(Generic[Handle]):
+class _SyncHandle[Handle: (TableClient, SparseTableClient)]:
     """The base class of the blocking handles to dense tables and to sparse tables."""
 
     def __init__(self, client: SyncClient, table: Handle) -> None:
@@ -440,7 +437,7 @@ class SyncSparseTable(_SyncHandle[SparseTableClient]):
             self._table.import_parquet(path, id_column=id_column, weights_column=weights_column)
         )
 
-    def _iterate(self, batches: AsyncIterator[T]) -> Iterator[T]:
+    def _iterate[T](self, batches: AsyncIterator[T]) -> Iterator[T]:
         async def next_batch() -> T | None:
             return await anext(batches, None)
 
@@ -483,7 +480,7 @@ class SyncClient:
         """Close the connection. All later calls raise `ClientClosed`."""
         self._thread.close()
 
-    def call(self, work: Coroutine[Any, Any, T]) -> T:
+    def call[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine of the asynchronous client in the background thread; return its result."""
         return self._thread.call(work, self._timeout + GRACE_PERIOD)
 

@@ -11,7 +11,7 @@ import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import cached_property, partial
-from typing import Any, TypeVar
+from typing import Any
 
 from paramserver.base import Floats, PeerId, Span
 from paramserver.client.checkpoints import request_checkpoint
@@ -50,7 +50,6 @@ from paramserver_kernels.engine.magnitude import euclidean_norm
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 SMOOTHED_DELTAS = 16
 """The number of recent deltas from which a handle estimates the number of workers."""
@@ -321,7 +320,7 @@ class TableClient:
     def _writer(self) -> VersionWriter:
         return VersionWriter()
 
-    async def _across_restarts(self, call: Callable[[Router], Awaitable[T]]) -> T:
+    async def _across_restarts[T](self, call: Callable[[Router], Awaitable[T]]) -> T:
         """Await ``call``, and repeat it if a versioned table was restored without a loss.
 
         The whole call starts over with a new router, because a restart discards the parts of an

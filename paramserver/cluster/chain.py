@@ -14,12 +14,10 @@ import math
 from collections import deque
 from dataclasses import dataclass
 from enum import Enum
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from paramserver.base import ChainOwner, PeerId
 from paramserver.errors import Moved, NotReady, Rejected
-
-C = TypeVar("C")
 
 READ_LEASE_DURATION = 1.0
 """Seconds for which a primary may serve reads after sending a message that its chain acknowledged."""
@@ -81,7 +79,7 @@ class CatchUpStatus(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeBatch(Generic[C]):
+class ChangeBatch[C]:
     """Consecutive changes for the successor, like Raft's AppendEntries.
 
     A batch without changes is a heartbeat: its acknowledgment confirms the chain version.
@@ -102,7 +100,7 @@ class ChangeBatch(Generic[C]):
     changes: tuple[C, ...]
 
 
-class Replica(Generic[C]):
+class Replica[C]:
     """The replication state of one chain member.
 
     To send, pass each `next_batch` to the successor, then call `on_ack` or `on_failure`. To

@@ -7,7 +7,7 @@ import contextlib
 import logging
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from paramserver.base import (
     HEDGE_DELAY,
@@ -37,8 +37,6 @@ from paramserver.rpc import ConnectionPool, RequestMessage
 
 log = logging.getLogger(__name__)
 
-A = TypeVar("A")
-T = TypeVar("T")
 
 CLIENT_CLOSED_MESSAGE = "this client is closed: use it inside its `with` block, or connect again"
 
@@ -195,7 +193,7 @@ class RemoteMap:
         self._closed = True
         await cancel_and_wait(*filter(None, (self._poll_task, self._discovery)))
 
-    async def request(self, message: RequestMessage[A], timeout: float) -> A:
+    async def request[A](self, message: RequestMessage[A], timeout: float) -> A:
         """Send a request that any peer can serve, and return the first reply.
 
         Args:
@@ -327,7 +325,7 @@ class RemoteMap:
         members = (member.address for member in self._view.map.members)
         return list(dict.fromkeys((*self._addresses, *members)))
 
-    async def _try_peers(self, call: Callable[[str], Coroutine[Any, Any, T]]) -> T:
+    async def _try_peers[T](self, call: Callable[[str], Coroutine[Any, Any, T]]) -> T:
         self._raise_if_closed()
         known = self._known_addresses()
 

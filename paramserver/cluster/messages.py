@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, NamedTuple, get_args
+from typing import Annotated, Literal, NamedTuple, TypedDict, get_args
 
 from pydantic import Field
-from typing_extensions import TypedDict
 
 from paramserver.config import FOLDER_PATTERN
 from paramserver.rpc import Count, Done, RequestMessage, Seconds, message

@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from paramserver.base import FAILURE_TIMEOUT, MIN_RETRY_DELAY, ChainOwner, Clock, PeerId
 from paramserver.cluster.map_view import MapView
@@ -17,9 +17,6 @@ from paramserver.errors import OutOfMemory, ParamserverError, RequestFailed
 from paramserver.rpc import Buffer, ConnectionPool, RequestMessage
 
 log = logging.getLogger(__name__)
-
-R = TypeVar("R")
-S = TypeVar("S")
 
 
 class ReplicationLink(NamedTuple):
@@ -77,7 +74,7 @@ class LinkMonitor:
 
 
 @dataclass(eq=False, repr=False)
-class ReplicationSender(Generic[S]):
+class ReplicationSender[S]:
     """Sends batches to successors, with at most one message in flight per stream.
 
     A stream is any hashable key. Failed sends are retried every `MIN_RETRY_DELAY` seconds.
@@ -141,7 +138,7 @@ class ReplicationSender(Generic[S]):
             if stream in self._pending:
                 self._wake.set()
 
-    async def request(
+    async def request[R](
         self,
         link: ReplicationLink,
         message: RequestMessage[R],

@@ -108,7 +108,7 @@ def parse_text(text: str, annotation: object = None) -> object:
         return text
     try:
         return parse_toml(f"value = {text}")["value"]
-    except (ValueError, KeyError, RecursionError):
+    except ValueError, KeyError, RecursionError:
         pass
     try:
         return float(text)

@@ -17,7 +17,6 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import TypeAlias
 
 from paramserver.base import open_file
 from paramserver.config.access import ClientCredential
@@ -129,7 +128,7 @@ class Keyring:
             self.reload()
 
 
-ClusterSecret: TypeAlias = bytes | Keyring | ClientCredential
+type ClusterSecret = bytes | Keyring | ClientCredential
 """The secret with which a process authenticates itself to its cluster.
 
 It is either a `Keyring`, which follows a file, or fixed bytes, such as the secret that a run generates

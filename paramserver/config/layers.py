@@ -140,7 +140,7 @@ class ConfigLayers:
             for part in key:
                 try:
                     kept = kept[part]
-                except (LookupError, TypeError):
+                except LookupError, TypeError:
                     break
             if not _is_same(value, kept) and not (value == {} and isinstance(kept, dict)):
                 yield key, value, kept

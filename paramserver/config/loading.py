@@ -17,7 +17,7 @@ import json
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from pydantic import BaseModel, ValidationError
 
@@ -30,10 +30,8 @@ from paramserver.config.secrets import default_secret_file
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import ConfigurationError
 
-Model = TypeVar("Model", bound=BaseModel)
 
-
-class LoadedConfig(NamedTuple, Generic[Model]):
+class LoadedConfig[Model: BaseModel](NamedTuple):
     """A validated configuration, and the source of each value by dotted key."""
 
     config: Model
@@ -43,7 +41,7 @@ class LoadedConfig(NamedTuple, Generic[Model]):
 _warn_once = functools.cache(echo)  # a command loads its configuration several times
 
 
-def load(
+def load[Model: BaseModel](
     model: type[Model],
     *,
     document: Mapping[str, object] | None = None,
@@ -129,7 +127,9 @@ def _add_command_line(
             layers.put(split_key(key), value, ValueSource(COMMAND_LINE, COMMAND_LINE))
 
 
-def _validate(model: type[Model], layers: ConfigLayers, creates_secret: bool) -> Model:
+def _validate[Model: BaseModel](
+    model: type[Model], layers: ConfigLayers, creates_secret: bool
+) -> Model:
     """Validate the layers, with the default secret file if they lack a secret; see `load`."""
     try:
         return model.model_validate(layers.merged)
@@ -155,7 +155,7 @@ def _config_error(lines: Sequence[str]) -> ConfigurationError:
     return ConfigurationError("\n".join(lines), lines=list(lines))
 
 
-def list_values(loaded: LoadedConfig[Model]) -> list[tuple[str, str, str]]:
+def list_values[Model: BaseModel](loaded: LoadedConfig[Model]) -> list[tuple[str, str, str]]:
     """Return the (dotted key, formatted value, source) of every value, in declaration order."""
     rows = []
     for key, value in leaves(loaded.config.model_dump(mode="json")):

@@ -110,7 +110,7 @@ def read_credential(path: Path) -> ClientCredential:
         content = read_private_file(path, "credential_file")
         CREDENTIAL_FORMAT.check(json.loads(content)["format"], path)
         return ClientCredential.model_validate_json(content)
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         # The validation error would quote the file, which may be a secret.
         raise ConfigurationError(
             f"credential_file: {path}: not a credential; issue one with `paramserver credential`"

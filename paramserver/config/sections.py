@@ -385,8 +385,9 @@ class DeviceConfig(Section):
             machine. A cluster manager reserves this many for each peer, by default 1.
         memory: The limit for one worker's arrays on an OpenCL device: in bytes, or as a fraction of
             the device's memory if at most 1.
-        target_cpu: The CPU that PoCL compiles for: an LLVM CPU name, or "native". Defaults to this
-            machine's x86-64 microarchitecture level.
+        target_cpu: The CPU that PoCL compiles for: an x86-64 microarchitecture level such as
+            "x86-64-v3", or "native". Defaults to this machine's level. A PoCL that you have built
+            yourself also takes the CPU names of LLVM.
         tune: Whether to autotune the tiling of matrix multiplication on a device without bundled
             tuning results. Runs once, for at most 10 s; the result is cached.
     """

@@ -5,20 +5,16 @@ Configuration files use `paramserver.config.loading` instead, which tracks the s
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from pydantic import BaseModel, ValidationError
 
 from paramserver.config.error_messages import format_first_error
 from paramserver.errors import InvalidDocument
 
-Model = TypeVar("Model", bound=BaseModel)
-
 MAX_ERROR_LENGTH = 300
 """Characters after which an error message is truncated; it may quote the document."""
 
 
-def parse_strict(model: type[Model], document: object) -> Model:
+def parse_strict[Model: BaseModel](model: type[Model], document: object) -> Model:
     """Validate a document as ``model``; unknown keys are errors.
 
     Raises:

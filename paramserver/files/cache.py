@@ -343,7 +343,7 @@ def _lock(path: Path, kind: int) -> int | None:
         fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
         if os.path.samestat(os.fstat(descriptor), (path / "lock").stat()):
             return descriptor
-    except (BlockingIOError, FileNotFoundError):
+    except BlockingIOError, FileNotFoundError:
         pass
     except BaseException:
         os.close(descriptor)

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Generic, TypeVar
 
 from paramserver.files.messages import (
     MAX_BODY_SIZE,
@@ -25,11 +24,9 @@ from paramserver.files.messages import (
 from paramserver.files.transfer import OnProgress, Pending, RangedTransfer
 from paramserver.rpc import ConnectionPool, RequestMessage
 
-A = TypeVar("A")
-
 
 @dataclass(frozen=True)
-class RoutedRequest(Generic[A]):
+class RoutedRequest[A]:
     """One try of a request, whose server a `Route` has yet to choose.
 
     Attributes:
@@ -53,7 +50,7 @@ class RoutedRequest(Generic[A]):
         )
 
 
-Route = Callable[[RoutedRequest[A]], Awaitable[A]]
+type Route[A] = Callable[[RoutedRequest[A]], Awaitable[A]]
 """Chooses a server, and sends it a request once."""
 
 

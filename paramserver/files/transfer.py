@@ -9,13 +9,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from paramserver.base import MAX_FAILED_TRANSFERS, Backoff, PauseAwareClock, gather_or_cancel
 from paramserver.errors import ParamserverError
-
-R = TypeVar("R")
-T = TypeVar("T")
 
 MAX_REQUESTS = 4
 """The most ranges that are in flight, which is enough to overlap reading, relaying and sending."""
@@ -70,7 +67,7 @@ class RangedTransfer:
             self.progress += amount
             self.on_progress(amount)
 
-    async def move(
+    async def move[R](
         self, ranges: Iterable[R], send: Callable[[R, OnProgress], Awaitable[object]]
     ) -> None:
         """Call ``send`` for each range as `request` does, and for `MAX_REQUESTS` ranges at a time.
@@ -85,7 +82,7 @@ class RangedTransfer:
 
         await gather_or_cancel(work() for _ in range(MAX_REQUESTS))
 
-    async def request(self, send: Callable[[OnProgress], Awaitable[T | Pending]]) -> T:
+    async def request[T](self, send: Callable[[OnProgress], Awaitable[T | Pending]]) -> T:
         """Call ``send`` until it returns a result other than `Pending`, and return that result.
 
         Raises:

@@ -105,7 +105,7 @@ class Packages:
         archives: The absolute paths of the wheels and sdists to send, by their SHA-256. They are read
             only for a host that must build its environment.
         metadata: The ``.dist-info`` files of the packages that the project's snapshot has, by path.
-        python: The versions of Python that the project supports, such as ">=3.12"; "" for any.
+        python: The versions of Python that the project supports, such as ">=3.15"; "" for any.
         wheel: The hash of the paramserver with which the run has started; "" for this process's.
     """
 

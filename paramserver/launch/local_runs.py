@@ -90,9 +90,9 @@ def find_local_run(name: str | None) -> LocalRun:
                 if launcher.host == socket.gethostname():  # the home directory may be shared
                     content = read_published(PUBLISHED_NAME, launcher.path)
                     found.append(LocalRun(**json.loads(content)))
-            except (PermissionError, TimeoutError):  # the launcher may be alive
+            except PermissionError, TimeoutError:  # the launcher may be alive
                 continue
-            except (OSError, ValueError, TypeError):
+            except OSError, ValueError, TypeError:
                 _remove(path)
     names = ", ".join(sorted(info.run for info in found))
     matches = [info for info in found if name in (None, info.run)]

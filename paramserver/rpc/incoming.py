@@ -46,7 +46,7 @@ class IncomingRequests:
     def receive(self, request: Request[object], frame: Frame) -> None:
         """Decode a request's message from ``frame``, and dispatch the request."""
         try:
-            request.message = decode(frame.header.kind, frame.meta)
+            request.message = decode(frame.header.kind, frame.meta)  # type: ignore[misc]
         except (Exception, asyncio.CancelledError) as error:
             self._respond_error(request, error)
             request.finish()

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from paramserver.base import Notifier
 from paramserver.errors import BadMessage, ConnectionLost, DeadlineExceeded
@@ -31,8 +30,6 @@ from paramserver.rpc.wire.handshake import Identity
 from paramserver.rpc.wire.messages import Failure, Progress
 from paramserver.rpc.wire.registry import RequestMessage
 
-A = TypeVar("A")
-
 
 class LoopbackChannel:
     """A `paramserver.rpc.network.Channel` to a handler in the same process.
@@ -55,7 +52,7 @@ class LoopbackChannel:
     def __repr__(self) -> str:
         return f"<LoopbackChannel of {self.remote.name}, {len(self._pending)} pending>"
 
-    async def request(
+    async def request[A](
         self,
         message: RequestMessage[A],
         body: Sequence[Buffer] = (),

@@ -8,15 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from paramserver.rpc.receive_budget import ReceiveBudget
 from paramserver.rpc.requests import Buffer, Handler
 from paramserver.rpc.wire.frames import HEADER_SIZE
 from paramserver.rpc.wire.handshake import Identity
 from paramserver.rpc.wire.registry import RequestMessage
-
-A = TypeVar("A")
 
 
 @dataclass(slots=True)
@@ -43,7 +41,7 @@ class Channel(Protocol):
     def closed(self) -> bool:
         """True if the channel accepts no further requests."""
 
-    async def request(
+    async def request[A](
         self,
         message: RequestMessage[A],
         body: Sequence[Buffer] = (),

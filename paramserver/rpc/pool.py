@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, MutableMapping, Sequence
-from functools import cached_property
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from paramserver.errors import ConnectionLost, Unreachable
@@ -13,7 +11,6 @@ from paramserver.rpc.network import Channel, Dialer
 from paramserver.rpc.requests import Buffer
 from paramserver.rpc.wire.registry import RequestMessage
 
-A = TypeVar("A")
 _Key = tuple[str, bool, bool]
 """Identifies a pooled connection: its address, whether it is for bulk data, and for replication."""
 
@@ -39,10 +36,6 @@ class ConnectionPool:
     def __repr__(self) -> str:
         addresses = sorted({address for address, *_ in self._channels})
         return f"<ConnectionPool to {', '.join(addresses) or 'no address'}>"
-
-    @cached_property
-    def _loop(self) -> asyncio.AbstractEventLoop:
-        return asyncio.get_running_loop()  # makes a system call before Python 3.12
 
     async def connection(
         self, address: str, timeout: float, *, bulk: bool = False, replication: bool = False
@@ -107,7 +100,7 @@ class ConnectionPool:
         self._channels[key] = channel
         channel.add_close_callback(unregister)
 
-    async def request(
+    async def request[A](
         self,
         address: str,
         message: RequestMessage[A],
@@ -127,7 +120,7 @@ class ConnectionPool:
         Raises:
             Unreachable: No peer responds at ``address``; the request was not sent.
         """
-        loop = self._loop
+        loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         bulk = bool(body or into) and not message.control
         replication = replication and bulk

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
 from paramserver.base import Floats
-
-T = TypeVar("T")
 
 ALIGNMENT = 128
 MIN_BUFFER_SIZE = 4096
@@ -237,7 +235,7 @@ class BodyProgress(NamedTuple):
     last_received: float
 
 
-def find_stalled(
+def find_stalled[T](
     before: Mapping[T, BodyProgress], now: Mapping[T, BodyProgress], seconds: float
 ) -> list[T]:
     """Find the uploads that are too slow to finish within `MAX_TRANSFER_TIME`.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import numpy as np
 
@@ -27,10 +27,6 @@ MIN_UNLOCKED_COPY = 256 << 10
 """The bytes from which a copy releases the GIL. A smaller copy takes only microseconds."""
 
 Buffer = bytes | bytearray | memoryview
-M = TypeVar("M")
-M_co = TypeVar("M_co", covariant=True)
-S = TypeVar("S")
-R = TypeVar("R", bound="Response | Awaitable[Response]")
 
 MAX_ERROR_TEXT_LENGTH = 16 * 1024
 MAX_DETAIL_LENGTH = 1024
@@ -77,7 +73,7 @@ class Response:
     on_sent: Callable[[], None] | None = None
 
 
-class Request(Generic[M_co]):
+class Request[M]:
     """An incoming request.
 
     Attributes:
@@ -102,14 +98,14 @@ class Request(Generic[M_co]):
     def __init__(
         self,
         connection: Requester,
-        message: M_co,
+        message: M,
         sink: BodySink | None,
         number: int,
         attempt: int,
         send_quota: SendQuota | None = None,
     ) -> None:
         self.connection = connection
-        self.message = message
+        self.message: Final = message  # which makes the class covariant
         self.attempt = attempt
         self.body = sink.view if isinstance(sink, RequestBody) else EMPTY_BODY
         self._sink = sink
@@ -189,7 +185,7 @@ async def await_response(result: HandlerResult) -> Response:
     return result if isinstance(result, Response) else await result
 
 
-def handles(
+def handles[S, R: Response | Awaitable[Response], M](
     message: type[M],
 ) -> Callable[[Callable[[S, Request[M]], R]], Callable[[S, Request[M]], R]]:
     """Mark a method as the handler of a message class; see `collect_handlers`."""

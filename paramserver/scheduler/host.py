@@ -8,7 +8,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from paramserver.base import POLL_INTERVAL, PROBE_TIMEOUT, ChainOwner, Clock, PeerId
 from paramserver.cluster import (
@@ -34,8 +34,6 @@ from paramserver.scheduler.serving.placement import report_spare_hosts
 from paramserver.scheduler.serving.service import SchedulerService
 
 log = logging.getLogger(__name__)
-
-S = TypeVar("S", bound=RunSpec)
 
 
 ConfigReader = Callable[[str], Awaitable[dict[str, object] | None]]
@@ -270,7 +268,7 @@ class SchedulerHost:
             return spec if spec is not None and spec.attempt == run.attempt else None
         return None
 
-    async def spec_as(self, run: RunEntry, kind: type[S]) -> S | None:
+    async def spec_as[S: RunSpec](self, run: RunEntry, kind: type[S]) -> S | None:
         """Fetch a run's `spec` for a worker that computes only one ``kind``; None for the other."""
         spec = await self.spec(run)
         return spec if isinstance(spec, kind) else None

@@ -6,9 +6,7 @@ and a run's result are rendered from it. All values are JSON-serializable, and t
 
 from __future__ import annotations
 
-from typing import Literal
-
-from typing_extensions import TypedDict
+from typing import Literal, TypedDict
 
 Metrics = dict[str, float]
 """Means over examples by metric name: "loss" first, then the others in alphabetical order."""

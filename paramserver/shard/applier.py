@@ -14,7 +14,6 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from paramserver.base import MIN_RETRY_DELAY, Clock, Notifier, SerialExecutor, precise_clock
@@ -38,7 +37,6 @@ from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 MAX_RUNNERS = 16
 """Maximum number of optimizers whose kernels and scratch memory are cached."""
@@ -172,7 +170,7 @@ class Applier:
         if not self._unwritten:
             self.published.notify()
 
-    def run_codec(self, function: Callable[[CodecRunner], T]) -> asyncio.Future[T]:
+    def run_codec[T](self, function: Callable[[CodecRunner], T]) -> asyncio.Future[T]:
         """Run an encoding or decoding function on the applier's thread, between two jobs."""
         loop = asyncio.get_running_loop()
         try:
@@ -192,7 +190,7 @@ class Applier:
             self._compiled_codecs[name] = self.run_codec(lambda runner: runner.prepare(name))
         return self._codec_runner.without_waiting(name)
 
-    async def run_replay(
+    async def run_replay[T](
         self, table: ShardTable, size: int, replay: Callable[[Runners, CodecRunner], T]
     ) -> T:
         """Run a backup's replay of updates from their gradients, and return its result.
@@ -207,7 +205,7 @@ class Applier:
             return self._timed(replay, self._inline_runners, codec)
         return await self.run_codec(partial(self._on_device, replay, runners))
 
-    async def decode_push(self, table: ShardTable, decode: Callable[[CodecRunner], T]) -> T:
+    async def decode_push[T](self, table: ShardTable, decode: Callable[[CodecRunner], T]) -> T:
         """Decode a push on the applier's thread, after the table's earlier work has finished.
 
         Only the encoded bytes of a push count toward the receive budget, and a top-k push can grow a
@@ -242,14 +240,14 @@ class Applier:
         runners = {optimizer: self._optimizers[optimizer] for optimizer in table.optimizers}
         return lambda job: self._on_device(job.run, runners)
 
-    def _on_device(self, function: Callable[..., T], *arguments: object) -> T:
+    def _on_device[T](self, function: Callable[..., T], *arguments: object) -> T:
         """Call a function that uses the device or its runners, which are not thread-safe."""
         with self._device_lock:
             if self._device is None:
                 raise ConnectionLost("this shard is shutting down")
             return self._timed(function, *arguments)
 
-    def _timed(self, function: Callable[..., T], *arguments: object) -> T:
+    def _timed[T](self, function: Callable[..., T], *arguments: object) -> T:
         started = self._clock()
         result = function(*arguments)
         elapsed = self._clock() - started

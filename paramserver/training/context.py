@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import paramserver.cluster
 import paramserver.scheduler
@@ -23,8 +23,6 @@ from paramserver.files import FileServer
 from paramserver.rpc import ConnectionPool, Handler, RequestMessage
 
 log = logging.getLogger(__name__)
-
-A = TypeVar("A")
 
 
 class PeerContext(Protocol):
@@ -92,7 +90,7 @@ def run_router(peer: PeerContext, spec: RunSpec, timeout: float | None = None) -
     return Router(peer.pool, peer.maps, spec.table_name, spec.attempt, timeout=timeout)
 
 
-async def ask_scheduler(peer: PeerContext, spec: RunSpec, message: RequestMessage[A]) -> A:
+async def ask_scheduler[A](peer: PeerContext, spec: RunSpec, message: RequestMessage[A]) -> A:
     """Send ``message`` once to the current scheduler of the run ``spec``, and return the reply."""
     return await peer.pool.request(peer.runs.address(spec.name), message, timeout=spec.timeout)
 

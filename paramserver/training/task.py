@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 from paramserver.base import Floats, Span
 from paramserver.client import StepClip
@@ -33,7 +33,6 @@ if TYPE_CHECKING:  # slow to import, and models import this module
     from paramserver.checkpoint import Checkpoint
     from paramserver.training.context import PeerContext
 
-S_co = TypeVar("S_co", bound=RunSpec, covariant=True)
 
 MAX_PROBED_PARAMETERS = 1 << 22
 """Larger models are not evaluated on the driver, because that would take seconds."""
@@ -452,10 +451,10 @@ class RunSolver(Protocol):
         """Write the solver's state as files in ``directory``, which become part of a checkpoint."""
 
 
-class BaseTask(Protocol[S_co]):
+class BaseTask[S: RunSpec](Protocol):
     """What a run trains: a `Task` if the shards hold the weights, or else a `MemberTask`."""
 
-    def spec(self, name: str, workers: int, microbatches: int | None) -> S_co:
+    def spec(self, name: str, workers: int, microbatches: int | None) -> S:
         """Describe the run. A `Task` gives its table, optimizer, dataset sizes and data fingerprint.
 
         Args:

@@ -210,21 +210,6 @@ ensure_environment() {
   exec 9>&-
 }
 
-# Print the missing packages that PoCL, the OpenCL CPU driver that pip installs on Linux for x86-64,
-# needs to link kernels.
-missing_linker_packages() {
-  local version
-  [[ $OSTYPE == linux* && $HOSTTYPE == x86_64 ]] || return 0
-  command -v ld >/dev/null || echo binutils
-  compgen -G '/usr/lib*/libc.so' >/dev/null || compgen -G '/usr/lib/*/libc.so' >/dev/null ||
-    echo libc6-dev
-  if ! compgen -G '/usr/lib/gcc/*/*/libgcc.a' >/dev/null; then
-    # The development package must match the version of the installed libgcc.
-    version=$(dpkg-query --show --showformat='${Version}' libgcc-s1 2>/dev/null) || version=''
-    echo "libgcc${version:+-${version%%[!0-9]*}}-dev"
-  fi
-}
-
 probe_device() {
   local result
   if ! result=$("$venv/bin/python" -I -m paramserver_kernels.device); then
@@ -236,15 +221,8 @@ probe_device() {
 
 # Make sure that an OpenCL device works. If that is not possible, fall back to the NumPy engine.
 ensure_device() {
-  local missing
-  missing=$(missing_linker_packages)
-  # shellcheck disable=SC2086 # one package per word
-  if [[ -z $missing ]] || apt_install $missing; then
-    [[ -e $venv/.device-works ]] || probe_device ||
-      { [[ $OSTYPE == linux* ]] && apt_install pocl-opencl-icd && probe_device; } && return
-  elif probe_device; then
-    return # a GPU needs no linker
-  fi
+  [[ -e $venv/.device-works ]] || probe_device ||
+    { [[ $OSTYPE == linux* ]] && apt_install pocl-opencl-icd && probe_device; } && return
   log 'falling back to the NumPy engine, which is slower'
   export POCL_DEVICES=none PARAMSERVER_DEVICE__SELECT=${PARAMSERVER_DEVICE__SELECT:-numpy}
 }

@@ -19,7 +19,7 @@ print(*names[: names.index(host_isa_level())] if host_isa_level() else "")') || 
   [[ -n $levels ]] || skip_stage 'older CPUs: PoCL has no target below this CPU'
   for level in $levels; do
     log "compiling for $level"
-    POCL_LLVM_CPU_NAME=$level TEST_DEVICES="for $level" "$@" tests/device || return
+    POCL_LLVM_CPU_NAME=$level TEST_DEVICES=PoCL "$@" tests/device || return
   done
 }
 

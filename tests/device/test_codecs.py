@@ -129,7 +129,7 @@ def test_any_payload_is_refused_or_decoded_alike(
             payload.view(np.uint16)[at] = half
             try:
                 decode(launch, codec, payload, outs[0], base=base)
-            except (MalformedPayload, NotFinite):
+            except MalformedPayload, NotFinite:
                 refused += 1
                 assert (outs == 7).all()
                 continue

@@ -7,6 +7,7 @@ import threading
 import time
 from pathlib import Path
 
+import numpy as np
 import pyopencl as cl
 import pytest
 
@@ -64,3 +65,29 @@ def test_other_threads_run_while_the_first_launch_compiles(with_all_queues: Open
         time.sleep(0.001)
     device.finish()
     assert samples > 5
+
+
+LOOP_IN_A_BRANCH = """
+__kernel void count(__global float *total, const __global float *gate, ulong size) {
+  if (gate) {
+    int is_open = 1;
+    for (int slot = 0; slot < 16; slot++) is_open &= gate[slot] <= gate[16];
+    if (!is_open) return;
+  }
+  const ulong start = get_global_id(0) * 64;
+  if (start >= size) return;
+  for (ulong x = start; x < min(start + 64, size); x++) total[x] += 1;
+}"""
+
+
+def test_a_kernel_runs_once_after_a_loop_in_a_branch(with_all_queues: OpenCLEngine) -> None:
+    """With its default settings, PoCL 7.2 counts to two."""
+    device = with_all_queues.device
+    total = np.zeros(5, np.float32)
+    flags = cl.mem_flags.COPY_HOST_PTR
+    gate = np.zeros(17, np.float32)
+    buffers = [cl.Buffer(device.context, flags, hostbuf=array) for array in (total, gate)]
+    queue = cl.CommandQueue(device.context, device.cl_device)
+    cl.Kernel(device.build(LOOP_IN_A_BRANCH), "count")(queue, (1,), (1,), *buffers, np.uint64(5))
+    cl.enqueue_copy(queue, total, buffers[0])
+    assert total.tolist() == [1] * 5

@@ -212,7 +212,7 @@ class Cluster:
         self._stack.push_async_callback(store.close)
         return store
 
-    async def peer(self, name: str, incarnation: int = 1, *, register: bool = True) -> "Peer":
+    async def peer(self, name: str, incarnation: int = 1, *, register: bool = True) -> Peer:
         store = await self.store()
         peer = Peer(store, self.faults[store], name, incarnation)
         self._tasks.append(peer.task)

@@ -2,13 +2,10 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import pytest
 
 from tests.harness.coordination_clusters import RUNNERS, Cluster, run_zookeeper
-
-X = TypeVar("X")
 
 SLACK = 0.3
 """Timing tolerance in seconds for a real ZooKeeper, which cannot run in virtual time."""
@@ -36,6 +33,6 @@ def on_every_backend(
     return test
 
 
-async def within(work: Awaitable[X], seconds: float = 30.0) -> X:
+async def within[X](work: Awaitable[X], seconds: float = 30.0) -> X:
     async with asyncio.timeout(seconds):
         return await work

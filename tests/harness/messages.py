@@ -7,10 +7,18 @@ import dataclasses
 import importlib
 from enum import EnumType
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+    is_typeddict,
+)
 
 from pydantic import TypeAdapter, ValidationError
-from typing_extensions import is_typeddict
 
 from paramserver.base.package_names import INSTALL_ROOT
 from paramserver.rpc.wire import registry

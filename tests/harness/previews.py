@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 from unittest import mock
 
 import pytest
@@ -15,8 +15,6 @@ from nodes.frameworks.group import Cursor, LocalGroup, Place, Readiness, SaveSta
 from nodes.frameworks.loop.position import Loop, Position
 from nodes.frameworks.loop.reading import DataReader
 from paramserver.errors import RunEnded
-
-T = TypeVar("T")
 
 
 class Boundary(NamedTuple):
@@ -128,7 +126,7 @@ class FollowingGroup(LocalGroup):
         super().start_again(reason, waits_for_epoch=waits_for_epoch)
 
 
-def results_of_newcomers(directory: Path, execute: Callable[[Any], T]) -> tuple[T, list[T]]:
+def results_of_newcomers[T](directory: Path, execute: Callable[[Any], T]) -> tuple[T, list[T]]:
     """Return the result of ``execute(group)`` in an undisturbed worker, and its results in newcomers.
 
     One newcomer gets its preview at the second boundary, and waits for the start of an epoch, if there

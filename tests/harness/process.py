@@ -189,6 +189,6 @@ def _is_running(pid: int) -> bool:
     """Return True until the last thread of a process has exited, without reaping the process."""
     try:
         status = Path(f"/proc/{pid}/status").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     return b"\nState:\tZ" not in status or b"\nThreads:\t1\n" not in status

@@ -166,7 +166,7 @@ class FakeShard:
             assert codec is not None
             indices = [slice_.index for slice_ in to]
             parts = np.split(values, np.cumsum([slice_.size for slice_ in to[:-1]]))
-            body = np.concatenate([*map(codec.encode, indices, parts)])
+            body = np.concatenate([*map(codec.encode, indices, parts, strict=True)])
             values = codec.decode(indices, body)
             payloads = replayed_payloads(self.table, message, to, body.data)
         return SequencedPush(self.table, message, to, values, payloads=payloads)

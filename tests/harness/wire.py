@@ -329,7 +329,7 @@ async def raw_server(
                 while not handshake.done:
                     raw.send(frame(handshake.receive((await raw.read())[1])))
             await serve(raw)
-        except (ConnectionError, ssl.SSLError, asyncio.IncompleteReadError):
+        except ConnectionError, ssl.SSLError, asyncio.IncompleteReadError:
             pass
         finally:
             await raw.close()

@@ -11,7 +11,7 @@ from itertools import permutations
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -29,8 +29,6 @@ from tests.harness.simulation.loop import Process, SimulatedLoop
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
-
-T = TypeVar("T")
 
 RANGE_BYTES = 1 << 16
 CONTENT = Random(0).randbytes(40 * RANGE_BYTES + 5)
@@ -113,7 +111,7 @@ class Lab:
         assert await asyncio.to_thread(file.read_bytes) == CONTENT
         self.commits.append(step)
 
-    def on(self, worker: int, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def on[T](self, worker: int, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         return self.loop.create_task(work, context=self.workers[worker].process.context.copy())
 
     def save(self, worker: int = 0, step: int = 10, *, checkpoint: bool) -> SavedState:

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import Mock
 
 import numpy as np
@@ -35,8 +35,6 @@ from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
-
-T = TypeVar("T")
 
 SIZE = 6 * 1024
 MICROBATCHES = 5
@@ -156,7 +154,7 @@ class Rig:
         return content
 
 
-def simulate(
+def simulate[T](
     test: Callable[[Rig], Coroutine[Any, Any, T]],
     optimizer: Optimizer = ADAM,
     *,
@@ -384,7 +382,7 @@ def test_workers_that_each_lack_the_reply_of_another_lost_primary_do_not_deadloc
                     sums, step=0, microbatches=MICROBATCHES, into=None, early=early
                 )
 
-        pushes = asyncio.gather(*map(work, workers, (Span(0, 3), Span(3, 5))))
+        pushes = asyncio.gather(*map(work, workers, (Span(0, 3), Span(3, 5)), strict=True))
         await asyncio.sleep(0.1)
         for primary in primaries:
             primary.crash(silently=False)

@@ -87,7 +87,7 @@ async def _fail_at_each_step(kind: str) -> None:
                 sys.settrace(fault)
                 try:
                     await connection.request(Query("x"), [bytes(SIZE)], timeout=5, into=into)
-                except (MemoryError, ConnectionLost):
+                except MemoryError, ConnectionLost:
                     pass
                 except ParamserverError as error:
                     assert isinstance(error, OutOfMemory)  # noqa: PT017

@@ -1,7 +1,7 @@
 /* Included in every program. LANES (16 on CPU devices, 1 elsewhere) is defined by the host.
  *
  * Vectors are accessed through 4-byte-aligned pointers instead of vload16 and vstore16, and
- * multiply-adds are written a * b + c instead of fma(): on PoCL 3.0 (LLVM 14) those built-ins are
+ * multiply-adds are written a * b + c instead of fma(): on PoCL 3 (LLVM 14) those built-ins are
  * calls that spill registers, whereas these compile to single AVX-512 instructions.
  */
 

@@ -63,9 +63,9 @@ void apply_optimizer(
 {
   if (gate) {
     /* Not vload16 and all: see APPLY_16 in common.cl for built-ins that take wide vectors. */
-    int is_open = 1;
-    for (int slot = 0; slot < 16; slot++) is_open &= gate[slot] <= gate[16];
-    if (!is_open) return;
+    const int16 is_open = LOAD16(gate) <= gate[16];
+    const int4 folded = is_open.s0123 & is_open.s4567 & is_open.s89ab & is_open.scdef;
+    if (!(folded.x & folded.y & folded.z & folded.w)) return;
   }
   /* In the order of opencl/optimizer.py and of `Coefficients` in engine/optimizer.py. */
   weights += scalars.s0;

@@ -9,6 +9,6 @@ in `paramserver_kernels.opencl`. Start reading at `selection`, and then at `devi
 - `transfer_queue` copies to and from a GPU through pinned memory, beside the kernels.
 - `kernel` launches kernels, and records and replays sequences of launches.
 - `programs`, `build_lock` and `cache` compile kernels once per host and cache them on disk.
-- `target_cpu`, `pip_pocl` and `thread_affinity` configure PoCL, the OpenCL driver for CPUs.
+- `target_cpu` and `thread_affinity` configure PoCL, the OpenCL driver for CPUs.
 - `error_translation` converts pyopencl's exceptions to `DeviceError`.
 """

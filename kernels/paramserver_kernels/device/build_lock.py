@@ -76,7 +76,7 @@ def file_lock(path: Path, action: str, timeout: float | None = None) -> Iterator
         while True:
             try:
                 fcntl.flock(lock.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except (BlockingIOError, PermissionError):  # SMB shares raise PermissionError
+            except BlockingIOError, PermissionError:  # SMB shares raise PermissionError
                 if time.monotonic() >= deadline:
                     raise DeviceError(
                         f"another process has been {action} for {timeout:.0f} s "

@@ -1,7 +1,6 @@
 """`DeviceContext`: the OpenCL context, command queues, program builds and copies of one device."""
 
 import re
-import shutil
 import warnings
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -140,12 +139,6 @@ class DeviceContext:
         ]
         if not match:
             raise DeviceError(f"device {info} is no longer available: run `paramserver doctor`")
-        if info.type == "cpu" and info.platform == POCL and shutil.which("ld") is None:
-            # PoCL aborts the process if it cannot link, so check beforehand.
-            raise DeviceError(
-                f"device {info} needs the linker `ld` to build kernels: "
-                "install binutils (apt install binutils)"
-            )
         with self.translate_errors("open the device"):
             self.cl_device = match[0]
             inline = inline_device(match[0])
@@ -195,7 +188,7 @@ class DeviceContext:
         full_source = title + define({**constants, **shared}) + text
         with self.translate_errors("compile kernels"), warnings.catch_warnings():
             # Build logs contain harmless remarks; real failures raise. Warnings are also disabled
-            # with -w: PoCL 3.0 loses a program's kernels if clang warns, which it does for every
+            # with -w: PoCL 3 loses a program's kernels if clang warns, which it does for every
             # float16 argument on a CPU without AVX-512.
             warnings.simplefilter("ignore", cl.CompilerWarning)
             try:

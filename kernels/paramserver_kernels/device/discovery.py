@@ -8,8 +8,7 @@ import platform
 from collections.abc import Iterator
 from typing import Any
 
-from paramserver_kernels.device import pip_pocl, target_cpu
-from paramserver_kernels.device.target_cpu import PoclState
+from paramserver_kernels.device import target_cpu
 from paramserver_kernels.device.thread_affinity import pin_driver_threads
 from paramserver_kernels.engine.device_info import POCL, DeviceInfo
 from paramserver_kernels.operating_system import IS_LINUX, physical_memory
@@ -38,13 +37,11 @@ def devices(target: str | None = None) -> list[DeviceInfo]:
 
 def enumerate_devices(target: str | None = None) -> list[tuple[DeviceInfo, Any]]:
     """List all OpenCL devices as `devices` does, each paired with its pyopencl device object."""
-    started = target_cpu.start(target)
-    # Set the target CPU on every device, including the hidden inline ones.
-    detected = [(device, _apply_target(device, started)) for device in _opencl_devices()]
+    target_cpu.start(target)
     visible = [
-        pair for pair in detected if not is_inline(pair[0]) or threaded_device(pair[0]) is None
+        one for one in _opencl_devices() if not is_inline(one) or threaded_device(one) is None
     ]
-    return [(_describe(index, *pair), pair[0]) for index, pair in enumerate(visible)]
+    return [(_describe(index, device), device) for index, device in enumerate(visible)]
 
 
 def is_inline(device: Any) -> bool:
@@ -85,7 +82,7 @@ def _opencl_devices() -> Iterator[Any]:
         yield from detected
 
 
-def _describe(index: int, device: Any, target: str) -> DeviceInfo:
+def _describe(index: int, device: Any) -> DeviceInfo:
     import pyopencl as cl
 
     kinds = {"cpu": cl.device_type.CPU, "gpu": cl.device_type.GPU}
@@ -98,25 +95,15 @@ def _describe(index: int, device: Any, target: str) -> DeviceInfo:
         compute_units=device.max_compute_units,
         memory_bytes=device.global_mem_size,
         driver=device.driver_version,
-        target=target,
+        target=_target(device),
         dedicated_memory=not device.host_unified_memory,
     )
 
 
-def _apply_target(device: Any, started: PoclState) -> str:
-    """Set the target CPU of a device from the PoCL wheel, and return the CPU that it compiles for.
-
-    The result is "" for a device of another platform. If other code in this process loaded PoCL first,
-    PoCL uses that code's kernel cache, which must not receive kernels for a different CPU. In that case
-    the target is overridden only if LLVM does not recognize the host's CPU.
-    """
-    if device.platform.name != POCL:
-        return ""
-    if started.name != target_cpu.NATIVE_CPU and pip_pocl.set_target_cpu(
-        device, started.name, only_if_unknown=started.preloaded
-    ):
-        return started.name
-    return pip_pocl.detected_cpu(device)
+def _target(device: Any) -> str:
+    """Return the CPU that a device of PoCL compiles for, and "" for any other device."""
+    triple, mark, name = device.version.rpartition("linux-gnu-")
+    return name.strip() if mark and "HSTR" in triple else ""
 
 
 def numpy_device() -> DeviceInfo:

@@ -188,7 +188,7 @@ def find_device(index: str, name: str, target: str) -> DeviceInfo:
 def _read(path: Path) -> ProbeResult | None:
     try:
         cached = ProbeResult(**json.loads(path.read_text(encoding="utf-8")))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
     return cached if type(cached.ok) is bool and type(cached.width) is int else None
 

@@ -1,10 +1,8 @@
 """Configure PoCL's target CPU and cache directory before PoCL is loaded.
 
 LLVM misidentifies a CPU newer than itself as an older model, leaving half the vector registers
-unused, or as "generic", which PoCL 3.0's compiler rejects. The x86-64 microarchitecture levels
-(https://gitlab.com/x86-psABIs/x86-64-ABI) name instruction sets instead and work for every CPU.
-PoCL 5.0+ and Debian's builds read the target from the environment at startup;
-`paramserver_kernels.device.pip_pocl` sets it for the 3.0 wheel.
+unused. The x86-64 microarchitecture levels (https://gitlab.com/x86-psABIs/x86-64-ABI) name
+instruction sets instead and work for every CPU. PoCL reads the target from the environment at startup.
 
 PoCL keys its kernel cache and picks its built-in function library by the detected CPU, not by the
 target. So each (target, host level) pair gets its own cache directory, and `DeviceContext.build`
@@ -19,10 +17,9 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from paramserver_kernels.device import pip_pocl
 from paramserver_kernels.device.cache import kernel_cache_directory
 from paramserver_kernels.errors import DeviceError
-from paramserver_kernels.operating_system import cpu_flags
+from paramserver_kernels.operating_system import cpu_flags, mapped_files
 
 NATIVE_CPU = "native"
 """The value of `device.target_cpu` that leaves CPU detection to the compiler."""
@@ -37,7 +34,7 @@ ISA_LEVELS: Mapping[str, frozenset[str]] = {
 _BUILTINS = {"x86-64-v2": "sse41", "x86-64-v3": "avx2", "x86-64-v4": "avx512"}
 """The name of PoCL's built-in function library for each x86-64 level.
 
-Debian's builds of PoCL derive their target CPU from this name.
+pip's and Debian's builds of PoCL derive their target CPU from this name, such as "haswell" for v3.
 """
 
 THREADED_PREFIXES = ("pthread-", "cpu-")
@@ -127,7 +124,7 @@ def start(target: str | None = None) -> PoclState:
             name = validate_cpu_name(
                 target or configured or host_isa_level() or NATIVE_CPU, setting
             )
-            preloaded = pip_pocl.is_loaded()
+            preloaded = any("/libpocl" in str(path) for _, path in mapped_files())
             if name == NATIVE_CPU:
                 os.environ.pop("POCL_LLVM_CPU_NAME", None)
             os.environ.update(environment(name, host_isa_level()))
@@ -141,13 +138,15 @@ def start(target: str | None = None) -> PoclState:
 
 
 def environment(target: str, level: str | None) -> dict[str, str]:
-    """Return the environment variables that set PoCL's target CPU and cache directory."""
+    """Return the environment variables that configure PoCL's compiler and its cache."""
     name = cache_name(target, level)
     configured = os.environ.get("POCL_CACHE_DIR")
     directory = Path(configured) if configured else kernel_cache_directory() / "pocl"
     if directory.name != name:  # a parent process may have set it already
         directory /= name
-    variables = {"POCL_CACHE_DIR": str(directory)}
+    # Keeps PoCL from adding barriers to loops. Ours are vectorized by hand, and PoCL 7.2 would run the
+    # rest of a kernel twice after such a loop in a branch.
+    variables = {"POCL_CACHE_DIR": str(directory), "POCL_FORCE_PARALLEL_OUTER_LOOP": "0"}
     if "POCL_DEVICES" not in os.environ:
         variables["POCL_DEVICES"] = POCL_DEVICES
     if target != NATIVE_CPU:

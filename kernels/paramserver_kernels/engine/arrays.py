@@ -23,7 +23,7 @@ class Array(Protocol):
     def size(self) -> int:
         """Number of elements."""
 
-    def view(self, offset: int, shape: tuple[int, ...]) -> "Array":
+    def view(self, offset: int, shape: tuple[int, ...]) -> Array:
         """Return a contiguous view that starts `offset` elements in and shares the memory."""
 
 

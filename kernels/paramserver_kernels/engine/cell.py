@@ -49,7 +49,7 @@ def gate(x: np.ndarray, slope: float) -> np.ndarray:
 
 def gate_gradient(grad_output: np.ndarray, y: np.ndarray, slope: float) -> np.ndarray:
     """Return `grad_output` times the derivative of `gate`, given its output `y`."""
-    return (
+    return np.asarray(
         np.where((y <= 0) | (y >= 1), 0, grad_output * slope)
         if slope
         else grad_output * y * (1 - y)

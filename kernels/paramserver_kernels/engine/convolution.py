@@ -1,12 +1,10 @@
 """The arguments of a convolution, as the engines pass them to their kernels."""
 
 from dataclasses import dataclass
-from typing import Generic, Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.window import Pair, SlidingWindow
-
-A = TypeVar("A")
 
 ConvolutionPass = Literal["forward", "backward_data", "backward_filter"]
 
@@ -32,7 +30,7 @@ class ConvolutionShape:
         return self.channels * self.window.taps
 
 
-class Convolution(NamedTuple, Generic[A]):
+class Convolution[A](NamedTuple):
     """The validated arguments of one pass of a convolution.
 
     All passes name their arrays by the role that they have in the forward pass, as cuDNN does.

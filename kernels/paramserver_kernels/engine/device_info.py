@@ -56,7 +56,7 @@ class DeviceInfo:
 
     @property
     def software(self) -> str:
-        """The platform name, driver version and target CPU, e.g. "PoCL 3.0 for x86-64-v3"."""
+        """The platform name, driver version and target CPU, e.g. "PoCL 7.2 for haswell"."""
         name = SHORT_NAMES.get(self.platform, self.platform)
         return f"{name} {self.driver}{f' for {self.target}' if self.target else ''}"
 

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from paramserver_kernels.engine.activations import get_activation
 
-A_co = TypeVar("A_co", covariant=True)
-B = TypeVar("B")
 
-
-class Epilogue(NamedTuple, Generic[A_co]):
+class Epilogue[A](NamedTuple):
     """Elementwise operations fused into the output: add a bias, activate, multiply by a derivative.
 
-    `A_co` is the array type: an engine's `Array`, a NumPy array, or a (buffer, offset) pair.
+    `A` is the array type: an engine's `Array`, a NumPy array, or a (buffer, offset) pair.
 
     Attributes:
         bias: [N] for a matmul or [F] for a convolution.
@@ -23,12 +20,12 @@ class Epilogue(NamedTuple, Generic[A_co]):
             its forward output y, which has the shape of the result.
     """
 
-    bias: A_co | None = None
+    bias: A | None = None
     activation: str = "identity"
-    derivative: tuple[str, A_co] | None = None
+    derivative: tuple[str, A] | None = None
 
     @property
-    def y(self) -> A_co | None:
+    def y(self) -> A | None:
         """The forward output from which the derivative is computed, or None."""
         return None if self.derivative is None else self.derivative[1]
 
@@ -50,7 +47,7 @@ class Epilogue(NamedTuple, Generic[A_co]):
         activation, derived = self.names
         return get_activation(activation).code, get_activation(derived).code
 
-    def map(self, convert: Callable[[A_co], B]) -> Epilogue[B]:
+    def map[B](self, convert: Callable[[A], B]) -> Epilogue[B]:
         """Return a copy with `convert` applied to each array."""
         return Epilogue(
             None if self.bias is None else convert(self.bias),

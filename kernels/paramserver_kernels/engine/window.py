@@ -38,7 +38,7 @@ class SlidingWindow:
         height, width = self.size
         return (height - 1) * self.dilation[0] + 1, (width - 1) * self.dilation[1] + 1
 
-    def same(self, plane: Pair) -> tuple["SlidingWindow", Pair]:
+    def same(self, plane: Pair) -> tuple[SlidingWindow, Pair]:
         """Return this window with TensorFlow's "same" padding for an input of size `plane`.
 
         With that padding, the output has the size `ceil(plane / stride)`.

@@ -39,7 +39,7 @@ class DeviceArray:
     Views share the buffer. An offset is used because OpenCL sub-buffers have alignment constraints.
     """
 
-    owner: "OpenCLEngine"
+    owner: OpenCLEngine
     buffer: Any
     offset: int
     shape: tuple[int, ...]
@@ -49,7 +49,7 @@ class DeviceArray:
     def __post_init__(self) -> None:
         self.size = math.prod(self.shape)
 
-    def view(self, offset: int, shape: tuple[int, ...]) -> "DeviceArray":
+    def view(self, offset: int, shape: tuple[int, ...]) -> DeviceArray:
         """Return a contiguous view that starts `offset` elements in and shares the memory."""
         check_view(self.size, offset, shape)
         return DeviceArray(self.owner, self.buffer, self.offset + offset, shape, self.dtype)

@@ -85,7 +85,7 @@ def load(device: DeviceContext) -> dict[ShapeClass, TuningConfig] | None:
         saved = json.loads(cache_path(device).read_text(encoding="utf-8"))
         names = {str(shape): shape for shape in SHAPE_CLASSES}
         configs = {names[name]: TuningConfig(*scalars) for name, scalars in saved.items()}
-    except (OSError, ValueError, KeyError, TypeError, AttributeError, DeviceError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError, DeviceError:
         return None
     valid = all(type(x) is int for c in configs.values() for x in (c.columns, c.items))
     return configs if valid else None

@@ -205,7 +205,7 @@ def _inverse_norms(x: np.ndarray) -> np.ndarray:
     """Return 1 / L2 norm of each row, or 0 for a zero row."""
     squares = np.square(x).sum(axis=1, keepdims=True)
     with np.errstate(divide="ignore"):
-        return np.where(squares == 0, 0, 1 / np.sqrt(squares))
+        return np.asarray(np.where(squares == 0, 0, 1 / np.sqrt(squares)))
 
 
 def l2_normalize_reference(x: np.ndarray, out: np.ndarray, columns: int) -> None:

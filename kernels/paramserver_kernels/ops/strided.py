@@ -90,7 +90,7 @@ def _axes(op_name: str, base: Array, view: View, dense: Array) -> list[_Axis]:
     if max(base.size, dense.size) >= 1 << 31:
         raise KernelError(f"{op_name}: arrays must have under 2^31 elements")
     axes: list[_Axis] = []
-    for axis in map(_Axis, view.shape, view.strides, contiguous_strides(view.shape)):
+    for axis in map(_Axis, view.shape, view.strides, contiguous_strides(view.shape), strict=True):
         if axes and axes[-1].source == axis.size * axis.source:
             axes[-1] = axis._replace(size=axes[-1].size * axis.size)
         elif axis.size > 1:

@@ -41,7 +41,7 @@ class HostArray:
         self.dtype: np.dtype[Any] = data.dtype
         self.size = data.size
 
-    def view(self, offset: int, shape: tuple[int, ...]) -> "HostArray":
+    def view(self, offset: int, shape: tuple[int, ...]) -> HostArray:
         """Return a contiguous view that starts `offset` elements in and shares the memory."""
         count = check_view(self.size, offset, shape)
         return HostArray(self.data.reshape(-1)[offset : offset + count].reshape(shape))
@@ -66,7 +66,7 @@ class HostMappedArray:
 class HostStagingArray:
     """The NumPy engine's `StagingArray`: one array shared by host and engine."""
 
-    def __init__(self, engine: "NumpyEngine", array: HostArray) -> None:
+    def __init__(self, engine: NumpyEngine, array: HostArray) -> None:
         self._engine = engine
         self.array = array
         self.host = array.data

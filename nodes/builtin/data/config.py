@@ -93,7 +93,7 @@ def _columns(value: object) -> object:
 def _encoding(value: object) -> object:
     try:
         "".encode(value if isinstance(value, str) else "")
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise ValueError(
             f'must be the name of an encoding, such as "cp1252", not {value!r}'
         ) from None

@@ -262,7 +262,7 @@ def take(array: npt.NDArray[Any], rows: Rows) -> npt.NDArray[Any]:
     # `take` is faster than indexing, but would first copy all of a non-contiguous array.
     if isinstance(rows, slice) or not array.flags.c_contiguous:
         return array[rows]
-    return array.take(rows, axis=0)
+    return np.asarray(array.take(rows, axis=0))
 
 
 Features = npt.NDArray[np.float32] | npt.NDArray[np.uint8]

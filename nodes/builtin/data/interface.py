@@ -6,9 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple
-
-from typing_extensions import TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nodes.builtin.data.config import DataConfig, LabelColumns
 from nodes.builtin.data.dataset import Dataset
@@ -20,9 +18,6 @@ from paramserver.base import Floats
 
 if TYPE_CHECKING:  # it imports Arrow
     from nodes.builtin.data.pipeline.values import ValueCounts
-
-Batch = TypeVar("Batch", default=tuple[Encoded, Labels | None])
-"""The form of some preprocessed rows. A source provides their features and any labels."""
 
 
 @dataclass(frozen=True)
@@ -57,8 +52,10 @@ class InputOptions:
 
 
 @dataclass(frozen=True)
-class ModelInputs(Generic[Batch]):
+class ModelInputs[Batch = tuple[Encoded, Labels | None]]:
     """The rows of a source as a trained model's preprocessed inputs.
+
+    ``Batch`` is the form of some preprocessed rows.
 
     Attributes:
         rows: The number of rows, including any that are left out of an evaluation because of missing or

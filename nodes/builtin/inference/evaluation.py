@@ -212,7 +212,7 @@ def _load_recipe_dataset(
         config = DataConfig.model_validate(
             {**trained.recipe.get("data", {}), **data_paths(trained.path)}
         )
-    except (ValidationError, TypeError):
+    except ValidationError, TypeError:
         raise DataError(
             f"{trained.path}: its recipe has no valid data section: pass DATA (a model file has no "
             "paths, so it finds its test set only inside its run's directory)"
@@ -261,7 +261,7 @@ def data_paths(model: Path) -> dict[str, object]:
         try:
             with _open_beside(model, RESULT_FILE) as file:
                 recipe = json.loads(file.read(MAX_DOCUMENT_BYTES))["settings"]
-        except (UserError, OSError):  # the run has not ended
+        except UserError, OSError:  # the run has not ended
             manifest = newest_manifest(model.parent)
             recipe = manifest.run.spec.recipe if manifest and manifest.run else {}
         data = recipe["data"]

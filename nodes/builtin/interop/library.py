@@ -60,7 +60,7 @@ def import_keras(
         raise UserError('class_names: expected a list, such as ["cat", "dog"]')
     try:
         shapes = [tuple(map(int, shape)) for shape in input_shapes]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise UserError("input_shapes: expected one shape per input, such as [(100, 8)]") from None
     try:
         imported = from_keras(read_isolated(path), shapes, list(class_names))

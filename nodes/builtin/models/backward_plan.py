@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from nodes.builtin.models.buffer_plan import LiveRange
 from nodes.builtin.models.graph import INPUT_VERTEX, Vertex, VertexRef
@@ -70,10 +70,7 @@ class BackwardPlan:
         return sum(s.size for slot, s in enumerate(sources) if self.accumulates(index, slot, s))
 
 
-Buffer = TypeVar("Buffer")
-
-
-class VertexBuffers(NamedTuple, Generic[Buffer]):
+class VertexBuffers[Buffer](NamedTuple):
     """The buffers of one vertex for a minibatch, or their live ranges. An unused one has size 0.
 
     Attributes:

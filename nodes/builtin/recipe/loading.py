@@ -411,7 +411,7 @@ def _has_json_rows(path: Path) -> bool:
     try:
         with open_file(path) as file:
             start = file.read(1 << 16)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return re.match(r"\s*(\[\s*\{|\{.*\}\s*\n\{)", decode_text(start, "replace")) is not None
 

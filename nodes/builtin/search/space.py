@@ -138,7 +138,7 @@ def _choices(values: object) -> list[Any]:
         raise ValueError(f'expected a list, or a range such as "0.001:0.1:log", not {values!r}')
     try:
         text = json.dumps(list(values), allow_nan=False, default=lambda value: value.tolist())
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         raise ValueError("the values must be finite numbers, text, lists or tables") from None
     choices: list[Any] = json.loads(text)
     if not choices or None in choices:

@@ -130,7 +130,7 @@ class Lbfgs:
             self._products[a, b] = self._products[b, a] = product
 
     def _product(self, vector: str, summands: Summands) -> float:
-        # sum() rounds differently since Python 3.12; fsum is the same in every version.
+        # Unlike sum(), fsum rounds alike in every version of Python.
         return math.fsum(
             coefficient * self._products[vector, name] for name, coefficient in summands.items()
         )

@@ -200,7 +200,7 @@ async def _delete_over_ssh(record: RunRecord, *, force: bool) -> None:
         try:
             async with SshRun.connect(record) as opened:
                 await opened.require_ended()
-        except (NotReady, TryAgain):  # its daemon cannot tell
+        except NotReady, TryAgain:  # its daemon cannot tell
             await require_idle(record.read())
     await delete_from_hosts(record, purge=True)
 

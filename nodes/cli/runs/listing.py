@@ -221,7 +221,7 @@ def _outcome(path: Path, running: bool) -> Outcome:
                 return Outcome.model_validate_json(file.read(MAX_DOCUMENT_BYTES))
         except PermissionError:
             return Outcome(status="ended")  # only the run's owner can read how
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return Outcome(status=f"{RESULT_FILE} is corrupt")
     idle = "detached" if is_detached else "interrupted"
     status = "running" if running else idle

@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 
 import typer
 
@@ -51,9 +51,6 @@ from paramserver.remote import (
 )
 from paramserver.remote.daemon.messages import Appointment, DaemonReport
 from paramserver.training import RUNS, read_submitted
-
-T = TypeVar("T")
-C = TypeVar("C")
 
 ENDED = ("done", "stopped", "failed")
 """The statuses of a run that has ended."""
@@ -108,11 +105,11 @@ class SelectedRun(NamedTuple):
         origin = self.record.read().origin if self.record is not None else None
         return Download(self.name, directory, origin=origin)
 
-    def call(self, request: Callable[[DetachedRun], Awaitable[T]]) -> T:
+    def call[T](self, request: Callable[[DetachedRun], Awaitable[T]]) -> T:
         """Run ``request`` with the connection of `open`, and return its result."""
         return call_with(self.open(), request)
 
-    def operate(self, request: Callable[[Operator], Awaitable[T]]) -> T:
+    def operate[T](self, request: Callable[[Operator], Awaitable[T]]) -> T:
         """Run ``request`` with an operator of the cluster that trains the run, detached or not."""
         if isinstance(self.place, ClusterTarget):
             return run_operator(self.place, request)
@@ -337,12 +334,14 @@ def _only_run(target: ClusterTarget) -> str:
     return names[0]
 
 
-def call(target: ClusterTarget, request: Callable[[ClusterRuns], Awaitable[T]]) -> T:
+def call[T](target: ClusterTarget, request: Callable[[ClusterRuns], Awaitable[T]]) -> T:
     """Run ``request`` with a connection to a cluster's runs, and return its result."""
     return call_with(connect_stored_runs(target.cluster, target.join, target.secret), request)
 
 
-def call_with(opening: AbstractAsyncContextManager[C], request: Callable[[C], Awaitable[T]]) -> T:
+def call_with[C, T](
+    opening: AbstractAsyncContextManager[C], request: Callable[[C], Awaitable[T]]
+) -> T:
     """Open a connection, run ``request`` with it, and return its result. A signal interrupts it."""
 
     async def connected() -> T:

@@ -128,7 +128,7 @@ def _train(options: Sequence[str], timeout: float) -> tuple[Result, Measurements
         result = child.execute(arguments, folder, project, child.environment(), watch)
         try:
             measured = Measurements.model_validate_json((project / MEASUREMENTS_FILE).read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             measured = Measurements()
     return result, measured
 

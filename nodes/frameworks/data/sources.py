@@ -223,7 +223,9 @@ class BatchSource:
                     return False
             yield
         # This also covers the batches that were drawn before the call.
-        return all(map(BatchSummary.matches, reversed(self._recent), reversed(recent)))
+        return all(
+            map(BatchSummary.matches, reversed(self._recent), reversed(recent), strict=False)
+        )
 
 
 def length_of(data: Any) -> int | None:

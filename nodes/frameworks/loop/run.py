@@ -10,7 +10,7 @@ import time
 import weakref
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from nodes.frameworks.data import (
     BatchSource,
@@ -40,7 +40,6 @@ from paramserver.shard.reducer.messages import MAX_GATHERED_BYTES
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 COMPARE_DATA_EVERY = 200
 """The workers compare the content of a loop's first batch, and then that of one batch in this many."""
@@ -60,7 +59,7 @@ def check_sizes(microbatches: int | None, max_microbatch_size: int | None) -> No
         raise UserError(f"max_microbatch_size must be at least 1, not {max_microbatch_size}")
 
 
-class Iterations(Generic[T]):
+class Iterations[T]:
     """The iterable of ``run.epochs`` or ``run.steps``, with a length for progress bars if known."""
 
     def __init__(self, start: Callable[[], Iterator[T]], length: Callable[[], int]) -> None:
@@ -266,7 +265,7 @@ class Run:
         examples = split_batch(batch, self._script.framework)
         return Batch(self._context, examples, self._local_steps, compares_content=True)
 
-    def broadcast(self, value: T) -> T:
+    def broadcast[T](self, value: T) -> T:
         """Return a copy of the main worker's value in every worker. All of them must call this method.
 
         Outside a step, this is also a `barrier`.
@@ -304,7 +303,7 @@ class Run:
         self._context.require_whole_step("run.barrier()")
         self._script.barrier()
 
-    def evaluate(self, data: Iterable[Any], function: Callable[[Any], T]) -> list[T]:
+    def evaluate[T](self, data: Iterable[Any], function: Callable[[Any], T]) -> list[T]:
         """Share a validation among the workers. All of them must call this method.
 
         Args:
@@ -317,7 +316,7 @@ class Run:
         """
         return list(self._evaluate(data, function, sends_all=True))
 
-    def _evaluate(
+    def _evaluate[T](
         self, data: Iterable[Any], function: Callable[[Any], T], *, sends_all: bool
     ) -> Generator[T]:
         """Yield the outputs of `evaluate`, and hold only those of one collective at a time.

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from nodes.errors import NotAdmitted
 from nodes.frameworks.group import Collective, Group, Total
 from nodes.frameworks.state import Framework, decode, encode
 from paramserver.base import Span
 from paramserver.errors import UserError
-
-T = TypeVar("T")
 
 PIECE_BYTES = 16 << 20
 """The most bytes of a value in one collective."""
@@ -25,7 +23,7 @@ def next_work(collective: Collective) -> Span | Total:
     return advise_on_divergence(collective.next)
 
 
-def advise_on_divergence(wait: Callable[[], T]) -> T:
+def advise_on_divergence[T](wait: Callable[[], T]) -> T:
     """Wait for a collective. If the workers' scripts have diverged, add advice to the error."""
     try:
         return wait()

@@ -28,7 +28,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import cache, partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 import xxhash
@@ -82,7 +82,6 @@ from paramserver.training import TRANSIENT_ERRORS, ChunkLimits, bytes_in_flight
 from paramserver_kernels.codec import Codec, CodecName
 from paramserver_kernels.engine.magnitude import is_bounded
 
-A = TypeVar("A")
 Body = list[Buffer] | Callable[[], list[Buffer]]
 """A request's body, or a function that encodes it when its turn comes."""
 
@@ -620,7 +619,7 @@ class MemberCollective:
         self._result = Total(self._take_arrays(), items[:parts], notes, not window.is_large)
         self._session.learn(self.offered)
 
-    async def _request(
+    async def _request[A](
         self,
         reducer: int,
         message: RequestMessage[A],

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -47,7 +47,6 @@ from paramserver_kernels.codec import CodecName
 
 log = logging.getLogger(__name__)
 
-C = TypeVar("C", bound=MemberCollective)
 
 STOP_PATIENCE = 1.0
 """The seconds for which a stopping worker waits for its script to reach a boundary, if all of the
@@ -698,7 +697,9 @@ class ScriptMember:
         self._is_admitting = False
         return self._session.collective, self.main_role.check_in(leaving=self._leaving)
 
-    def _open(self, kind: type[C], call: CollectiveCall, shares: Sequence[int], stream: str) -> C:
+    def _open[C: MemberCollective](
+        self, kind: type[C], call: CollectiveCall, shares: Sequence[int], stream: str
+    ) -> C:
         """Create the current collective, whose parts the workers divide in proportion to ``shares``."""
         session = self._session
         plan = self._plan

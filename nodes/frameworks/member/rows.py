@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import TypeVar
 
 import numpy as np
 
@@ -23,8 +22,6 @@ from paramserver.config import Keys, RowBlock, Rows
 from paramserver.errors import TryAgain
 from paramserver.shard.messages import SliceVersion
 from paramserver.training import TRANSIENT_ERRORS, run_router
-
-T = TypeVar("T")
 
 
 class MemberRows:
@@ -79,7 +76,7 @@ class MemberRows:
         if any(version.step != step for version in versions):
             raise TryAgain(f"the other workers have gone on from step {step} without this one")
 
-    async def _retry(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Await ``work`` through failovers, until the session ends or it has failed for too long.
 
         The leader waits ``recovery_timeout`` for a lost slice, from the time at which it notices the

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable, Mapping
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from nodes.frameworks.project.manifest import FileChanges, FileVersion, ProjectManifest, blob_sizes
 from nodes.frameworks.project.messages import (
@@ -24,13 +24,11 @@ from paramserver.files import FileClient
 from paramserver.files.messages import whole_blobs, write_request
 from paramserver.rpc import RequestMessage
 
-A = TypeVar("A")
-
 
 class DriverChannel(Protocol):
     """A worker's connection to its driver; see `DriverConnection`."""
 
-    async def request(self, message: RequestMessage[A], body: bytes = b"") -> A:
+    async def request[A](self, message: RequestMessage[A], body: bytes = b"") -> A:
         """Send a request until the driver replies, and return the reply."""
 
     def files(self, scope: str) -> FileClient:

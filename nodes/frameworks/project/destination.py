@@ -69,7 +69,7 @@ class _Record(ProjectDocument):
 def _read_record(output: Path) -> _Record:
     try:
         return _Record.decode((output / RETURNED_FILE).read_bytes())
-    except (OSError, BadMessage):
+    except OSError, BadMessage:
         return _Record(paths={})
 
 

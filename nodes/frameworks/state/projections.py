@@ -48,7 +48,7 @@ def project(tensor: Any, framework: Framework) -> Projection | None:
         floats: list[str] = []
         try:
             rest = json.loads(framework.to_bytes(tensor).tobytes(), parse_float=floats.append)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             pass
         else:
             return _project(repr(rest), [np.array(floats, np.float32)], TOLERANCES["float32"])

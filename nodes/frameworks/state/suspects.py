@@ -118,10 +118,6 @@ def _variables() -> list[tuple[str, Any]]:
     for frame in _script_frames():
         if (local := frame.f_locals) is not frame.f_globals:
             scopes.setdefault(f"{frame.f_code.co_name}.", dict(local))
-            # Before Python 3.13, this is a cached copy, which would keep old activations alive.
-            # The script itself may hold it, after `options = locals()`.
-            if type(local) is dict and not any(value is local for value in local.values()):
-                local.clear()
         module = frame.f_globals.get("__name__")
         scopes.setdefault("" if module == "__main__" else f"{module}.", dict(frame.f_globals))
     variables = [

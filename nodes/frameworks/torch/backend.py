@@ -299,7 +299,7 @@ class TorchBackend(FrameworkBackend):
             free, _ = module.mem_get_info(device)
             available = free + module.memory_reserved(device)
             return float(module.max_memory_reserved(device) / available)
-        except (AttributeError, RuntimeError):  # not every kind of device tells
+        except AttributeError, RuntimeError:  # not every kind of device tells
             return 1.0
 
     def has_uncompiled_probes(self) -> bool:

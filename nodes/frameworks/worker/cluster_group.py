@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import cache, partial
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Contribute, Cursor, Joining, LocalStepsReport, Place, SaveState
@@ -45,7 +45,6 @@ from paramserver_kernels.codec import CodecName
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 CHECK_INTERVAL = 0.2
 """The seconds after which a waiting script checks whether its worker must exit."""
@@ -537,7 +536,7 @@ class ClusterGroup:
                 if self._error is None:
                     self._error = error
 
-    def _call(self, work: Callable[[], Awaitable[T]]) -> T:
+    def _call[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Await ``work`` on the event loop, after all calls that were posted before it."""
         if os.getpid() != self._pid:
             raise UserError("a run can be used only in the script's own process, not in a child")

@@ -120,7 +120,7 @@ def _hash_file(file: Path, read: Callable[[Path], bytes]) -> str | None:
     """Return the hash of a source file's text, whatever its line endings; None if it is unreadable."""
     try:
         return _hash(importlib.util.decode_source(read(file)))
-    except (OSError, SyntaxError, UnicodeError):
+    except OSError, SyntaxError, UnicodeError:
         return None
 
 

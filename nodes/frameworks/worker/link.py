@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import TypeVar
 
 from nodes.frameworks.messages import FindScriptRun, ScriptSetup
 from paramserver.base import POLL_INTERVAL
@@ -21,8 +20,6 @@ from paramserver.files import FileClient, RangedTransfer, RoutedRequest
 from paramserver.peer import Peer
 from paramserver.rpc import ConnectionPool, RequestMessage
 
-A = TypeVar("A")
-
 
 @dataclass(frozen=True, slots=True)
 class DriverConnection:
@@ -33,7 +30,7 @@ class DriverConnection:
     address: str
     run: str | None
 
-    async def request(self, message: RequestMessage[A], body: bytes = b"") -> A:
+    async def request[A](self, message: RequestMessage[A], body: bytes = b"") -> A:
         """Send a request until the driver replies, and return the reply.
 
         Raises:
@@ -59,7 +56,7 @@ class DriverConnection:
             stalled=lambda reason: TryAgain(f"{self} was unreachable for {patience:g} s: {reason}"),
         )
 
-    async def _send(self, request: RoutedRequest[A]) -> A:
+    async def _send[A](self, request: RoutedRequest[A]) -> A:
         try:
             return await request.send(self.pool, self.address, self.cluster.timeout)
         except (RequestFailed, NotReady, Unsupported) as error:
@@ -126,7 +123,7 @@ class DriverLink:
                 )
             await asyncio.sleep(POLL_INTERVAL / 4)
 
-    async def request(self, message: RequestMessage[A], body: bytes = b"") -> A:
+    async def request[A](self, message: RequestMessage[A], body: bytes = b"") -> A:
         """See `DriverConnection.request`."""
         return await self.through(self.peer.pool).request(message, body)
 

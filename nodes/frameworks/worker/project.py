@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.member.member import ScriptMember
@@ -34,8 +34,6 @@ from nodes.frameworks.worker.parent import baseline_file
 from paramserver.base import cancel_and_wait, echo, format_bytes
 from paramserver.errors import Fenced, NotReady, TryAgain
 from paramserver.files import Cache
-
-T = TypeVar("T")
 
 
 class WorkerProject:
@@ -135,7 +133,7 @@ class WorkerProject:
     def _download(self, sizes: Mapping[str, int], keep: Callable[[memoryview], object]) -> None:
         self._wait(self._client.download(sizes, keep))
 
-    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+    def _wait[T](self, work: Coroutine[Any, Any, T]) -> T:
         # Each request is bounded, and a peer that stops during the set-up terminates the process.
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 

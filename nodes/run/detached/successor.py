@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING
 
 from nodes.run.detached.inputs import LOCATION_INPUT, StoredInputs
 from nodes.run.detached.output import DriverOutput
-from nodes.run.driver.session import P, Session
+from nodes.run.driver.session import Session
 from nodes.run.settings import CheckpointConfig
 from paramserver.base import mute_announcements, replace_in_echo
 from paramserver.config import RunSpec
 from paramserver.errors import BlobUnavailable, InvalidDocument, ParamserverError, UserError
 from paramserver.remote import RunState, RunWriter, StoredDriver
-from paramserver.training import Result, RunDirectory
+from paramserver.training import BasePlan, Result, RunDirectory
 
 if TYPE_CHECKING:
     from nodes.run.driver.launched import LaunchedPeers
     from paramserver.peer import Peer
 
 
-class Successor(Session[P]):
+class Successor[P: BasePlan[RunSpec]](Session[P]):
     """The base class of the sessions that take a run from the storage, instead of preparing it.
 
     The settings come from another machine, so none of their paths is opened, and their trackers are

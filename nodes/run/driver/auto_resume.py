@@ -96,7 +96,7 @@ def finished_result(directory: Path, location: Path, settings: RunSettings) -> R
     """
     try:
         saved = Result.from_json((directory / RESULT_FILE).read_bytes())
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
     changes = changed_keys(saved.settings or {}, settings)
     if saved.status != "done" or any(re.match(DURATION_KEYS, key) for key, _, _ in changes):

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from nodes.run.options import non_default_keys
-from nodes.run.settings import RunSettings, Settings
+from nodes.run.settings import RunSettings
 from paramserver.base import echo, pluralize
 from paramserver.config import (
     MIN_PEER_BYTES,
@@ -173,7 +173,7 @@ class Launch(NamedTuple):
     host: str
 
 
-def with_peer_per_gpu(settings: Settings) -> Settings:
+def with_peer_per_gpu[Settings: RunSettings](settings: Settings) -> Settings:
     """Return the settings with one local peer per GPU, if ``device.select`` is "all".
 
     The settings are unchanged if they set a number of peers, or if the only device is not a GPU.
@@ -220,7 +220,9 @@ def workers_per_gpu(share: float) -> int:
     return int(1 / (share or 1) + 1e-6)
 
 
-def with_peers(settings: Settings, count: int, *, min_in_use: int = 1) -> Settings:
+def with_peers[Settings: RunSettings](
+    settings: Settings, count: int, *, min_in_use: int = 1
+) -> Settings:
     """Return a copy of the settings with ``count`` peers, of which at least ``min_in_use`` work.
 
     Unlike a number that the user has set, ``count`` itself does not keep the run from having spares.

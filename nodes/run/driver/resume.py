@@ -28,7 +28,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from nodes.run.settings import RunSettings, Settings, check_protected_keys
+from nodes.run.settings import RunSettings, check_protected_keys
 from nodes.run.variables import describe_dropped_variables
 from paramserver.checkpoint import Checkpoint, load_latest, newest_manifest, run_location
 from paramserver.config import ClusterConfig, LoadedConfig, load
@@ -64,7 +64,9 @@ def latest(folder: Path) -> Checkpoint:
     return checkpoint
 
 
-def stored_settings(model: type[Settings], checkpoint: Checkpoint, document: object) -> Settings:
+def stored_settings[Settings: RunSettings](
+    model: type[Settings], checkpoint: Checkpoint, document: object
+) -> Settings:
     """Validate the settings that a checkpoint stores as ``document``, and fill in their defaults.
 
     Raises:
@@ -80,7 +82,7 @@ def stored_settings(model: type[Settings], checkpoint: Checkpoint, document: obj
         ) from None
 
 
-def restore_settings(
+def restore_settings[Settings: RunSettings](
     model: type[Settings],
     checkpoint: Checkpoint,
     stored: Mapping[str, Any],

@@ -15,7 +15,7 @@ from collections.abc import (
 )
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 
 from nodes.run.detached.marker import MARKER_FILE, Marker, read_marker
 from nodes.run.detached.origin import RunOrigin
@@ -72,8 +72,6 @@ if TYPE_CHECKING:
     from paramserver.training import BaseDriver, DriverSite, StateListener
 
 
-P = TypeVar("P", bound=BasePlan[RunSpec])
-D = TypeVar("D", bound="BaseDriver")
 STOPPED_EARLY = "stopped before the run started"
 
 
@@ -100,7 +98,7 @@ def record_outcome(result: Result) -> Iterator[None]:
             echo(str(error))
 
 
-class Session(ABC, Generic[P]):
+class Session[P: BasePlan[RunSpec]](ABC):
     """Manages one run from its preparation to its end.
 
     The caller prepares the session and awaits `run`. It may call `stop` or `cancel` from the same event
@@ -400,7 +398,7 @@ class Session(ABC, Generic[P]):
 
         return DriverSite(obstacle, is_own_host, daemons.standby if daemons else None)
 
-    async def _drive(
+    async def _drive[D: BaseDriver](
         self,
         driver_class: type[D],
         plan: P,
@@ -488,7 +486,7 @@ def _require_own_result(path: Path) -> None:
             Result.from_json(content)
     except FileNotFoundError:
         pass
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         raise UserError(f"{path} would be overwritten: choose another --output") from None
 
 

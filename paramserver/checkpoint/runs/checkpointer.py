@@ -324,7 +324,7 @@ class Checkpointer:
                 )
                 try:
                     status = await call.request(message, timeout=spec.timeout)
-                except (BadCheckpoint, StorageFailed):
+                except BadCheckpoint, StorageFailed:
                     if message.path is None:
                         raise
                     # Only the driver's own read can tell damage from a fault of that shard's mount.
@@ -346,7 +346,7 @@ class Checkpointer:
 
             try:
                 await follow_transfer(poll, relay)
-            except (StorageFailed, OutOfMemory):
+            except StorageFailed, OutOfMemory:
                 failed.add(indices)
                 raise
 

@@ -165,7 +165,7 @@ def _add_dense_state(path: Path, checkpoint: Checkpoint) -> None:
                 tensors = decode(checkpoint.read_slice_file(index, 0))
                 for name in names:
                     writer.append(name, tensors[name])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise BadCheckpoint(
             f"checkpoint {checkpoint.directory}: its optimizer state does not match its table"
         ) from None

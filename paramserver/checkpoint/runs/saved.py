@@ -19,7 +19,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from paramserver.base import open_atomic, pluralize
 from paramserver.checkpoint.log import CheckpointLog, LogPosition, parse_position
@@ -34,7 +34,6 @@ from paramserver.scheduler import read_progress
 
 log = logging.getLogger(__name__)
 
-S = TypeVar("S", bound=RunSpec)
 
 CHECKPOINTS_DIR = "checkpoints"
 MODEL_FILE = "model.safetensors"
@@ -83,7 +82,7 @@ class Checkpoint:
         progress = manifest.run.progress
         return cls(checkpoints, manifest, manifest.run.spec, progress.to_dict(), home, older)
 
-    def spec_as(self, kind: type[S]) -> S:
+    def spec_as[S: RunSpec](self, kind: type[S]) -> S:
         """Return `spec` to a caller that can use only one kind of run.
 
         Raises:
@@ -182,7 +181,7 @@ def attempt_and_step(folder: str | None) -> tuple[int, int]:
 
 def is_ahead(checkpoint: str | None, other: str | None) -> bool:
     """Return True if the folder name ``checkpoint`` has a later attempt or step than ``other``."""
-    return any(map(int.__gt__, attempt_and_step(checkpoint), attempt_and_step(other)))
+    return any(map(int.__gt__, attempt_and_step(checkpoint), attempt_and_step(other), strict=True))
 
 
 def run_location(location: Path) -> Path:

@@ -182,13 +182,13 @@ class RunSnapshots:
                 snapshot = await self._snapshot_at(reply.step, pin)
                 self._ahead = max(self._ahead // 2, MIN_STEPS_AHEAD)
                 return snapshot
-            except (RequestFailed, NotReady):
+            except RequestFailed, NotReady:
                 if failed:
                     raise
                 failed = True  # retry once: this process may have stalled for the whole timeout
             except _StateUnavailable:
                 continue  # if training has ended, the next reply has the final state
-            except (NonFinite, Quarantined, UnknownTable):
+            except NonFinite, Quarantined, UnknownTable:
                 raise  # there will be no later step
             except Moved:
                 await asyncio.sleep(RETRY_DELAY)  # for the new map; the step was not too close
@@ -290,7 +290,7 @@ class RunSnapshots:
                 return await self.router.pool.request(
                     self.run_address(), message, timeout=remaining
                 )
-            except (RequestFailed, NotReady, Unsupported):
+            except RequestFailed, NotReady, Unsupported:
                 if deadline - loop.time() < 2 * RETRY_DELAY:
                     raise
                 await asyncio.sleep(RETRY_DELAY)

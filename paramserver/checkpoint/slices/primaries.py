@@ -6,7 +6,6 @@ import contextlib
 import itertools
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import TypeVar
 
 from paramserver.base import PROBE_TIMEOUT, PeerId, gather_or_cancel
 from paramserver.checkpoint.messages import (
@@ -25,8 +24,6 @@ from paramserver.cluster import ClusterMap, Member
 from paramserver.errors import BadMessage, Moved, ParamserverError, UnknownTable
 from paramserver.rpc import ConnectionPool, RequestMessage
 from paramserver.shard.messages import SliceRef
-
-T = TypeVar("T")
 
 MIN_RESERVED_SIZE = 1 << 22
 """For a table with at least this many weights, the primaries allocate extra buffers before a
@@ -68,7 +65,7 @@ class Primaries:
             refs = self._slices.setdefault(cluster_map.members[chain[0]], [])
             refs.append(SliceRef(index, entry.chain_versions[index]))
 
-    async def _request(self, shard: Member, message: RequestMessage[T]) -> T:
+    async def _request[T](self, shard: Member, message: RequestMessage[T]) -> T:
         """Send a request that concerns this attempt of the table, and return the reply."""
         return await self._pool.request(
             shard.address, message, timeout=self._timeout, attempt=self.entry.attempt
@@ -151,7 +148,7 @@ class Primaries:
         await gather_or_cancel(map(end, self.replicas if saved_for else self._slices))
 
 
-def _in_order(parts: Iterable[Mapping[int, T]]) -> list[T]:
+def _in_order[T](parts: Iterable[Mapping[int, T]]) -> list[T]:
     """Merge mappings from slice index to value into one list of values, ordered by slice index."""
     merged = {index: value for part in parts for index, value in part.items()}
     return [merged[index] for index in sorted(merged)]

@@ -12,7 +12,7 @@ import contextlib
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from paramserver.base import STORE_RETRY_DELAY, STORE_RETRY_SESSIONS
 from paramserver.cluster.coordination.layout import ParentNodes
@@ -46,8 +46,6 @@ from paramserver.errors import (
     Unavailable,
 )
 
-T = TypeVar("T")
-
 ABSENT = -1
 """The version of a document that does not exist."""
 
@@ -80,7 +78,7 @@ class Document:
         """
         return self.mzxid, self.request
 
-    def parse(self, read: Callable[[Any], T]) -> T | InvalidDocument:
+    def parse[T](self, read: Callable[[Any], T]) -> T | InvalidDocument:
         """Parse the document's value with the function ``read``, and return the result.
 
         If the value is invalid, the `InvalidDocument` error is returned instead of raised.
@@ -281,7 +279,7 @@ class DocumentWatcher:
                     self._last_write_id = written
                     return document
             raise StopAsyncIteration
-        except (asyncio.CancelledError, StopAsyncIteration, StoreError):
+        except asyncio.CancelledError, StopAsyncIteration, StoreError:
             self._watches.close()
             raise
         finally:

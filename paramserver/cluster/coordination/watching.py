@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from paramserver.base import (
     STORE_POLL_INTERVAL,
@@ -32,7 +31,6 @@ from paramserver.errors import (
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 CONNECTION_ERRORS = (Unavailable, OutcomeUnknown, SessionExpired)
 """Transient errors, after which an operation is retried once the session is connected."""
@@ -47,7 +45,7 @@ async def wait_to_retry(session: StoreSession, deadline: float) -> bool:
     return await session.connected(remaining)
 
 
-async def with_retries(
+async def with_retries[T](
     session: StoreSession, path: str, operation: Callable[[], Awaitable[T]]
 ) -> T:
     """Run an idempotent ``operation`` on ``path``, retrying after connection errors.

@@ -18,11 +18,8 @@ The shard adds [2, 3) to B's [3, 4) and then adds the two halves, which gives 0 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from paramserver.base import Span
-
-T = TypeVar("T")
 
 
 def subtrees(span: Span, microbatches: int) -> list[Span]:
@@ -65,7 +62,7 @@ def is_subtree(span: Span, microbatches: int) -> bool:
     return span.start % size == 0 and span.stop == min(span.start + size, microbatches)
 
 
-class SumTree(Generic[T]):
+class SumTree[T]:
     """Adds the sums of subtrees in the order of the reduction tree, whatever their order of arrival.
 
     Attributes:

@@ -62,6 +62,6 @@ async def _resolves(host: str, ip: str) -> Literal["same", "other", "nothing"]:
     try:
         async with asyncio.timeout(DIAL_BACK_TIMEOUT):
             addresses = await resolve_host(host)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return "nothing"
     return "same" if any(address.name[0] == ip for address in addresses) else "other"

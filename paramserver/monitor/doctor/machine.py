@@ -9,7 +9,6 @@ from paramserver.monitor.doctor.checks.devices import check_devices
 from paramserver.monitor.doctor.checks.names import check_names
 from paramserver.monitor.doctor.checks.network import check_network
 from paramserver.monitor.doctor.checks.ports import check_ports
-from paramserver.monitor.doctor.checks.system import check_system
 from paramserver.monitor.doctor.checks.versions import check_versions
 from paramserver.monitor.doctor.findings import Findings
 
@@ -27,8 +26,6 @@ async def run_checks(device: str | None, output: Callable[[str], None]) -> int:
     findings = Findings(output)
     output("Versions")
     check_versions(findings)
-    findings.heading("System packages")
-    await asyncio.to_thread(check_system, findings)
     findings.heading("Name conflicts")
     await asyncio.to_thread(check_names, findings)
     findings.heading("Ports")

@@ -5,11 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
-from typing import TypeVar
 
 from paramserver.base import Clock, echo
-
-T = TypeVar("T")
 
 STATUS_INTERVAL = 5.0
 """Seconds without output after which a status line is printed."""
@@ -23,7 +20,7 @@ class ProgressMode(StrEnum):
     NONE = "none"
 
 
-def with_row_progress(
+def with_row_progress[T](
     batches: Iterable[T], rows: int, size: Callable[[T], int], clock: Clock = time.monotonic
 ) -> Iterator[T]:
     """Yield the batches of a pass over a dataset, and print a line every `STATUS_INTERVAL` seconds.

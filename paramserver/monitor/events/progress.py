@@ -113,7 +113,7 @@ def in_foreground() -> bool:
     """Return True unless this process is a background job of its terminal."""
     try:
         return os.tcgetpgrp(sys.stderr.fileno()) == os.getpgrp()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return True  # stderr is not the controlling terminal, so job control does not apply
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 from prometheus_client.core import (
@@ -28,12 +28,11 @@ from paramserver.monitor.status.document import (
 )
 from paramserver.scheduler import RunDocument, WorkerDocument, workers_in_use
 
-T = TypeVar("T", bound=Mapping[str, Any])
 Samples = Mapping[tuple[str, str], float]
 
 
 @dataclass(frozen=True, slots=True)
-class MetricSpec(Generic[T]):
+class MetricSpec[T: Mapping[str, Any]]:
     """A metric, and how to read it from one part of the status document.
 
     Attributes:
@@ -314,11 +313,13 @@ def _run(run: RunDocument) -> Iterator[Metric]:
     yield phase
 
 
-def _by_name(parts: Mapping[str, T], *common: str) -> list[tuple[Sequence[str], T]]:
+def _by_name[T: Mapping[str, Any]](
+    parts: Mapping[str, T], *common: str
+) -> list[tuple[Sequence[str], T]]:
     return [([*common, name], part) for name, part in parts.items()]
 
 
-def _families(
+def _families[T: Mapping[str, Any]](
     specs: Iterable[MetricSpec[T]],
     labels: Sequence[str],
     parts: Collection[tuple[Sequence[str], T]],

@@ -137,7 +137,7 @@ class StatusServer:
             try:
                 http = self._http = self._http or await self._open_http(names, tokens)
                 await loop.connect_accepted_socket(http, listener.accept()[0])
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 pass  # the client has already disconnected
             except (OSError, ImportError) as error:  # too many open files, a broken installation
                 text = "cannot serve the status page, retrying in %g s: %s"

@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from paramserver.base import (
     MIN_RETRY_DELAY,
@@ -55,7 +55,6 @@ from paramserver.remote.daemon.terms import adopt_latest, begin_term, is_majorit
 from paramserver.remote.detached.stored import StoredRun
 from paramserver.rpc import ConnectionPool, RequestMessage
 
-A = TypeVar("A")
 Reports = Mapping[str, DaemonReport]
 
 
@@ -347,6 +346,6 @@ class Failover:
             raise NotReady(f"there is no connection to {host}")
         return address
 
-    async def _ask(self, requests: Mapping[str, RequestMessage[A]]) -> dict[str, A]:
+    async def _ask[A](self, requests: Mapping[str, RequestMessage[A]]) -> dict[str, A]:
         """Send each host its request, and return the replies of those that answer in time."""
         return await ask_daemons(self.pool, self.daemons(), requests, self._timeout)

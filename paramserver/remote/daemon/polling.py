@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping
-from typing import TypeVar
 
 from paramserver.base import gather_or_cancel
 from paramserver.config import ClusterConfig
 from paramserver.errors import ParamserverError
 from paramserver.rpc import ConnectionPool, RequestMessage
-
-A = TypeVar("A")
 
 MAX_REPORT_TIMEOUT = 5.0
 """The most seconds to wait for a host's report, which delays the news of all others."""
@@ -22,7 +19,7 @@ def report_timeout(cluster: ClusterConfig) -> float:
     return min(cluster.timeout, MAX_REPORT_TIMEOUT)
 
 
-async def ask_daemons(
+async def ask_daemons[A](
     pool: ConnectionPool,
     addresses: Mapping[str, str],
     requests: Mapping[str, RequestMessage[A]],

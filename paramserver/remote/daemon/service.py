@@ -77,7 +77,7 @@ def describe_copy(stored: StoredRun) -> CopyInfo | None:
     """Describe the state of a run on this machine's disk, unless it is missing or damaged. Blocks."""
     try:
         state = stored.state()
-    except (StorageFailed, InvalidDocument):
+    except StorageFailed, InvalidDocument:
         return None
     if state is None:
         return None

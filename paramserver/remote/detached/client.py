@@ -17,7 +17,7 @@ from collections.abc import (
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from paramserver.base import content_hash, echo, new_identity
 from paramserver.checkpoint import (
@@ -62,8 +62,6 @@ from paramserver.remote.detached.stored import (
 from paramserver.remote.detached.submission import InputFile, InputParts, KeepPart
 from paramserver.rpc import ConnectionPool, Identity, RequestMessage, TcpNetwork
 from paramserver.training import send_checkpoint
-
-A = TypeVar("A")
 
 NOTICE_AFTER = 3.0
 """Seconds after which the user is told about a failing request. A switch of shards takes less."""
@@ -325,7 +323,7 @@ class StoredRuns:
         )
         return [parse(RunState, text, "a run's state") for text in reply.states]
 
-    async def _send(self, request: RoutedRequest[A]) -> A:
+    async def _send[A](self, request: RoutedRequest[A]) -> A:
         """Send a request once: to the shard that replied last or, after a failure, to the next one."""
         started = asyncio.get_running_loop().time()
         address = self._address

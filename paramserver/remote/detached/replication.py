@@ -23,7 +23,7 @@ import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from paramserver.base import gather_or_cancel
@@ -57,8 +57,6 @@ from paramserver.remote.detached.stored import (
 from paramserver.remote.detached.submission import InputFile
 from paramserver.remote.detached.writer import STALL_TIMEOUT
 from paramserver.training import EVENTS_FILE, STAGING, CopyReceiver
-
-T = TypeVar("T")
 
 TENURES_PER_TERM = 1000
 PINS = "pins"
@@ -134,7 +132,7 @@ class PinnedStorage(Subdirectory):
             for key in sorted(keys - self._linked):
                 self._base.link(key, f"{PINS}/{key}")
                 self._linked.add(key)
-        except (BlobUnavailable, FileNotFoundError):
+        except BlobUnavailable, FileNotFoundError:
             return state, False
         except StorageFailed:
             pass  # a full disk must still be readable
@@ -178,7 +176,7 @@ class StoredCopy(CopyReceiver):
         """Release the thread that calls the storage."""
         self._thread.shutdown(wait=False, cancel_futures=True)
 
-    async def call(self, function: Callable[..., T], *arguments: object) -> T:
+    async def call[T](self, function: Callable[..., T], *arguments: object) -> T:
         """Run a blocking call after all earlier ones, so that a canceled copy cannot overtake it."""
         future = asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
         seen = None

@@ -39,7 +39,7 @@ import re
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, Field, ValidationError, model_validator
 
@@ -61,7 +61,6 @@ from paramserver.rpc import Seconds
 
 log = logging.getLogger(__name__)
 
-M = TypeVar("M", bound=BaseModel)
 
 FORMAT = StoredFormat("paramserver-detached", version=9, oldest=8)
 """The format of a detached run in the storage.
@@ -189,7 +188,7 @@ class RunState(FrozenModel):
         return RunState.model_validate({**dict(self), **changes})
 
 
-def parse(model: type[M], content: bytes | bytearray | str, what: str) -> M:
+def parse[M: BaseModel](model: type[M], content: bytes | bytearray | str, what: str) -> M:
     """Validate untrusted JSON; raise `InvalidDocument`, which names it as ``what``."""
     try:
         return model.model_validate_json(content)

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 from paramserver.base import PauseAwareClock, cancel_and_wait, content_hash, open_atomic
 from paramserver.checkpoint import (
@@ -43,7 +43,6 @@ from paramserver.training import RESULT_FILE, PeerContext, Result, withdraw
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 SYNC_INTERVAL = 1.0
 STALL_TIMEOUT = 300.0
@@ -360,7 +359,7 @@ class StoredDriver:
             await asyncio.sleep(SYNC_INTERVAL)
         return await self._call(sync)
 
-    async def _call(self, call: Callable[[], T]) -> T:
+    async def _call[T](self, call: Callable[[], T]) -> T:
         """Run a blocking call on a thread, and wait for its result as long as parts are transferred.
 
         Raises:

@@ -97,7 +97,7 @@ def _read_marker(entry: Path) -> tuple[float, int] | None:
     marker = entry / MARKER
     try:
         return marker.stat().st_mtime, int(marker.read_text())
-    except (FileNotFoundError, ValueError):  # a power failure may leave an empty file
+    except FileNotFoundError, ValueError:  # a power failure may leave an empty file
         return None
 
 

@@ -58,7 +58,7 @@ MAX_LINE_BYTES = 1 << 20
 MAX_ERROR_CHARS = 8192
 OWN_PYTHON = f"3.{sys.version_info.minor}"
 """The version of Python that hosts prefer, because this machine's packages exist for it."""
-OTHER_PYTHONS = "python3 python3.14 python3.13 python3.12 python3.11"
+OTHER_PYTHONS = "python3 python3.15 python3.14"
 """The executables to try, in order, on a host that lacks `OWN_PYTHON`."""
 AGENT_MODULES = (
     kernels_operating_system,
@@ -88,7 +88,7 @@ load python{OWN_PYTHON}
 load "$(found {OWN_PYTHON})"
 for python in {OTHER_PYTHONS}; do load "$python"; done
 if [ -n "$uv" ]; then
-  load "$(found '>=3.11')"
+  load "$(found '>=3.14')"
   UV_PYTHON_INSTALL_BIN=0 "$uv" python install {OWN_PYTHON} </dev/null >&2 &
   waited=0
   while kill -0 $! 2>/dev/null; do
@@ -96,8 +96,8 @@ if [ -n "$uv" ]; then
     [ $((waited += 1)) -lt {DOWNLOAD_TIMEOUT} ] || kill $!
     sleep 1
   done
-  load "$(found '>=3.11')"
-  echo 'it has no Python 3.11 or newer, and `uv python install` fails there' >&2; exit 3
+  load "$(found '>=3.14')"
+  echo 'it has no Python 3.14 or newer, and `uv python install` fails there' >&2; exit 3
 fi
 """
 
@@ -110,15 +110,16 @@ def login_script(python: str | None) -> str:
     """
     if python is None:
         search = _FIND_PYTHON
-        error = "it has no Python 3.11 or newer: install one or uv there, or set launch.ssh.python"
+        error = "it has no Python 3.14 or newer: install one or uv there, or set launch.ssh.python"
     else:
         in_home = python.startswith("~/")
         search = "load " + ("~/" + shlex.quote(python[2:]) if in_home else shlex.quote(python))
-        error = f"it has no Python 3.11 or newer at {python} (launch.ssh.python)"
-    # Older versions reject -P. The braces make the shell read all of this before it executes any.
+        error = f"it has no Python 3.14 or newer at {python} (launch.ssh.python)"
+    # The braces make the shell read all of this before it executes any.
     return f"""{{
 load() {{
-  "$1" -P -S -c '' </dev/null >/dev/null 2>&1 && exec "$1" -P -c {shlex.quote(_LOADER)}
+  "$1" -P -S -c 'import sys; sys.exit(sys.version_info < (3, 14))' </dev/null >/dev/null 2>&1 &&
+    exec "$1" -P -c {shlex.quote(_LOADER)}
 }}
 {search}
 printf '\\n%s\\n' {shlex.quote(error)} >&2; exit 3
@@ -376,7 +377,7 @@ class AgentConnection:
 def _environment_spec(packages: Packages, python: str) -> installer.EnvironmentSpec:
     """Return the environment for a host whose agent runs on the version ``python``."""
     pythons = []
-    supported = SpecifierSet(packages.python) & ">=3.11"
+    supported = SpecifierSet(packages.python) & ">=3.14"
     if python not in supported:
         # The versions of the packages are most likely to exist for the user's own Python.
         pythons = [str(supported & f"=={OWN_PYTHON}.*"), str(supported)]

@@ -242,6 +242,6 @@ def kills_at_logout() -> bool:
     """Return True if systemd ends all processes of a login when that closes, also a daemon."""
     try:
         done = subprocess.run(_KILLS_AT_LOGOUT.split(), capture_output=True, timeout=5, check=False)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
     return done.stdout.split() == [b"b", b"true"]

@@ -25,7 +25,7 @@ MAX_LOOKUPS = 4
 """The most installers that look up a version at once. Each call of pip takes a second or two."""
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 PYTHON = "Python"
-"""The key of the interpreter's minor version, such as "3.11", among the versions of packages."""
+"""The key of the interpreter's minor version, such as "3.14", among the versions of packages."""
 
 
 class RequestError(Exception):

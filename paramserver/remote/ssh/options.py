@@ -79,6 +79,6 @@ def _try_ssh(options: Sequence[str], host: str, timeout: float) -> str:
     command = ["ssh", *options, "--", host]
     try:
         done = subprocess.run(command, input=b"", capture_output=True, timeout=timeout, check=False)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return done.stdout.decode(errors="replace")

@@ -12,7 +12,7 @@ import contextlib
 import ssl
 import time
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from paramserver.config import Grant
 from paramserver.errors import (
@@ -83,8 +83,6 @@ from paramserver.rpc.wire.messages import (
 )
 from paramserver.rpc.wire.receiver import BodySink, Frame
 from paramserver.rpc.wire.registry import TRANSPORT_KINDS, RequestMessage, decode
-
-A = TypeVar("A")
 
 MAX_UNSENT = 64 << 20
 """The bytes of unsent replies above which a connection stops reading requests."""
@@ -525,7 +523,7 @@ class Connection(FrameStream):
 
     # Outgoing requests
 
-    async def request(
+    async def request[A](
         self,
         message: RequestMessage[A],
         body: Sequence[Buffer] = (),

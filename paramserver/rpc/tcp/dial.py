@@ -74,7 +74,7 @@ async def connect(
         try:
             async with asyncio.timeout_at(deadline):
                 stored = await asyncio.to_thread(Keyring, secret.path)
-        except (ConfigurationError, TimeoutError):
+        except ConfigurationError, TimeoutError:
             raise refusal from None
         if stored.secrets == tried:
             raise
@@ -134,7 +134,7 @@ async def _connect(
                 tcp_sock = await routes.connect(address, timeout)
                 _, connection = await loop.create_connection(create_protocol, sock=tcp_sock)
             connection.address = address
-            # Since Python 3.14, asyncio.shield would log the error of an abandoned handshake.
+            # asyncio.shield would log the error of an abandoned handshake.
             await asyncio.wait([connection.opened])
             connection.opened.result()
     except TimeoutError:

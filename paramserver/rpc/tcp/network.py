@@ -123,7 +123,7 @@ class CredentialNetwork(TcpNetwork):
             refusal = str(error)
         try:
             stored = await asyncio.wait_for(asyncio.to_thread(read_credential, self._path), timeout)
-        except (ConfigurationError, TimeoutError):
+        except ConfigurationError, TimeoutError:
             raise PermissionDenied(refusal) from None
         for credential in stored.alternatives():
             if credential != tried:

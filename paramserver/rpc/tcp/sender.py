@@ -1,8 +1,8 @@
 """Writes frames to a transport without copying, and tracks when their buffers can be reused.
 
-A transport may read a buffer after ``write`` has returned: uvloop, and asyncio since Python 3.12,
-keep references to bytes that the kernel did not accept at once. A frame's buffers are released when
-the kernel has accepted its last byte, or the connection is lost.
+A transport may read a buffer after ``write`` has returned: uvloop and asyncio keep references to bytes
+that the kernel did not accept at once. A frame's buffers are released when the kernel has accepted
+its last byte, or the connection is lost.
 
 So the transport owns a body from `Sender.write` until it calls ``on_sent``, which it does exactly
 once, even after an error. Until then, nobody may modify or reuse the body's memory. Otherwise the
@@ -153,7 +153,7 @@ class Sender:
             self._written += HEADER_SIZE + size + length
             if isinstance(self.output, TlsSession):
                 self.output.writelines([head, *pieces])
-            else:  # before Python 3.12, asyncio's `writelines` would copy the body
+            else:
                 self.output.write(head)
                 for piece in pieces:
                     self.output.write(piece)

@@ -13,8 +13,6 @@ from types import UnionType
 from typing import (
     Annotated,
     Any,
-    Generic,
-    TypeVar,
     Union,
     dataclass_transform,
     get_args,
@@ -35,11 +33,8 @@ from pydantic_core import core_schema
 from paramserver.errors import BadMessage
 from paramserver.rpc.wire.codec import MAX_MESSAGE_SIZE, pack, unpack
 
-T = TypeVar("T")
-A_co = TypeVar("A_co", covariant=True)
 
-
-class RequestMessage(Generic[A_co]):
+class RequestMessage[A]:
     """Base class of requests, parameterized by the reply type.
 
     ``class Probe(RequestMessage[Alive])`` declares the reply both for the type checker and for
@@ -125,7 +120,7 @@ def _repr(self: object) -> str:
 
 
 @dataclass_transform(frozen_default=True)
-def message(kind: int) -> Callable[[type[T]], type[T]]:
+def message[T](kind: int) -> Callable[[type[T]], type[T]]:
     """Turn an annotated class into a dataclass and register it as a message.
 
     Messages are frozen for the type checker only, and share ``__eq__`` and ``__repr__``: generating

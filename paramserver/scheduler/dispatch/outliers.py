@@ -13,9 +13,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_high
-from typing import TypeVar
-
-K = TypeVar("K")
 
 OUTLIER_FACTOR = 5.0
 MAX_UNEXPLAINED = 100.0
@@ -85,10 +82,10 @@ def norms_agree(first: float, second: float) -> bool:
 
 def results_agree(first: Sequence[float], second: Sequence[float]) -> bool:
     """Return True if all the norms agree that two workers have got from the same computation."""
-    return all(map(norms_agree, first, second))
+    return all(map(norms_agree, first, second, strict=False))
 
 
-def outvoted(results: Mapping[K, Sequence[float]]) -> list[K] | None:
+def outvoted[K](results: Mapping[K, Sequence[float]]) -> list[K] | None:
     """Return the workers that differ from the largest group whose norms agree.
 
     Args:

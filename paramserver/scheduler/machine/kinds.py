@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from paramserver.config import RunSpec, ScriptRunSpec, TableRunSpec
 from paramserver.errors import ParamserverError
@@ -30,15 +30,12 @@ from paramserver.scheduler.machine.table import handlers as table_handlers
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.machine.table.saved import SavedTableProgress
 
-S = TypeVar("S", bound=RunSpec)
-R = TypeVar("R", bound=BaseRun)
-
 StoredProgress = SavedTableProgress | SavedScriptProgress
 """The `SavedProgress` of a run of either kind."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Machine(Generic[S, R]):
+class Machine[S: RunSpec, R: BaseRun]:
     """The functions that make up the state machine of one kind of run.
 
     Attributes:

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, is_dataclass
 from functools import cache
-from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 from pydantic import Field
 
@@ -22,12 +22,10 @@ from paramserver.scheduler.state.records import (
     NamedMetrics,
 )
 
-T = TypeVar("T")
-
 _field_types: Callable[[type], dict[str, Any]] = cache(get_type_hints)
 
 
-def convert(source: object, kind: type[T]) -> T:
+def convert[T](source: object, kind: type[T]) -> T:
     """Copy working state to its stored form, or back, as an instance of the dataclass ``kind``.
 
     A field that ``source`` lacks keeps its default. Nothing is validated.
@@ -43,7 +41,7 @@ def _convert_field(value: Any, hint: Any) -> object:
     if container is dict:
         return {key: _convert_field(item, items[1]) for key, item in value.items()}
     if container is tuple:
-        return tuple(map(_convert_field, value, items))
+        return tuple(map(_convert_field, value, items, strict=False))
     if container in (list, deque):
         return container(_convert_field(item, items[0]) for item in value)
     return convert(value, hint) if is_dataclass(value) else value

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from paramserver.base import PeerId
 from paramserver.errors import ParamserverError
 from paramserver.scheduler.machine.instructions import Answer
 
-A = TypeVar("A")
-
 Reply = Answer | ParamserverError
 """The outcome of an event, for the peer that sent it."""
 
 
-class LongPolls(Generic[A]):
+class LongPolls[A]:
     """The open long-poll requests, at most one per worker.
 
     A command's instructions are executed only after it is committed. By then the worker may have

@@ -8,7 +8,7 @@ import math
 import time
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar, get_args
+from typing import get_args
 
 from paramserver.base import (
     LIVENESS_CHECKS_PER_TIMEOUT,
@@ -90,8 +90,6 @@ from paramserver.scheduler.spares.timing import SAMPLE_SECONDS
 from paramserver.scheduler.state.journal import MAX_EVENTS
 
 log = logging.getLogger(__name__)
-
-A = TypeVar("A")
 
 
 MIN_DIRECTIVE_DELAY = 0.1
@@ -271,7 +269,7 @@ class SchedulerService:
             raise self._commit_timeout()
         return _response(reply.result())
 
-    async def _long_poll(self, waiting: LongPolls[A], query: Report | RequestPull) -> A | None:
+    async def _long_poll[A](self, waiting: LongPolls[A], query: Report | RequestPull) -> A | None:
         """Submit a worker's request and wait for its result; return None on timeout.
 
         Raises:

@@ -54,7 +54,7 @@ WORKER_MESSAGES = {
 }
 
 
-def _bounded(events: Iterable[T] = ()) -> deque[T]:
+def _bounded[T](events: Iterable[T] = ()) -> deque[T]:
     return deque(events, MAX_EVENTS)
 
 

@@ -7,10 +7,9 @@ from collections import defaultdict
 from collections.abc import Container
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Annotated
+from typing import Annotated, TypedDict
 
 from pydantic import Field, PlainSerializer, PositiveInt
-from typing_extensions import TypedDict
 
 from paramserver.base import Count, Span, Stall
 from paramserver.config import METRIC_LIMIT, MetricLimit, MetricName, is_tunneled

@@ -16,8 +16,6 @@ from paramserver.base import PeerId
 from paramserver.config import RunSpec
 from paramserver.errors import InvalidDocument
 
-T = TypeVar("T")
-
 MAX_ERROR_LENGTH = 300
 """Maximum characters of a validation error, which may quote untrusted input."""
 
@@ -49,7 +47,7 @@ def dumps(state: object, *, finite_metrics: bool = False) -> bytes:
     return _adapter(type(state)).dump_json(state, context=finite_metrics)
 
 
-def loads(cls: type[T], data: bytes | str, spec: RunSpec) -> T:
+def loads[T](cls: type[T], data: bytes | str, spec: RunSpec) -> T:
     """Parse and validate untrusted output of `dumps`.
 
     Args:

@@ -187,7 +187,7 @@ class ErrorFeedback:
         codec = self._codec
         indices = range(len(codec.sizes)) if indices is None else sorted(indices)
         starts = [*accumulate([codec.sizes[index] for index in indices], initial=0)]
-        spans = dict(zip(indices, map(slice, starts, starts[1:]), strict=True))
+        spans = dict(zip(indices, map(slice, starts, starts[1:], strict=False), strict=True))
         payloads = np.empty(starts[-1], np.uint8)
         parts = {index: slice(*codec.bounds[index : index + 2]) for index in indices}
         # Encoding changes the residual slice by slice. Bounded values cannot make it fail midway.

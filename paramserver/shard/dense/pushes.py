@@ -117,7 +117,7 @@ def apply_directly(
         scale = message.scale / divisor.value
         update = Update(weights, out, state, gradient, scale, rate, step, safe, momentum)
         bounded = runner.apply((update,))
-    except (NotFinite, OutOfMemory, HostOutOfMemory):
+    except NotFinite, OutOfMemory, HostOutOfMemory:
         return None
     except Exception as error:
         raise table.quarantine(error) from None
@@ -226,7 +226,7 @@ class SequencedPush(Work):
             self._row_update, ops = plan_rows(
                 self.table, gradients, rate, may_refuse=True, sets_rows=self._message.sets_rows
             )
-        self._changes = [*map(self._plan_change, self.new, self._updates)]
+        self._changes = [*map(self._plan_change, self.new, self._updates, strict=False)]
         ops += update_ops(self.table, self._changes)
         self._checksums = {
             change.slice: Checksum((change.out,))

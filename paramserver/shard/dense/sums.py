@@ -207,7 +207,7 @@ class StepSums:
             left.weight + right.weight,
             left.norm + right.norm,
             operands=(left, right),
-            rows=tuple(map(add_lazily, left.rows, right.rows)),
+            rows=tuple(map(add_lazily, left.rows, right.rows, strict=False)),
             encoded=left.encoded + right.encoded,
         )
         return parent

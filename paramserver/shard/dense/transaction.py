@@ -161,7 +161,7 @@ class StepTransaction:
             change.state_scale = 1 / max(examples, 1)
             job = self._plan_job(change)
             self._run_job(job)
-        except (NotFinite, HostOutOfMemory, OutOfMemory):
+        except NotFinite, HostOutOfMemory, OutOfMemory:
             return False
         self._is_intact = True
         copy.bounded = job.bounded

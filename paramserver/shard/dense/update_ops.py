@@ -126,7 +126,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
         if change.new_state and used == [(0, slice_.size)] and step != 1:
             update.old_state = slice_.state
         elif change.new_state:
-            ops += map(copy_op, slice_.state, state)
+            ops += map(copy_op, slice_.state, state, strict=False)
         if used == [(0, weights)]:
             updated.append(update)
             continue

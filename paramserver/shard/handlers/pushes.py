@@ -124,7 +124,7 @@ class PushHandlers(ShardHandlers):
         pull = Pull(table.name, [], None, worker=worker, shadows=message.shadows)
         try:
             pulled = await await_response(self._weights(request, pull, table, slices))
-        except (Overloaded, ShadowLost):  # an error would make the worker send its push again
+        except Overloaded, ShadowLost:  # an error would make the worker send its push again
             return Response(outcome)
         news = cast(PullReply, pulled.message)
         return Response(replace(outcome, versions=news.versions, shadows=news.shadows), pulled.body)

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -270,10 +270,7 @@ class ReducedChunk:
         return held + sum(map(len, self.notes.values())) + REQUEST_BYTES * requests
 
 
-C = TypeVar("C", bound=ReducedChunk)
-
-
-class Reduction(Generic[C]):
+class Reduction[C: ReducedChunk]:
     """The chunks of one run's collectives that a reducer or an aggregator is adding up or serving.
 
     The shard replaces this object whenever the run's reducers change.

@@ -150,7 +150,7 @@ class UpdateReplay:
                 self._apply_deltas(update, runners, codec)
         except MemoryError:
             raise OutOfMemory("out of memory while replaying an update") from None
-        except (NotFinite, KernelError):  # the primary had neither error
+        except NotFinite, KernelError:  # the primary had neither error
             return False
         return checksum_of(self.new) == update.checksum
 

@@ -82,7 +82,7 @@ class _GrowingArray:
         del self.array
         try:
             memory.resize(size)
-        except (BufferError, SystemError):  # a view is alive, or the system has no mremap
+        except BufferError, SystemError:  # a view is alive, or the system has no mremap
             return False
         finally:
             self.array = _view(memory, dtype, shape)
@@ -136,7 +136,7 @@ class RowStore:
 
     def take(self, slots: Slots) -> Floats:
         """Return a copy of the records in slots, float32 [n, width]."""
-        return self._records.array.take(slots, axis=0)
+        return np.asarray(self._records.array.take(slots, axis=0))
 
     def keys(self) -> Keys:
         """Return a copy of all stored keys, unsorted.
@@ -181,7 +181,7 @@ class RowStore:
             self._keys.reserve(self._end + count, self._end)
             self._records.reserve(self._end + count, self._end)
             self._index.reserve(count, self._keys.array[: self._end])
-        except (MemoryError, OSError):
+        except MemoryError, OSError:
             raise OutOfMemory(
                 f"this peer cannot allocate {count} more rows beside the {self._rows} of a slice: "
                 "start another shard to spread the slices"

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from paramserver.base import POLL_INTERVAL, Notifier
 from paramserver.checkpoint import Manifest
@@ -31,7 +31,6 @@ from paramserver.training.copies.sender import CopySender
 if TYPE_CHECKING:
     from paramserver.training.driver.plan import BasePlan
 
-A = TypeVar("A")
 
 CopyCheckpoint = Callable[[Manifest], Awaitable[str]]
 """Waits until another machine has a checkpoint, and returns its place; or raises `NotReady`."""
@@ -154,7 +153,7 @@ class CopyKeeper:
         site = self._plan.site
         return site is not None and await asyncio.to_thread(site.is_own_host, host)
 
-    async def _request(self, request: RequestMessage[A]) -> A:
+    async def _request[A](self, request: RequestMessage[A]) -> A:
         while True:
             with contextlib.suppress(ParamserverError):
                 return await ask_scheduler(self._peer, self._spec, request)

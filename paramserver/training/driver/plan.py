@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 
 from paramserver.base import Floats
 from paramserver.checkpoint import (
@@ -20,15 +20,14 @@ from paramserver.checkpoint import (
     has_checkpoints,
     run_location,
 )
-from paramserver.config import ScriptRunSpec, TableRunSpec, TableSpec
+from paramserver.config import RunSpec, ScriptRunSpec, TableRunSpec, TableSpec
 from paramserver.errors import BadCheckpoint
-from paramserver.training.task import BaseTask, MemberTask, S_co, Task
+from paramserver.training.task import BaseTask, MemberTask, Task
 
 if TYPE_CHECKING:
     from paramserver.checkpoint import OptimizerState
     from paramserver.training.copies.keeper import DriverSite
 
-T = TypeVar("T", bound=Task, covariant=True)
 
 MUTABLE_ON_RESUME = (
     *("staleness", "local_optimizer", "epochs", "untrained_loss", "early_stopping"),
@@ -90,7 +89,7 @@ class Resume:
 
 
 @dataclass(frozen=True, slots=True)
-class BasePlan(ABC, Generic[S_co]):
+class BasePlan[S: RunSpec](ABC):
     """A task, and how to start and checkpoint the run that trains it.
 
     Every plan is a `Plan` or a `ScriptPlan`.
@@ -113,7 +112,7 @@ class BasePlan(ABC, Generic[S_co]):
         site: What the driver's caller knows about the run's machines, beyond their addresses.
     """
 
-    task: BaseTask[S_co]
+    task: BaseTask[S]
     run: str
     checkpoint_interval: float
     keep_checkpoints: int
@@ -144,7 +143,7 @@ class BasePlan(ABC, Generic[S_co]):
         min_shards: int,
         max_workers: int | None = None,
         microbatches: int | None = None,
-    ) -> S_co:
+    ) -> S:
         """Return the specification to submit to the cluster.
 
         A resumed run keeps its checkpoint's seed, data, table layout and microbatches.
@@ -175,12 +174,12 @@ class BasePlan(ABC, Generic[S_co]):
             }
         )
 
-    def _new_spec(self, workers: int, microbatches: int | None) -> S_co:
+    def _new_spec(self, workers: int, microbatches: int | None) -> S:
         """Return the specification that the run would have without a checkpoint."""
         return self.task.spec(self.run, workers, microbatches)
 
     @abstractmethod
-    def _saved_spec(self, resume: Resume) -> S_co:
+    def _saved_spec(self, resume: Resume) -> S:
         """Return a checkpoint's specification, or raise `BadCheckpoint` if it has the wrong kind."""
 
     def latest_resume(self) -> Resume | None:
@@ -228,7 +227,7 @@ class BasePlan(ABC, Generic[S_co]):
 
 
 @dataclass(frozen=True, slots=True)
-class Plan(BasePlan[TableRunSpec], Generic[T]):
+class Plan[T: Task](BasePlan[TableRunSpec]):
     """The plan of a run whose weights are in a table. It also has the attributes of `BasePlan`.
 
     Attributes:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
 
 from paramserver.base import echo, pluralize
 from paramserver.errors import BadCheckpoint, SlicesLost, WorkersOutOfMemory
@@ -12,10 +11,8 @@ from paramserver.training.driver.base import BaseDriver
 from paramserver.training.driver.spreading import Outgrown
 from paramserver.training.result import Result
 
-D = TypeVar("D", bound=BaseDriver)
 
-
-async def drive(
+async def drive[D: BaseDriver](
     driver: D, result: Result, on_driver: Callable[[D], None], *, restarts: int
 ) -> Result:
     """Drive a run to its end, starting a new attempt whenever slices are lost.

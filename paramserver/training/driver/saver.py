@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from paramserver.base import (
     MIN_RETRY_DELAY,
@@ -40,7 +40,6 @@ from paramserver.training.result_file import RESULT_FILE
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 MAX_TRIES = 3
 """How often a checkpoint is tried while the run trains. Each failover of a primary aborts a try."""
@@ -217,7 +216,7 @@ class RunSaver(ABC):
                 log.warning("%s: exporting the model from the shards instead", error)
         return await self._retry(partial(self._export, result, None, final=True), timeout)
 
-    async def _retry(self, save: Callable[[], Awaitable[T]], timeout: Callable[[], float]) -> T:
+    async def _retry[T](self, save: Callable[[], Awaitable[T]], timeout: Callable[[], float]) -> T:
         """Await ``save`` until it succeeds, through failovers and outages of the cluster's storage.
 
         Raises:

@@ -107,7 +107,7 @@ class ScriptDriver(BaseDriver):
             async with asyncio.TaskGroup() as group:
                 try:
                     state = await self._follow(result, saver, group)
-                except (SlicesLost, TryAgain):
+                except SlicesLost, TryAgain:
                     if saver.ending is None:
                         raise
                     state = saver.ending

@@ -9,7 +9,7 @@ from concurrent.futures import Executor
 from dataclasses import replace
 from functools import partial, reduce
 from operator import add
-from typing import Literal, NamedTuple, TypeVar, cast
+from typing import Literal, NamedTuple, cast
 
 import numpy as np
 
@@ -37,8 +37,6 @@ from paramserver.training.worker.reporter import Reporter
 from paramserver.training.worker.rows import RowCall, RowFetcher
 from paramserver_kernels.codec import REFERENCE
 from paramserver_kernels.engine.magnitude import euclidean_norm
-
-T = TypeVar("T")
 
 MAX_INLINE_SIZE = 1 << 19
 """Largest table, in elements, whose gradients are added or measured on the event loop (0.2 ms)."""
@@ -83,7 +81,7 @@ def with_valid_weight(result: StepResult, what: str) -> StepResult:
         return result
     try:
         weight = float(result.weight)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         weight = math.nan
     if not 0 <= weight <= MAX_WEIGHT:
         raise UserError(
@@ -143,7 +141,7 @@ class ComputeThread:
         self._has_reader = False
         self._ahead: tuple[SparseExamples, asyncio.Future[RowCall]] | None = None
 
-    def run(self, function: Callable[..., T], *arguments: object) -> Awaitable[T]:
+    def run[T](self, function: Callable[..., T], *arguments: object) -> Awaitable[T]:
         """Run blocking numerical work on the compute thread."""
         return asyncio.get_running_loop().run_in_executor(self._executor, function, *arguments)
 
@@ -198,7 +196,7 @@ class ComputeThread:
         self._rows.plan(call, compute.row_ids(split, epoch, span.start, span.stop, info))
         return call
 
-    async def _run_with_rows(self, call: RowCall, function: Callable[[], T]) -> T:
+    async def _run_with_rows[T](self, call: RowCall, function: Callable[[], T]) -> T:
         """Run ``function`` on the compute thread, where it may read rows; see `RowFetcher.serve`."""
         assert self._rows is not None
         return await self._rows.serve(call, function, self._executor)

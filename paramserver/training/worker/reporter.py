@@ -7,7 +7,6 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from operator import add
-from typing import TypeVar
 
 from paramserver.base import MIN_RETRY_DELAY, PauseAwareClock, PeerId, Watchdog
 from paramserver.client import PushResult
@@ -44,8 +43,6 @@ from paramserver.scheduler.messages import (
     Work,
 )
 from paramserver_kernels.errors import DeviceOutOfMemory, HostOutOfMemory
-
-A = TypeVar("A")
 
 log = logging.getLogger(__name__)
 
@@ -123,7 +120,7 @@ class PendingReport:
 
     def count_pushes(self, *, applied: int = 0, duplicate: int = 0, refused: int = 0) -> None:
         """Add to the numbers of pushes by outcome."""
-        self.pushes = PushCounts(*map(add, self.pushes, (applied, duplicate, refused)))
+        self.pushes = PushCounts(*map(add, self.pushes, (applied, duplicate, refused), strict=True))
 
 
 @dataclass(eq=False, repr=False)
@@ -327,7 +324,7 @@ class Reporter:
             if reply.ready:
                 return reply.chain_version
 
-    async def _request(self, message: RequestMessage[A], body: bytes = b"") -> A:
+    async def _request[A](self, message: RequestMessage[A], body: bytes = b"") -> A:
         reply = await self.pool.request(
             self.run_address(),
             message,

@@ -129,7 +129,7 @@ class RowFetcher:
                 f"the rows of {table!r} can be read only during a step or an evaluation"
             )
         if table in call.wanted and call.wanted[table][0] is ids:
-            return call.pulled[table].take(call.wanted[table][2], axis=0)
+            return np.asarray(call.pulled[table].take(call.wanted[table][2], axis=0))
         self._check_ids(table, ids)
         if call.error is None and len(ids):
             keys, positions = distinct_keys(ids)

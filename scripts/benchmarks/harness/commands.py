@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 
@@ -23,7 +23,6 @@ from paramserver.errors import NotReady
 from paramserver.training.events import EVENTS_FILE
 from scripts.benchmarks.harness.pinning import pinned_command
 
-T = TypeVar("T")
 Event = dict[str, Any]
 """One line of a run's event log."""
 
@@ -67,7 +66,7 @@ class Command:
             return [root, *root.children(recursive=True)]
         return []
 
-    async def until(self, condition: Callable[[], T | None], what: str) -> T:
+    async def until[T](self, condition: Callable[[], T | None], what: str) -> T:
         """Poll ``condition`` until it returns a true value, and return that.
 
         Raises:

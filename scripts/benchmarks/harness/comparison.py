@@ -5,13 +5,10 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from paramserver.errors import ParamserverError
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Measurements, Prepared, build_row
-
-T = TypeVar("T")
 
 RESULT_TOLERANCE = 2e-3
 """Relative tolerance between contenders' results, which sum float32 values in different orders."""
@@ -142,7 +139,7 @@ def _check_results_match(case: str, mine: float | None, name: str, theirs: float
     )
 
 
-async def alternate(
+async def alternate[T](
     reporter: Reporter,
     runs: Mapping[str, Callable[[], Awaitable[T]]],
     rounds: int,

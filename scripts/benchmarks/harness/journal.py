@@ -55,7 +55,7 @@ class Journal:
                     self._records[_key(entry["run"])] = dict(entry["record"])
                     if dict(entry["run"]).get("timed", True):
                         self.commits.add(entry.get("commit"))
-                except (ValueError, KeyError, TypeError):
+                except ValueError, KeyError, TypeError:
                     raise UserError(f"--reuse {path}: line {number} is not a run") from None
         self._loaded = set(self._records)
 

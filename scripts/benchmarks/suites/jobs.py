@@ -76,7 +76,7 @@ def image_keys(directory: Path, *, quick: bool) -> dict[str, Any]:
     if data_root and not quick and (mnist := Path(data_root).absolute() / "mnist").is_dir():
         return {"data.source": "mnist", "data.path": str(mnist)}
     source = np.random.default_rng(1)
-    arrays = {}
+    arrays: dict[str, np.ndarray] = {}
     for suffix, count in (("", QUICK_ROWS if quick else ROWS), ("_test", 256)):
         x = source.integers(0, 256, (count, FEATURES), np.uint8)
         arrays[f"x{suffix}"] = x.reshape(count, 28, 28)

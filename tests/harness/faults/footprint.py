@@ -71,7 +71,7 @@ class FootprintMonitor:
 
     def extend_baseline(self) -> None:
         """Raise the baseline to include the resources that are open now."""
-        self._before = ResourceCounts(*map(max, self._before, _count_resources()))
+        self._before = ResourceCounts(*map(max, self._before, _count_resources(), strict=True))
 
     def sample(self) -> None:
         """Sample the memory use, at most once per second."""
@@ -83,7 +83,7 @@ class FootprintMonitor:
         seconds = self.seconds
         for _ in range(RELEASE_TIMEOUT):
             after = _count_resources()
-            if not any(map(int.__gt__, after, self._before)):
+            if not any(map(int.__gt__, after, self._before, strict=True)):
                 break
             await asyncio.sleep(1.0)
         warm_up = min(WARM_UP, seconds / 3)

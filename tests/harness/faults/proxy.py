@@ -117,8 +117,8 @@ class Proxy:
                 for notified in {writer, upstream} - self._lost:
                     notified.transport.abort()
                 await asyncio.Event().wait()
-        except (OSError, asyncio.CancelledError):
-            return  # `close` cancels; Python 3.11 would log a cancelled handler as an error
+        except OSError, asyncio.CancelledError:
+            return  # `close` cancels
         finally:
             for end in (writer, upstream):
                 if end is not None:
@@ -182,7 +182,7 @@ class FaultProxy(Proxy):
                         await reader.readexactly(size)
                 finally:
                     writer.transport.abort()
-        except (OSError, EOFError, TimeoutError):
+        except OSError, EOFError, TimeoutError:
             return False
         return True
 

@@ -11,10 +11,18 @@ import functools
 import json
 from collections.abc import Iterator
 from types import UnionType
-from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+    is_typeddict,
+)
 
 from pydantic import BaseModel
-from typing_extensions import is_typeddict
 
 from nodes.builtin.data.blocks.manifest import DatasetManifest
 from nodes.builtin.data.pipeline.fitted import FittedPipeline

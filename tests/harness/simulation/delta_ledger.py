@@ -101,7 +101,7 @@ class Ledger:
         self._spec = spec
         self._fail = fail
         self._events = events
-        self._spans = [*map(slice, spec.table.bounds, spec.table.bounds[1:])]
+        self._spans = [*map(slice, spec.table.bounds, spec.table.bounds[1:], strict=False)]
         self._deltas: dict[tuple[PushId, int], Delta] = {}
         self._acknowledged: list[tuple[PushId, int]] = []
         self._applied_at: dict[tuple[PushId, int], int] = {}  # the slice's update count afterward

@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from unittest import mock
 
 import numpy as np
@@ -72,8 +72,6 @@ from tests.harness.simulation.rows import KEYS, draw_rows
 from tests.harness.simulation.scenario import draw_hosts
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
-
-T = TypeVar("T")
 
 SUBJECTS = ("table", "direct run", "relayed run", "detached run")
 OUTAGES = ("full", "hanging", "unmounted", "damaged marker")
@@ -213,7 +211,7 @@ class _Subject(logging.Handler, ABC):
             raise InvariantViolation(f"refused with {intact and intact.folder} intact: {reason}")
         self.events["refusals"] += 1
 
-    def spawn(self, work: Coroutine[Any, Any, T], process: Process) -> asyncio.Task[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T], process: Process) -> asyncio.Task[T]:
         return self.loop.create_task(work, context=process.context.copy())
 
     @property
@@ -424,7 +422,7 @@ class _Table(_Subject):
             log = CheckpointLog(self.storage.sub(self.oracle.saved[0].manifest.split("/log/")[0]))
             try:
                 await self.loop.run_in_executor(None, self._roll_back, log)
-            except (StorageFailed, Fenced):
+            except StorageFailed, Fenced:
                 continue
             except UserError as error:
                 self.check_refusal(error)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from paramserver.base.waiting import Notifier
 from paramserver.errors import (
@@ -38,8 +38,6 @@ from tests.harness.simulation.loop import Process
 
 if TYPE_CHECKING:
     from tests.harness.simulation.network import Fabric, SimulatedListener
-
-A = TypeVar("A")
 
 
 class End:
@@ -258,7 +256,7 @@ class ClientEnd(End):
         """Return True if a request is pending."""
         return bool(self._pending)
 
-    async def request(
+    async def request[A](
         self,
         message: RequestMessage[A],
         body: Sequence[Buffer] = (),

@@ -15,11 +15,9 @@ from collections.abc import Callable, Coroutine, MutableSequence
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from paramserver.rpc.network import Traffic
-
-T = TypeVar("T")
 
 START_TIME = 1000.0
 """The virtual time at which every simulation starts, in seconds."""
@@ -205,7 +203,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         created.order = next(self._order)
         return created
 
-    def create_task(  # type: ignore[override]
+    def create_task[T](  # type: ignore[override]
         self,
         coro: Coroutine[Any, Any, T],
         *,
@@ -220,7 +218,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         created.__init__(coro, loop=self, name=name or f"task-{order}", context=context)  # type: ignore[misc]
         return created
 
-    def run_in_executor(  # type: ignore[override]
+    def run_in_executor[T](  # type: ignore[override]
         self, executor: Any, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
         """Run a function on the loop, and deliver its result after a random duration."""
@@ -354,7 +352,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                 self._enqueue(process, handle)
 
 
-def _outcome(func: Callable[..., T], args: tuple[Any, ...]) -> tuple[T | None, Exception | None]:
+def _outcome[T](func: Callable[..., T], args: tuple[Any, ...]) -> tuple[T | None, Exception | None]:
     """Call a function and return (result, exception)."""
     try:
         return func(*args), None

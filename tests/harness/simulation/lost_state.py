@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Coroutine, Iterable
 from dataclasses import dataclass
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -36,8 +36,6 @@ from tests.harness.simulation.durability import MemoryDirectory
 from tests.harness.simulation.loop import InvariantViolation, Process, SimulatedLoop
 from tests.harness.simulation.network import Fabric, SimulatedNetwork
 from tests.harness.simulation.trace import Trace
-
-T = TypeVar("T")
 
 PORT = 4000
 OTHER_PORT = 4100
@@ -187,7 +185,7 @@ class World:
         self._clients[client] = process
         return client
 
-    def run(self, client: Client, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def run[T](self, client: Client, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run ``work`` in a client's process."""
         return self.loop.create_task(work, context=self._clients[client].context.copy())
 

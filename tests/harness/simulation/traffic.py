@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 from paramserver.base.waiting import cancel_and_wait
@@ -26,8 +26,6 @@ from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
-
-T = TypeVar("T")
 
 TOLERANCE = 0.1
 SMALL_SETUPS = (
@@ -114,7 +112,7 @@ def compare(setup: Setup) -> Comparison:
     return Comparison(measured, setup.predict(seconds))
 
 
-def run_measurement(measure: Callable[[SimulatedLoop, Path], Awaitable[T]], workers: int) -> T:
+def run_measurement[T](measure: Callable[[SimulatedLoop, Path], Awaitable[T]], workers: int) -> T:
     """Call ``measure`` on a new loop for this many equal ``workers``, with a run directory."""
     loop = FastShardsLoop(0)
     loop.max_callbacks = MAX_CALLBACKS + 1000 * workers**2  # each peer reads every member

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-# From Python 3.14, a DataLoader's processes come from a fork server, and each would import PyTorch.
+# A DataLoader's processes come from a fork server, and each would import PyTorch.
 multiprocessing.set_forkserver_preload(["torch"])
 
 

@@ -203,7 +203,7 @@ CHANGES = {
 def test_a_skipped_change_that_is_no_state_is_refused(message: str, tmp_path: Path) -> None:
     models = [nn.Sequential(nn.Linear(2, 2), nn.ReLU()) for _ in range(2)]
     optimizers = [optim.SGD(model.parameters()) for model in models]
-    source, newcomer = map(registered, models, optimizers)
+    source, newcomer = map(registered, models, optimizers, strict=True)
     models[0].register_forward_hook(lambda *_: None)  # as the main worker may, to log something
     source.end_setup()
     transfer(source, newcomer, tmp_path)

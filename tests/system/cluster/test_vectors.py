@@ -56,7 +56,7 @@ async def test_vector_operations_on_shards(rng: np.random.Generator) -> None:
             c = (2.0 * a.astype(np.float64) - b).astype(np.float32)
             d = 0.5 * c
             expected = [a.astype(np.float64) @ b, c.astype(np.float64) @ d, 0.0]
-            assert all(map(is_close, actual, expected))
+            assert all(map(is_close, actual, expected, strict=False))
             assert (await vectors.get("d") == d).all()
             await vectors.compute({"weights": {"weights": 1.0, "d": 1.0}})
             assert (await table.pull() == a + d).all()

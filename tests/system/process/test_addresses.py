@@ -21,7 +21,7 @@ def ipv6_machine() -> tuple[str, ...]:
     unshare = (shutil.which("unshare") or "none", "--map-root-user", "--net", "bash", "-c")
     try:
         subprocess.run([*unshare, ONLY_IPV6], check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("NO NETWORK OF ONE'S OWN: that needs unshare, ip and the right to use them")
     return (*unshare, f'{ONLY_IPV6} && exec "$@"', "bash")
 

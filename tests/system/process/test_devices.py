@@ -1,4 +1,4 @@
-"""Device selection with CPUs unknown to the compiler, and with drivers that crash or hang."""
+"""Device selection for older CPUs, and with drivers that crash or hang."""
 
 from __future__ import annotations
 
@@ -20,46 +20,14 @@ from paramserver_kernels.engine.device_info import POCL, DeviceInfo
 from paramserver_kernels.errors import DeviceError
 from tests.harness.process import run
 
-UNKNOWN_CPU = str(Path(__file__).parents[2] / "harness" / "unknown_cpu")
-PIP_POCL = next((info for info in devices() if "PoCL 3.0-rc2" in info.software), None)
+PIP_POCL = next((info for info in devices() if "PoCL 7" in info.software), None)
 HOST_LEVEL = host_isa_level()
+TARGETS = {"x86-64-v2": "penryn", "x86-64-v3": "haswell", "x86-64-v4": "skylake-avx512"}
 
-needs_pip_pocl = pytest.mark.skipif(PIP_POCL is None, reason="pip's PoCL 3.0 is not installed here")
+needs_pip_pocl = pytest.mark.skipif(PIP_POCL is None, reason="pip's PoCL is not installed here")
 needs_level = pytest.mark.skipif(
     HOST_LEVEL is None, reason="this is no x86-64 CPU of level v2 or above"
 )
-
-
-@needs_pip_pocl
-@needs_level
-def test_run_on_a_cpu_unknown_to_the_compiler(tmp_path: Path) -> None:
-    done = run(
-        *("paramserver", "train", "digits", "--epochs=3", "--json", "--device", "PoCL 3.0"),
-        cwd=tmp_path,
-        PYTHONPATH=UNKNOWN_CPU,
-    )
-    assert done.returncode == 0, done.stderr
-    result = json.loads(done.stdout)
-    assert result["accuracy"] >= 0.85
-    assert f"for {HOST_LEVEL}" in result["device"]
-
-
-@pytest.mark.long
-@needs_pip_pocl
-def test_native_target_failure_shows_the_compiler_error(tmp_path: Path) -> None:
-    done = run(
-        *("paramserver", "train", "digits", "--json", "--device", "PoCL 3.0"),
-        "--set=device.target_cpu=native",
-        cwd=tmp_path,
-        PYTHONPATH=UNKNOWN_CPU,
-        XDG_CACHE_HOME=str(tmp_path),
-    )
-    assert done.returncode == 3, done.stderr
-    (line,) = [line for line in done.stderr.splitlines() if line.startswith("paramserver:")]
-    assert "no OpenCL device works" in line
-    assert "error: unknown target CPU 'generic'" in line
-    assert "pip install" in line
-    assert "Traceback" not in done.stderr
 
 
 def test_missing_device_is_a_one_line_error_with_code_3(tmp_path: Path) -> None:
@@ -78,7 +46,7 @@ import sys
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.device.self_test import run_self_test
-info = next(one for one in devices(sys.argv[1]) if "PoCL 3.0-rc2" in one.software)
+info = next(one for one in devices(sys.argv[1]) if "PoCL 7" in one.software)
 print(info.target, run_self_test(info))
 """
 
@@ -103,10 +71,8 @@ def test_kernel_cache_is_separate_for_each_isa_level(tmp_path: Path) -> None:
             capture_output=True,
             text=True,
         )
-        if level != "native":
-            assert done.stdout.split() == [level, widths[level]], done.stderr
-        elif done.returncode != 0:  # a CPU that the compiler does not know
-            assert "unknown target CPU" in done.stderr
+        used = HOST_LEVEL if level == "native" else level
+        assert done.stdout.split() == [TARGETS[used], widths[used]], done.stderr
 
 
 OPTIMIZER_SCRIPT = """
@@ -117,7 +83,7 @@ from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.engine.optimizer import OptimizerSpec, Update
 from paramserver_kernels.opencl.optimizer import OptimizerKernel
 resource.setrlimit(resource.RLIMIT_DATA, (4 << 30, 4 << 30))  # the compiler may allocate without end
-info = next(one for one in devices(sys.argv[1]) if "PoCL 3.0-rc2" in one.software)
+info = next(one for one in devices(sys.argv[1]) if "PoCL 7" in one.software)
 device = DeviceContext(info)
 weights, gradient, state = (np.full(37, value, np.float32) for value in (3, 4, 0))
 update = Update(weights, weights, (state,), gradient, 1.0, 0.5, 1)
@@ -144,52 +110,44 @@ def test_optimizer_runs_for_an_older_cpu(tmp_path: Path, level: str, width: int)
         capture_output=True,
         text=True,
     )
-    assert done.stdout.split() == [level, "2.5"], done.stderr
+    assert done.stdout.split() == [TARGETS[level], "2.5"], done.stderr
     # A built-in with a wider vector hangs only on a host with AVX-512, but its symbol shows on any.
     bitcode = b"".join(path.read_bytes() for path in tmp_path.rglob("program.bc"))
     assert max(map(int, re.findall(rb"_cl_[a-z0-9_]+Dv([0-9]+)_", bitcode))) == width
 
 
-LINKER = """#!/bin/sh
-{}
-"""
-
-
 @pytest.fixture
 def cpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> DeviceInfo:
     if PIP_POCL is None:
-        pytest.skip("pip's PoCL 3.0 is not installed here")
+        pytest.skip("pip's PoCL is not installed here")
     monkeypatch.setattr(probe, "kernel_cache_directory", lambda: tmp_path)
     monkeypatch.setenv(
         "POCL_CACHE_DIR", str(tmp_path / os.path.basename(os.environ["POCL_CACHE_DIR"]))
     )
-    (tmp_path / "bin").mkdir()
-    monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))  # affects only the child process
     return PIP_POCL
 
 
-def fake_linker(directory: Path, line: str) -> None:
-    path = directory / "bin" / "ld"
-    path.write_text(LINKER.format(line))
-    path.chmod(0o755)
+def fake_driver(directory: Path, code: str) -> None:
+    (directory / "pyopencl.py").write_text(f"import os, subprocess, threading\n{code}\n")
 
 
 def test_driver_crash_is_reported_with_its_stderr_and_cached(
     cpu: DeviceInfo, tmp_path: Path
 ) -> None:
-    fake_linker(tmp_path, "echo 'ld: cannot find -lgcc' >&2; exit 1")
+    fake_driver(tmp_path, "os.write(2, b'ld: cannot find -lgcc\\n'); os.abort()")
     found = probe.probe_device(cpu, lambda _: None)
     assert not found.ok
     assert "crashed with SIGABRT" in found.reason
     assert "cannot find -lgcc" in found.reason
     assert "\n" not in found.reason
-    (tmp_path / "bin" / "ld").unlink()
+    (tmp_path / "pyopencl.py").unlink()
     assert probe.probe_device(cpu, lambda _: None) == found  # cached
     assert probe.probe_device(cpu, lambda _: None, found.timestamp) == found
     repaired = probe.probe_device(cpu, lambda _: None, time.time())
     assert repaired.ok
     assert repaired.width in (4, 8, 16)
-    fake_linker(tmp_path, "exit 1")
+    fake_driver(tmp_path, "os.abort()")
     assert probe.probe_device(cpu, lambda _: None, time.time()) == repaired  # cached
 
 
@@ -216,18 +174,17 @@ def test_probe_of_a_hanging_driver_times_out(
     cpu: DeviceInfo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(probe, "PROBE_TIMEOUT", 0.5)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))  # affects only the child process
-    (tmp_path / "pyopencl.py").write_text("import threading\nthreading.Event().wait()\n")
+    fake_driver(tmp_path, "threading.Event().wait()")
     assert probe.probe_device(cpu, lambda _: None).reason.startswith("timed out after ")
 
 
-@pytest.mark.long  # the timeout must be long enough for a loaded machine to reach the linker
+@pytest.mark.long  # the timeout must be long enough for a loaded machine to load the driver
 def test_hanging_driver_is_killed_at_the_timeout(
     cpu: DeviceInfo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(probe, "PROBE_TIMEOUT", 30.0)
     monkeypatch.setattr(probe, "PROGRESS_DELAY", 0.5)
-    fake_linker(tmp_path, f"echo $$ >{tmp_path}/pid; exec sleep 600")
+    fake_driver(tmp_path, f"subprocess.run('echo $$ >{tmp_path}/pid; exec sleep 600', shell=True)")
     messages: list[str] = []
     found = probe.probe_device(cpu, messages.append)
     assert found.reason == "timed out after 30 s"

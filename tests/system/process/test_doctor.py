@@ -26,7 +26,7 @@ from tests.unit.kernels.test_selection import CPU, GPU
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
-SECTIONS = ["Versions", "System packages", "Name conflicts", "Ports", "Loopback network", "Devices"]
+SECTIONS = ["Versions", "Name conflicts", "Ports", "Loopback network", "Devices"]
 
 
 def module(folder: Path, name: str, text: str) -> str:
@@ -107,11 +107,9 @@ async def test_one_device_can_be_chosen() -> None:
 
 @pytest.mark.long
 @pytest.mark.skipif(pocl_wheel_unavailable(), reason="pip has no PoCL for this platform")
-def test_missing_device_and_linker_are_reported(tmp_path: Path) -> None:
+def test_missing_device_is_reported(tmp_path: Path) -> None:
     done = run("paramserver", "doctor", "--device", "abacus", cwd=tmp_path, PATH=str(tmp_path))
     assert done.returncode == 3
-    lines = section(done.stdout, "System packages")
-    assert lines[0].startswith("  problem  not installed: binutils")
     lines = section(done.stdout, "Devices")
     assert lines[0].startswith("  problem  ")
     assert "device.select = 'abacus' matches no device" in joined(lines)

@@ -109,12 +109,12 @@ def checkout(tmp_path: Path) -> Checkout:
     checkout = Checkout(tmp_path, tmp_path / "a check out")
     ignored = shutil.ignore_patterns("benchmarks")
     shutil.copytree(ROOT / "scripts", checkout.root / "scripts", ignore=ignored)
-    for name in ("pyproject.toml", "constraints.txt"):
+    for name in ("pyproject.toml", "constraints.txt", ".python-version"):
         shutil.copy(ROOT / name, checkout.root)
     (tmp_path / "bin").mkdir()
     for tool in TOOLS.split():
         (tmp_path / "bin" / tool).symlink_to(shutil.which(tool))
-    for name in ("tool", "bin/ld", "bin/chromium", "bin/ip"):
+    for name in ("tool", "bin/chromium", "bin/ip"):
         checkout.add_executable(name, FAKE_TOOL)
     checkout.add_executable("bin/apt-get", FAKE_APT)
     checkout.add_executable("bin/python3", FAKE_PYTHON)
@@ -189,7 +189,7 @@ def test_concurrent_setups_install_once(checkout: Checkout) -> None:
 
 
 def test_run_needs_nothing_that_macos_lacks(checkout: Checkout) -> None:
-    for name in ("apt-get", "flock", "ld", "readlink"):
+    for name in ("apt-get", "flock", "readlink"):
         (checkout.base / "bin" / name).unlink()
     readlink = f'[[ $1 == -- ]] && exec {shutil.which("readlink")} "$@"'
     checkout.add_executable("bin/readlink", readlink)
@@ -257,12 +257,9 @@ def test_failed_install_is_reported_and_retried(checkout: Checkout) -> None:
     checkout.call("run")
 
 
-@pytest.mark.parametrize("package", ["binutils", "pocl-opencl-icd"])
-def test_missing_package_is_installed_or_named(checkout: Checkout, package: str) -> None:
-    if package == "binutils":
-        (checkout.base / "bin/ld").unlink()
+def test_missing_package_is_installed_or_named(checkout: Checkout) -> None:
     out, err = checkout.call("run", NO_DEVICE="1")
-    command = f"install -y --no-install-recommends {package}"
+    command = "install -y --no-install-recommends pocl-opencl-icd"
     assert "run: no working OpenCL device: build failed\n" in err
     if IS_ROOT:
         assert any(line.endswith(command) for line in checkout.record)
@@ -324,10 +321,10 @@ def test_uv_installs_unless_it_fails_or_pip_has_a_mirror(
 @pytest.mark.parametrize(
     ("options", "name", "versions"),
     [
-        ("--python 3.14", "3.14", "--constraint"),
-        ("--lowest", "3.11-lowest", "--resolution lowest-direct"),
-        ("--lowest --python=3.14", "3.14-lowest", "--resolution lowest-direct"),
-        ("--newest", "3.14-newest", "--upgrade --resolution highest --editable"),
+        ("--python 3.15", "3.15", "--constraint"),
+        ("--lowest", "3.14-lowest", "--resolution lowest-direct"),
+        ("--lowest --python=3.15", "3.15-lowest", "--resolution lowest-direct"),
+        ("--newest", "3.15-newest", "--upgrade --resolution highest --editable"),
     ],
 )
 def test_other_versions_get_their_own_environment(
@@ -346,16 +343,16 @@ def test_other_versions_get_their_own_environment(
 
 
 def test_newest_versions_are_looked_up_each_time(checkout: Checkout) -> None:
-    checkout.add_executable("bin/python3.12", FAKE_PYTHON)
+    checkout.add_executable("bin/python3.14", FAKE_PYTHON)
     for _ in range(2):
-        checkout.call("test", "--newest", "--python", "3.12")
+        checkout.call("test", "--newest", "--python", "3.14")
     assert pip_installs(checkout) == ["[test]"] * 2
     assert checkout.record.count("venv") == 1
 
 
 def test_other_versions_do_not_pass_without_a_device(checkout: Checkout) -> None:
     (checkout.base / "bin/apt-get").unlink()
-    checkout.add_executable("bin/python3.11", FAKE_PYTHON)
+    checkout.add_executable("bin/python3.14", FAKE_PYTHON)
     assert "need a working OpenCL" in checkout.call("test", "--lowest", status=3, NO_DEVICE="1")[1]
 
 
@@ -412,8 +409,7 @@ def test_servers_are_installed_once_if_there_is_a_conda(checkout: Checkout) -> N
 
 
 def test_missing_device_does_not_stop_the_tests(checkout: Checkout) -> None:
-    for name in ("apt-get", "ld"):
-        (checkout.base / "bin" / name).unlink()
+    (checkout.base / "bin/apt-get").unlink()
     assert "test: pytest passed" in checkout.call("test", NO_DEVICE="1")[0]
 
 

@@ -71,7 +71,6 @@ def test_wheel_contains_exactly_the_three_packages(wheel: Path) -> None:
 
 def test_sdist_is_complete_and_builds_the_same_wheel(wheel: Path, tmp_path: Path) -> None:
     with tarfile.open(build(ROOT, "sdist", tmp_path / "sdist")) as file:
-        file.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         file.extractall(tmp_path / "source")
     (source,) = (tmp_path / "source").iterdir()
     assert build(source, "wheel", tmp_path / "rebuilt").read_bytes() == wheel.read_bytes()

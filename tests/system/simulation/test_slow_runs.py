@@ -7,7 +7,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import pytest
@@ -29,8 +29,6 @@ from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
 
-T = TypeVar("T")
-
 SIZE = 64 * 128
 TIMEOUT = 10.0
 RECOVERY_TIMEOUT = 60.0
@@ -43,7 +41,7 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)
 
 
-def simulate_run(
+def simulate_run[T](
     directory: Path,
     observe: Callable[[Cluster, SimulatedRun, asyncio.Task[RunOutcome]], Awaitable[T]],
     table: TableSpec,
@@ -296,11 +294,11 @@ def new_client(cluster: Cluster, name: str) -> Client:
     return Client("local", pool, RemoteMap(pool, [cluster.address]), me, TIMEOUT)
 
 
-def on_host(cluster: Cluster, work: Coroutine[object, object, T]) -> asyncio.Task[T]:
+def on_host[T](cluster: Cluster, work: Coroutine[object, object, T]) -> asyncio.Task[T]:
     return asyncio.create_task(work, context=cluster.host.process.context.copy())
 
 
-def with_client(
+def with_client[T](
     tmp_path: Path, use: Callable[[Cluster, Client], Coroutine[object, object, T]]
 ) -> T:
     """Call ``use`` with a library client of two shards on `SLOW` links."""

@@ -1,22 +1,11 @@
-"""Host requirements of a device, and its per-buffer memory limit."""
+"""A device's per-buffer memory limit."""
 
 from types import SimpleNamespace
 
 import pytest
 
-from paramserver_kernels.device import device, discovery
 from paramserver_kernels.device.memory import DeviceMemory
-from paramserver_kernels.engine.device_info import NVIDIA, POCL, DeviceInfo
-from paramserver_kernels.errors import DeviceError
-
-
-def test_missing_linker_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = [entry for entry in discovery.devices() if entry.platform == POCL]
-    if not found:
-        pytest.skip("PoCL is not installed here")
-    monkeypatch.setattr(device.shutil, "which", lambda name: None)
-    with pytest.raises(DeviceError, match="apt install binutils"):
-        device.DeviceContext(found[0])
+from paramserver_kernels.engine.device_info import NVIDIA, DeviceInfo
 
 
 @pytest.mark.parametrize(

@@ -73,7 +73,7 @@ def test_inherited_cache_directory_is_not_nested(monkeypatch: pytest.MonkeyPatch
 
 def test_native_sets_no_cpu_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("POCL_DEVICES", "pthread")
-    assert set(environment(NATIVE_CPU, None)) == {"POCL_CACHE_DIR"}
+    assert not {"POCL_LLVM_CPU_NAME", "POCL_KERNELLIB_NAME"} & environment(NATIVE_CPU, None).keys()
     assert environment("x86-64-v4", None)["POCL_LLVM_CPU_NAME"] == "x86-64-v4"
 
 

@@ -107,7 +107,7 @@ def _dependence(values: Doubles, label: Doubles, *, ordered: bool, classes: bool
     expected = len(steps) * (1 - np.square(counts / len(label)).sum())
     if expected < 10 * max(boundaries, 1):  # so few changes of class could be chance
         return 0.0
-    return float(1 - max(np.count_nonzero(steps) - boundaries, 0) / expected)
+    return float(1 - max(int(np.count_nonzero(steps)) - boundaries, 0) / expected)
 
 
 def _find_formula(numbers: Mapping[str, Doubles], label: Doubles, *, product: bool) -> Leak | None:

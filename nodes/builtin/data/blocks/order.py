@@ -121,5 +121,7 @@ class EpochOrder:
         if self._samples is not None:
             return sample_with_replacement(self._seed, index, count, int(first_rows[-1]))
         blocks = self._blocks[window * self._width : (window + 1) * self._width]
-        rows = np.concatenate([np.arange(first_rows[b], first_rows[b + 1]) for b in blocks])
+        rows: npt.NDArray[np.int64] = np.concatenate(
+            [np.arange(first_rows[b], first_rows[b + 1]) for b in blocks]
+        )
         return rows[shuffle(self._seed, EPOCH_STREAM, index, count)]

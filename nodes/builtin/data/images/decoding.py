@@ -52,7 +52,7 @@ def open_encoded(source: MediaFile) -> Iterator[IO[bytes]]:
                 raise UnreadableError("empty")
             file.seek(0)
             yield file
-    except (UnreadableError, MemoryError):
+    except UnreadableError, MemoryError:
         raise
     except FileNotFoundError:
         raise UnreadableError("no such file") from None
@@ -86,7 +86,7 @@ def decode_image(source: MediaFile, min_side: int | None = None) -> Pixels:
             image.draft(None, (min_side, min_side))
         if any(_DEEP_COLOR.fullmatch(_raw_mode(tile)) for tile in image.tile):
             high = _pixels(image).astype(np.float32)
-            return (high * 256 + _pixels(_with_low_bytes(_open(library, file)))) / 257
+            return np.asarray((high * 256 + _pixels(_with_low_bytes(_open(library, file)))) / 257)
         return _pixels(image)
 
 
@@ -143,7 +143,7 @@ def flatten_alpha(pixels: Pixels, background: int) -> Pixels:
     if pixels.dtype != np.uint8:
         return np.asarray(background + (colors - background) * (alpha / 255))
     wide = alpha.astype(np.uint16)
-    return ((colors * wide + background * (255 - wide) + 127) // 255).astype(np.uint8)
+    return np.asarray((colors * wide + background * (255 - wide) + 127) // 255, np.uint8)
 
 
 def with_channels(pixels: Pixels, channels: int) -> Pixels:

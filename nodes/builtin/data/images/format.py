@@ -9,7 +9,7 @@ import math
 import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Annotated, Any, Literal, Self, TypeVar
+from typing import Annotated, Any, Literal, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -37,8 +37,6 @@ MAX_THREADS = 8
 BATCH_VALUES = 1 << 22
 """The number of pixel values to decode at a time."""
 MAX_BATCH_ROWS = 256
-
-T = TypeVar("T")
 
 
 class ResizeImage(Section):
@@ -217,7 +215,7 @@ def decode(source: MediaFile, frames: int | None, min_side: int | None = None) -
     return decode_video(source, frames)
 
 
-def decode_all(
+def decode_all[T](
     function: Callable[[MediaFile], T], sources: Sequence[MediaFile]
 ) -> tuple[dict[int, T], dict[int, str]]:
     """Apply the decoding ``function`` to all ``sources`` in parallel threads.

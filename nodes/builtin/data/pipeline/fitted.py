@@ -6,12 +6,11 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, reduce
-from typing import Annotated, Literal, Self, get_args
+from typing import Annotated, Literal, Self, get_args, override
 
 import numpy as np
 import pyarrow as pa
 from pydantic import Field, ValidationError, model_validator
-from typing_extensions import override
 
 from nodes.builtin.data.encoded import FLOAT32_MAX, Encoded, KnownIds, Sparse
 from nodes.builtin.data.pipeline.hashing import hash_strings

@@ -110,7 +110,7 @@ class Input(Section):
                     return _read_images(array)
                 case "list" | "sparse":
                     return self._read_entries(array, report)
-        except (pa.ArrowException, TypeError):
+        except pa.ArrowException, TypeError:
             raise DataError(
                 f"column {self.name!r} has the type {array.type}, which cannot be read as {self.kind}"
             ) from None

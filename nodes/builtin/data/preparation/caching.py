@@ -116,7 +116,7 @@ def _identify_entries(directory: str) -> str | None:
     try:
         for path in sorted(entry.path for entry in os.scandir(directory) if not entry.is_dir()):
             digest.update(os.fsencode("".join(_describe(path, set()))))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return digest.hexdigest()
 

@@ -7,7 +7,6 @@ import unicodedata
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 import pyarrow as pa
 
@@ -15,8 +14,6 @@ from nodes.builtin.data.paths import is_pattern, pattern_root
 from nodes.builtin.data.pipeline.config import IMAGE_STEPS, StepConfig, first_step
 from nodes.builtin.data.pipeline.inference import media_files
 from nodes.builtin.data.pipeline.inputs import is_string
-
-ArrowRows = TypeVar("ArrowRows", pa.RecordBatch, pa.Table)
 
 
 @dataclass(frozen=True)
@@ -33,7 +30,9 @@ class ImagePaths:
     source: Path | None = None
     directories: set[str] = field(default_factory=set)
 
-    def resolve(self, rows: ArrowRows, templates: Mapping[str, str]) -> ArrowRows:
+    def resolve[ArrowRows: (pa.RecordBatch, pa.Table)](
+        self, rows: ArrowRows, templates: Mapping[str, str]
+    ) -> ArrowRows:
         """Replace cells by absolute paths.
 
         Args:

@@ -120,7 +120,7 @@ def sparse_rows(name: str, rows: Sequence[Any]) -> pa.Array:
             pairs = [(int(str(index)), float(value)) for index, value in (row or {}).items()]
             if not all(-(1 << 63) <= index < 1 << 64 for index, _ in pairs):
                 raise ValueError
-        except (AttributeError, OverflowError, TypeError, ValueError):
+        except AttributeError, OverflowError, TypeError, ValueError:
             raise DataError(
                 f'row {number}: column {name!r} must map 64-bit indices to numbers, as in {{"3": 0.5}}'
             ) from None

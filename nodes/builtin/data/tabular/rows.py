@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -39,7 +39,6 @@ CHUNK_VALUES = 1 << 22
 SAMPLE_LABELS = 1 << 20
 """About the most regression targets from which their usual range is estimated."""
 
-T = TypeVar("T")
 Encode = Callable[[pa.RecordBatch, ValueCounts], Encoded]
 """Turns rows into features, and counts unusual values. Raises `CellError` for invalid ones."""
 
@@ -316,7 +315,7 @@ class ChunkReader:
             raise error.with_advice(f", or {SKIP_ADVICE}")
         return self._leave_out(chunk, missing, f"without a {what}", problem)
 
-    def _valid(self, chunk: Chunk, read: Callable[[pa.RecordBatch], T]) -> tuple[Chunk, T]:
+    def _valid[T](self, chunk: Chunk, read: Callable[[pa.RecordBatch], T]) -> tuple[Chunk, T]:
         while True:
             try:
                 return chunk, read(chunk.batch)

@@ -295,7 +295,7 @@ def _load(
         return cells.to_text(values) if is_text else values
 
     batches = (
-        pa.record_batch(list(map(convert, schema.names, batch.columns)), schema=schema)
+        pa.record_batch(list(map(convert, schema.names, batch.columns, strict=True)), schema=schema)
         for batch in data.batches()
     )
     reader = pa.RecordBatchReader.from_batches(schema, batches)

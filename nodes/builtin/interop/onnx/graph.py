@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -21,9 +21,9 @@ IR_VERSION = 8
 BATCH = "batch"
 """The name of the dynamic first axis of all inputs and outputs."""
 
-Tensor: TypeAlias = str
+type Tensor = str
 """The name of a value in the graph."""
-Operand: TypeAlias = Tensor | npt.NDArray[Any] | np.generic
+type Operand = Tensor | npt.NDArray[Any] | np.generic
 
 
 def ints(*values: int) -> npt.NDArray[np.int64]:

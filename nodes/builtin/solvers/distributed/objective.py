@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import math
-from typing import TypeVar
 
 from paramserver.client import GRADIENT, SCHEDULER_UNAVAILABLE, WEIGHTS, TableVectors, retry_until
 from paramserver.config import OVERFLOW_LOSS, TableRunSpec
 from paramserver.rpc import RequestMessage
 from paramserver.scheduler.messages import AwaitStep, SolverStepDone
 from paramserver.training import PeerContext
-
-A = TypeVar("A")
 
 L2_MASK = "penalized"
 """Name of the shard vector that is 1 for weights with an L2 penalty, and 0 elsewhere."""
@@ -141,7 +138,7 @@ class RunObjective:
         self._moves = False
         await self._request(SolverStepDone(self._spec.name, self._step, moves, over))
 
-    async def _request(self, message: RequestMessage[A]) -> A:
+    async def _request[A](self, message: RequestMessage[A]) -> A:
         """Send a request to the run's scheduler, retrying across failovers."""
 
         async def ask(left: float) -> A:

@@ -188,7 +188,10 @@ def compare_devices(body: Body, examples: Span, limit: float) -> Generator[Any, 
     if all(norm <= NEGLIGIBLE * max(limits) for norm, _ in results.values()):
         return False
     _, expected = next(iter(results.values()))
-    if all(all(map(BatchSummary.matches, found, expected)) for _, found in results.values()):
+    if all(
+        all(map(BatchSummary.matches, found, expected, strict=False))
+        for _, found in results.values()
+    ):
         vote(context, {name: norm for name, (norm, _) in results.items()})
     return True
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TypeVar
 
 from paramserver.base import Clock
 from paramserver.cluster.coordination.store.interface import StoreLink
@@ -14,8 +13,6 @@ from paramserver.cluster.coordination.store.tree import TICK, Tree
 from paramserver.errors import DeadlineExceeded
 from paramserver.rpc import RequestMessage
 
-A = TypeVar("A")
-
 
 class LocalLink:
     """A `StoreLink` to a service in this process."""
@@ -23,7 +20,7 @@ class LocalLink:
     def __init__(self, service: StoreService) -> None:
         self._service = service
 
-    async def request(self, message: RequestMessage[A], *, timeout: float) -> A:
+    async def request[A](self, message: RequestMessage[A], *, timeout: float) -> A:
         """Call the service and return its reply within ``timeout`` seconds."""
         try:
             async with asyncio.timeout(timeout):

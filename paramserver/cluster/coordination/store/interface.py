@@ -14,7 +14,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
-from typing import Literal, NamedTuple, Protocol, TypeVar
+from typing import Literal, NamedTuple, Protocol
 
 from paramserver.base import (
     ENSEMBLE_VALIDITY_FRACTION,
@@ -257,13 +257,10 @@ def check_sizes(ops: Sequence[Op]) -> None:
         )
 
 
-A = TypeVar("A")
-
-
 class StoreLink(Protocol):
     """The interface of a client's connection to the server of the coordination store."""
 
-    async def request(self, message: RequestMessage[A], *, timeout: float) -> A:
+    async def request[A](self, message: RequestMessage[A], *, timeout: float) -> A:
         """Send a request, without retries, and return the reply within ``timeout`` seconds.
 
         Raises:

@@ -12,7 +12,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable
 from dataclasses import KW_ONLY, dataclass
-from typing import NoReturn, TypeVar, cast
+from typing import NoReturn, cast
 
 from paramserver.base import (
     ENSEMBLE_KEEPALIVE_FRACTION,
@@ -56,7 +56,6 @@ from paramserver.rpc import RequestMessage
 
 log = logging.getLogger(__name__)
 
-A = TypeVar("A")
 
 Gate = Callable[[StoreLink, Caller, float], Awaitable[None]]
 
@@ -258,8 +257,6 @@ class SessionKeeper:
         async with RootCauseTaskGroup() as group:
             group.create_task(self._send_keepalives(link))
             group.create_task(self._poll_events(link))
-            # Awaited here: a group that fails after its body has ended leaves this task marked
-            # as cancelling, and before Python 3.11.3 a later timeout would then cancel it.
             if self._broken is not None:
                 await self._broken
 
@@ -287,7 +284,7 @@ class SessionKeeper:
                 self._last_event = max(self._last_event, number)
                 self.fire(path, cast(WatchKind, kind))
 
-    async def request(
+    async def request[A](
         self,
         build_request: Callable[[Caller], RequestMessage[A]],
         *,

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import time
-from typing import TypeVar
 
 from paramserver.base import Clock
 from paramserver.cluster.coordination.store.interface import Dial, StoreLink
 from paramserver.cluster.coordination.store.session import CoordinationStore
 from paramserver.errors import Unreachable
 from paramserver.rpc import Channel, Network, RequestMessage
-
-A = TypeVar("A")
 
 
 class RemoteLink:
@@ -21,7 +18,7 @@ class RemoteLink:
         self._channel = channel
         self._address = address
 
-    async def request(self, message: RequestMessage[A], *, timeout: float) -> A:
+    async def request[A](self, message: RequestMessage[A], *, timeout: float) -> A:
         """Send a request, without retries, and return the reply within ``timeout`` seconds."""
         if self._channel.closed:
             raise Unreachable(f"the connection to {self._address} is closed")

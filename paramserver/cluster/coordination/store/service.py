@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from paramserver.base import Clock
 from paramserver.cluster.coordination.store.messages import (
@@ -28,8 +28,6 @@ from paramserver.cluster.coordination.store.messages import (
 from paramserver.cluster.coordination.store.tree import Tree
 from paramserver.errors import BadMessage, Unavailable, Unsupported
 from paramserver.rpc import Done, Handler, Request, RequestMessage, Response
-
-A = TypeVar("A")
 
 MAX_WAIT = 30.0
 """Maximum duration of one long poll for watch events, in seconds."""
@@ -77,7 +75,7 @@ class StoreService:
     def _handle_now(self, request: Request[object]) -> Response:
         return Response(self._operations[type(request.message)](request.message))
 
-    async def answer(self, message: RequestMessage[A]) -> A:
+    async def answer[A](self, message: RequestMessage[A]) -> A:
         """Handle a request from this process and return the reply.
 
         Raises:

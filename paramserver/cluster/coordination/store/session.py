@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from paramserver.base import Clock
 from paramserver.cluster.coordination.store.interface import (
@@ -38,8 +37,6 @@ from paramserver.cluster.coordination.store.messages import (
 from paramserver.cluster.coordination.store.reconnect import Gate, SessionKeeper
 from paramserver.cluster.coordination.store.watches import StoreWatches
 from paramserver.rpc import RequestMessage
-
-A = TypeVar("A")
 
 
 class CoordinationStore:
@@ -156,7 +153,7 @@ class CoordinationStore:
         """Make subsequent reads see all writes that any session completed before this call."""
         await self._read(lambda caller: SyncTree(caller, path))
 
-    async def _read(self, build_request: Callable[[Caller], RequestMessage[A]]) -> A:
+    async def _read[A](self, build_request: Callable[[Caller], RequestMessage[A]]) -> A:
         """Send a read after all pending watches are registered, so that they miss no later change."""
         await self._watches.wait_registered()
         return await self._keeper.request(build_request, writes=False)

@@ -84,7 +84,7 @@ class StoreWatches:
         try:
             await self._arm_at_host(*key)
             watch.armed = True
-        except (Unavailable, OutcomeUnknown, SessionExpired):
+        except Unavailable, OutcomeUnknown, SessionExpired:
             if self._linked() and self._watches.get(key) is watch:
                 self.fire(*key)
         except ParamserverError as error:

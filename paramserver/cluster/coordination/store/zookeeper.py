@@ -14,7 +14,7 @@ from base64 import b64encode
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from aiozk import protocol
 from aiozk.exc import ResponseError
@@ -63,8 +63,6 @@ from paramserver.errors import (
     Unsupported,
 )
 from paramserver.rpc import Done, RequestMessage
-
-A = TypeVar("A")
 
 ROLLED_BACK_CODES = (0, -2)
 """ZooKeeper's result codes for the other operations of a multi in which one failed."""
@@ -148,7 +146,7 @@ class ZooKeeperLink:
 
     # The link
 
-    async def request(self, message: RequestMessage[A], *, timeout: float) -> A:
+    async def request[A](self, message: RequestMessage[A], *, timeout: float) -> A:
         """Send a request, without retries, and return the reply within ``timeout`` seconds.
 
         Raises:

@@ -231,5 +231,5 @@ class ZooKeeperConnection:
         try:
             async with asyncio.timeout(CLOSE_TIMEOUT):
                 await self.writer.wait_closed()
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             self.writer.transport.abort()  # discard unsent bytes

@@ -68,7 +68,7 @@ def _resolve(address: str | None) -> str | None:
         found: str | None = services.canonicalize_bootstrap_address(address)
     except ConnectionError:
         raise NotReady("no Ray cluster runs on this machine: start one with `ray start`") from None
-    except (ValueError, OSError):
+    except ValueError, OSError:
         raise UserError(f"invalid Ray address {address!r}: expected HOST:PORT") from None
     return found
 
@@ -83,7 +83,7 @@ def _find_cluster(address: str | None) -> str | None:
     host, _, port = found.rpartition(":")
     try:
         socket.create_connection((host.strip("[]"), int(port)), REQUEST_TIMEOUT).close()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise UserError(f"invalid Ray address {address!r}: expected HOST:PORT") from None
     except OSError as error:
         if address is None and not services.find_node_ids():
@@ -212,6 +212,6 @@ def read_autoscaler_config() -> dict[str, Any]:
 
     try:
         config = yaml.safe_load(Path(os.path.expanduser(AUTOSCALER_CONFIG)).read_bytes())
-    except (OSError, yaml.YAMLError):
+    except OSError, yaml.YAMLError:
         return {}
     return config if isinstance(config, dict) else {}

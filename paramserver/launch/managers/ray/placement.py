@@ -94,7 +94,7 @@ def largest_cluster(config: Mapping[str, Any]) -> list[Resources] | None:
             if name == config["head_node_type"]:
                 count += 1
             nodes += [{"memory": 2.0**60, **kind["resources"]}] * count
-    except (KeyError, TypeError, AttributeError):
+    except KeyError, TypeError, AttributeError:
         return None
     return nodes
 

@@ -105,7 +105,7 @@ class ReportServer:
                 self._read(connection)
             except BlockingIOError:
                 continue
-            except (OSError, ValueError, RecursionError):
+            except OSError, ValueError, RecursionError:
                 self._close(connection)
         for connection in [one for one in self._connections if not one.report][:-MAX_STRANGERS]:
             self._close(connection)

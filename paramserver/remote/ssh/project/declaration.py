@@ -40,7 +40,7 @@ class Declaration:
         optional: The members of its extras and dependency groups.
         constraints: Limits on the versions of packages, which need not be installed.
         options: Further lines of a requirements file: index options, and URLs without a name.
-        python: The versions of Python that it supports, such as ">=3.12".
+        python: The versions of Python that it supports, such as ">=3.15".
     """
 
     dependencies: list[Dependency] = field(default_factory=list)

@@ -63,7 +63,7 @@ def read_lock(file: Path) -> Lock:
 def _choose(name: str, entries: list[tuple[Version, str]]) -> tuple[str, list[Requirement]]:
     """Return a package's `Lock.versions` and `Lock.pins`, from its locked versions and their markers.
 
-    A lock file may have one version for Python 3.11 and another for later ones, and then each host
+    A lock file may have one version for Python 3.14 and another for later ones, and then each host
     evaluates the markers. If the choice depends on extras or groups, which a host does not know, all
     hosts get this machine's version.
     """

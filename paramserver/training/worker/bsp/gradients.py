@@ -251,7 +251,7 @@ class StepGradients:
             result, rows = await self._thread.train(
                 weights, window.epoch, span, batches, step, out, window.learning_rate, info, call
             )
-        except (ParamserverError, StepPassed):
+        except ParamserverError, StepPassed:
             if self._spec.table.rows:  # the step starts over, in new buffers
                 await self._release_buffers()
             raise

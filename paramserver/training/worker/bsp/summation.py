@@ -118,6 +118,6 @@ def _merged(subtree: Span, left: PartialSum, right: PartialSum) -> PartialSum:
     if left.weight is not None or right.weight is not None:
         first, second = (s.examples if s.weight is None else s.weight for s in (left, right))
         weight = first + second
-    rows = tuple(map(add_blocks, left.rows, right.rows))
+    rows = tuple(map(add_blocks, left.rows, right.rows, strict=False))
     norm = None if left.norm is None or right.norm is None else left.norm + right.norm
     return PartialSum(subtree, left.examples + right.examples, left.values, weight, rows, norm=norm)

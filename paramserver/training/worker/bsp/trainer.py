@@ -10,7 +10,6 @@ import asyncio
 import logging
 from collections.abc import Awaitable
 from dataclasses import dataclass
-from typing import TypeVar
 
 import numpy as np
 
@@ -35,7 +34,6 @@ from paramserver.training.worker.trainer import Trainer
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 MAX_CALIBRATION_SECONDS = 1.5
 """A calibration repeats its microbatch only if it is expected to end within this many seconds."""
@@ -292,7 +290,7 @@ class BspTrainer(Trainer):
         if self._waiting is not None and not self._waiting.expired():
             self._waiting.reschedule(asyncio.get_running_loop().time())
 
-    async def _unless_interrupted(self, request: Awaitable[T]) -> T:
+    async def _unless_interrupted[T](self, request: Awaitable[T]) -> T:
         """Await a request to the shards, and raise `StepAbandoned` if this worker abandons the step.
 
         The request may take long, because the shards wait for the other workers' gradients.

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from paramserver.base import Notifier, aligned, precise_clock, thread_clock
 from paramserver.client import (
@@ -28,8 +28,6 @@ from paramserver.training.worker.deltas.assignments import Assignments, Sent
 from paramserver.training.worker.deltas.checks import DeltaChecks
 from paramserver.training.worker.trainer import Trainer
 from paramserver_kernels.engine.magnitude import euclidean_norm
-
-T = TypeVar("T")
 
 
 class FragmentSnapshot(NamedTuple):
@@ -210,7 +208,7 @@ class Exchanges:
         local.write_weights(fragment.span.start, self._weights[fragment.span])
         return distances
 
-    def _timed(
+    def _timed[T](
         self, function: Callable[[Fragment], T], fragment: Fragment, *, stalls: bool = True
     ) -> T:
         started = self._cpu_time()

@@ -95,7 +95,7 @@ def _allocated_bytes(pid: int) -> int:
     """Return a process's anonymous and shared memory. A page that N processes map counts 1/N."""
     try:
         lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0
     counted = [line for line in lines if line.startswith(("Pss_Anon:", "Pss_Shmem:"))]
     return sum(1024 * int(line.split()[1]) for line in counted)

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from paramserver.cluster.messages import GetMap
 from paramserver.errors import ConnectionLost, ParamserverError
@@ -15,8 +15,6 @@ from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.requests import Buffer
 from paramserver.rpc.wire.registry import RequestMessage
 from paramserver.shard.messages import Push
-
-A = TypeVar("A")
 
 FAULT_RATE = 0.2
 """Probability of each of the three faults, per request."""
@@ -45,7 +43,7 @@ class LossyLinks(ConnectionPool):
         self.stale_map = False
         self._delayed: set[asyncio.Task[None]] = set()
 
-    async def request(
+    async def request[A](
         self,
         address: str,
         message: RequestMessage[A],
@@ -79,7 +77,7 @@ class LossyLinks(ConnectionPool):
             self._on_reply(message)
         return reply
 
-    async def _send_delayed(
+    async def _send_delayed[A](
         self,
         address: str,
         message: RequestMessage[A],

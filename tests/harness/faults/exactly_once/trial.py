@@ -209,7 +209,7 @@ class Trial:
             try:
                 await table.push(number)
                 self._acknowledged_at[number] = time.monotonic()
-            except (RequestFailed, NotReady):
+            except RequestFailed, NotReady:
                 pass  # timed out: the push may or may not have been applied
             except ParamserverError as error:
                 self._outcome.failures.append(f"push {number} was rejected: {error}")
@@ -241,8 +241,8 @@ class Trial:
         missed = sorted(set().union(*(reader.missed for reader in self._readers)))
         outcome.missed = len(missed)
         outcome.pulls = sum(one.pulls for one in self._readers)
-        for push in missed[:MAX_LISTED]:
-            outcome.failures.append(f"a reader missed push {push}, or saw it rolled back")
+        for number in missed[:MAX_LISTED]:
+            outcome.failures.append(f"a reader missed push {number}, or saw it rolled back")
         if outcome.acknowledged < MIN_ACK_RATE * outcome.pushes:
             outcome.failures.append(
                 f"too many pushes timed out; this process stalled for {self._cluster.stalled:.1f} s"

@@ -9,7 +9,6 @@ from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import TypeVar
 from unittest.mock import patch
 
 from nodes.run.detached import watcher
@@ -30,8 +29,6 @@ from tests.harness.simulation.daemons.world import (
 from tests.harness.simulation.loop import InvariantViolation, SimulatedLoop
 from tests.harness.simulation.network import Fabric, Uplink
 from tests.harness.simulation.trace import Trace
-
-T = TypeVar("T")
 
 LAYOUTS = (
     ("a",),
@@ -128,7 +125,7 @@ class Story:
                 raise InvariantViolation(f"waited {seconds:g} s for {what}: {self._world.lines}")
             await asyncio.sleep(0.5)
 
-    async def _in_command(self, work: Coroutine[None, None, T]) -> T:
+    async def _in_command[T](self, work: Coroutine[None, None, T]) -> T:
         context = self._world.commands[0].program.process.context.copy()
         return await self._world.loop.create_task(work, context=context)
 

@@ -11,11 +11,9 @@ import asyncio
 import threading
 import traceback
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.harness.simulation.loop import Process, SimulatedLoop
-
-T = TypeVar("T")
 
 HANG_TIMEOUT = 60.0
 """The real seconds after which a thread must have blocked in virtual time, or have ended."""
@@ -141,7 +139,7 @@ def sleep(seconds: float) -> None:
     threading.Event().wait(seconds)
 
 
-def wait_for(work: Coroutine[Any, Any, T]) -> T:
+def wait_for[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine in the calling thread's process, and block until it returns."""
     thread = current_thread()
     assert thread is not None

@@ -143,7 +143,7 @@ class Chains(RuleBasedStateMachine):
         before = member.replica.last_index if not member.replica.position.handoff else 0
         try:
             new = member.replica.receive(batch)
-        except (Moved, NotReady):
+        except Moved, NotReady:
             sender.replica.on_failure(batch)
             return
         if new is not None and batch.prev_index is None:

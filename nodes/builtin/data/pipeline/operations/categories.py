@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal, Self, override
 
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 from pydantic import Field
-from typing_extensions import override
 
 from nodes.builtin.data.pipeline.config import MAX_FEATURES, StepConfig, Width
 from nodes.builtin.data.pipeline.hashing import hash_strings

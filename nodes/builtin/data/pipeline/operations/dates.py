@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, override
 
 import numpy as np
 from pydantic import Field
-from typing_extensions import override
 
 from nodes.builtin.data.pipeline.config import DatePart
 from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
@@ -54,4 +53,5 @@ def _extract(seconds: Ints, part: DatePart) -> Ints | Doubles:
             period = days.astype("datetime64[D]").astype(
                 f"datetime64[{'M' if part == 'day' else 'Y'}]"
             )
-            return days - period.astype("datetime64[D]").astype(np.int64) + 1
+            first: Ints = period.astype("datetime64[D]").astype(np.int64)
+            return days - first + 1

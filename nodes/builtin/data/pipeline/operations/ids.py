@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Literal, Self
+from typing import Literal, Self, override
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from typing_extensions import override
 
 from nodes.builtin.data.pipeline.config import Digits, IdScale, StepConfig
 from nodes.builtin.data.pipeline.hashing import hash_strings, string_ids
@@ -80,8 +79,9 @@ class MakeIds(ColumnOperation):
         if missing.any():  # absent, like any other index
             known = ~missing
             rows = value.rows[known]
-            ids = value.indices[known]
-            return Ragged.from_rows(value.row_count, rows, ids, value.values[known])
+            return Ragged.from_rows(
+                value.row_count, rows, value.indices[known], value.values[known]
+            )
         return value
 
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal, Self, override
 
 import numpy as np
 from pydantic import Field, model_validator
-from typing_extensions import override
 
 from nodes.builtin.data.pipeline.config import MAX_FEATURES, StepConfig
 from nodes.builtin.data.pipeline.operations.interface import ColumnOperation

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from itertools import pairwise
 from statistics import NormalDist
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal, Self, override
 
 import numpy as np
 from pydantic import AfterValidator, Field, model_validator
-from typing_extensions import override
 
 from nodes.builtin.data.pipeline.config import MAX_BINS, StepConfig
 from nodes.builtin.data.pipeline.operations.interface import ColumnOperation

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal, Self, override
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from pydantic import Field, model_validator
-from typing_extensions import override
 
 from nodes.builtin.data.pipeline.config import MAX_NGRAM, NgramLength, StepConfig
 from nodes.builtin.data.pipeline.operations.categories import (

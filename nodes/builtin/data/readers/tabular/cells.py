@@ -337,4 +337,4 @@ def to_seconds(moments: pa.Array) -> Doubles:
     ticks = moments.view(pa.int32() if moments.type.bit_width == 32 else pa.int64())
     # Whole seconds, so that a value does not depend on the resolution of its source.
     seconds = ticks.fill_null(0).to_numpy() // per_second
-    return np.where(to_mask(ticks.is_null()), np.nan, seconds)
+    return np.asarray(np.where(to_mask(ticks.is_null()), np.nan, seconds))

@@ -139,7 +139,7 @@ def _to_column(values: Any, location: str, comma: bool = False) -> pa.Array | pa
         values = list(values) if values.ndim else [values.item()]
     try:
         array = pa.array(values, from_pandas=True)
-    except (pa.ArrowException, OverflowError, TypeError):  # mixed types, as in [1, "2", "x"]
+    except pa.ArrowException, OverflowError, TypeError:  # mixed types, as in [1, "2", "x"]
         if any(isinstance(value, list | tuple | dict | np.ndarray) for value in values):
             raise DataError(f"{location} mixes lists or objects with other values") from None
         text = _to_column([_to_text(value, comma) for value in values], location)

@@ -30,7 +30,7 @@ def stream_dataset(dataset: Any) -> Iterator[pa.Table]:
             stack.callback(setattr, options, "preserve_order", options.preserve_order)
             options.preserve_order = True
         for block in dataset.iter_batches(batch_size=None, batch_format="pyarrow"):
-            columns = map(_plain, block.column_names, block.columns)
+            columns = map(_plain, block.column_names, block.columns, strict=True)
             yield pa.table(list(columns), names=block.column_names)
 
 

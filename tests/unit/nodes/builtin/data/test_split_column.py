@@ -12,7 +12,7 @@ from nodes.builtin.driver.sanity_checks import check_data
 from nodes.errors import DataError, EmptySplit
 from tests.harness.tables import feature_names, load_text
 
-DAYS = np.datetime64("2024-01-01") + np.arange(100)
+DAYS = np.datetime64("2024-01-01") + np.arange(100).astype("m8[D]")
 SPELLINGS = {
     "iso": [str(day) for day in DAYS],
     "day first": [day.item().strftime("%d.%m.%Y") for day in DAYS],

@@ -17,7 +17,7 @@ ROWS = 400
 
 def score(data: Dataset) -> float:
     """Return the test accuracy or R² of a linear model."""
-    linear = Ridge() if data.task == "regression" else LogisticRegression(C=10, max_iter=500)
+    linear = Ridge() if data.task == "regression" else LogisticRegression(alpha=0.1, max_iter=500)
     return float(
         linear.fit(data.train.features(), data.train.labels()).score(
             data.test.features(), data.test.labels()
@@ -77,7 +77,10 @@ def test_free_text(tmp_path: Path) -> None:
 
 def test_dates(tmp_path: Path) -> None:
     hours = np.arange(1200)
-    when = [str(t).replace("T", " ") for t in np.datetime64("2020-01-01T00:00:00") + hours * 3600]
+    when = [
+        str(t).replace("T", " ")
+        for t in np.datetime64("2020-01-01T00:00:00") + hours.astype("m8[h]")
+    ]
     trips = 100 + 50 * np.sin(hours % 24 / 24 * 2 * np.pi) + 30 * (hours // 24 % 7 > 4)
     text = csv_text({"when": when, "trips": trips.round(1)})
     assert score(load_text(tmp_path / "a.csv", text, task="regression")) > 0.98

@@ -64,7 +64,9 @@ def test_classification_metrics_match_scikit_learn(rng: np.random.Generator) -> 
     assert result["top_5"] == top_k_accuracy_score(labels, outputs, k=5, labels=classes)
     assert result["mcc"] == pytest.approx(matthews_corrcoef(labels, predicted))
     assert result["confusion"] == confusion_matrix(labels, predicted, labels=classes).tolist()
-    expected = precision_recall_fscore_support(labels, predicted, labels=classes, zero_division=0)
+    expected = precision_recall_fscore_support(
+        labels, predicted, labels=classes, average=None, zero_division=0
+    )
     for code, (entry, name) in enumerate(zip(result["classes"], "abcdefg", strict=True)):
         assert entry["name"] == name
         numbers = [entry["precision"], entry["recall"], entry["f1"], entry["rows"]]

@@ -44,7 +44,7 @@ async def inject_fault(
             case "depose" if (leader := peer.election.leader) is not None:
                 try:
                     await peer.election.depose(leader)
-                except (StoreError, Fenced):
+                except StoreError, Fenced:
                     continue
             case _:
                 heal(peer)
@@ -70,7 +70,7 @@ async def count(peer: Peer, wins: list[tuple[Term, int]]) -> None:
             n, version = (found.value["n"] + 1, found.version) if found is not None else (1, ABSENT)
             await peer.coordinator.records.put_map({"n": n, "by": peer.info.name}, version)
             wins.append((term, n))
-        except (StoreError, Fenced, BadVersion):
+        except StoreError, Fenced, BadVersion:
             pass
         await elapse(0.05)
 

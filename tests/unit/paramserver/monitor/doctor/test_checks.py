@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.monitor.doctor.checks import devices, names, ports, system, versions
+from paramserver.monitor.doctor.checks import devices, names, ports, versions
 from paramserver.monitor.doctor.findings import Findings
 from paramserver.monitor.doctor.report import redact
 from paramserver_kernels import verify
@@ -103,7 +103,7 @@ def test_missing_package_is_reported(
     assert any(line.split()[:2] == ["uvloop", "-"] for line in printed)
 
 
-# System packages
+# Names
 
 
 @pytest.fixture
@@ -125,54 +125,6 @@ def tool(folder: Path, name: str, text: str = "") -> Path:
 def touch(path: Path) -> None:
     path.parent.mkdir(parents=True)
     path.touch()
-
-
-@pytest.mark.parametrize(
-    ("version", "package"),
-    [("12.2.0-14", "libgcc-12-dev"), ("14-20240412-0ubuntu1", "libgcc-14-dev"), ("", "libgcc-dev")],
-)
-def test_missing_linker_packages_are_listed(
-    tools: Path, tmp_path: Path, version: str, package: str
-) -> None:
-    tool(tools, "dpkg-query", f"printf %s '{version}'")
-    assert system.missing_packages(tmp_path) == ["binutils", "libc6-dev", package]
-
-
-def test_debian_names_are_used_without_dpkg(tools: Path, tmp_path: Path) -> None:
-    assert system.missing_packages(tmp_path)[-1] == "libgcc-dev"
-    assert system.install_command(["binutils"]).startswith("install your distribution's")
-
-
-@pytest.mark.parametrize("libc", ["usr/lib64/libc.so", "usr/lib/x86_64-linux-gnu/libc.so"])
-def test_complete_system_has_no_missing_packages(tools: Path, tmp_path: Path, libc: str) -> None:
-    tool(tools, "ld")
-    touch(tmp_path / libc)
-    touch(tmp_path / "usr/lib/gcc/x86_64-linux-gnu/12/libgcc.a")
-    assert system.missing_packages(tmp_path) == []
-
-
-@pytest.mark.parametrize(("user", "sudo"), [(0, ""), (1000, "sudo ")])
-def test_apt_install_command(
-    tools: Path, monkeypatch: pytest.MonkeyPatch, user: int, sudo: str
-) -> None:
-    tool(tools, "apt-get")
-    monkeypatch.setattr("os.geteuid", lambda: user)
-    assert system.install_command(["binutils", "libc6-dev"]) == (
-        f"{sudo}apt-get update && "
-        f"{sudo}apt-get install -y --no-install-recommends binutils libc6-dev"
-    )
-
-
-@pytest.mark.usefixtures("tools")
-def test_no_packages_required_without_a_pocl_wheel(
-    findings: Findings, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(system, "pocl_wheel_unavailable", lambda: True)
-    system.check_system(findings)
-    assert findings.end() == 0
-
-
-# Names
 
 
 def test_conflicting_packages_are_found(tmp_path: Path) -> None:

@@ -215,7 +215,7 @@ def test_corrupt_streams_raise_and_leak_no_memory(
             while (frame := receiver.next_frame()) is not None:
                 if isinstance(frame.sink, ReceiveBuffer):
                     frame.sink.release()
-    except (ProtocolError, VersionMismatch):
+    except ProtocolError, VersionMismatch:
         pass
     receiver.close()
     assert budget.held == 0
@@ -279,7 +279,7 @@ array_fields = st.fixed_dictionaries(
 def test_any_map_that_looks_like_an_array_is_one_or_an_error(fields: dict[bytes, Any]) -> None:
     try:
         found = unpack(msgpack.packb(fields))
-    except (BadMessage, OverflowError):
+    except BadMessage, OverflowError:
         return
     if isinstance(found, np.ndarray | np.generic):
         assert found.dtype.str in DTYPES
@@ -295,7 +295,7 @@ kinds = st.sampled_from([0, *(registry._NUMBERS[cls] for cls in message_classes(
 def test_any_value_is_a_message_or_an_error(kind: int, value: Any) -> None:
     try:
         data = msgpack.packb(value)
-    except (OverflowError, UnicodeEncodeError):
+    except OverflowError, UnicodeEncodeError:
         return
     with contextlib.suppress(BadMessage):
         decode(kind, data)
@@ -322,7 +322,7 @@ def test_no_client_without_the_secret_gets_in(messages: list[object]) -> None:
         for message in messages:
             try:
                 side.receive(message)
-            except (BadMessage, AuthenticationFailed):
+            except BadMessage, AuthenticationFailed:
                 break
         assert not side.done
         assert side.remote is None

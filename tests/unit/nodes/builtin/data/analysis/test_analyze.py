@@ -21,7 +21,7 @@ def sales(tmp_path: Path, rng: np.random.Generator) -> str:
         net, tax = rng.integers(0, 500, 2)
         age = "" if row % 4 == 0 else "old" if row == 7 else str(row % 70)
         city = ("Oslo", "東京", "\x1b[31m" + "long " * 40)[row % 3]
-        day = np.datetime64("2024-01-01") + row
+        day = np.datetime64("2024-01-01") + np.timedelta64(row, "D")
         paid = "no" if row % 50 == 0 else "yes"
         lines.append(f"{row},{day},{city},{age},{net},{tax},kg,{paid},{net + tax}")
     (tmp_path / "sales.csv").write_text("\n".join(lines))

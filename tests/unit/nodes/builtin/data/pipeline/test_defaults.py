@@ -110,7 +110,7 @@ def test_several_identifiers_share_one_remark():
 
 
 def test_a_missing_date_is_reported_once_by_its_column():
-    pipeline = fit({"t": np.datetime64("2020-01-01") + 9 * np.arange(100)})
+    pipeline = fit({"t": np.datetime64("2020-01-01") + 9 * np.arange(100).astype("m8[D]")})
     report = ValueCounts()
     features(pipeline, {"t": ["2021-01-01", None]}, report)
     assert report.lines() == ["imputed missing values in 't' (1 row)"]

@@ -62,7 +62,7 @@ def scale(gradient: Any) -> Any:
 
 
 def flip_exponent(gradient: Any) -> Any:
-    return np.append(gradient[1:], 1e36)
+    return np.append(gradient[1:], np.float64(1e36))
 
 
 NOISE = np.random.default_rng(1)
