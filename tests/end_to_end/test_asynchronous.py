@@ -53,7 +53,10 @@ class Unlucky(Wrapped):
         if steps.optimizer_steps == [TEST_STEP]:
             return result
         before = len(self._numbers)
-        self._numbers += [step.number for step in steps.optimizer_steps]
+        taken = steps.optimizer_steps[
+            : math.ceil(result.examples / 64)
+        ]  # not a probe's, or refused
+        self._numbers += [step.number for step in taken]
         if not before < 25 <= len(self._numbers):
             return result
         self.write_weights(0, np.full(1210, self._loss, np.float32))
@@ -69,9 +72,10 @@ async def test_a_delta_that_diverges_by_chance_is_trained_again(
     recipe = recipe_of(consistency="ssp")
     result, _ = await train(recipe, tmp_path, shards=1, workers=1, wrap=wrap)
     assert (result.status, result.examples) == ("done", 2 * 1438)
-    assert result.repeated_examples <= 10 * 64, "only the cycle's steps may be trained again"
     restart = numbers.index(1, 1)
     assert 25 <= restart <= 35, "the worker trains on while its delta is checked"
+    repeated = 10 + restart - 25
+    assert result.repeated_examples <= repeated * 64, "only the cycle's steps, and those since then"
     assert numbers[restart:] == [*range(1, len(numbers) - restart + 1)]
     assert result.accuracy is not None
     assert result.accuracy > 0.8
