@@ -145,7 +145,8 @@ def _mount_commands(directory: Path, shared: Sequence[Path]) -> Iterator[str]:
     """
     packages = [path for path in sys.path if path.endswith("site-packages")]
     needed = (ROOT, sys.prefix, sys.base_prefix, *packages, *shared)
-    kept = sorted({Path(path).resolve() for path in needed if os.path.isdir(path)})
+    folders = [Path(path) for path in needed if os.path.isdir(path)]
+    kept = sorted({*folders, *map(Path.resolve, folders)})  # a link to it may be covered too
     covered = {Path("/tmp"), Path("/dev/shm"), Path(tempfile.gettempdir())}
     for path in kept:
         covered.update(one for one in path.parents if not one.stat().st_mode & stat.S_IXOTH)
