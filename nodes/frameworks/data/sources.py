@@ -198,7 +198,7 @@ class BatchSource:
             ):
                 getattr(owner, "__dict__", {}).update(values.get("attributes", {}))
             if self._stateful is not None and mark.position is not None:
-                self._stateful.load_state_dict(decode(mark.position, framework))
+                _load_position(self._stateful, decode(mark.position, framework))
             self.drawn = mark.drawn
             self._iterator = None
             self._recent.clear()
@@ -233,6 +233,17 @@ def length_of(data: Any) -> int | None:
     with contextlib.suppress(TypeError, NotImplementedError):
         return None if isinstance(data, Iterator) else len(data)
     return None
+
+
+def _load_position(stateful: Any, position: Any) -> None:
+    """Load a ``state_dict``, but keep the epoch that the script has set.
+
+    A Hugging Face dataset would adopt the state's, which before the first batch is the previous epoch.
+    """
+    epoch = getattr(stateful, "epoch", None)
+    stateful.load_state_dict(position)
+    if hasattr(stateful, "_starting_state_dict"):
+        stateful.set_epoch(epoch)
 
 
 def _owners(data: Any) -> list[tuple[Any, bool]]:
