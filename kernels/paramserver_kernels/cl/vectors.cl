@@ -76,10 +76,9 @@ __kernel void clip_step(
   for (int earlier = 0; earlier < 16; earlier++)
     if (!(gate[earlier] <= gate[16])) return;
   const float norm = sqrt(gate[slot]), excess_norm = sqrt(excess_square[0]);
-  float kept = 1, released = 0, retained = 1;
+  float kept = 1, released = 0, retained = 0;
   if (norm > limit) {
     kept = fmax(limit / norm, least);
-    if (least * excess_norm > limit) retained = limit / (least * excess_norm);
   } else {
     if (excess_norm == 0) return;
     released = norm + excess_norm > limit ? (limit - norm) / excess_norm : 1;

@@ -78,7 +78,7 @@ class ClipFactors(NamedTuple):
     """How a clipped step divides its gradient, and the excess of earlier ones.
 
     Attributes:
-        kept: The part of the gradient that the step applies. The rest joins the excess.
+        kept: The part of the gradient that the step applies. The rest becomes the excess.
         released: The part of the earlier excess that it applies.
         retained: The part of the earlier excess that remains.
     """
@@ -92,18 +92,17 @@ def clip_factors(norm: float, excess: float, limit: float, least: float) -> Clip
     """Clip a gradient to a ``limit``, and defer its excess to later steps.
 
     Dropping the excess would cost the examples whose gradients are large, such as those of a rare
-    class. But it is stale, so it only fills the room that a later gradient leaves. Nor does it pile up
-    beyond ``limit / least`` while one step after another is clipped, or it would push the weights on
-    long after they have arrived.
+    class. But it is stale, so it only fills the room that a later gradient leaves. The next clipped
+    gradient replaces what is left of it. Where clips are frequent, they come from the worker's own
+    overshooting, and a pile of their excess would cause ever more of that.
 
     Args:
         norm: The gradient's norm.
-        excess: The norm of the excess of earlier gradients.
+        excess: The norm of what is left of the last clipped gradient.
         limit: The norm to which the gradient is clipped.
         least: The smallest part of the gradient that is applied, whatever its norm.
     """
     if norm > limit:
-        retained = limit / (least * excess) if least * excess > limit else 1.0
-        return ClipFactors(max(limit / norm, least), 0.0, retained)
+        return ClipFactors(max(limit / norm, least), 0.0, 0.0)
     released = (limit - norm) / excess if norm + excess > limit else 1.0
     return ClipFactors(1.0, released, 1 - released)

@@ -93,7 +93,7 @@ def restore_rates(optimizer: Any, *_: object) -> None:
 
 
 def _distance(optimizer: Any, gradients: Mapping[Any, Any], control: DriftControl) -> float:
-    """Return how far the ``gradients`` of some parameters carry them within a cycle."""
+    """Return how far the ``gradients`` of some parameters carry them; see `DriftControl.reach`."""
     distances = []
     for group in optimizer.param_groups:
         if own := [gradients[one] for one in group["params"] if one in gradients]:

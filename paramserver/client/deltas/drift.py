@@ -76,7 +76,7 @@ class DriftControl:
         self._floor = 1.0
         self._cycle: list[Distances] = []
         self._steps = 0
-        self._cycle_steps = float(RESPONSE_STEPS)
+        self._horizon = float(RESPONSE_STEPS)
 
     def set_workers(self, workers: float, *, normalizes: bool) -> None:
         """Set the bounds for this many ``workers``, and for an optimizer that ``normalizes`` or not."""
@@ -108,7 +108,8 @@ class DriftControl:
         wanted = MAX_DRIFT / max(self.drift, MAX_DRIFT / MAX_GROWTH)
         # Going at most half of the way keeps the factor from oscillating.
         self.set_factor(self.factor * wanted ** (self._steps / (self._steps + RESPONSE_STEPS) / 2))
-        self._cycle_steps = max(self._steps, self._cycle_steps / 2, 1)  # the next may be longer
+        # The next cycle may be longer. A short one does not end a momentum, which is never averaged.
+        self._horizon = max(self._steps, self._horizon / 2, RESPONSE_STEPS)
         self.restart()
         return True
 
@@ -118,8 +119,8 @@ class DriftControl:
         self._steps = 0
 
     def reach(self, rate: float, momentum: float) -> float:
-        """Return how far SGD carries the weights in a cycle for one gradient with the norm 1."""
-        return rate / max(1 - momentum, 1 / self._cycle_steps)
+        """Return how far SGD carries a worker for one gradient with the norm 1, with its momentum."""
+        return rate / max(1 - momentum, 1 / self._horizon)
 
     def clip(self, reach: float) -> StepClip | None:
         """Return the clip of a step of SGD with this `reach` before the factor, if it needs one."""

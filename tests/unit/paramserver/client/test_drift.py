@@ -61,9 +61,13 @@ def test_a_lone_worker_has_no_clip() -> None:
     assert settled(lambda _: (0, 1), 1, normalizes=False).clip(100.0) is None
 
 
-def test_a_momentum_carries_a_gradient_on_only_until_the_cycle_ends() -> None:
-    reaches = [settled(lambda _: (0, 0), steps=steps).reach(0.5, 0.9) for steps in (1, 4, 50)]
-    assert reaches == pytest.approx([0.5, 2, 5])
+@pytest.mark.parametrize(("momentum", "reaches"), [(0.9, [5, 5, 5]), (0.99, [5, 5, 25])])
+def test_a_momentum_carries_a_gradient_for_a_cycle_or_at_least_ten_steps(
+    momentum: float, reaches: list[float]
+) -> None:
+    """With only the steps of a short cycle, LeNet diverges on eight workers."""
+    controls = [settled(lambda _: (0, 0), steps=steps) for steps in (1, 4, 50)]
+    assert [control.reach(0.5, momentum) for control in controls] == pytest.approx(reaches)
 
 
 def test_a_measurement_that_is_not_finite_is_ignored() -> None:
