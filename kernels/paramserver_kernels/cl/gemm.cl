@@ -273,5 +273,5 @@ static void multiply_part(ARGUMENTS, int2 item)
 __kernel __attribute__((reqd_work_group_size(1, 1, 1)))
 void gemm(ARGUMENTS)
 {
-  multiply_part(a, b, out, bias, y, scalars, (int2)(get_global_id(0), get_global_id(1)));
+  multiply_part(a, b, out, bias, y, wrapped, (int2)(get_global_id(0), get_global_id(1)));
 }

@@ -2,12 +2,16 @@
  * each argument adds launch overhead. opencl/gemm.py defines their order. `bias` is either read or
  * receives the column sums of b. */
 
+/* Clang prints a warning for a kernel's argument that is a vector wider than the CPU's. */
+typedef struct { long16 values; } Scalars;
+
 #define ARGUMENTS                                                                                  \
   const __global float *a, const __global float *b, __global float *out,                           \
-    __global float *bias, const __global float *y, long16 scalars
+    __global float *bias, const __global float *y, Scalars wrapped
 
 /* The array offsets, the epilogue and the shape. */
 #define UNPACK_ARGUMENTS                                                                           \
+  const long16 scalars = wrapped.values;                                                           \
   a += scalars.s0;                                                                                 \
   b += scalars.s1;                                                                                 \
   out += scalars.s2;                                                                               \

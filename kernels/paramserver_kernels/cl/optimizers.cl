@@ -46,6 +46,10 @@ DEFINE_OPTIMIZER(16, float16)
 #define FLUSH_1(x, threshold) (MAGNITUDE_1(x) < as_uint(threshold) ? 0.0f : (x))
 #define FLUSH_16(x, threshold) (MAGNITUDE_16(x) < as_uint(threshold) ? (float16)0 : (x))
 
+/* Clang prints a warning for a kernel's argument that is a vector wider than the CPU's. */
+typedef struct { ulong8 values; } Scalars;
+typedef struct { float16 values; } Constants;
+
 /* A work-item updates `per_thread` elements. Unused state arguments are never accessed. If
  * `max_magnitudes` is not NULL, each work-item writes the bits of the largest |x| it stored there.
  * If `addend` is not NULL, it is added to the gradient. If `old_one` and `old_two` are not NULL,
@@ -59,8 +63,10 @@ void apply_optimizer(
   const __global float *weights, __global float *out, const __global float *gradient,
   __global float *state_one, __global float *state_two, __global uint *max_magnitudes,
   const __global float *addend, const __global float *old_one, const __global float *old_two,
-  const __global float *gate, ulong8 scalars, float16 constants)
+  const __global float *gate, Scalars wrapped_scalars, Constants wrapped_constants)
 {
+  const ulong8 scalars = wrapped_scalars.values;
+  const float16 constants = wrapped_constants.values;
   if (gate) {
     /* Not vload16 and all: see APPLY_16 in common.cl for built-ins that take wide vectors. */
     const int16 is_open = LOAD16(gate) <= gate[16];

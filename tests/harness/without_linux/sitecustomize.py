@@ -49,6 +49,7 @@ def refuse(event: str, arguments: tuple[Any, ...]) -> None:
 for module in MODULES:
     for name in linux_names(module) - {"AF_PACKET"}:  # psutil for Linux needs it
         vars(importlib.import_module(module)).pop(name, None)
+os.process_cpu_count = os.cpu_count  # as where there is no affinity
 sys.addaudithook(refuse)
 Path.stat = stat
 importlib.import_module("multiprocessing").set_start_method("spawn")

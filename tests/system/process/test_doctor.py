@@ -58,7 +58,7 @@ def test_healthy_machine_passes_all_checks(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
     found = [line for line in done.stdout.splitlines() if line and not line.startswith(" ")]
     assert [line.partition(" (")[0] for line in found] == [*SECTIONS, "No problems found."]
-    (network,) = section(done.stdout, SECTIONS[4])
+    (network,) = section(done.stdout, "Loopback network")
     assert "GB/s" in network
     lines = section(done.stdout, "Devices")
     assert [line for line in lines if line.startswith("  ok       0: ")]

@@ -25,6 +25,7 @@ def test_each_kernel_is_built_once_per_host(tmp_path: Path) -> None:
             XDG_CACHE_HOME=str(tmp_path),
         )
         assert done.returncode == 0, done.stderr
+        assert "warning" not in done.stderr
         built.append({path: path.stat().st_mtime_ns for path in cache.rglob("*.so")})
     assert len(built[0]) > 5
     assert built[1] == built[0]
