@@ -36,6 +36,7 @@ if TYPE_CHECKING:
         Floats,
         address_of,
         aligned,
+        common_length,
         numpy_dtype,
         to_builtin,
         to_scalar,

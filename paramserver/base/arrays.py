@@ -56,3 +56,10 @@ def numpy_dtype(name: str) -> np.dtype[Any]:
 
         dtype: np.dtype[Any] = np.dtype(getattr(ml_dtypes, name, name))
         return dtype
+
+
+def common_length(first: bytes, second: bytes) -> int:
+    """Return the number of leading bytes that are equal in both."""
+    size = min(len(first), len(second))
+    differs = np.frombuffer(first, np.uint8, size) != np.frombuffer(second, np.uint8, size)
+    return int(differs.argmax()) if differs.any() else size

@@ -30,8 +30,8 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
-import paramserver.checkpoint
 from paramserver.base import (
     LEAVE_TIMEOUT,
     MIN_RETRY_DELAY,
@@ -48,6 +48,9 @@ from paramserver.rpc import ConnectionPool, Request, Response, handles
 from paramserver.scheduler import SchedulerHost
 from paramserver.scheduler.messages import StopRun
 from paramserver.training import Role
+
+if TYPE_CHECKING:
+    from paramserver.checkpoint import CheckpointService
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +84,7 @@ class Drain:
     maps: MapExchange
     recovery_timeout: float
     hosts_coordinator: bool
-    durable: paramserver.checkpoint.CheckpointService | None = None
+    durable: CheckpointService | None = None
     _requested: asyncio.Event = field(default_factory=asyncio.Event, init=False)
     _role_has_left: bool = field(default=False, init=False)
 

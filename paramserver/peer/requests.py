@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-import paramserver.checkpoint
 import paramserver.cluster
 from paramserver.base import LONG_POLL_FRACTION, PeerId
 from paramserver.cluster import RESTORE_PENDING, Coordinator, MapView
@@ -36,6 +36,10 @@ from paramserver.rpc import (
 )
 from paramserver.shard.replication.messages import ReportCaughtUp, ReportUnreachable
 
+if TYPE_CHECKING:
+    from paramserver.checkpoint import Restorer
+    from paramserver.cluster import Leader
+
 
 @dataclass(eq=False, repr=False)
 class RequestRouter:
@@ -63,8 +67,8 @@ class RequestRouter:
     timeout: float
     has_storage: bool
     coordinator: Coordinator | None = None
-    leader: paramserver.cluster.Leader | None = None
-    restorer: paramserver.checkpoint.Restorer | None = None
+    leader: Leader | None = None
+    restorer: Restorer | None = None
 
     def __post_init__(self) -> None:
         self.handlers: dict[type, Handler] = collect_handlers(self)

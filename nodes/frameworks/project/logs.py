@@ -20,7 +20,7 @@ from typing import BinaryIO, NamedTuple
 
 from nodes.frameworks.project.manifest import BLOB_BYTES, FileVersion
 from nodes.frameworks.project.store import BlobStore
-from paramserver.base import content_hash
+from paramserver.base import common_length, content_hash
 
 SAMPLE_BYTES = 4096
 _EMPTY = FileVersion(0, [], is_log=True, is_open=True)
@@ -139,5 +139,5 @@ def _common_length(file: BinaryIO, version: FileVersion, store: BlobStore) -> in
     for digest, start, size in version.layout():
         own = os.pread(file.fileno(), size, start)
         if content_hash(own) != digest:
-            return start + len(os.path.commonprefix([own, store.read(digest)]))  # noqa: RUF071
+            return start + common_length(own, store.read(digest))
     return version.size

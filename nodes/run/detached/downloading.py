@@ -21,6 +21,7 @@ from nodes.run.driver.session import create_writers
 from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER
 from paramserver.base import (
     PRIVATE,
+    common_length,
     content_hash,
     echo,
     gather_or_cancel,
@@ -201,7 +202,7 @@ class Download:
                     local = os.pread(file.fileno(), part.size, offset)
                     content = await self.read_part(view, part, local)
                     if not content.startswith(local):
-                        common = os.path.commonprefix([local, content]) or b""  # noqa: RUF071
+                        common = local[: common_length(local, content)]
                         local = common[: common.rfind(b"\n") + 1]
                         cut(offset + len(local))
                     file.write(content[len(local) :])

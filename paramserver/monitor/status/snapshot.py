@@ -8,9 +8,8 @@ import os
 import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
-import paramserver.shard
 from paramserver.cluster import Coordinator
 from paramserver.cluster.messages import CoordinatorDocument, GetHealth
 from paramserver.monitor.events.membership import MembershipLog
@@ -21,6 +20,9 @@ from paramserver.monitor.status.text import summarize
 from paramserver.rpc import Request, Response, Traffic, collect_handlers, handles
 from paramserver.shard import SliceStore
 from paramserver.training import PeerContext, Role
+
+if TYPE_CHECKING:
+    from paramserver.shard import ReplicationCounters
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +59,7 @@ class StatusBuilder:
     peer: StatusSource
     role: Role | None
     traffic: Traffic
-    replication: paramserver.shard.ReplicationCounters | None
+    replication: ReplicationCounters | None
 
     def __post_init__(self) -> None:
         self._started = time.monotonic()

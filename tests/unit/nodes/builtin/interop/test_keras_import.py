@@ -11,9 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import h5py
 import numpy as np
-import onnxruntime
 import pytest
 
 import paramserver
@@ -25,6 +23,8 @@ from nodes.builtin.recipe.loading import load_recipe
 from nodes.errors import DataError, ModelError
 from paramserver.errors import ConfigurationError, UserError
 from tests.harness.keras_import import corpus, reference
+
+h5py = pytest.importorskip("h5py")
 
 SAVED = Path(__file__).parent / "keras2"
 FILES = [path.name for path in reference.model_files(SAVED)]
@@ -78,6 +78,7 @@ def test_keras_2_models_match_also_in_onnx(name: str, tmp_path: Path) -> None:
         stop = start + int(np.prod(shape))
         feed[key] = x.reshape(len(x), -1)[:, start:stop].reshape(-1, *shape)
         start = stop
+    onnxruntime = pytest.importorskip("onnxruntime")
     exported = onnxruntime.InferenceSession(tmp_path / "model.onnx").run(None, feed)[0]
     np.testing.assert_allclose(exported, trained.predict(x), atol=1e-4)
 

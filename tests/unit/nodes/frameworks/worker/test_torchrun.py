@@ -1,6 +1,5 @@
 """A script's mistake, such as a lack of torchrun's variables, is reported with what to change."""
 
-import runpy
 from pathlib import Path
 
 import pytest
@@ -25,7 +24,7 @@ def test_only_a_missing_variable_is_blamed(line: str, variable: str | None, tmp_
     script = tmp_path / "ddp.py"
     script.write_text(f"import os\n{line}\n")
     with pytest.raises((KeyError, TypeError, AssertionError, ZeroDivisionError)) as caught:
-        runpy.run_path(str(script))
+        exec(compile(script.read_text(), script, "exec"), {})
     end = describe_end(caught.value, "ddp.py", joined=False)
     if variable is None:
         assert end.exit_code == 1
@@ -39,7 +38,10 @@ def test_the_usual_causes_of_a_mistake_keep_their_lines(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text("raise mistake\n")
     with pytest.raises(UserError) as caught:
-        runpy.run_path(str(script), {"mistake": UserError("it  differs\n- a cause")})
+        exec(
+            compile(script.read_text(), script, "exec"),
+            {"mistake": UserError("it  differs\n- a cause")},
+        )
     first, cause = describe_end(caught.value, "train.py", joined=True).error.splitlines()
     assert first.endswith("train.py:1: it differs (at `raise mistake`)")
     assert cause == "- a cause"
