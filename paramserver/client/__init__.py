@@ -5,7 +5,7 @@ does, using this package). Start reading at `connect`, and then read `table` and
 
     connect           connects to a cluster, and creates, opens and drops tables
     table, sparse     the handles to a dense table and to a sparse table
-    sync              blocking versions of the client and of the handles
+    sync, thread      blocking versions of the client and of the handles, and their event loop
     vectors           linear algebra on the shards, for solvers
     values, results   the conversion of a user's arrays, and the results of pulls and pushes
     routing, retry    send a request to the slices' primaries, and retry it after a failure
